@@ -173,10 +173,11 @@ impl Archiver {
                 let neighbours = |domain| {
                     chosen.iter().filter(|other| domain_of(other, domain) == domain_of(view, domain)).count()
                 };
-                let is_going = view.leaving || source.state.in_maintenance(view.cs);
+                let is_going = view.leaving || source.state.cluster().in_maintenance(view.cs);
                 let is_new = (holder.current().is_none(), !holder.is_receiving_snapshot());
                 let spread = [Host, Rack, Row, Room].map(neighbours);
-                let is_beside_mds = source.state.mds_list().any(|(_, mds)| mds.addr.ip() == holder.ip());
+                let is_beside_mds =
+                    source.state.cluster().mds_list().any(|(_, mds)| mds.addr.ip() == holder.ip());
                 (is_going, spread, is_beside_mds, is_new, holder.is_failing(now), Reverse(view.room_bytes()))
             };
             let Some(best) = (0..candidates.len()).min_by_key(|at| rank(&candidates[*at])) else { break };
@@ -227,5 +228,5 @@ impl Archiver {
 }
 
 fn wanted_copies(source: Source<'_>) -> usize {
-    source.state.config_number(config::ARCHIVE_COPIES) as usize
+    source.state.cluster().config_number(config::ARCHIVE_COPIES) as usize
 }

@@ -28,7 +28,7 @@ pub struct Source<'a> {
 
 impl Source<'_> {
     fn key(&self, salt: &[u8; 32]) -> Key {
-        Key::of(self.state.authorities().last(), salt)
+        Key::of(self.state.cluster().nodes().authorities().last(), salt)
     }
 
     /// Whether the log can go on behind this head. A new authority ends a generation: who has stolen the old one must not

@@ -122,7 +122,7 @@ impl Fetcher {
     fn start(&mut self, io: &mut dyn Io) {
         if let Some(state) = self.fetched.copy.as_ref().map(|base| &base.state) {
             if self.credentials.is_open() || !self.credentials.rights().has(Roles::MDS) {
-                self.credentials = state.keyless(io.nonce()).unwrap_or_default();
+                self.credentials = state.cluster().nodes().keyless(io.nonce()).unwrap_or_default();
             }
             self.add_roster(roster(state));
         }

@@ -89,16 +89,24 @@ pub(super) struct Recipients<'a> {
 
 impl Recipients<'_> {
     pub fn of(state: &State) -> Recipients<'_> {
-        let (revoked, of_mds) = (state.taken_out(), state.nodes_of_mds());
+        let (revoked, of_mds) = (state.cluster().nodes().taken_out(), state.cluster().nodes_of_mds());
         let mut nodes: Vec<_> = state
+            .cluster()
             .nodes()
-            .filter(|(node, _)| !revoked.contains(node) && state.rights_of(*node).has(Roles::MDS))
+            .iter()
+            .filter(|(node, _)| {
+                !revoked.contains(node) && state.cluster().rights().rights_of(*node).has(Roles::MDS)
+            })
             .collect();
         nodes.sort_by_key(|(node, _)| of_mds.iter().all(|(_, with_mds)| with_mds != node));
         nodes.truncate(MAX_RECIPIENTS);
         nodes.sort_by_key(|(node, _)| *node);
         Recipients {
-            password: state.password().filter(|_| state.password_rights().has(Roles::MDS)),
+            password: state
+                .cluster()
+                .nodes()
+                .password()
+                .filter(|_| state.cluster().rights().password_rights().has(Roles::MDS)),
             nodes: nodes.iter().map(|(_, record)| record.public_key).collect(),
         }
     }
@@ -154,7 +162,7 @@ impl Keyring {
     }
 
     pub fn learn(&mut self, state: &State) {
-        for authority in state.authorities() {
+        for authority in state.cluster().nodes().authorities() {
             if !self.authorities.contains(authority) {
                 self.authorities.push(authority.clone());
             }
@@ -184,6 +192,11 @@ impl Keyring {
     /// Whether an authority of this state has signed this host's certificate.
     pub(super) fn is_vouched_by(&self, state: &State) -> bool {
         let vouchers = self.credentials.certificate().map_or(&[][..], |certificate| &certificate.vouchers);
-        state.authorities().iter().any(|theirs| vouchers.iter().any(|v| v.authority == theirs.public_key()))
+        state
+            .cluster()
+            .nodes()
+            .authorities()
+            .iter()
+            .any(|theirs| vouchers.iter().any(|v| v.authority == theirs.public_key()))
     }
 }

@@ -9,7 +9,7 @@ mod tests;
 use super::registry::CsRegistry;
 use super::sessions::Sessions;
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State, TenantOp};
+use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State, TenantOp, queries};
 use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles, Subtree};
@@ -56,7 +56,11 @@ impl Sender {
                 // A recovered state does not know the nodes of the servers that joined after its copy was made.
                 let is_added = || state.recovery().is_some_and(|recovery| recovery.added.contains(&cs));
                 if rights.is_admin()
-                    || state.node_of_server(ServerId::Cs(cs)).map_or_else(is_added, |at| at == node)
+                    || state
+                        .cluster()
+                        .rights()
+                        .node_of_server(ServerId::Cs(cs))
+                        .map_or_else(is_added, |at| at == node)
                 {
                     return Ok(());
                 }
@@ -157,7 +161,7 @@ impl Caller {
             return refuse(Status::Denied, why);
         }
         // The state would take it for an administrator, and never revoke its leases.
-        if demand.roles == Roles::CLIENT && state.has_forgotten(node) {
+        if demand.roles == Roles::CLIENT && state.cluster().nodes().has_forgotten(node) {
             let why = format!(
                 "permission denied: node {node} is newer than the recovered metadata: run 'auth-node' on its host, and mount again"
             );
@@ -167,13 +171,17 @@ impl Caller {
             return refuse(Status::ReadOnly, format!("permission denied: node {node} is read-only"));
         }
         // What no longer exists is passed on: the state refuses it, or has the answer to a repeated request.
-        let is_own =
-            |client: &_| state.node_of_session(*client) == Some(node) || state.session_is_over(*client);
+        let is_own = |client: &_| {
+            state.cluster().rights().node_of_session(*client) == Some(node)
+                || state.leases().session_is_over(*client)
+        };
         if let Some(client) = demand.session.filter(|client| !is_own(client)) {
             return refuse(Status::StaleHandle, format!("session {client} has ended"));
         }
-        if let Some(file) =
-            demand.files.iter().find(|file| !self.sees(state, ***file) && !state.was_deleted(***file))
+        if let Some(file) = demand
+            .files
+            .iter()
+            .find(|file| !self.sees(state, ***file) && !state.namespace().was_deleted(***file))
         {
             return refuse(Status::NotFound, format!("file {file} no longer exists"));
         }
@@ -212,13 +220,14 @@ impl Caller {
     /// A session ends with all its files, so only that of a node which reaches no further than the caller may be ended.
     fn may_end_holders(&self, state: &State, file: FileId) -> Result<(), Refusal> {
         let is_peer = |node: NodeId| {
-            let theirs = state.rights_of(node);
+            let theirs = state.cluster().rights().rights_of(node);
             node == self.node || !theirs.is_admin() && self.sees(state, theirs.root)
         };
         match state
+            .namespace()
             .leases_of_file(file)
             .iter()
-            .find(|l| !state.node_of_session(l.client).is_some_and(is_peer))
+            .find(|l| !state.cluster().rights().node_of_session(l.client).is_some_and(is_peer))
         {
             Some(lease) => refuse(Status::FileBusy, format!("client {} has the file open", lease.client)),
             None => Ok(()),
@@ -226,11 +235,11 @@ impl Caller {
     }
 
     fn sees(&self, state: &State, file: FileId) -> bool {
-        state.is_visible(file, self.node, self.rights.root)
+        queries::is_visible(state, file, self.node, self.rights.root)
     }
 
     fn sees_chunk(&self, state: &State, chunk: ChunkId) -> bool {
-        state.files_of(chunk).into_iter().any(|file| self.sees(state, file))
+        state.chunks().files_of(chunk).into_iter().any(|file| self.sees(state, file))
     }
 }
 
@@ -252,7 +261,7 @@ pub(super) fn reply_permits(
         return cx.refuse(asker, Status::Busy, "chunk servers are still registering".into());
     }
     let permit = |view: ChunkView| {
-        let mut leases = state.valid_leases(view.file, client.node);
+        let mut leases = queries::valid_leases(state, view.file, client.node);
         let lease = leases.find(|lease| lease.mode == LeaseMode::Write).map_or(LeaseId(0), |lease| lease.id);
         let write_lease = (!client.rights.read_only && !view.is_shared).then_some(lease);
         let grant = view.to_grant(&|cs, chunk| registry.addr_of(cs, chunk));
@@ -266,17 +275,18 @@ pub(super) fn list(asker: Asker, request: &RightsRequest, cx: &Context<'_>) -> M
     let state = cx.state;
     let mut list = RightsList { nodes: Vec::new(), tokens: Vec::new(), password: None, mds: cx.mds_addrs() };
     if *request == RightsRequest::List {
-        (list.nodes, list.tokens) = (state.describe_nodes(), state.describe_tokens(cx.wall_ms()));
-        list.password = Some(state.describe(state.password_rights()));
+        (list.nodes, list.tokens) =
+            (queries::describe_nodes(state), queries::describe_tokens(state, cx.wall_ms()));
+        list.password = Some(queries::describe_rights(state, state.cluster().rights().password_rights()));
     } else if let Sender::Node(Caller { node, rights }) = cx.net.sender(asker.conn) {
-        list.nodes.push((node, state.describe(rights)));
+        list.nodes.push((node, queries::describe_rights(state, rights)));
     }
     MdsReply::Rights(Box::new(list))
 }
 
 /// Gives a connection the rights of a token. The refusal does not say what is wrong with it, as its sender may be anybody.
 pub(super) fn use_token(asker: Asker, id: TokenId, proof: [u8; 32], cx: &mut Context<'_>) -> MdsReply {
-    let found = cx.state.rights_by_proof(id, proof, cx.wall_ms());
+    let found = queries::rights_by_proof(cx.state, id, proof, cx.wall_ms());
     let (Some(rights), Sender::Node(Caller { node, .. })) = (found, cx.net.sender(asker.conn)) else {
         let detail = "the token is unknown, revoked, expired or used up, or its directory was removed".into();
         return Refusal { status: Status::WrongPassword, detail }.into();
@@ -290,7 +300,7 @@ pub(super) fn use_token(asker: Asker, id: TokenId, proof: [u8; 32], cx: &mut Con
 /// Such a node can then lose other rights, and keep what it runs.
 pub(super) fn note_owners(registry: &CsRegistry, sessions: &Sessions, cx: &mut Context<'_>) {
     let state = cx.state;
-    if !state.level().has(Feature::NodeRights) || state.password().is_none() {
+    if !state.level().has(Feature::NodeRights) || state.cluster().nodes().password().is_none() {
         return;
     }
     let node_at = |conn| cx.net.member_of(conn).map(|member| member.node);
@@ -299,14 +309,14 @@ pub(super) fn note_owners(registry: &CsRegistry, sessions: &Sessions, cx: &mut C
     let cs = registry.conns().filter_map(|conn| Some((ServerId::Cs(first_shard(conn)?.0), node_at(conn)?)));
     let mds = cx.net.mds_nodes().filter_map(|(mds, node)| Some((ServerId::Mds(mds), node?)));
     let is_news = |&(server, node): &(ServerId, NodeId)| {
-        let known = state.node_of_server(server);
+        let known = state.cluster().rights().node_of_server(server);
         node != KEYLESS
-            && state.has_server(server)
-            && known.is_none_or(|known| known != node && state.rights_of(node).is_admin())
+            && state.cluster().has_server(server)
+            && known.is_none_or(|known| known != node && state.cluster().rights().rights_of(node).is_admin())
     };
     let servers: Vec<_> = cs.chain(mds).filter(is_news).collect();
     let found = |client| Some((client, node_at(sessions.conn_of(client)?)?));
-    let sessions: Vec<_> = state.sessions_without_node().filter_map(found).collect();
+    let sessions: Vec<_> = queries::sessions_without_node(state).filter_map(found).collect();
     if !servers.is_empty() || !sessions.is_empty() {
         let op = Op::Rights(Box::new(RightsOp::Owners { servers, sessions }));
         let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };

@@ -9,7 +9,7 @@ use super::events::COMPLAIN_AGAIN;
 use super::waiting::Deadline;
 use super::{Master, holds, keys, nodes, properties, quorum, recovery, upgrade, volumes};
 use crate::server::{Asker, Context};
-use crate::state::Refusal;
+use crate::state::{Refusal, queries};
 use std::time::Duration;
 use wire::mds_api::{ClientNote, KeyStep, LeaseMode, MdsRequest, Severity, SnapshotRequest, VolumeRequest};
 use wire::{ClientId, FileId, LeaseId, Status};
@@ -75,9 +75,9 @@ impl Master {
         sender.admit(state, request)?;
 
         // What the files forbid precedes all waits, so that such a request disturbs no other client.
-        state.check_frozen(request)?;
-        state.check_mirrors(request)?;
-        state.check_marks(request)?;
+        queries::check_frozen(state, request)?;
+        queries::check_mirrors(state, request)?;
+        queries::check_marks(state, request)?;
         keys::check(request, sender, state)?;
 
         // The request's own work begins only when no other work is in its way.
@@ -149,7 +149,11 @@ impl Master {
             MdsRequest::OpenSession { .. } => recovery::may_serve(cx),
             // A client that waits for a lock repeats its request often: the refusals need not go through the log.
             MdsRequest::Share { client, file, lock, .. }
-                if cx.state.locked_against(*client, *file, *lock).is_some() =>
+                if cx
+                    .state
+                    .leases()
+                    .locked_against(cx.state.namespace(), *client, *file, *lock)
+                    .is_some() =>
             {
                 self.sessions.heard(*client, asker.conn, cx.now());
                 Err(Refusal { status: Status::FileBusy, detail: "locked on another host".into() })
@@ -194,14 +198,16 @@ impl Master {
         if mode == LeaseMode::Look {
             return Ok(());
         }
-        let holders: Vec<ClientId> = cx.state.holders_against(client, file, mode).collect();
+        let holders: Vec<ClientId> =
+            cx.state.leases().holders_against(cx.state.namespace(), client, file, mode).collect();
         let now = cx.now();
         let queues = mode == LeaseMode::Write && reclaim == LeaseId(0);
         let is_next = !queues || self.turns.ask(client, file, holders.is_empty(), cx.state.applied(), now);
         if holders.is_empty() {
             // Those ahead of a client that has a lease or a reservation are waiting for that client.
-            let has_lease = cx.state.leases_of_file(file).iter().any(|lease| lease.client == client);
-            if is_next || has_lease || cx.state.reserved_by(file) == Some(client) {
+            let has_lease =
+                cx.state.namespace().leases_of_file(file).iter().any(|lease| lease.client == client);
+            if is_next || has_lease || cx.state.leases().reserved_by(file) == Some(client) {
                 if queues {
                     self.turns.granted(client, file, cx.consensus.last_index() + 1);
                 }

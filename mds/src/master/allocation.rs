@@ -19,10 +19,10 @@ pub fn place(
     missing: &[u32],
     cx: &mut Context<'_>,
 ) -> Option<Vec<Placement>> {
-    let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
+    let policy = cx.state.namespace().policy(file).unwrap_or_else(|_| cx.state.namespace().root_policy());
     let counts = (usize::from(policy.normal), usize::from(policy.minimum));
     topology.catch_up(registry.servers(cx));
-    let host = cx.state.host_of(writer);
+    let host = cx.state.leases().host_of(writer);
     let place_one = |&index: &u32| {
         let near = topology.on_host(host);
         let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
@@ -63,7 +63,7 @@ pub fn refuse(
     cx: &mut Context<'_>,
 ) {
     let now = cx.now();
-    let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
+    let policy = cx.state.namespace().policy(file).unwrap_or_else(|_| cx.state.namespace().root_policy());
     let (servers, views) = (registry.servers(cx), topology.pool().servers());
     let registered = views.len();
     let (wanted, available) = (policy.normal, topology.pool().candidate_count());

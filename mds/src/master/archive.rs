@@ -24,7 +24,7 @@ pub struct Archiving {
 }
 
 fn is_on(state: &State) -> bool {
-    state.level().has(Feature::MetadataArchive) && state.config_number(config::ARCHIVE_COPIES) > 0
+    state.level().has(Feature::MetadataArchive) && state.cluster().config_number(config::ARCHIVE_COPIES) > 0
 }
 
 /// The identity under which to archive. A state that is an old copy must not replace the archive of a newer one.
@@ -106,8 +106,8 @@ impl Archiving {
 
     /// Whether the server must not learn yet that this chunk is gone: it would delete its replica.
     pub fn withholds(&self, cs: CsId, chunk: ChunkId, state: &State) -> bool {
-        !state.has_chunk(chunk)
-            && state.is_to_delete(cs, chunk)
+        !state.chunks().contains(chunk)
+            && state.chunks().deletions().contains(cs, chunk)
             && !self.allows_deletions_of(state.applied(), state)
     }
 
@@ -115,7 +115,7 @@ impl Archiving {
         while self.held.front().is_some_and(|(index, ..)| self.allows_deletions_of(*index, cx.state)) {
             let (_, cs, mut chunks) = self.held.pop_front().expect("it has a front");
             // The server may have confirmed an earlier order meanwhile, and have got a new replica.
-            chunks.retain(|chunk| cx.state.is_to_delete(cs, *chunk));
+            chunks.retain(|chunk| cx.state.chunks().deletions().contains(cs, *chunk));
             inventory::delete_chunks(cs, chunks, registry, cx);
         }
     }
@@ -125,8 +125,9 @@ impl Archiving {
     }
 
     pub fn stat(&self, state: &State, now: Timestamp) -> ArchiveStat {
-        let held_deletions = if self.held.is_empty() { 0 } else { state.deleting() };
-        let wanted = if is_on(state) { state.config_number(config::ARCHIVE_COPIES) as u32 } else { 0 };
+        let held_deletions = if self.held.is_empty() { 0 } else { state.chunks().deletions().count() };
+        let wanted =
+            if is_on(state) { state.cluster().config_number(config::ARCHIVE_COPIES) as u32 } else { 0 };
         ArchiveStat { held_deletions, ..self.archiver.stat(wanted, now) }
     }
 }

@@ -120,7 +120,7 @@ impl Complaints<'_> {
             (spared && told).then_some(SetChange { chunk: report.chunk, epoch: report.epoch, action })
         };
         let mut changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
-        let rest = Duration::from_millis(cx.state.config_number(config::SLOW_TIMEOUT_MS));
+        let rest = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
         if !changes.is_empty() {
             match self.registry.found_slow(slow, rest, now) {
                 SlowVerdict::RestsAlready => {}

@@ -76,7 +76,8 @@ impl Master {
             CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
-                let original = cx.state.fork(to).and_then(|(from, _)| cx.state.chunk(from));
+                let original =
+                    cx.state.chunks().forks().progress(to).and_then(|(from, _)| cx.state.chunk(from));
                 let is_full =
                     self.topology.pool().servers().get(&cs).is_some_and(|view| view.room_bytes() == 0);
                 if let Some(original) = original.filter(|_| sequence.is_none() && is_full) {
@@ -130,7 +131,7 @@ impl Master {
         else {
             return;
         };
-        let Some(record) = cx.state.cs(cs) else {
+        let Some(record) = cx.state.cluster().cs(cs) else {
             self.recovery.meet_unknown(asker.conn, cs, cx);
             let why = format!("CS#{cs} is not known to this cluster: create a new server with make-cs");
             return cx.refuse(asker, Status::NotFound, why);
@@ -192,8 +193,8 @@ impl Master {
             self.drop_shard(old, "replaced by a newer session", cx);
         }
         tracing::info!(cs = r.cs.0, shard = r.shard.0, addr = %r.addr, "cs_shard_registered");
-        let revoked = cx.state.revoked();
-        let silence_timeout_ms = cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32;
+        let revoked = cx.state.leases().revoked();
+        let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
         super::salvage::fence(asker.conn, r.cs, &self.registry, cx);
@@ -208,7 +209,7 @@ impl Master {
     /// A shard reports its journal position. If it was further before, this is an old copy and must not serve.
     fn journal_at(&mut self, asker: Asker, batches: u64, accepts_loss: bool, cx: &mut Context<'_>) {
         let Some((cs, shard)) = self.registry.shard_at(asker.conn) else { return };
-        let noted = cx.state.journal_batches(cs, shard);
+        let noted = cx.state.cluster().journal_batches(cs, shard);
         if let Err(why) = self.registry.journal_at(asker.conn, batches, noted, accepts_loss, cx.now()) {
             return turn_away(asker, Status::Exists, why, cx);
         }

@@ -11,7 +11,7 @@ use super::registry::CsRegistry;
 use super::sessions::Sessions;
 use super::waiting::{Deadline, Waiting};
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, State};
+use crate::state::{ChunkView, State, queries};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
@@ -131,7 +131,7 @@ impl Delegations {
             R::Posix(posix) => match posix.change {
                 PosixChange::Link { parent, .. } => (vec![parent], true),
                 PosixChange::SetImmutable { file, .. } => {
-                    (state.directories_of(file).chain([file]).collect(), true)
+                    (state.namespace().directories_of(file).chain([file]).collect(), true)
                 }
                 ref change => change
                     .as_rename(posix.client)
@@ -147,7 +147,10 @@ impl Delegations {
             return Vec::new();
         }
         let begun = self.delegating.values().map(|(directory, _)| *directory);
-        begun.filter(|begun| state.is_within(*begun, moved)).chain(state.delegated_within(moved)).collect()
+        begun
+            .filter(|begun| queries::is_within(state, *begun, moved))
+            .chain(queries::delegated_within(state, moved))
+            .collect()
     }
 
     /// The client other than the asker that holds a directory, or is about to get it; with the lease once there is one.
@@ -158,7 +161,8 @@ impl Delegations {
         sessions: &Sessions,
         state: &State,
     ) -> Option<(FileId, ClientId, Option<LeaseId>)> {
-        let stands = state.delegate_of(directory).map(|(client, lease)| (client, Some(lease)));
+        let stands =
+            queries::delegate_of(state.namespace(), directory).map(|(client, lease)| (client, Some(lease)));
         let begun =
             || self.delegating.values().find(|(of, _)| *of == directory).map(|(_, client)| (*client, None));
         let (client, lease) = stands.or_else(begun)?;
@@ -193,7 +197,10 @@ fn moved_by(request: &MdsRequest, state: &State) -> Vec<FileId> {
 
 /// Whether a rename waits to move the directory. A client that fills a tree must not keep it waiting for ever.
 pub fn is_about_to_move(directory: FileId, waiting: &Waiting, state: &State) -> bool {
-    waiting.parked().iter().any(|parked| state.is_within(directory, &moved_by(&parked.request, state)))
+    waiting
+        .parked()
+        .iter()
+        .any(|parked| queries::is_within(state, directory, &moved_by(&parked.request, state)))
 }
 
 /// Adds to the answer where the first chunks of the files lie.

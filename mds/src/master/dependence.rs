@@ -60,7 +60,7 @@ impl Dependence {
         }
         let others = || view.in_sync().filter(|cs| !all.contains(cs));
         let up = || others().filter(|cs| servers.liveness(*cs) == Liveness::Active);
-        let serving = up().filter(|cs| !servers.state.in_maintenance(*cs)).count();
+        let serving = up().filter(|cs| !servers.state.cluster().in_maintenance(*cs)).count();
         for (is_so, chunks) in [
             (others().next().is_none(), &mut self.last),
             (up().next().is_none(), &mut self.last_up),
@@ -82,8 +82,11 @@ impl Dependence {
         needs: &Needs<'_>,
         state: &State,
     ) -> usize {
-        let (base, record, _) = state.base_with(fragment).expect("a copy belongs to a base");
-        let Some(user) = state.users_of(base).next().and_then(|chunk| state.chunk(chunk)) else { return 1 };
+        let (base, record, _) = state.chunks().coded().base_with(fragment).expect("a copy belongs to a base");
+        let Some(user) = state.chunks().coded().users_of(base).next().and_then(|chunk| state.chunk(chunk))
+        else {
+            return 1;
+        };
         self.encodings.insert((record.encoding(), user.policy.domain));
         if needs.is_needed(on, fragment) {
             self.needed_bases.add(&user);
@@ -93,7 +96,7 @@ impl Dependence {
             self.undecodable.count += unreadable as u64;
             self.undecodable.example.get_or_insert(user.file);
         }
-        FRAGMENT_COUNTS_AS + state.weight_of(user.chunk) + unreadable / 16
+        FRAGMENT_COUNTS_AS + state.chunks().weight_of(user.chunk) + unreadable / 16
     }
 }
 
@@ -123,16 +126,16 @@ impl DependenceScans {
         };
         let (mut budget, needs) = (CHUNKS_AT_ONCE, Needs::new(servers));
         while let Some(&cs) = of.get(scan.at.0) {
-            for view in state.chunks_on(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
+            for view in state.chunks().on_server(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
                 if budget == 0 {
                     self.unfinished.push(Scan { tried_at: now, ..scan });
                     return None;
                 }
-                budget = budget.saturating_sub(state.weight_of(view.chunk));
+                budget = budget.saturating_sub(state.chunks().weight_of(view.chunk));
                 scan.found.add(&view, cs, of, servers);
                 scan.at.1 = view.chunk;
             }
-            for fragment in state.fragments_behind(cs, scan.at.2) {
+            for fragment in state.chunks().coded().fragments_behind(cs, scan.at.2) {
                 if budget == 0 {
                     self.unfinished.push(Scan { tried_at: now, ..scan });
                     return None;

@@ -9,7 +9,7 @@ use wire::{CsId, Feature};
 
 /// Servers repeat their reports, so only a change goes into the log.
 pub fn on_report(asker: Asker, cs: CsId, report: ServerDrives, cx: &mut Context<'_>) {
-    let known = cx.state.drives().of(cs);
+    let known = cx.state.cluster().drives().of(cs);
     let drives = report.merged_with(known);
     if known == Some(&drives) || !cx.state.level().has(Feature::DriveNames) {
         return cx.reply_cs(asker, &CsReply::Done);
@@ -18,6 +18,6 @@ pub fn on_report(asker: Asker, cs: CsId, report: ServerDrives, cx: &mut Context<
 }
 
 pub fn list(after: CsId, state: &State) -> MdsReply {
-    let page = state.drives().after(after).take(MAX_SERVERS_PER_PAGE);
+    let page = state.cluster().drives().after(after).take(MAX_SERVERS_PER_PAGE);
     MdsReply::Drives(page.map(|(cs, drives)| (cs, drives.clone())).collect())
 }

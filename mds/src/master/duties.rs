@@ -41,7 +41,7 @@ impl Master {
 
     fn slow_tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.now();
-        self.inventory.advance(cx.state.newest_chunk(), now);
+        self.inventory.advance(cx.state.chunks().newest(), now);
         self.leases.expire(&mut self.sessions, cx);
         for conn in self.registry.silent(now) {
             self.drop_shard(conn, "no heartbeat for too long", cx);
@@ -78,7 +78,7 @@ impl Master {
     /// Tells chunk servers a changed silence timeout: they have to use the same as this server, and send heartbeats
     /// often enough for it. (Clients are told with each KeepAlive.)
     fn keep_silence_timeout(&mut self, cx: &mut Context<'_>) {
-        let timeout_ms = cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32;
+        let timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         let timeout = Duration::from_millis(timeout_ms.into());
         if self.registry.silence_timeout == timeout {
             return;
@@ -135,9 +135,10 @@ impl Master {
     /// Writes changes of chunk servers to the event log.
     fn tell_changes(&mut self, cx: &mut Context<'_>) {
         let (now, offline_after) = (cx.now(), self.registry.servers(cx).offline_after());
-        let is_expected =
-            |(cs, r): &(CsId, &CsRecord)| !r.dropped && r.shards > 0 && !cx.state.in_maintenance(*cs);
-        let known: Vec<CsId> = cx.state.cs_list().filter(is_expected).map(|(cs, _)| cs).collect();
+        let is_expected = |(cs, r): &(CsId, &CsRecord)| {
+            !r.dropped && r.shards > 0 && !cx.state.cluster().in_maintenance(*cs)
+        };
+        let known: Vec<CsId> = cx.state.cluster().cs_list().filter(is_expected).map(|(cs, _)| cs).collect();
         let changes = self.registry.take_changes(known.into_iter(), now, offline_after);
         let is_new = now.since(self.since) < self.registry.grace;
         for change in changes {

@@ -6,7 +6,7 @@
 use super::registry::CsRegistry;
 use super::sets::leave_out;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, Internal, Reply};
+use crate::state::{ChunkView, Internal, Reply, queries};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
@@ -49,7 +49,8 @@ impl Forks {
 
     /// A chunk server has made its part of a fork, or can't.
     pub fn reported(&mut self, to: ChunkId, report: Report, cx: &mut Context<'_>) {
-        let (Some(begun), Some((_, missing))) = (self.0.get_mut(&to), cx.state.fork(to)) else {
+        let (Some(begun), Some((_, missing))) = (self.0.get_mut(&to), cx.state.chunks().forks().progress(to))
+        else {
             return report.propose(to, cx);
         };
         let has_failed = report.sequence.is_none();
@@ -89,7 +90,7 @@ impl Forks {
 
 /// Repeats requests for unfinished forks: servers may have been away, or connected to another master.
 pub fn repeat_forks(registry: &CsRegistry, cx: &mut Context<'_>) {
-    let forks: Vec<ChunkId> = cx.state.forks().collect();
+    let forks: Vec<ChunkId> = cx.state.chunks().forks().ids().collect();
     forks.into_iter().for_each(|to| ask_for_fork(to, registry, cx));
 }
 
@@ -98,7 +99,7 @@ pub fn ask_for_fork(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
     if registry.is_old_copy() {
         return;
     }
-    let Some((from, missing)) = cx.state.fork(to) else { return };
+    let Some((from, missing)) = cx.state.chunks().forks().progress(to) else { return };
     let Some(view) = cx.state.chunk(from) else { return };
     let command = CsCommand::Fork { set: registry.chunk_set(&view, cx.state), to };
     let asked = missing.iter().copied().chain(view.primary().filter(|cs| !missing.contains(cs)));
@@ -110,7 +111,7 @@ pub fn ask_for_fork(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
 /// Follows a Repair: tells the primary from which chunks its learner may take extents.
 pub fn tell_relatives(view: &ChunkView, conn: ConnId, cx: &mut Context<'_>) {
     let Some((primary, learner)) = view.primary().zip(view.with_role(Role::Learner).next()) else { return };
-    let relatives = cx.state.lenders(view.chunk, primary, learner);
+    let relatives = queries::lenders(cx.state, view.chunk, primary, learner);
     if !relatives.is_empty() {
         cx.command_cs(conn, &CsCommand::Relatives { chunk: view.chunk, epoch: view.epoch, relatives });
     }

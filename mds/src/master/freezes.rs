@@ -15,7 +15,7 @@ use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{
     Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, State,
-    changed_by,
+    changed_by, queries,
 };
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
@@ -144,8 +144,12 @@ impl Goal {
 
     fn obstacles(&self, state: &State) -> Vec<(FileId, LeaseRecord)> {
         match self {
-            Goal::Snapshot(new) => state.against_snapshot(new),
-            Goal::Rollback { file, .. } => state.leases_within(*file),
+            Goal::Snapshot(new) => {
+                queries::against_snapshot(state.namespace(), state.leases(), state.snapshots(), new)
+            }
+            Goal::Rollback { file, .. } => {
+                queries::leases_within(state.namespace(), state.leases(), state.snapshots(), *file)
+            }
         }
     }
 }
@@ -173,12 +177,15 @@ impl Attempt {
             Phase::Proposed { index } if state.applied() < *index => return false,
             Phase::Proposed { .. } => {
                 let Goal::Snapshot(new) = &self.goal else {
-                    return state.being_rolled_back().is_none_or(|rollback| rollback.file != self.goal.top());
+                    return state
+                        .snapshots()
+                        .being_rolled_back()
+                        .is_none_or(|rollback| rollback.file != self.goal.top());
                 };
-                if state.being_created() == Some(new) {
+                if state.snapshots().being_created() == Some(new) {
                     return false;
                 }
-                if state.snapshots_of(new.owner).iter().any(|taken| taken.id == new.id) {
+                if state.snapshots().of(new.owner).iter().any(|taken| taken.id == new.id) {
                     return true;
                 }
                 self.call_off(sessions, cx);
@@ -186,8 +193,9 @@ impl Attempt {
             Phase::Preparing if occasion == Occasion::Entry => return false,
             Phase::Preparing => return self.prepare(sessions, cx),
             Phase::Round { until, drained, awaited } => {
-                let is_ready =
-                    |file: &FileId| !state.leases_of_file(*file).iter().any(|l| self.goal.is_in_the_way(l));
+                let is_ready = |file: &FileId| {
+                    !state.namespace().leases_of_file(*file).iter().any(|l| self.goal.is_in_the_way(l))
+                };
                 while awaited.last().is_some_and(is_ready) {
                     awaited.pop();
                 }
@@ -209,7 +217,7 @@ impl Attempt {
     fn prepare(&mut self, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
         let (state, now) = (cx.state, cx.now());
         // Its time begins when it is its turn. That rollback may also be its own, begun under an earlier master.
-        if state.being_rolled_back().is_some() {
+        if state.snapshots().being_rolled_back().is_some() {
             if self.until != Timestamp(0) {
                 self.until = now.after(self.goal.timeout());
             }
@@ -217,22 +225,35 @@ impl Attempt {
         }
         let is_hopeless = match &self.goal {
             // An earlier master has begun it.
-            Goal::Snapshot(new) if state.being_created() == Some(new) => return false,
-            Goal::Snapshot(new) => state.check_new_snapshot(new).is_err(),
-            Goal::Rollback { file, to } => state.check_rollback(*file, *to).is_err(),
+            Goal::Snapshot(new) if state.snapshots().being_created() == Some(new) => return false,
+            Goal::Snapshot(new) => {
+                queries::check_new_snapshot(state.namespace(), state.snapshots(), new).is_err()
+            }
+            Goal::Rollback { file, to } => {
+                queries::check_rollback(state.namespace(), state.snapshots(), *file, *to).is_err()
+            }
         };
         if is_hopeless || now >= self.until {
             // The state has the last word, and says why it refuses.
             return matches!(self.goal, Goal::Snapshot(_)) || !self.commit(cx);
         }
         let is_rollback = matches!(self.goal, Goal::Rollback { .. });
-        if state.being_created().is_some() || is_rollback && state.locked_within(self.goal.top()).is_some() {
+        if state.snapshots().being_created().is_some()
+            || is_rollback
+                && queries::locked_within(
+                    state.namespace(),
+                    state.leases(),
+                    state.snapshots(),
+                    self.goal.top(),
+                )
+                .is_some()
+        {
             return false;
         }
         let obstacles = self.goal.obstacles(state);
         self.laggards.retain(|laggard| obstacles.iter().any(|(file, _)| file == laggard));
         let is_first = |(file, lease): &&(FileId, LeaseRecord)| {
-            state.delegate_of(*file).is_some()
+            queries::delegate_of(state.namespace(), *file).is_some()
                 || self.laggards.contains(file)
                 || sessions.is_unheard(lease.client, now)
                 || is_rollback && lease.mode == LeaseMode::Write
@@ -253,7 +274,7 @@ impl Attempt {
     fn conclude(&mut self, is_late: bool, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
         let obstacles = self.goal.obstacles(cx.state);
         if obstacles.is_empty() {
-            return cx.state.being_rolled_back().is_none() && self.commit(cx);
+            return cx.state.snapshots().being_rolled_back().is_none() && self.commit(cx);
         }
         if !is_late {
             self.ask(&obstacles, sessions, cx);
@@ -293,7 +314,7 @@ impl Attempt {
 
     fn ask(&mut self, obstacles: &[(FileId, LeaseRecord)], sessions: &Sessions, cx: &mut Context<'_>) {
         for &(file, LeaseRecord { id, client, .. }) in obstacles {
-            let note = if cx.state.delegate_of(file).is_some() {
+            let note = if queries::delegate_of(cx.state.namespace(), file).is_some() {
                 let subtree = sessions.conn_of(client).and_then(|conn| cx.net.sender(conn).subtree());
                 ClientNote::Recall {
                     directory: subtree.map_or(file, |subtree| subtree.shown(file)),
@@ -314,7 +335,12 @@ impl Attempt {
     /// Ends a round that has not led to the goal: the writers that have settled resume.
     fn call_off(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
         self.phase = Phase::Preparing;
-        for (file, lease) in cx.state.leases_within(self.goal.top()) {
+        for (file, lease) in queries::leases_within(
+            cx.state.namespace(),
+            cx.state.leases(),
+            cx.state.snapshots(),
+            self.goal.top(),
+        ) {
             if lease.settled && lease.mode == LeaseMode::Write {
                 sessions.tell(lease.client, &ClientNote::GoOn { file }, cx);
             }
@@ -325,8 +351,9 @@ impl Attempt {
 impl Freezes {
     /// The trees in which requests have to wait.
     fn barriers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (FileId, Barrier)> + 'a {
-        let copied = state.being_created().map(|new| (new.source, Barrier::Changes));
-        let merged = state.being_rolled_back().map(|rollback| (rollback.file, Barrier::Everything));
+        let copied = state.snapshots().being_created().map(|new| (new.source, Barrier::Changes));
+        let merged =
+            state.snapshots().being_rolled_back().map(|rollback| (rollback.file, Barrier::Everything));
         let all = self.attempts.iter().filter_map(Attempt::barrier).chain(copied).chain(merged);
         let all =
             all.filter(|(_, barrier)| *barrier == Barrier::Everything || !on(Sabotage::ChangesPassSnapshot));
@@ -355,11 +382,14 @@ impl Freezes {
     }
 
     fn is_step_due(&mut self, state: &State, now: Timestamp) -> bool {
-        if let Some(new) = state.being_created().filter(|new| new.id != self.steps_from.0) {
-            let has_paused = state.leases_within(new.source).iter().any(|(_, lease)| lease.settled);
+        if let Some(new) = state.snapshots().being_created().filter(|new| new.id != self.steps_from.0) {
+            let has_paused =
+                queries::leases_within(state.namespace(), state.leases(), state.snapshots(), new.source)
+                    .iter()
+                    .any(|(_, lease)| lease.settled);
             self.steps_from = (new.id, if has_paused { now.after(HEAD_START) } else { now });
         }
-        state.snapshots_need_step() && state.applied() >= self.step && now >= self.steps_from.1
+        queries::snapshots_need_step(state) && state.applied() >= self.step && now >= self.steps_from.1
     }
 
     /// The tree whose snapshot or rollback the request has to wait for.
@@ -377,11 +407,17 @@ impl Freezes {
             _ => None,
         };
         // Their holders have to finish their work, and the snapshot's first entry copies them.
-        changed.retain(|file| state.leases_of_file(*file).iter().all(|lease| lease.mode != LeaseMode::Write));
+        changed.retain(|file| {
+            state.namespace().leases_of_file(*file).iter().all(|lease| lease.mode != LeaseMode::Write)
+        });
         let barrier = self.barriers(state).find(|&(top, barrier)| {
             let opened = opened.filter(|_| barrier >= Barrier::Opens);
-            changed.iter().copied().chain(opened).any(|file| state.is_live_within(file, top))
-                || barrier == Barrier::Everything && state.reaches_into(request, top)
+            changed
+                .iter()
+                .copied()
+                .chain(opened)
+                .any(|file| queries::is_live_within(state.namespace(), state.snapshots(), file, top))
+                || barrier == Barrier::Everything && queries::reaches_into(state, request, top)
         });
         barrier.map(|(top, _)| top)
     }
@@ -394,8 +430,9 @@ impl Freezes {
     /// Whether a directory must not be delegated: its holder would keep an attempt waiting, or acknowledge the removal of a
     /// file that has snapshots.
     pub fn forbids_delegation(&self, directory: FileId, state: &State) -> bool {
-        self.attempts.iter().any(|attempt| state.is_live_within(directory, attempt.goal.top()))
-            || state.has_view(directory)
+        self.attempts.iter().any(|attempt| {
+            queries::is_live_within(state.namespace(), state.snapshots(), directory, attempt.goal.top())
+        }) || queries::has_view(state, directory)
     }
 
     /// The files and directories that attempts are about.
@@ -511,9 +548,9 @@ impl Master {
 
     pub(super) fn query_snapshots(&self, request: &SnapshotRequest, state: &State) -> MdsReply {
         let &SnapshotRequest::Unshared { root, from } = request else {
-            return state.query_snapshots(request).unwrap_or_else(MdsReply::from);
+            return queries::query_snapshots(state, request).unwrap_or_else(MdsReply::from);
         };
-        state.unshared_chunks(root, from).map_or_else(MdsReply::from, |(views, next)| {
+        queries::unshared_chunks(state, root, from).map_or_else(MdsReply::from, |(views, next)| {
             let chunks = views.iter().map(|view| view.to_map(&|cs, chunk| self.registry.addr_of(cs, chunk)));
             MdsReply::Snapshot(Box::new(SnapshotReply::Unshared { chunks: chunks.collect(), next }))
         })

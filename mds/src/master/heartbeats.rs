@@ -51,12 +51,12 @@ pub fn of_server(
 
 fn settings(certificate: Option<Box<Certificate>>, cx: &Context<'_>) -> CsReply {
     CsReply::Settings {
-        scrub_period_s: cx.state.config_number(config::SCRUB_PERIOD_HOURS) * 3600,
-        copy_bytes_per_s: cx.state.config_number(config::COPY_RATE_MB) << 20,
+        scrub_period_s: cx.state.cluster().config_number(config::SCRUB_PERIOD_HOURS) * 3600,
+        copy_bytes_per_s: cx.state.cluster().config_number(config::COPY_RATE_MB) << 20,
         encrypt: cx.encrypts(),
-        taken_out: cx.state.taken_out().into_iter().collect(),
+        taken_out: cx.state.cluster().nodes().taken_out().into_iter().collect(),
         certificate,
         mds: cx.mds_addrs(),
-        lease_timeout_ms: cx.state.config_number(config::LEASE_TIMEOUT_MS) as u32,
+        lease_timeout_ms: cx.state.cluster().config_number(config::LEASE_TIMEOUT_MS) as u32,
     }
 }

@@ -86,9 +86,9 @@ impl Inventory {
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
-        let known = |r: &&ChunkReport| cx.state.has_chunk(r.chunk);
+        let known = |r: &&ChunkReport| cx.state.chunks().contains(r.chunk);
         self.reported.extend(chunks.iter().filter(known).map(|r| r.chunk.0));
-        let strays = cx.state.strays(cs, chunks);
+        let strays = cx.state.chunks().strays(cs, chunks);
         if strays.is_empty() || registry.is_old_copy() {
             return cx.reply_cs(asker, &CsReply::Done);
         }
@@ -108,7 +108,7 @@ impl Inventory {
         }
         self.journals_at = now.after(NOTE_JOURNALS);
         let changed = |(cs, shard, batches): &(CsId, ShardIndex, u64)| {
-            cx.state.journal_batches(*cs, *shard) != *batches
+            cx.state.cluster().journal_batches(*cs, *shard) != *batches
         };
         let journals: Vec<_> = registry.journals().filter(changed).collect();
         if !journals.is_empty() {
@@ -123,9 +123,10 @@ impl Inventory {
             return;
         }
         self.deletes_at = now.after(REPEAT_DELETES);
-        let servers: Vec<CsId> = cx.state.cs_list().map(|(cs, _)| cs).collect();
+        let servers: Vec<CsId> = cx.state.cluster().cs_list().map(|(cs, _)| cs).collect();
         for cs in servers {
-            let chunks: Vec<ChunkId> = cx.state.pending_deletes(cs).take(CHUNKS_PER_COMMAND).collect();
+            let chunks: Vec<ChunkId> =
+                cx.state.chunks().deletions().on_server(cs).take(CHUNKS_PER_COMMAND).collect();
             archive.repeat_deletion(cs, chunks, registry, cx);
         }
     }
@@ -134,7 +135,7 @@ impl Inventory {
 /// Chunks newer than this state show that it is an old copy, e.g. from a backup. Checked as soon as a report arrives,
 /// because until then their ids could be given to new chunks.
 fn look_for_newer(cs: CsId, chunks: &[ChunkReport], registry: &mut CsRegistry, cx: &mut Context<'_>) {
-    if let Some(newer) = chunks.iter().find(|r| cx.state.is_behind(r))
+    if let Some(newer) = chunks.iter().find(|r| cx.state.chunks().is_behind(r))
         && registry.found_ahead(cs)
     {
         let message = format!(

@@ -20,7 +20,7 @@ pub struct Leases {
 impl Leases {
     /// Ends the sessions and the revoked leases whose time is over.
     pub fn expire(&mut self, sessions: &mut Sessions, cx: &mut Context<'_>) {
-        let timeout = Duration::from_millis(cx.state.config_number(config::LEASE_TIMEOUT_MS));
+        let timeout = Duration::from_millis(cx.state.cluster().config_number(config::LEASE_TIMEOUT_MS));
         let expired = sessions.take_expired(cx.now(), timeout);
         if !expired.is_empty() {
             let op = Internal::ExpireClients { clients: expired.clone() };
@@ -29,7 +29,7 @@ impl Leases {
             }
         }
         let believed_timeout = sessions.believed_timeout(timeout);
-        if believed_timeout < cx.state.believed_timeout() {
+        if believed_timeout < cx.state.cluster().believed_timeout() {
             cx.propose_own(Internal::BelievedTimeout { timeout_ms: believed_timeout.as_millis() as u64 });
         }
         self.end_revoked(believed_timeout, cx);
@@ -41,7 +41,7 @@ impl Leases {
         let now = cx.now();
         let mut since = std::mem::take(&mut self.revoking_since);
         self.revoking_since =
-            cx.state.revoking().map(|lease| (lease, since.remove(&lease).unwrap_or(now))).collect();
+            cx.state.leases().revoking().map(|lease| (lease, since.remove(&lease).unwrap_or(now))).collect();
         let over = self.revoking_since.iter().filter(|(_, since)| now.since(**since) > timeout);
         let leases: Vec<LeaseId> = over.map(|(lease, _)| *lease).collect();
         if !leases.is_empty() {
@@ -66,7 +66,7 @@ pub fn revoke(
     cx.command_all(&mut registry.conns(), &command);
     let mut by_client: SortedMap<ClientId, Vec<LeaseId>> = SortedMap::new();
     // One whose session has ended asks for its leases again, and keeps the files that nobody else has written to.
-    for (lease, client) in leases.iter().filter(|(_, client)| cx.state.session_exists(*client)) {
+    for (lease, client) in leases.iter().filter(|(_, client)| cx.state.leases().session_exists(*client)) {
         by_client.entry(*client).or_default().push(*lease);
     }
     for (client, leases) in by_client {
@@ -76,8 +76,8 @@ pub fn revoke(
 
 /// Tells clients the new timeout: going by the old one they could lose their sessions, and their open files.
 pub fn tell_lease_timeout(sessions: &mut Sessions, cx: &mut Context<'_>) {
-    let clients = sessions.begin_anew(cx.now(), cx.state.believed_timeout());
-    let timeout_ms = cx.state.config_number(config::LEASE_TIMEOUT_MS) as u32;
+    let clients = sessions.begin_anew(cx.now(), cx.state.cluster().believed_timeout());
+    let timeout_ms = cx.state.cluster().config_number(config::LEASE_TIMEOUT_MS) as u32;
     for client in clients {
         sessions.tell(client, &ClientNote::LeaseTimeout { timeout_ms }, cx);
     }
@@ -85,7 +85,7 @@ pub fn tell_lease_timeout(sessions: &mut Sessions, cx: &mut Context<'_>) {
 
 /// A KeepAlive's answer lets the client trust its session for another timeout: it must know the current one.
 pub fn tell_unheard_timeout(client: ClientId, conn: ConnId, sessions: &mut Sessions, cx: &mut Context<'_>) {
-    let timeout_ms = cx.state.config_number(config::LEASE_TIMEOUT_MS) as u32;
+    let timeout_ms = cx.state.cluster().config_number(config::LEASE_TIMEOUT_MS) as u32;
     let timeout = Duration::from_millis(timeout_ms.into());
     if sessions.must_hear_timeout(client, conn, timeout) {
         sessions.tell(client, &ClientNote::LeaseTimeout { timeout_ms }, cx);

@@ -29,7 +29,7 @@ impl LicenseWatch {
 
     fn judge(&self, servers: Servers<'_>, wall_ms: u64) -> LicenseInfo {
         let used_bytes = servers.fs_stat().used_bytes;
-        let license = servers.state.license().cloned();
+        let license = servers.state.cluster().license().cloned();
         // The status of another license says nothing of this one.
         let before = if self.held.0 == license { self.status } else { LicenseStatus::Free };
         let status = license
@@ -49,15 +49,15 @@ impl LicenseWatch {
 
     /// Updates the status of the licence, and logs when it gets worse or recovers.
     pub fn watch(&mut self, servers: Servers<'_>, cx: &mut Context<'_>) {
-        let mut status = match cx.state.license() {
+        let mut status = match cx.state.cluster().license() {
             None => LicenseStatus::Free,
             Some(_) => self.judge(servers, cx.wall_ms()).status,
         };
         let now = cx.now();
         let (held, at) = &self.held;
         if status != LicenseStatus::Expired {
-            self.held = (cx.state.license().cloned(), now);
-        } else if held.as_ref() == cx.state.license() && now.since(*at) < CLOCK_DOUBTED {
+            self.held = (cx.state.cluster().license().cloned(), now);
+        } else if held.as_ref() == cx.state.cluster().license() && now.since(*at) < CLOCK_DOUBTED {
             status = LicenseStatus::Graced;
         }
         let before = std::mem::replace(&mut self.status, status);

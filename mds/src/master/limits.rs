@@ -7,7 +7,7 @@
 use super::sessions::Sessions;
 use super::tree_sizes::TreeSizes;
 use crate::server::{Asker, Context};
-use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree};
+use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree, queries};
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub struct Growth {
 
 /// Whether a limit or quota holds for what is created in a directory.
 pub fn restrains(state: &State, directory: FileId) -> bool {
-    let is_set = |name| state.property_number(directory, name).is_some_and(|limit| limit > 0);
+    let is_set = |name| state.namespace().property_number(directory, name).is_some_and(|limit| limit > 0);
     is_set(IOPS_LIMIT) || is_set(BANDWIDTH_LIMIT) || has_quota(state, directory)
 }
 
@@ -57,7 +57,8 @@ pub fn has_quota(state: &State, file: FileId) -> bool {
 fn trees_of(request: &MdsRequest, state: &State) -> Vec<Tree> {
     let moved = |file: FileId, to: FileId| {
         let is_new = |quota: Quota| state.quotas_over(file).all(|over| over != quota);
-        (state.is_directory(file) && state.quotas_over(to).any(is_new)).then_some(Tree::Moved(file))
+        (state.namespace().is_directory(file) && state.quotas_over(to).any(is_new))
+            .then_some(Tree::Moved(file))
     };
     let restored = |file, to| match has_quota(state, file) {
         true => vec![Tree::Contents(to), Tree::Files(to), Tree::Files(file)],
@@ -71,7 +72,10 @@ fn trees_of(request: &MdsRequest, state: &State) -> Vec<Tree> {
             let differ = !state.quotas_over(*from_parent).eq(state.quotas_over(*to_parent));
             let enters =
                 has_quota(state, *to_parent) || matches!(request, MdsRequest::Rename { exchange: true, .. });
-            files.filter(|file| differ && enters && state.is_directory(*file)).map(Tree::Moved).collect()
+            files
+                .filter(|file| differ && enters && state.namespace().is_directory(*file))
+                .map(Tree::Moved)
+                .collect()
         }
         MdsRequest::Posix(request) => {
             request.change.as_rename(request.client).map_or_else(Vec::new, |rename| trees_of(&rename, state))
@@ -114,7 +118,7 @@ fn grow_within(
 impl LimitWatch {
     /// Returns false while the request has to wait, because a large tree is being measured for it.
     pub fn measure(&mut self, request: &MdsRequest, state: &State, now: Timestamp) -> bool {
-        let trees = if state.has_quotas() { trees_of(request, state) } else { Vec::new() };
+        let trees = if state.quotas().is_any_set() { trees_of(request, state) } else { Vec::new() };
         self.sizes.measure(&trees, state, now)
     }
 
@@ -133,11 +137,11 @@ impl LimitWatch {
     }
 
     pub fn limits_of(&self, file: FileId, state: &State) -> Limits {
-        let rate = |limit, burst| match state.property_number(file, limit).unwrap_or(0) {
+        let rate = |limit, burst| match state.namespace().property_number(file, limit).unwrap_or(0) {
             0 => Rate::default(),
-            per_s => Rate { per_s, burst: state.property_number(file, burst).unwrap_or(0) },
+            per_s => Rate { per_s, burst: state.namespace().property_number(file, burst).unwrap_or(0) },
         };
-        let footprint = state.footprint(file);
+        let footprint = queries::footprint(state.namespace(), file);
         let max_size = self.room(file, state).map(|room| footprint.bytes().saturating_add(room));
         Limits {
             operations: rate(IOPS_LIMIT, IOPS_BURST),
@@ -155,7 +159,7 @@ impl LimitWatch {
                     let chunk_bytes = state.attr(*file).map_or(0, |attr| u64::from(attr.chunk_bytes));
                     let last =
                         placements.iter().map(|placement| u64::from(placement.index)).max().unwrap_or(0);
-                    let before = state.footprint(*file);
+                    let before = queries::footprint(state.namespace(), *file);
                     let after = Footprint {
                         size_bytes: before.size_bytes.max(last * chunk_bytes + BLOCK_BYTES as u64),
                         chunks_bytes: before.chunks_bytes + placements.len() as u64 * chunk_bytes,
@@ -163,9 +167,9 @@ impl LimitWatch {
                     after.bytes() - before.bytes()
                 })
             }
-            Op::Clone { file, parent, .. } if !state.is_directory(*file) => {
+            Op::Clone { file, parent, .. } if !state.namespace().is_directory(*file) => {
                 self.fit(*parent, None, state, || self.sizes.bytes(Tree::Contents(*file), state))?;
-                self.fit_live(*parent, state, || state.footprint(*file).bytes())
+                self.fit_live(*parent, state, || queries::footprint(state.namespace(), *file).bytes())
             }
             Op::Rename { from_parent, from_name, to_parent, to_name, exchange, .. }
                 if from_parent != to_parent =>
@@ -177,7 +181,8 @@ impl LimitWatch {
                 };
                 let (moved, other) = (|| bytes(from_parent, from_name), || bytes(to_parent, to_name));
                 // A file that is replaced goes on counting in the trash.
-                let is_freed = || *exchange || state.property_number(*to_parent, TRASH).unwrap_or(0) == 0;
+                let is_freed =
+                    || *exchange || state.namespace().property_number(*to_parent, TRASH).unwrap_or(0) == 0;
                 let added = || moved().saturating_sub(if is_freed() { other() } else { 0 });
                 let there = self.fit(*to_parent, Some(*from_parent), state, added)?;
                 if !exchange || there.is_some() {
@@ -206,7 +211,7 @@ impl LimitWatch {
         match *change {
             // The charge moves here when the other names are removed.
             PosixChange::Link { file, parent, .. } => {
-                self.fit(parent, Some(file), state, || state.footprint(file).bytes())
+                self.fit(parent, Some(file), state, || queries::footprint(state.namespace(), file).bytes())
             }
             PosixChange::CreateUnnamed { parent, .. } if restrains(state, parent) => {
                 let detail = "a file without a name would have no quota and no limits".into();
@@ -221,7 +226,7 @@ impl LimitWatch {
                 let within = |file| {
                     state.map(file, first as u32, count).map_or(0, |views| views.len() as u64 * chunk_bytes)
                 };
-                let before = state.footprint(to);
+                let before = queries::footprint(state.namespace(), to);
                 let chunks_bytes = before.chunks_bytes - within(to) + within(from);
                 Footprint { size_bytes: before.size_bytes.max(end), chunks_bytes }
                     .bytes()
@@ -287,7 +292,7 @@ impl LimitWatch {
             match effect {
                 Effect::LimitsChanged { below } => {
                     self.has_changed = true;
-                    for (client, files) in state.leased_below(*below) {
+                    for (client, files) in queries::leased_below(state, *below) {
                         sessions.conn_of(client).into_iter().for_each(|conn| self.tell(conn, &files, cx));
                     }
                 }
@@ -295,11 +300,12 @@ impl LimitWatch {
                 _ => {}
             }
         }
-        if std::mem::replace(&mut self.releases, state.quota_releases()) != self.releases {
+        if std::mem::replace(&mut self.releases, state.quotas().releases()) != self.releases {
             let mut files: Vec<FileId> = self.bounded.keys().copied().collect();
             files.sort_unstable();
             for file in files {
-                let conn = self.bounded.remove(&file).filter(|_| !state.leases_of_file(file).is_empty());
+                let conn =
+                    self.bounded.remove(&file).filter(|_| !state.namespace().leases_of_file(file).is_empty());
                 conn.into_iter().for_each(|conn| self.tell(conn, &[file], cx));
             }
         }
@@ -316,7 +322,7 @@ impl LimitWatch {
     /// Sends the limits of these files, unless the cluster has none.
     pub fn tell(&mut self, conn: ConnId, files: &[FileId], cx: &mut Context<'_>) {
         let state = cx.state;
-        if !self.has_changed && !state.has_properties() {
+        if !self.has_changed && state.namespace().properties().is_empty() {
             return;
         }
         for files in files.chunks(MAX_FILES) {
@@ -330,7 +336,9 @@ impl LimitWatch {
         for &file in files {
             let limits = self.limits_of(file, state);
             match limits.max_size {
-                Some(_) if !state.leases_of_file(file).is_empty() => self.bounded.insert(file, conn),
+                Some(_) if !state.namespace().leases_of_file(file).is_empty() => {
+                    self.bounded.insert(file, conn)
+                }
                 _ => self.bounded.remove(&file),
             };
             told.push((file, limits));
@@ -356,7 +364,7 @@ impl LimitWatch {
         }
         // Whatever this master knows of: the last limit may have been removed under another one.
         self.send(asker.conn, &files.iter().map(|(file, _)| *file).collect::<Vec<_>>(), cx);
-        if state.session_exists(client) {
+        if state.leases().session_exists(client) {
             files.truncate(BUSIEST_FILES);
             self.reports.insert(client, (cx.now(), files));
         }
@@ -365,8 +373,12 @@ impl LimitWatch {
 
     /// Per second, if it is among the busiest files of a client that has it open.
     pub fn load_of(&self, file: FileId, cx: &Context<'_>) -> Option<FileCounts> {
-        let reports =
-            cx.state.leases_of_file(file).iter().filter_map(|lease| self.reports.get(&lease.client));
+        let reports = cx
+            .state
+            .namespace()
+            .leases_of_file(file)
+            .iter()
+            .filter_map(|lease| self.reports.get(&lease.client));
         let current =
             reports.filter(|(at, _)| cx.now().since(*at) < REPORT_LASTS).flat_map(|(_, files)| files);
         current.filter(|(of, _)| *of == file).map(|(_, counts)| *counts).max_by_key(FileCounts::weight)
@@ -384,7 +396,8 @@ impl LimitWatch {
             && let Some(at) = (0..all.len()).max_by_key(|at| (all[*at].2.weight(), all[*at].1))
         {
             let (client, file, per_s) = all.swap_remove(at);
-            let (path, host) = (state.path_of(file), state.host_of(client).unwrap_or_default().into());
+            let (path, host) =
+                (state.path_of(file), state.leases().host_of(client).unwrap_or_default().into());
             busiest.push(BusyFile { file, path, client, host, per_s, limits: self.limits_of(file, state) });
         }
         MdsReply::Usage(Box::new(UsageReply::BusiestFiles(busiest)))

@@ -4,7 +4,7 @@
 use super::Master;
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context};
-use crate::state::{Command, Obstacle};
+use crate::state::{Command, Obstacle, queries};
 use std::time::Duration;
 use wire::mds_api::{ClientNote, Holding, LockRequest, MdsRequest};
 
@@ -27,7 +27,8 @@ impl Master {
             _ => None,
         };
         if let Some((file, wanted)) = wanted.filter(|_| !deadline.is_over(cx.now()))
-            && let Some(Obstacle::Delegations(holders)) = cx.state.obstacle(client, file, wanted)
+            && let Some(Obstacle::Delegations(holders)) =
+                cx.state.leases().holdings().obstacle(client, file, wanted)
         {
             for holder in holders {
                 self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
@@ -36,11 +37,14 @@ impl Master {
             return self.waiting.park(asker, request, deadline, RECALL_WITHIN, Some(file), cx);
         }
         if let LockRequest::Set { file, holding, .. } = &*request {
-            if cx.refuses(asker, cx.state.may_hold(client, *file, holding)) {
+            if cx.refuses(
+                asker,
+                queries::may_hold(cx.state.namespace(), cx.state.leases(), client, *file, holding),
+            ) {
                 return;
             }
             // A host that has locks already must be able to give them up.
-            if self.quorum.disks_are_full(cx) && !cx.state.has_holding(client, *file) {
+            if self.quorum.disks_are_full(cx) && !cx.state.leases().holdings().has_holding(client, *file) {
                 return self.refuse_as_full(asker, cx);
             }
         }

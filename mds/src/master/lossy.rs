@@ -28,7 +28,7 @@ impl LossyChunks {
             return;
         }
         for _ in 0..CHUNKS_AT_ONCE {
-            let Some(chunk) = state.lossy_chunk_from(self.next) else {
+            let Some(chunk) = state.chunks().losses().lossy_chunk_from(self.next) else {
                 return *self = LossyChunks { next: ChunkId(0), due: cx.now().after(PAUSE) };
             };
             self.next = ChunkId(chunk.0 + 1);
@@ -36,7 +36,7 @@ impl LossyChunks {
                 && view.with_role(Role::Learner).next().is_none()
                 && let Some(conn) = view.primary().and_then(|cs| registry.conn_for(cs, chunk))
             {
-                let known = state.gone_blocks(chunk).collect();
+                let known = state.chunks().losses().of(chunk).collect();
                 cx.command_cs(conn, &CsCommand::ListLost { chunk, epoch: view.epoch, known });
             }
         }

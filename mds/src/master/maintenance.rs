@@ -56,23 +56,24 @@ impl Evacuations {
         cx: &mut Context<'_>,
     ) {
         let state = servers.state;
-        for ended in
-            self.servers.extract_if(.., |server| !state.maintenance().iter().any(|host| server.is_of(host)))
+        for ended in self
+            .servers
+            .extract_if(.., |server| !state.cluster().maintenance().iter().any(|host| server.is_of(host)))
         {
             repair.look_at_server(ended.cs, state);
             repair.scan_anew(state); // Chunks without a place may have one there.
         }
-        if state.maintenance().is_empty() {
+        if state.cluster().maintenance().is_empty() {
             return;
         }
         if servers.now >= self.retry_at {
             let now_ms = cx.wall_ms();
-            let expired = state.maintenance().iter().find(|host| host.until_ms <= now_ms);
+            let expired = state.cluster().maintenance().iter().find(|host| host.until_ms <= now_ms);
             if let Some(Maintenance { host, until_ms, .. }) = expired {
                 cx.propose_own(Internal::EndMaintenance { host: host.clone(), until_ms: *until_ms });
                 self.retry_at = servers.now.after(RETRY_AFTER);
-            } else if state.mds_in_maintenance(cx.me)
-                && cx.consensus.hand_over(|id| !state.mds_in_maintenance(id))
+            } else if state.cluster().mds_in_maintenance(cx.me)
+                && cx.consensus.hand_over(|id| !state.cluster().mds_in_maintenance(id))
             {
                 // The replicas are left to the next master: clients need one when their sets change.
                 self.retry_at = servers.now.after(RETRY_AFTER);
@@ -82,11 +83,14 @@ impl Evacuations {
         if servers.registry.in_grace(servers.now) {
             return;
         }
-        for (cs, until_ms) in
-            state.maintenance().iter().flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms)))
+        for (cs, until_ms) in state
+            .cluster()
+            .maintenance()
+            .iter()
+            .flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms)))
         {
             if self.servers.iter().all(|server| server.cs != cs) {
-                let left = state.replica_count(cs) - state.fragment_count(cs);
+                let left = state.chunks().replica_count(cs) - state.chunks().coded().fragment_count(cs);
                 self.servers.push(Evacuation {
                     cs,
                     until_ms,
@@ -102,7 +106,7 @@ impl Evacuations {
             && server.check_more(servers, repair)
         {
             let note = ClientNote::Evacuated { cs: server.cs };
-            state.clients().iter().for_each(|client| sessions.tell(client.client, &note, cx));
+            state.leases().clients().iter().for_each(|client| sessions.tell(client.client, &note, cx));
         }
     }
 
@@ -129,7 +133,13 @@ impl Evacuations {
     ) -> Result<bool, Refusal> {
         match request {
             MaintenanceRequest::List => {
-                let hosts = servers.state.maintenance().iter().map(|host| self.progress(host, cx)).collect();
+                let hosts = servers
+                    .state
+                    .cluster()
+                    .maintenance()
+                    .iter()
+                    .map(|host| self.progress(host, cx))
+                    .collect();
                 cx.reply(asker, &MdsReply::Maintenance(hosts));
             }
             MaintenanceRequest::Check { host, mds } => {
@@ -161,7 +171,8 @@ impl Evacuations {
             }
             MaintenanceRequest::Stop { host, force } => {
                 let Maintenance { host, cs, until_ms, .. } = find_in_maintenance(host, servers)?;
-                let is_expected = |cs: CsId| servers.state.cs(cs).is_some_and(|record| !record.dropped);
+                let is_expected =
+                    |cs: CsId| servers.state.cluster().cs(cs).is_some_and(|record| !record.dropped);
                 let down =
                     cs.iter().find(|cs| is_expected(**cs) && servers.liveness(**cs) != Liveness::Active);
                 if let Some(cs) = down.filter(|_| !force) {
@@ -186,8 +197,9 @@ impl Evacuations {
         let mut risks = Vec::new();
         risks.extend((needed > 0).then(|| format!("{} can't do without it", plural(needed, "chunk"))));
         risks.extend((host.until_ms > 0).then(|| quorum_risk(host, cx)).flatten());
-        let may_follow = |id: MdsId| !cx.state.mds_in_maintenance(id) && cx.votes(id) && cx.hears(id);
-        let hands_over = stays_master && cx.state.mds_list().any(|(id, _)| may_follow(id));
+        let may_follow =
+            |id: MdsId| !cx.state.cluster().mds_in_maintenance(id) && cx.votes(id) && cx.hears(id);
+        let hands_over = stays_master && cx.state.cluster().mds_list().any(|(id, _)| may_follow(id));
         let is_done = |cs| of(cs).is_some_and(|server| server.after.is_none());
         HostMaintenance {
             host: host.host.clone(),
@@ -199,7 +211,10 @@ impl Evacuations {
                 .cs
                 .iter()
                 .map(|cs| {
-                    of(cs).map_or(cx.state.replica_count(*cs) - cx.state.fragment_count(*cs), |s| s.left)
+                    of(cs).map_or(
+                        cx.state.chunks().replica_count(*cs) - cx.state.chunks().coded().fragment_count(*cs),
+                        |s| s.left,
+                    )
                 })
                 .sum(),
             risks,
@@ -216,8 +231,8 @@ impl Evacuation {
     fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair) -> bool {
         let state = servers.state;
         let is_up = |cs| servers.liveness(cs) == Liveness::Active;
-        let chunks = state.chunks_on(self.cs, self.after.expect("it is not finished"));
-        let chunks = state.within_budget(chunks, CHECKED_PER_TICK);
+        let chunks = state.chunks().on_server(self.cs, self.after.expect("it is not finished"));
+        let chunks = state.chunks().within_budget(chunks, CHECKED_PER_TICK);
         for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {
             if evacuation(&view, state, &is_up).is_some() {
                 repair.look_at(view.chunk, state);
@@ -226,7 +241,8 @@ impl Evacuation {
             self.needed += u64::from(view.in_sync().any(|cs| cs == self.cs));
             (self.after, self.left) = (Some(view.chunk), self.left.saturating_sub(1));
         }
-        let has_more = self.after.is_some_and(|after| state.chunks_on(self.cs, after).next().is_some());
+        let has_more =
+            self.after.is_some_and(|after| state.chunks().on_server(self.cs, after).next().is_some());
         if has_more || !self.check_fragments(servers) {
             return false;
         }
@@ -237,9 +253,9 @@ impl Evacuation {
     /// Fragments stay where they are, and are only counted. True at the end.
     fn check_fragments(&mut self, servers: Servers<'_>) -> bool {
         let (state, needs) = (servers.state, Needs::new(servers));
-        let mut fragments = state.fragments_behind(self.cs, self.fragments_after);
+        let mut fragments = state.chunks().coded().fragments_behind(self.cs, self.fragments_after);
         for fragment in fragments.by_ref().take(FRAGMENTS_PER_TICK) {
-            for host in state.maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
+            for host in state.cluster().maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
                 self.needed += needs.unreadable_without(self.cs, fragment, &host.cs).count() as u64;
             }
             self.fragments_after = fragment;
@@ -283,7 +299,7 @@ pub(super) fn find_host(
     let state = servers.state;
     let ip: Option<IpAddr> = named.parse().ok();
     let ip_of = |cs| servers.registry.addr_for(cs, ChunkId(0)).map(|addr| addr.ip());
-    let all = || state.cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
+    let all = || state.cluster().cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
     let is_named = |cs, name: &str| name.eq_ignore_ascii_case(named) || ip.is_some() && ip_of(cs) == ip;
     let mut identities =
         all().filter(|(cs, record)| is_named(*cs, &record.host)).map(|(_, record)| record.host_id);
@@ -295,15 +311,18 @@ pub(super) fn find_host(
     let is_there = |cs, host_id| Some(host_id) == identity || ip.is_some() && ip_of(cs) == ip;
     let cs: Vec<CsId> =
         all().filter(|(cs, record)| is_there(*cs, record.host_id)).map(|(cs, _)| cs).collect();
-    if let Some(unknown) = more_mds.iter().find(|id| state.mds_list().all(|(known, _)| known != **id)) {
+    if let Some(unknown) =
+        more_mds.iter().find(|id| state.cluster().mds_list().all(|(known, _)| known != **id))
+    {
         return invalid(no_such_mds(*unknown));
     }
     let has_ip = |other: IpAddr| Some(other) == ip || cs.iter().any(|cs| ip_of(*cs) == Some(other));
-    let mds = state.mds_list().filter(|(id, record)| more_mds.contains(id) || has_ip(record.addr.ip()));
+    let mds =
+        state.cluster().mds_list().filter(|(id, record)| more_mds.contains(id) || has_ip(record.addr.ip()));
     let mut host = Maintenance { host: named.into(), mds: mds.map(|(id, _)| id).collect(), cs, until_ms: 0 };
     // While the host is down, a new master does not know its addresses.
     if let Some(earlier) =
-        state.maintenance().iter().find(|m| m.host == named || m.shares_a_server_with(&host))
+        state.cluster().maintenance().iter().find(|m| m.host == named || m.shares_a_server_with(&host))
     {
         host.cs.extend(earlier.cs.iter().filter(|cs| !host.cs.contains(cs)).collect::<Vec<_>>());
         host.mds.extend(earlier.mds.iter().filter(|id| !host.mds.contains(id)).collect::<Vec<_>>());
@@ -316,7 +335,7 @@ pub(super) fn find_host(
 }
 
 fn find_in_maintenance<'a>(named: &str, servers: Servers<'a>) -> Result<&'a Maintenance, Refusal> {
-    let all = servers.state.maintenance();
+    let all = servers.state.cluster().maintenance();
     if let Some(host) = all.iter().find(|host| host.host == named) {
         return Ok(host);
     }
@@ -326,8 +345,9 @@ fn find_in_maintenance<'a>(named: &str, servers: Servers<'a>) -> Result<&'a Main
 }
 
 fn quorum_risk(host: &Maintenance, cx: &Context<'_>) -> Option<String> {
-    let voters = || cx.state.mds_list().map(|(id, _)| id).filter(|id| cx.votes(*id));
-    let remains = |id: &MdsId| !host.mds.contains(id) && !cx.state.mds_in_maintenance(*id) && cx.hears(*id);
+    let voters = || cx.state.cluster().mds_list().map(|(id, _)| id).filter(|id| cx.votes(*id));
+    let remains =
+        |id: &MdsId| !host.mds.contains(id) && !cx.state.cluster().mds_in_maintenance(*id) && cx.hears(*id);
     let (all, left) = (voters().count(), voters().filter(remains).count());
     (2 * left <= all).then(|| format!("the metadata servers would have no quorum ({left} of {all} remain)"))
 }

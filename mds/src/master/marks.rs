@@ -1,19 +1,20 @@
 //! Lists marks, and removes those that somebody accepts.
 
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, MARK_XATTR, Op, Refusal, State};
+use crate::state::{Command, Internal, MARK_XATTR, Op, Refusal, State, queries};
 use shards::plural;
 use wire::mds_api::{MARKS_PER_PAGE, MarkRequest, MdsReply, Severity};
 use wire::{ClientId, FileId, Status};
 
 pub fn list(request: &MarkRequest, state: &State) -> MdsReply {
     let &MarkRequest::List { top, after } = request else { unreachable!("the other request is no query") };
-    state.list_marks(top, after).map_or_else(MdsReply::from, MdsReply::Marks)
+    queries::list_marks(state, top, after).map_or_else(MdsReply::from, MdsReply::Marks)
 }
 
 /// Uses log entries of level 1, because a recovery marks files at any level.
 pub fn accept(asker: Asker, files: &[FileId], cx: &mut Context<'_>) {
-    let marked: Vec<FileId> = files.iter().copied().filter(|file| cx.state.is_marked(*file)).collect();
+    let marked: Vec<FileId> =
+        files.iter().copied().filter(|file| cx.state.namespace().marks().contains(*file)).collect();
     let is_confined = cx.net.sender(asker.conn).subtree().is_some();
     if cx.refuses(asker, check(&marked, is_confined, cx.state)) {
         return;
@@ -38,7 +39,8 @@ pub fn accept(asker: Asker, files: &[FileId], cx: &mut Context<'_>) {
 }
 
 fn check(files: &[FileId], is_confined: bool, state: &State) -> Result<(), Refusal> {
-    let is_administrators = |file: &FileId| state.is_frozen(*file) && !state.is_tenants_snapshot(*file);
+    let is_administrators =
+        |file: &FileId| state.snapshots().is_frozen(*file) && !state.snapshots().is_tenants_snapshot(*file);
     let (status, detail) = if files.len() > MARKS_PER_PAGE {
         (Status::InvalidArgument, "too many files in one request")
     } else if is_confined && files.iter().any(is_administrators) {
@@ -46,7 +48,7 @@ fn check(files: &[FileId], is_confined: bool, state: &State) -> Result<(), Refus
             Status::Denied,
             "permission denied: only the administrator can accept a snapshot that the administrator took",
         )
-    } else if files.iter().any(|file| state.is_immutable(*file)) {
+    } else if files.iter().any(|file| state.namespace().is_immutable(*file)) {
         (Status::NotPermitted, "a marked file is immutable: run chattr -i on it first")
     } else {
         return Ok(());

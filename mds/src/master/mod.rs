@@ -185,11 +185,12 @@ impl Master {
         }
         let now = cx.now();
         self.ready = true;
-        let clients = cx.state.clients().into_iter().map(|c| c.client);
-        self.sessions = Sessions::new(clients, now, cx.state.believed_timeout());
+        let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
+        self.sessions = Sessions::new(clients, now, cx.state.cluster().believed_timeout());
         self.registry = CsRegistry::new(now);
         self.topology.invalidate();
-        let shards = cx.state.cs_list().filter(|(_, r)| !r.dropped).map(|(_, r)| u32::from(r.shards));
+        let shards =
+            cx.state.cluster().cs_list().filter(|(_, r)| !r.dropped).map(|(_, r)| u32::from(r.shards));
         self.registry.grace += GRACE_PER_SHARD * shards.sum::<u32>();
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");
         quorum::complete_first_quorum(cx);

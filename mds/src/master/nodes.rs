@@ -13,21 +13,23 @@ const NAMED_NODES: usize = 10;
 /// The first master of a cluster with a password writes its keys and password to the state.
 pub fn complete_foundation(cx: &mut Context<'_>) {
     if let Some(foundation) = cx.config.foundation.clone()
-        && cx.state.password().is_none()
+        && cx.state.cluster().nodes().password().is_none()
     {
         cx.propose_own(Internal::Found(foundation));
     }
 }
 
 pub fn list(cx: &Context<'_>) -> Vec<NodeInfo> {
-    let (taken_out, mut connections) = (cx.state.taken_out(), cx.net.connections());
-    let newest = cx.state.key_generation();
+    let (taken_out, mut connections) = (cx.state.cluster().nodes().taken_out(), cx.net.connections());
+    let newest = cx.state.cluster().nodes().key_generation();
     if let Some(mine) = cx.config.credentials.certificate() {
         let (count, generation) = connections.entry(mine.node).or_insert((0, mine.generation));
         (*count, *generation) = (*count + 1, mine.generation.min(*generation));
     }
     cx.state
+        .cluster()
         .nodes()
+        .iter()
         .map(|(node, record)| {
             let (connections, generation) = connections.get(&node).copied().unwrap_or((0, newest));
             NodeInfo {
@@ -35,7 +37,7 @@ pub fn list(cx: &Context<'_>) -> Vec<NodeInfo> {
                 name: record.name.clone(),
                 added_ms: record.added_ms,
                 taken_out: taken_out.contains(&node),
-                renewed: cx.state.is_renewed(node) && generation == newest,
+                renewed: cx.state.cluster().nodes().is_renewed(node) && generation == newest,
                 connections,
             }
         })
@@ -46,13 +48,14 @@ pub fn list(cx: &Context<'_>) -> Vec<NodeInfo> {
 /// rights.
 pub fn newer_certificate(conn: ConnId, cx: &Context<'_>) -> Option<Box<Certificate>> {
     let member = cx.net.member_of(conn)?;
-    let is_outdated = member.generation < cx.state.key_generation() || cx.net.has_outdated_rights(conn);
-    is_outdated.then(|| cx.state.certificate_of(member.node, &member.public_key))?.map(Box::new)
+    let is_outdated =
+        member.generation < cx.state.cluster().nodes().key_generation() || cx.net.has_outdated_rights(conn);
+    is_outdated.then(|| cx.state.cluster().certificate_of(member.node, &member.public_key))?.map(Box::new)
 }
 
 pub fn renew(conn: ConnId, cx: &Context<'_>) -> MdsReply {
     let member = cx.net.member_of(conn);
-    match member.and_then(|m| cx.state.certificate_of(m.node, &m.public_key)) {
+    match member.and_then(|m| cx.state.cluster().certificate_of(m.node, &m.public_key)) {
         Some(certificate) => MdsReply::Admitted(Box::new(certificate)),
         None => MdsReply::Failed {
             status: Status::NotFound,
@@ -64,14 +67,19 @@ pub fn renew(conn: ConnId, cx: &Context<'_>) -> MdsReply {
 
 /// Records in the state which nodes have shown that they have their newest certificate.
 pub fn note_renewals(cx: &mut Context<'_>) {
-    let generation = cx.state.key_generation();
+    let generation = cx.state.cluster().nodes().key_generation();
     let mine = cx.config.credentials.certificate().map(|c| (c.node, c.public_key, c.generation));
     let shown = cx.net.take_shown().into_iter().map(|m| (m.node, m.public_key, m.generation));
     let is_new = |(node, public_key, theirs): &(NodeId, [u8; 32], u32)| {
         // Who shows a later generation than there is got it from a false server, and adopts no certificate of ours.
         *theirs == generation
-            && !cx.state.is_renewed(*node)
-            && cx.state.nodes().any(|(n, record)| n == *node && record.public_key == *public_key)
+            && !cx.state.cluster().nodes().is_renewed(*node)
+            && cx
+                .state
+                .cluster()
+                .nodes()
+                .iter()
+                .any(|(n, record)| n == *node && record.public_key == *public_key)
     };
     let nodes: Vec<NodeId> = shown.chain(mine).filter(is_new).map(|(node, ..)| node).collect();
     if !nodes.is_empty() {
@@ -81,7 +89,7 @@ pub fn note_renewals(cx: &mut Context<'_>) {
 
 /// Refuses to give up the old key while nodes without a certificate by the new one would be shut out.
 pub fn may_finish_key_change(cx: &Context<'_>) -> Result<(), Refusal> {
-    if !cx.state.key_changes() {
+    if !cx.state.cluster().nodes().key_changes() {
         return Ok(()); // The command itself refuses: no change of keys is under way.
     }
     let left: Vec<NodeInfo> = list(cx).into_iter().filter(|n| !n.taken_out && !n.renewed).collect();
@@ -103,7 +111,7 @@ pub fn may_finish_key_change(cx: &Context<'_>) -> Result<(), Refusal> {
 
 /// Refuses to take out the node that asks, and nodes that run a metadata server, which would be shut out, or may do so.
 pub fn may_take_out(conn: ConnId, node: NodeId, cx: &Context<'_>) -> Result<(), Refusal> {
-    if cx.state.nodes().all(|(known, _)| known != node) {
+    if cx.state.cluster().nodes().iter().all(|(known, _)| known != node) {
         return Ok(()); // The command itself refuses.
     }
     let detail = if cx.net.member_of(conn).is_some_and(|m| m.node == node) {

@@ -205,7 +205,7 @@ impl Master {
             }
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.
-                if let Some(event) = cx.state.event(event) {
+                if let Some(event) = cx.state.cluster().events().get(event) {
                     let (system, severity) = (&event.system, event.severity);
                     match severity {
                         Severity::Info => tracing::info!(system, ?severity, event.message, "event"),

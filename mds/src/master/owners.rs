@@ -4,7 +4,7 @@
 use super::Master;
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context};
-use crate::state::Command;
+use crate::state::{Command, queries};
 use std::time::Duration;
 use wire::Status;
 use wire::mds_api::{ClientNote, LeaseMode, MdsRequest, OwnerAction, OwnerClaim, OwnerRequest};
@@ -23,7 +23,7 @@ impl Master {
         let OwnerRequest { client, file, action } = request;
         self.sessions.heard(client, asker.conn, cx.now());
         match action {
-            _ if cx.state.was_answered(client, asker.head.request) => {}
+            _ if cx.state.leases().was_answered(client, asker.head.request) => {}
             OwnerAction::Take(claim) => match self.admit_claim(asker, request, claim, deadline, cx) {
                 Some(claim) => request.action = OwnerAction::Take(claim),
                 None => return,
@@ -50,7 +50,11 @@ impl Master {
     ) -> Option<OwnerClaim> {
         let (OwnerRequest { client, file, .. }, state, now) = (request, cx.state, cx.now());
         // The sender may be the first to see that a predecessor has exited, but this server must see it too.
-        let writer = state.leases_of_file(file).iter().find(|lease| lease.excludes(client, LeaseMode::Read));
+        let writer = state
+            .namespace()
+            .leases_of_file(file)
+            .iter()
+            .find(|lease| lease.excludes(client, LeaseMode::Read));
         let claim = match claim {
             OwnerClaim::Restarted(generation)
                 if !writer.is_some_and(|w| self.sessions.has_left(w.client)) =>
@@ -60,7 +64,9 @@ impl Master {
             _ => claim,
         };
         // These refusals are final, so they go through the log: a master that was deposed has an old state.
-        let is_refused = state.check_claim(client, file, claim).is_err();
+        let is_refused =
+            queries::check_claim(state.namespace(), state.leases(), state.recoveries(), client, file, claim)
+                .is_err();
         let Some(writer) = writer.filter(|_| !is_refused && !matches!(claim, OwnerClaim::Restarted(_)))
         else {
             return Some(claim);
@@ -69,10 +75,10 @@ impl Master {
         if deadline.is_over(now) {
             let status =
                 if self.sessions.is_unheard(holder, now) { Status::HolderAway } else { Status::FileBusy };
-            cx.refuse(asker, status, state.describe_holder(writer));
+            cx.refuse(asker, status, state.leases().describe_holder(writer));
             return None;
         }
-        if state.has_lock_delegation(holder, file) {
+        if state.leases().holdings().has_lock_delegation(holder, file) {
             self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
         }
         self.sessions.tell(holder, &ClientNote::HandOver { file }, cx);

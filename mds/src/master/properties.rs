@@ -2,7 +2,7 @@
 //! accepted may differ between releases.
 
 use super::servers::Servers;
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, queries};
 use wire::Status;
 use wire::mds_api::{FileKind, MdsReply};
 use wire::property::{self, PropertyRequest};
@@ -37,5 +37,5 @@ pub(super) fn sets_encoding(request: &PropertyRequest) -> bool {
 /// The answer to a request that changes nothing.
 pub(super) fn answer(request: &PropertyRequest, state: &State) -> MdsReply {
     let (PropertyRequest::Get { file } | PropertyRequest::Set { file, .. }) = request;
-    state.properties_of(*file).map_or_else(MdsReply::from, MdsReply::Properties)
+    queries::properties_of(state, *file).map_or_else(MdsReply::from, MdsReply::Properties)
 }

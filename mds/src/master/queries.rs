@@ -5,7 +5,7 @@ use super::requests::MAX_CHUNKS;
 use super::waiting::{Deadline, Read, Request};
 use super::{Master, access, leases, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, Reply, config};
+use crate::state::{ChunkView, Reply, config, queries};
 use wire::cs_api::{CsReply, CsRequest};
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::usage::UsageRequest;
@@ -37,7 +37,7 @@ impl Master {
         for mut read in self.reads.take_ready(applied) {
             // The rollback has begun while the read waited for the quorum.
             if let Request::Mds(request) = &mut read.request
-                && cx.state.being_rolled_back().is_some()
+                && cx.state.snapshots().being_rolled_back().is_some()
                 && let Some(top) = self.freezes.barrier_against(request, cx.state)
             {
                 self.freezes.hold(top, read.asker, request.clone(), read.deadline);
@@ -49,7 +49,8 @@ impl Master {
                 Request::Cs(CsRequest::MayGiveUp { chunk, epoch }) => {
                     let Some((cs, _)) = self.registry.shard_at(read.asker.conn) else { continue };
                     let servers = self.registry.servers(cx);
-                    let verdict = cx.state.may_give_up(cs, *chunk, *epoch, &|cs| servers.liveness(cs));
+                    let verdict =
+                        queries::may_give_up(cx.state, cs, *chunk, *epoch, &|cs| servers.liveness(cs));
                     self.repair.may_give_up(*chunk, *epoch, verdict.is_ok(), cx.state);
                     match verdict {
                         Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
@@ -75,14 +76,14 @@ impl Master {
             MdsRequest::KeepAlive { client, .. } if self.sessions.is_ending(*client) => {
                 failed(Status::NotReady, format!("session {client} is being ended"))
             }
-            MdsRequest::KeepAlive { client, .. } if cx.state.session_exists(*client) => {
+            MdsRequest::KeepAlive { client, .. } if cx.state.leases().session_exists(*client) => {
                 leases::tell_unheard_timeout(*client, read.asker.conn, &mut self.sessions, cx);
                 MdsReply::Alive {
-                    revoked: cx.state.revoked_of(*client),
+                    revoked: cx.state.leases().revoked_of(*client),
                     mds: cx.mds_addrs(),
                     certificate: nodes::newer_certificate(read.asker.conn, cx),
-                    silence_timeout_ms: cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32,
-                    taken_out: cx.state.taken_out().into_iter().collect(),
+                    silence_timeout_ms: cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32,
+                    taken_out: cx.state.cluster().nodes().taken_out().into_iter().collect(),
                 }
             }
             MdsRequest::KeepAlive { client, .. } => {
@@ -176,7 +177,7 @@ impl Master {
             }
             MdsRequest::WhatIf(request) => crate::report::what_if::answer(request, self.registry.servers(cx))
                 .unwrap_or_else(MdsReply::from),
-            MdsRequest::Mirror(request) => cx.state.query_mirrors(request, cx.wall_ms()),
+            MdsRequest::Mirror(request) => queries::query_mirrors(cx.state, request, cx.wall_ms()),
             MdsRequest::Snapshot(request) => self.query_snapshots(request, cx.state),
             MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),
             request => match cx.state.query(request) {
@@ -217,13 +218,14 @@ impl Master {
     /// The current sets. The server deletes chunks that are missing in the answer, and makes empty copies of those that
     /// it lacks. So the request is refused if this state is an old copy: the chunks may have moved since.
     pub(super) fn reply_sets(&mut self, asker: Asker, chunks: &[ChunkId], cx: &mut Context<'_>) {
-        let newest = cx.state.newest_chunk();
+        let newest = cx.state.chunks().newest();
         if self.registry.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
             let why = "the metadata is older than the data".to_string();
             return cx.refuse(asker, Status::NotFound, why);
         }
         let is_unresolved = |chunk: &&ChunkId| {
-            cx.state.is_waiting(**chunk) || cx.state.is_kept(**chunk) && !cx.state.has_chunk(**chunk)
+            cx.state.chunks().is_waiting(**chunk)
+                || cx.state.chunks().is_kept(**chunk) && !cx.state.chunks().contains(**chunk)
         };
         if let Some(chunk) = chunks.iter().find(is_unresolved) {
             return cx.refuse(
@@ -232,7 +234,8 @@ impl Master {
                 format!("the recovery knows no replica set of chunk {chunk}"),
             );
         }
-        if let Some(fork) = chunks.iter().find(|chunk| cx.state.fork(**chunk).is_some()) {
+        if let Some(fork) = chunks.iter().find(|chunk| cx.state.chunks().forks().progress(**chunk).is_some())
+        {
             // It has no set yet, but this server will be in it.
             return cx.refuse(asker, Status::NotFound, format!("fork {fork} is not complete"));
         }

@@ -112,7 +112,7 @@ impl Quorum {
                 busy: load.busy,
             }
         };
-        cx.state.mds_list().map(info).collect()
+        cx.state.cluster().mds_list().map(info).collect()
     }
 }
 
@@ -120,7 +120,7 @@ impl Quorum {
 pub fn complete_first_quorum(cx: &mut Context<'_>) {
     let control = cx.config.control.clone();
     let known: SortedMap<MdsId, (SocketAddr, SocketAddr)> =
-        cx.state.mds_list().map(|(id, r)| (id, (r.addr, r.raft_addr))).collect();
+        cx.state.cluster().mds_list().map(|(id, r)| (id, (r.addr, r.raft_addr))).collect();
     let mine = (control.addr, control.raft_addr);
     let mut missing: SortedMap<MdsId, (SocketAddr, SocketAddr)> = control
         .peers
@@ -148,7 +148,8 @@ pub fn reconcile_members(cx: &mut Context<'_>) {
         cx.consensus.propose_member(*gone, ConfChangeType::RemoveNode);
         return;
     }
-    let new = cx.state.mds_list().map(|(id, _)| id).find(|id| !members.iter().any(|(m, _)| m == id));
+    let new =
+        cx.state.cluster().mds_list().map(|(id, _)| id).find(|id| !members.iter().any(|(m, _)| m == id));
     if let Some(id) = new.filter(|id| !cx.removed.contains(id)) {
         cx.consensus.propose_member(id, ConfChangeType::AddLearnerNode);
         return;
@@ -176,8 +177,9 @@ pub fn may_remove(id: MdsId, cx: &Context<'_>) -> Result<(), Refusal> {
 }
 
 fn why_not_remove(id: MdsId, cx: &Context<'_>) -> Option<String> {
-    let others: Vec<MdsId> = cx.state.mds_list().map(|(other, _)| other).filter(|o| *o != id).collect();
-    let known = cx.state.mds_list().any(|(known, _)| known == id);
+    let others: Vec<MdsId> =
+        cx.state.cluster().mds_list().map(|(other, _)| other).filter(|o| *o != id).collect();
+    let known = cx.state.cluster().mds_list().any(|(known, _)| known == id);
     if !known {
         return Some(no_such_mds(id));
     }

@@ -33,7 +33,7 @@ impl Recovery {
         let survey = self.survey.get_or_insert_default();
         let asks =
             |conn: &ConnId| registry.shard_at(*conn).is_some_and(|(cs, shard)| survey.asks(*conn, cs, shard));
-        let first_lease = LeaseId(cx.state.first_id_since_recovery());
+        let first_lease = LeaseId(cx.state.recoveries().first_new_id());
         cx.command_all(&mut registry.conns().filter(asks), &CsCommand::TakeInventory { first_lease });
         let reach = |cs, chunk| {
             let conn = registry.conn_for(cs, chunk)?;
@@ -116,11 +116,11 @@ impl Recovery {
                     format!("CS#{cs} has not listed its chunks: start it, or remove it (rm-cs -f {cs})");
                 cx.refuse(asker, Status::Busy, why);
             }
-            None if cx.state.chunks_without_base().next().is_some() => {
+            None if cx.state.chunks().coded().chunks_without_base().next().is_some() => {
                 let why = format!(
                     "the base, or enough of its fragments, has not been found for {}: start all chunk servers, or \
                      delete the files that 'recovery' lists as waiting",
-                    plural(cx.state.chunks_without_base().count(), "coded chunk")
+                    plural(cx.state.chunks().coded().chunks_without_base().count(), "coded chunk")
                 );
                 cx.refuse(asker, Status::Busy, why);
             }
@@ -167,6 +167,7 @@ impl Recovery {
 fn outdated_mds(cx: &Context<'_>) -> Option<MdsId> {
     let level_of = |id: MdsId| Some(cx.net.agreed(cx.net.line(id)?)?.release.level);
     cx.state
+        .cluster()
         .mds_list()
         .map(|(id, _)| id)
         .find(|id| level_of(*id).is_some_and(|level| level < FeatureLevel::L7))

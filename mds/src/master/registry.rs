@@ -432,7 +432,7 @@ impl CsRegistry {
             epoch: view.epoch,
             grant: view.to_grant(&|cs, chunk| self.addr_of(cs, chunk)),
             in_sync_until: view.in_sync_until.clone(),
-            below_minimum_since: state.below_minimum_since(view.chunk),
+            below_minimum_since: state.chunks().history().below_minimum_since(view.chunk),
         }
     }
 

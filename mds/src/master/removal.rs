@@ -7,7 +7,9 @@ use super::placement::{self, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange};
+use crate::state::{
+    ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange, queries,
+};
 use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
 use wire::mds_api::{MdsReply, RemovalStat};
@@ -103,8 +105,9 @@ impl Removals {
 impl Dropping {
     fn next_replicas(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
         let state = servers.state;
-        let chunks = state.within_budget(state.chunks_on(cs, self.after), DROPPED_AT_ONCE);
-        self.after = chunks.last().copied().filter(|last| state.chunks_on(cs, *last).next().is_some())?;
+        let chunks = state.chunks().within_budget(state.chunks().on_server(cs, self.after), DROPPED_AT_ONCE);
+        self.after =
+            chunks.last().copied().filter(|last| state.chunks().on_server(cs, *last).next().is_some())?;
         let has_other = |view: &ChunkView| {
             view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
         };
@@ -116,8 +119,12 @@ impl Dropping {
 
     fn next_fragments(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
         let (state, needs) = (servers.state, Needs::new(servers));
-        let mut fragments: Vec<ChunkId> =
-            state.fragments_behind(cs, self.fragments_after).take(FRAGMENTS_AT_ONCE).collect();
+        let mut fragments: Vec<ChunkId> = state
+            .chunks()
+            .coded()
+            .fragments_behind(cs, self.fragments_after)
+            .take(FRAGMENTS_AT_ONCE)
+            .collect();
         let has_steps = state.level().has(Feature::SteppedDeletions);
         self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
         fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
@@ -126,7 +133,7 @@ impl Dropping {
 }
 
 pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
-    let refusal = match cx.state.cs(cs) {
+    let refusal = match cx.state.cluster().cs(cs) {
         Some(r) if r.draining => {
             return cx.propose_for_admin(asker, Internal::DrainCs { cs, draining: false });
         }
@@ -139,7 +146,7 @@ pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
 
 pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {
     let state = servers.state;
-    let Some(record) = state.cs(cs) else {
+    let Some(record) = state.cluster().cs(cs) else {
         return Refusal { status: Status::NotFound, detail: no_such(cs) }.into();
     };
     let of_fragments = if record.draining { super::coding::needs::without_place(cs, servers) } else { 0 };
@@ -147,7 +154,7 @@ pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {
         cs,
         draining: record.draining,
         dropped: record.dropped,
-        replicas_left: state.replica_count(cs),
+        replicas_left: state.chunks().replica_count(cs),
         without_place: repair.without_place(cs, state) + of_fragments,
     })
 }
@@ -155,9 +162,9 @@ pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {
 /// Drops servers that were to leave and hold nothing any more.
 pub fn drop_drained(cx: &mut Context<'_>) {
     let empty = |(cs, r): (CsId, &CsRecord)| {
-        (r.draining && !r.dropped && cx.state.replica_count(cs) == 0).then_some(cs)
+        (r.draining && !r.dropped && cx.state.chunks().replica_count(cs) == 0).then_some(cs)
     };
-    let drained: Vec<CsId> = cx.state.cs_list().filter_map(empty).collect();
+    let drained: Vec<CsId> = cx.state.cluster().cs_list().filter_map(empty).collect();
     for cs in drained {
         cx.propose_own(Internal::DropCs { cs, force: false });
     }
@@ -166,9 +173,9 @@ pub fn drop_drained(cx: &mut Context<'_>) {
 /// Forgets some of the deletions that dropped servers will never confirm.
 pub fn forget_deletions(cx: &mut Context<'_>) {
     let state = cx.state;
-    let mut dropped = state.cs_list().filter(|(_, record)| record.dropped).map(|(cs, _)| cs);
-    if let Some(cs) = dropped.find(|cs| state.pending_deletes(*cs).next().is_some()) {
-        let chunks = state.pending_deletes(cs).take(FORGOTTEN_AT_ONCE).collect();
+    let mut dropped = state.cluster().cs_list().filter(|(_, record)| record.dropped).map(|(cs, _)| cs);
+    if let Some(cs) = dropped.find(|cs| state.chunks().deletions().on_server(*cs).next().is_some()) {
+        let chunks = state.chunks().deletions().on_server(cs).take(FORGOTTEN_AT_ONCE).collect();
         cx.propose_own(Internal::Deleted { cs, chunks });
     }
 }
@@ -207,7 +214,7 @@ fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<
 }
 
 fn is_known(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
-    let detail = match servers.state.cs(cs) {
+    let detail = match servers.state.cluster().cs(cs) {
         None => no_such(cs),
         Some(r) if r.dropped => format!("CS#{cs} has been removed already"),
         Some(_) => return Ok(()),
@@ -222,12 +229,12 @@ fn described(chunks: Chunks, servers: Servers<'_>) -> Option<(u64, String)> {
 
 fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
     // Other servers that are being removed need the same room.
-    let leaving = servers.state.cs_list().filter(|(other, r)| r.draining || *other == cs);
+    let leaving = servers.state.cluster().cs_list().filter(|(other, r)| r.draining || *other == cs);
     let leaving = leaving.map(|(other, _)| bytes_to_move(servers, other));
     let (used, shared) = leaving.fold((0, 0), |sum, of_one| (sum.0 + of_one.0, sum.1 + of_one.1));
     let moving = used + shared;
     let room: u64 = others.iter().map(CsView::room_bytes).sum();
-    if servers.state.replica_count(cs) == 0 || moving <= room {
+    if servers.state.chunks().replica_count(cs) == 0 || moving <= room {
         return Ok(());
     }
     let as_copies = match shared {
@@ -246,10 +253,13 @@ fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Ref
 /// The bytes that the replicas on a server still fill, and those that clones among them save by sharing and would take
 /// elsewhere, because their relatives are unknown. A dead server does not report that it holds less and less.
 fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
-    let (space, chunks) = (servers.registry.space(cs), servers.state.replica_count(cs));
+    let (space, chunks) = (servers.registry.space(cs), servers.state.chunks().replica_count(cs));
     let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
-    let unrelated =
-        servers.state.chunks_on(cs, ChunkId(0)).take_while(|c| !servers.state.knows_relatives(*c));
+    let unrelated = servers
+        .state
+        .chunks()
+        .on_server(cs, ChunkId(0))
+        .take_while(|c| !queries::knows_relatives(servers.state, *c));
     let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
     (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
 }

@@ -35,7 +35,7 @@ use crate::master::registry::CsRegistry;
 use crate::master::scheduler::{Priority, Scheduler, Source};
 use crate::master::servers::{Servers, up_in_maintenance};
 use crate::state::{
-    self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config,
+    self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config, queries,
 };
 use families::{Busy, Turns};
 use leads::Leads;
@@ -101,7 +101,11 @@ pub struct World<'a> {
 }
 
 fn max_forks(state: &State) -> usize {
-    if state.level().has(Feature::ForkLimit) { state.config_number(config::MAX_FORKS) as usize } else { 0 }
+    if state.level().has(Feature::ForkLimit) {
+        state.cluster().config_number(config::MAX_FORKS) as usize
+    } else {
+        0
+    }
 }
 
 impl<'a> World<'a> {
@@ -116,7 +120,7 @@ impl<'a> World<'a> {
             now: servers.now,
             offline_after: servers.offline_after(),
             max_forks: max_forks(state),
-            balance_margin: state.config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
+            balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
         }
     }
@@ -127,7 +131,7 @@ impl<'a> World<'a> {
 
     /// How many looks one at this chunk counts as. Planning takes longer than reading, so its weight matters less.
     fn looks_for(&self, chunk: ChunkId) -> usize {
-        self.state.weight_of(chunk).div_ceil(4)
+        self.state.chunks().weight_of(chunk).div_ceil(4)
     }
 
     /// Liveness for repairs. A server that is to leave is not waited for.
@@ -136,14 +140,14 @@ impl<'a> World<'a> {
         let is_away = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
         match live {
             _ if self.is_leaving(cs) && is_away => Liveness::Offline,
-            Liveness::Offline if self.state.in_maintenance(cs) => Liveness::Inactive,
+            Liveness::Offline if self.state.cluster().in_maintenance(cs) => Liveness::Inactive,
             live => live,
         }
     }
 
     /// Whether a stale replica stays so, because its host is in maintenance and writes go on without it.
     fn is_excused(&self, view: &ChunkView, cs: CsId) -> bool {
-        self.state.in_maintenance(cs)
+        self.state.cluster().in_maintenance(cs)
             && view.role_of(cs) == Some(Role::Stale)
             && view.in_sync().count() >= usize::from(view.policy.minimum)
     }
@@ -162,7 +166,8 @@ impl<'a> World<'a> {
             Liveness::Active if self.is_excused(view, cs) => Liveness::Inactive,
             live => live,
         };
-        self.state.repair_step(view, &live).filter(|step| self.may_place || *step != RepairStep::Place)
+        queries::repair_step(self.state, view, &live)
+            .filter(|step| self.may_place || *step != RepairStep::Place)
     }
 
     /// Whether a chunk needs something, now or when a server has rested.
@@ -212,7 +217,7 @@ impl<'a> World<'a> {
         self.live(cs) == Liveness::Active
             && !is_unfillable(cs)
             && !self.is_excused(view, cs)
-            && (is_well || self.state.missed_nothing(view.chunk, cs))
+            && (is_well || self.state.chunks().history().missed_nothing(view.chunk, cs))
     }
 
     fn is_steady(&self, cs: CsId) -> bool {
@@ -224,7 +229,7 @@ impl<'a> World<'a> {
     /// another block.
     fn needless_learner(&self, view: &ChunkView, is_unfillable: impl Fn(CsId) -> bool) -> Option<SetAction> {
         let was_in_sync = |cs: &CsId| view.in_sync_until.iter().any(|(known, _)| known == cs);
-        let missed_nothing = |cs: &CsId| self.state.missed_nothing(view.chunk, *cs);
+        let missed_nothing = |cs: &CsId| self.state.chunks().history().missed_nothing(view.chunk, *cs);
         let is_back = |cs: &CsId| self.can_be_filled(view, *cs, &is_unfillable);
         let back: Vec<CsId> = view.with_role(Role::Stale).filter(is_back).collect();
         let mut learners = view.with_role(Role::Learner);
@@ -379,15 +384,15 @@ impl Repair {
             self.news.push_back((cs, Round::default()));
             self.news.len() - 1
         });
-        self.news[at].1.begin(state.replica_count(cs) as usize);
+        self.news[at].1.begin(state.chunks().replica_count(cs) as usize);
     }
 
     /// Looks at all chunks again, beginning now. Chunks without a place, and those on servers that are to leave, don't
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
-        self.scan_round.begin(state.chunk_count() as usize);
+        self.scan_round.begin(state.chunks().count() as usize);
         self.homeless_round.begin(self.homeless.len() as usize);
-        for (cs, _) in state.cs_list().filter(|(_, record)| record.draining) {
+        for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
     }
@@ -554,7 +559,7 @@ impl Repair {
 
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
-        state.count_on(cs, &self.homeless)
+        state.chunks().count_on(cs, &self.homeless)
     }
 
     /// What to do now.
@@ -801,12 +806,12 @@ impl Repair {
             if world.now < self.scan_at {
                 return;
             }
-            self.scan_round.begin(world.state.chunk_count() as usize);
+            self.scan_round.begin(world.state.chunks().count() as usize);
         }
-        let weight = |chunk| world.state.weight_of(chunk);
+        let weight = |chunk| world.state.chunks().weight_of(chunk);
         let chunks = self
             .scan_round
-            .go_on_within(&mut { SCAN_PER_STEP }, weight, |after| world.state.chunk_ids(after));
+            .go_on_within(&mut { SCAN_PER_STEP }, weight, |after| world.state.chunks().ids_after(after));
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
             self.rebalancer.note(&view, world);
             let is_known = self.queue.contains(view.chunk)
@@ -830,8 +835,9 @@ impl Repair {
             let is_away = |(cs, _): &(CsId, Round)| world.live(*cs) != Liveness::Active;
             let next = self.news.iter().position(is_away).unwrap_or(0);
             let Some((cs, mut round)) = self.news.remove(next) else { return };
-            let weight = |chunk| world.state.weight_of(chunk);
-            let chunks = round.go_on_within(&mut most, weight, |after| world.state.chunks_on(cs, after));
+            let weight = |chunk| world.state.chunks().weight_of(chunk);
+            let chunks =
+                round.go_on_within(&mut most, weight, |after| world.state.chunks().on_server(cs, after));
             for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
                 if world.wants(&view) {
                     self.look(&view, world);
@@ -937,7 +943,7 @@ impl Repair {
                     .map_or(Plan::Nothing, change)
             }
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
-                let is_needed = world.state.missed_nothing(chunk, cs);
+                let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
                 let is_slow = world.registry.is_slow(cs, world.now) && !world.is_leaving(cs);
                 let writes_wait = view.in_sync().count() < usize::from(view.policy.minimum);
                 if is_slow && !is_needed && !writes_wait {
@@ -1006,7 +1012,7 @@ impl Repair {
             let (chunk, epoch) = (view.chunk, view.epoch);
             let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
             let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
-            let is_drained = |cs: CsId| state.cs(cs).is_some_and(|record| record.draining);
+            let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
             let priority = match self.rebalancer.moves().priority(chunk) {
                 _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
@@ -1058,7 +1064,12 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
         }
     }
     // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
-    let link = world.state.base_link(view.chunk).filter(|link| link.stage == state::Stage::Coded)?;
+    let link = world
+        .state
+        .chunks()
+        .coded()
+        .base_link(view.chunk)
+        .filter(|link| link.stage == state::Stage::Coded)?;
     let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
     let has_space =
         |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
@@ -1110,7 +1121,7 @@ fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) 
 /// remains: no request then waits for a host that is switched off, and the others record what is written meanwhile, for a
 /// catch-up. Otherwise they only give up the lead.
 pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
-    let is_leaving = |cs: &CsId| state.in_maintenance(*cs);
+    let is_leaving = |cs: &CsId| state.cluster().in_maintenance(*cs);
     let leaving: Vec<CsId> = view.in_sync().chain(view.with_role(Role::Learner)).filter(is_leaving).collect();
     if leaving.is_empty() {
         return None;

@@ -9,6 +9,7 @@ use super::sets::leave_out;
 use super::waiting::{Deadline, Parked, Request};
 use super::{Master, access, allocation, delegations, license, limits, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
+use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
@@ -34,8 +35,8 @@ impl Master {
         cx: &mut Context<'_>,
     ) {
         // First, because the request may be invalid in the state that it has made. A rollback is answered when it has ended.
-        if let Some(reply) = cx.state.answer_to_tool(asker.head.request)
-            && cx.state.request_of_rollback() != Some((ClientId(0), asker.head.request))
+        if let Some(reply) = cx.state.leases().tool_answers().answer_to(asker.head.request)
+            && cx.state.snapshots().request_of_rollback() != Some((ClientId(0), asker.head.request))
         {
             return cx.reply(asker, &reply);
         }
@@ -116,7 +117,7 @@ impl Master {
                 cx.reply(asker, &MdsReply::Done);
             }
             MdsRequest::Writing { client, mut files } => {
-                let has_servers = !self.topology.on_host(cx.state.host_of(client)).is_empty();
+                let has_servers = !self.topology.on_host(cx.state.leases().host_of(client)).is_empty();
                 if has_servers && !self.quorum.disks_are_full(cx) {
                     files.truncate(wire::mds_api::MAX_WRITING_FILES);
                     self.repair.leads().report(client, &files, cx.state, cx.now());
@@ -190,13 +191,13 @@ impl Master {
             // What was done already has its first answer.
             if needs_room(op)
                 && self.quorum.disks_are_full(cx)
-                && !cx.state.was_answered(*client, asker.head.request)
+                && !cx.state.leases().was_answered(*client, asker.head.request)
             {
                 return self.refuse_as_full(asker, cx);
             }
             match self.limits.admit(op, cx.state) {
                 Ok(admitted) => growth = admitted,
-                Err(_) if cx.state.was_answered(*client, asker.head.request) => {}
+                Err(_) if cx.state.leases().was_answered(*client, asker.head.request) => {}
                 Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
             }
         }
@@ -222,16 +223,23 @@ impl Master {
     /// reads must not starve the writer; or the log has no room for leases.
     fn looks_without_lease(&self, client: ClientId, file: FileId, cx: &Context<'_>) -> bool {
         // A client that already has a lease gets it again: the first answer may have been lost.
-        let has_lease = cx.state.leases_of_file(file).iter().any(|lease| lease.client == client);
+        let has_lease = cx.state.namespace().leases_of_file(file).iter().any(|lease| lease.client == client);
         let is_meant = |parked: &Parked| matches!(parked.request, MdsRequest::Open { file: of, mode: LeaseMode::Write, .. } if of == file);
         let is_awaited = || self.waiting.parked().iter().any(is_meant);
-        let is_written = || cx.state.holders_against(client, file, LeaseMode::Read).next().is_some();
+        let is_written = || {
+            cx.state
+                .leases()
+                .holders_against(cx.state.namespace(), client, file, LeaseMode::Read)
+                .next()
+                .is_some()
+        };
         !has_lease && (is_written() || is_awaited() || self.quorum.disks_are_full(cx))
     }
 
     /// Ends the sessions of clients that have a file open and have disconnected, without waiting for their timeout.
     fn end_away(&mut self, asker: Asker, file: FileId, cx: &mut Context<'_>) {
-        let clients: Vec<ClientId> = cx.state.leases_of_file(file).iter().map(|l| l.client).collect();
+        let clients: Vec<ClientId> =
+            cx.state.namespace().leases_of_file(file).iter().map(|l| l.client).collect();
         if let Some(client) = clients.iter().find(|client| !self.sessions.has_left(**client)) {
             let detail = format!("client {client} has the file open, and may still be running");
             return cx.refuse(asker, Status::FileBusy, detail);
@@ -351,12 +359,26 @@ impl Master {
         let Asked { client, file, lease, first, count } = asked;
         // Chunks allocated ahead would count towards a quota.
         let count = count.min(if limits::has_quota(cx.state, file) { 1 } else { MAX_CHUNKS });
-        let missing = match cx.state.missing_chunks(client, file, lease, first, count) {
+        let missing = match queries::missing_chunks(
+            cx.state.namespace(),
+            cx.state.leases(),
+            client,
+            file,
+            lease,
+            first,
+            count,
+        ) {
             Ok(missing) => missing,
             Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
         };
         // If the first one exists, it is the one to be written to. That must not fail for want of room for those behind.
-        let (count, missing) = match cx.state.chunk_to_fork(file, first) {
+        let (count, missing) = match queries::chunk_to_fork(
+            cx.state.namespace(),
+            cx.state.chunks(),
+            cx.state.snapshots(),
+            file,
+            first,
+        ) {
             _ if missing.first() == Some(&first) => (count, missing),
             Some(_) => (1, Vec::new()),
             None => {
@@ -428,7 +450,7 @@ impl Master {
         self.sessions.heard(client, asker.conn, cx.now());
         if (delegations::is_about_to_move(directory, &self.waiting, cx.state)
             || self.freezes.forbids_delegation(directory, cx.state))
-            && !cx.state.was_answered(client, asker.head.request)
+            && !cx.state.leases().was_answered(client, asker.head.request)
         {
             return cx.refuse(asker, Status::Busy, "another client is moving it, or it has snapshots".into());
         }

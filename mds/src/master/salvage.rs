@@ -5,7 +5,9 @@ use super::registry::CsRegistry;
 use super::servers::Servers;
 use super::sessions::Sessions;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, Fragment, Internal, Liveness, NO_SERVER, Refusal, Replacement, SalvageOp};
+use crate::state::{
+    ChunkView, Fragment, Internal, Liveness, NO_SERVER, Refusal, Replacement, SalvageOp, queries,
+};
 use shards::ConnId;
 use shards::sabotage::{Sabotage, on};
 use std::cmp::Reverse;
@@ -32,7 +34,7 @@ pub fn answer(request: &SalvageRequest, servers: Servers<'_>) -> Result<MdsReply
         SalvageRequest::List { top, after } => {
             state.attr(top)?;
             let mut files = 0;
-            for (looked, chunk) in state.chunk_ids(after).enumerate() {
+            for (looked, chunk) in state.chunks().ids_after(after).enumerate() {
                 page.chunks
                     .extend(unreadable(chunk, top, servers).inspect(|found| files += found.files.len()));
                 if looked == SCAN_PER_PAGE || files >= FILES_PER_PAGE {
@@ -58,7 +60,9 @@ fn check_ready(servers: Servers<'_>) -> Result<(), Refusal> {
 }
 
 fn freshness(view: &ChunkView, cs: CsId, servers: Servers<'_>) -> Freshness {
-    if view.role_of(cs) == Some(Role::InSync) || servers.state.missed_nothing(view.chunk, cs) {
+    if view.role_of(cs) == Some(Role::InSync)
+        || servers.state.chunks().history().missed_nothing(view.chunk, cs)
+    {
         Freshness::Current
     } else if view.in_sync_until.iter().any(|(known, _)| *known == cs) {
         Freshness::Stale
@@ -73,12 +77,12 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
     let view = state.chunk(chunk)?;
     let is_up = |cs: CsId, id: ChunkId| registry.conn_for(cs, id).is_some();
     let is_online = view.in_sync().any(|cs| is_up(cs, chunk));
-    let base = state.base_of(chunk).filter(|(_, record)| record.sealed.is_some());
+    let base = state.chunks().coded().base_of(chunk).filter(|(_, record)| record.sealed.is_some());
     let is_active =
         |fragment: &Fragment| fragment.cs != NO_SERVER && servers.liveness(fragment.cs) == Liveness::Active;
     let lacking = base.filter(|(_, record)| record.spare(|f| is_active(f) && !f.is_damaged) < 0);
-    if is_online && lacking.is_none() && state.gone_blocks(chunk).next().is_none()
-        || !state.is_used_below(chunk, top)
+    if is_online && lacking.is_none() && state.chunks().losses().of(chunk).next().is_none()
+        || !queries::is_used_below(state, chunk, top)
     {
         return None;
     }
@@ -97,8 +101,8 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
     down.extend(fragments.filter(|f| f.cs != NO_SERVER && !is_active(f)).map(|f| f.cs));
     down.sort_unstable();
     down.dedup();
-    let files = state.files_of(chunk);
-    let leases = files.iter().flat_map(|file| state.leases_of_file(*file));
+    let files = state.chunks().files_of(chunk);
+    let leases = files.iter().flat_map(|file| state.namespace().leases_of_file(*file));
     Some(UnreadableChunk {
         chunk,
         epoch: view.epoch,
@@ -106,7 +110,7 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
         // The chunks of a file that is being deleted go by themselves.
         chunk_bytes: files.iter().find_map(|file| state.attr(*file).ok())?.chunk_bytes,
         policy: view.policy,
-        last_writer: files.iter().map(|file| state.last_writer(*file)).max().unwrap_or_default(),
+        last_writer: files.iter().map(|file| state.namespace().last_writer(*file)).max().unwrap_or_default(),
         oldest_lease: leases.filter(|lease| lease.mode == LeaseMode::Write).map(|lease| lease.id).min(),
         files: files.iter().filter_map(|file| Some((*file, state.attr(*file).ok()?.size_bytes))).collect(),
         is_online,
@@ -114,7 +118,7 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
         obstacle: obstacle(chunk, is_online, &down, servers),
         down: down.iter().map(|cs| (*cs, registry.away(*cs, now).unwrap_or_default().as_secs())).collect(),
         base: base.and_then(|(id, _)| reachable_base(id, servers)),
-        is_base_own: state.is_base_own(chunk),
+        is_base_own: queries::is_base_own(state, chunk),
     })
 }
 
@@ -134,30 +138,31 @@ fn keepers(view: &ChunkView, servers: Servers<'_>) -> Vec<CsId> {
     let is_current =
         |cs: &CsId| view.primary().is_none() || freshness(view, *cs, servers) == Freshness::Current;
     let is_down = |cs: &CsId| servers.registry.conn_for(*cs, view.chunk).is_none();
-    let exists = |cs: &CsId| servers.state.cs(*cs).is_some_and(|record| !record.dropped);
+    let exists = |cs: &CsId| servers.state.cluster().cs(*cs).is_some_and(|record| !record.dropped);
     view.replicas.iter().map(|(cs, _)| *cs).filter(is_current).filter(is_down).filter(exists).collect()
 }
 
 fn obstacle(chunk: ChunkId, is_online: bool, down: &[CsId], servers: Servers<'_>) -> Option<String> {
     let state = servers.state;
-    if let Some(cs) = down.iter().find(|cs| state.in_maintenance(**cs)) {
+    if let Some(cs) = down.iter().find(|cs| state.cluster().in_maintenance(**cs)) {
         return Some(format!("CS#{cs} is in maintenance: end that first"));
     }
     // Nothing is kept of a coded chunk, so its servers get their time to return.
-    if state.base_of(chunk).is_some()
+    if state.chunks().coded().base_of(chunk).is_some()
         && let Some(cs) = down.iter().find(|cs| servers.liveness(**cs) != Liveness::Offline)
     {
         return Some(format!(
             "it is coded, and CS#{cs} is not offline yet (mds.wd.offline_tout): start it, or wait"
         ));
     }
-    let files = state.files_of(chunk);
-    let mut leases =
-        files.iter().flat_map(|file| state.leases_of_file(*file).iter().map(move |lease| (file, lease)));
+    let files = state.chunks().files_of(chunk);
+    let mut leases = files
+        .iter()
+        .flat_map(|file| state.namespace().leases_of_file(*file).iter().map(move |lease| (file, lease)));
     let (file, lease) = leases.find(|(_, lease)| lease.mode == LeaseMode::Write)?;
     // A server that is only cut off from the master takes writes for half of this time.
     let may_take_writes = |cs: &CsId| {
-        servers.registry.away(*cs, servers.now).is_none_or(|away| away < state.believed_timeout())
+        servers.registry.away(*cs, servers.now).is_none_or(|away| away < state.cluster().believed_timeout())
     };
     let advice = match () {
         () if is_online => "stop the program that uses it",
@@ -166,7 +171,7 @@ fn obstacle(chunk: ChunkId, is_online: bool, down: &[CsId], servers: Servers<'_>
         }
         () => return None,
     };
-    Some(format!("{} is {}: {advice}", state.path_of(*file), state.describe_holder(lease)))
+    Some(format!("{} is {}: {advice}", state.path_of(*file), state.leases().describe_holder(lease)))
 }
 
 pub fn replace(
@@ -193,13 +198,15 @@ pub fn replace(
         // A client keeps the lease of a file for a while after it was closed.
         for (file, _) in found.files.into_iter().filter(|_| was_online) {
             state
+                .namespace()
                 .leases_of_file(file)
                 .iter()
                 .for_each(|l| sessions.tell(l.client, &ClientNote::Wanted { file }, cx));
         }
         return cx.refuse(asker, Status::FileBusy, why);
     }
-    let is_kept = !was_online && state.base_of(chunk).is_none() && !on(Sabotage::DeleteAbandoned);
+    let is_kept =
+        !was_online && state.chunks().coded().base_of(chunk).is_none() && !on(Sabotage::DeleteAbandoned);
     let keepers = if is_kept { keepers(&view, servers) } else { Vec::new() };
     let last_writer = was_online.then_some(last_writer);
     let replacement = Replacement { chunk, epoch, last_writer, copy, old_blocks, lost_blocks, keepers };
@@ -208,7 +215,7 @@ pub fn replace(
 
 /// A shard has registered, and serves nobody yet: it must refuse clients that still have the maps of abandoned chunks.
 pub fn fence(conn: ConnId, cs: CsId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    let held = cx.state.abandoned_chunks().filter(|(_, abandoned)| abandoned.servers.contains(&cs));
+    let held = cx.state.chunks().abandoned_chunks().filter(|(_, abandoned)| abandoned.servers.contains(&cs));
     let here = held.filter(|(chunk, _)| registry.conn_for(cs, *chunk) == Some(conn));
     let chunks: Vec<ChunkReport> =
         here.map(|(chunk, abandoned)| ChunkReport { chunk, epoch: abandoned.epoch }).collect();
@@ -218,11 +225,12 @@ pub fn fence(conn: ConnId, cs: CsId, registry: &CsRegistry, cx: &mut Context<'_>
 /// Puts abandoned chunks into `/lost+found` when a server is back, and forgets them when none is left.
 pub fn reclaim(registry: &CsRegistry, cx: &mut Context<'_>) {
     let (state, now) = (cx.state, cx.now());
-    let is_dropped = |cs: &CsId| state.cs(*cs).is_none_or(|record| record.dropped);
-    let due = state.abandoned_chunks().filter_map(|(chunk, abandoned)| {
+    let is_dropped = |cs: &CsId| state.cluster().cs(*cs).is_none_or(|record| record.dropped);
+    let due = state.chunks().abandoned_chunks().filter_map(|(chunk, abandoned)| {
         let back = abandoned.servers.iter().copied().find(|cs| registry.is_there(*cs, chunk, now));
-        (back.is_some() && state.may_add_lost_files() || abandoned.servers.iter().all(is_dropped))
-            .then_some((chunk, back))
+        (back.is_some() && queries::may_add_lost_files(state.namespace(), state.snapshots())
+            || abandoned.servers.iter().all(is_dropped))
+        .then_some((chunk, back))
     });
     let chunks: Vec<_> = due.take(CHUNKS_AT_ONCE).collect();
     if !chunks.is_empty() {

@@ -42,9 +42,9 @@ pub struct Limits {
 impl Limits {
     pub fn of(state: &State) -> Limits {
         Limits {
-            from_shard: state.config_number(config::COPIES_FROM_SHARD) as usize,
-            to_server: state.config_number(config::COPIES_TO_SERVER) as usize,
-            moves: state.config_number(config::MOVES) as usize,
+            from_shard: state.cluster().config_number(config::COPIES_FROM_SHARD) as usize,
+            to_server: state.cluster().config_number(config::COPIES_TO_SERVER) as usize,
+            moves: state.cluster().config_number(config::MOVES) as usize,
         }
     }
 }

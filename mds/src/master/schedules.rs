@@ -9,7 +9,7 @@ use super::freezes::propose;
 use super::holds::holders;
 use super::tenants::check_within_quota;
 use crate::server::{Context, MAX_SKEW_MS};
-use crate::state::{FrozenOp, NewSnapshot};
+use crate::state::{FrozenOp, NewSnapshot, queries};
 use shards::Timestamp;
 use std::time::Duration;
 use wire::FileId;
@@ -36,9 +36,9 @@ impl Master {
         }
         let passed_ms = cx.earliest_ms() + MAX_SKEW_MS as u64;
         self.schedules.failed.retain(|(_, at)| now.since(*at) < RETRY_AFTER);
-        for (owner, text) in state.files_with_property(SNAPSHOT_SCHEDULE) {
+        for (owner, text) in state.namespace().properties().files_with(SNAPSHOT_SCHEDULE) {
             for rule in rules(text).unwrap_or_default() {
-                let own = || state.snapshots_of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
+                let own = || state.snapshots().of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
                 let counted = own().filter(|taken| taken.created_ms <= passed_ms).count() as u64;
                 // One that is being sent stays beyond the count, and no newer one goes in its place.
                 let mut surplus = own().take(counted.saturating_sub(rule.keep) as usize);
@@ -58,7 +58,9 @@ impl Master {
                         created_ms: Some(cx.wall_ms()),
                         every_s: rule.every_s,
                     };
-                    let is_by_tenant = state.administrators_property(owner, SNAPSHOT_SCHEDULE).is_none();
+                    let is_by_tenant =
+                        queries::administrators_property(state.namespace(), owner, SNAPSHOT_SCHEDULE)
+                            .is_none();
                     match is_by_tenant && check_within_quota(owner, state).is_err() {
                         true => self.scheduled_ended(&new, cx),
                         false => self.begin_scheduled(new, is_by_tenant, cx),
@@ -71,22 +73,29 @@ impl Master {
     fn may_begin(&self, owner: FileId, cx: &Context<'_>) -> bool {
         self.freezes.owners().count() < AT_ONCE
             && self.freezes.owners().all(|other| other != owner)
-            && !cx.state.is_walking_tree()
+            && !cx.state.snapshots().is_walking_tree()
             && self.schedules.failed.iter().all(|(file, _)| *file != owner)
-            && cx.state.named_policy(owner).is_some()
+            && cx.state.namespace().named_policy(owner).is_some()
             && !self.quorum.disks_are_full(cx)
     }
 
     /// The attempt of a schedule has ended.
     pub(super) fn scheduled_ended(&mut self, new: &NewSnapshot, cx: &mut Context<'_>) {
-        if cx.state.snapshots_of(new.owner).iter().any(|taken| taken.id == new.id) {
+        if cx.state.snapshots().of(new.owner).iter().any(|taken| taken.id == new.id) {
             return;
         }
         self.schedules.failed.push((new.owner, cx.now()));
         if self.events.may_log("scheduled snapshots", COMPLAIN_AGAIN, cx.now()) {
-            let refusal = cx.state.check_snapshot_now(new).and_then(|()| {
+            let refusal = queries::check_snapshot_now(
+                cx.state.namespace(),
+                cx.state.leases(),
+                cx.state.snapshots(),
+                new,
+            )
+            .and_then(|()| {
                 let is_administrators =
-                    cx.state.administrators_property(new.owner, SNAPSHOT_SCHEDULE).is_some();
+                    queries::administrators_property(cx.state.namespace(), new.owner, SNAPSHOT_SCHEDULE)
+                        .is_some();
                 if is_administrators { Ok(()) } else { check_within_quota(new.owner, cx.state) }
             });
             let refusal = refusal.err();

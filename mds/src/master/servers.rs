@@ -30,8 +30,8 @@ pub struct Margin {
 
 impl Margin {
     pub fn of(state: &State) -> Margin {
-        let bytes = state.config_number(config::FREE_SPACE_MARGIN_MB) << 20;
-        Margin { percent: state.config_number(config::FILL_MARGIN_PERCENT), bytes }
+        let bytes = state.cluster().config_number(config::FREE_SPACE_MARGIN_MB) << 20;
+        Margin { percent: state.cluster().config_number(config::FILL_MARGIN_PERCENT), bytes }
     }
 
     pub fn bytes(self, total_bytes: u64) -> u64 {
@@ -48,10 +48,10 @@ pub fn availability(
     offline_after: Duration,
 ) -> Availability {
     match registry.liveness(cs, now, offline_after) {
-        _ if state.in_maintenance(cs) => Availability::Closed,
+        _ if state.cluster().in_maintenance(cs) => Availability::Closed,
         Liveness::Offline => Availability::Gone,
         // An earlier master has found it offline, and replaced its replicas.
-        Liveness::Inactive if state.replica_count(cs) == 0 => Availability::Gone,
+        Liveness::Inactive if state.chunks().replica_count(cs) == 0 => Availability::Gone,
         Liveness::Inactive => Availability::Closed,
         Liveness::Active if registry.is_slow(cs, now) || registry.is_old_copy() => Availability::Closed,
         Liveness::Active if !registry.is_steady(cs, offline_after) => Availability::Avoided,
@@ -66,7 +66,7 @@ pub fn up_in_maintenance<'a>(
     pool: &'a Pool,
     live: &dyn Fn(CsId) -> Liveness,
 ) -> Vec<&'a CsView> {
-    let servers = state.maintenance().iter().flat_map(|host| &host.cs);
+    let servers = state.cluster().maintenance().iter().flat_map(|host| &host.cs);
     let views = servers.filter(|cs| live(**cs) == Liveness::Active).filter_map(|cs| pool.servers().get(cs));
     views.filter(|view| !view.leaving && view.room_bytes() > 0).collect()
 }
@@ -80,12 +80,14 @@ pub struct Servers<'a> {
 
 impl Servers<'_> {
     pub fn offline_after(&self) -> Duration {
-        Duration::from_millis(self.state.config_number(config::OFFLINE_TIMEOUT_MS))
+        Duration::from_millis(self.state.cluster().config_number(config::OFFLINE_TIMEOUT_MS))
     }
 
     pub fn liveness(&self, cs: CsId) -> Liveness {
         match self.registry.liveness(cs, self.now, self.offline_after()) {
-            Liveness::Offline if self.state.in_maintenance(cs) && !on(Sabotage::RebuildInMaintenance) => {
+            Liveness::Offline
+                if self.state.cluster().in_maintenance(cs) && !on(Sabotage::RebuildInMaintenance) =>
+            {
                 Liveness::Inactive
             }
             live => live,
@@ -94,13 +96,13 @@ impl Servers<'_> {
 
     /// All chunk servers that have ever registered and were not dropped.
     pub fn views(&self) -> SortedMap<CsId, CsView> {
-        self.views_of(self.state.cs_list().map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
+        self.views_of(self.state.cluster().cs_list().map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
     }
 
     fn views_of(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = CsView> {
         let margin = Margin::of(self.state);
         servers.filter_map(move |cs| {
-            let record = self.state.cs(cs).filter(|record| !record.dropped && record.shards > 0)?;
+            let record = self.state.cluster().cs(cs).filter(|record| !record.dropped && record.shards > 0)?;
             let mut view = self.registry.view(cs, record);
             view.margin_bytes = margin.bytes(view.total_bytes);
             Some(view)
@@ -121,13 +123,13 @@ impl Servers<'_> {
 
     /// A new copy of all servers. The master keeps one up to date ([`super::topology`]).
     pub fn pool(&self) -> Pool {
-        Pool::new(self.entries(self.state.cs_list().map(|(cs, _)| cs)), self.max_partners())
+        Pool::new(self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs)), self.max_partners())
     }
 
     /// 0: there are no copysets.
     pub fn max_partners(&self) -> usize {
         let is_on = self.state.level().has(Feature::Copysets);
-        if is_on { self.state.config_number(config::MAX_PARTNERS) as usize } else { 0 }
+        if is_on { self.state.cluster().config_number(config::MAX_PARTNERS) as usize } else { 0 }
     }
 
     /// Chunk servers that may take new replicas.
@@ -138,26 +140,29 @@ impl Servers<'_> {
     pub fn may_take_more(&self, v: &CsView) -> bool {
         let is_slow = self.registry.is_slow(v.cs, self.now);
         let is_well = !v.leaving && !is_slow && self.liveness(v.cs) == Liveness::Active;
-        is_well && !self.state.in_maintenance(v.cs) && !self.registry.is_old_copy() && v.room_bytes() > 0
+        is_well
+            && !self.state.cluster().in_maintenance(v.cs)
+            && !self.registry.is_old_copy()
+            && v.room_bytes() > 0
     }
 
     pub fn tally(&self) -> Tally {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
         let mut offline_hosts = SortedSet::new();
-        for (cs, record) in self.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
+        for (cs, record) in self.state.cluster().cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
             match self.liveness(cs) {
                 Liveness::Active => active += 1,
                 Liveness::Inactive => inactive += 1,
                 Liveness::Offline => {
                     offline += 1;
                     // Nobody misses a server that holds no replicas or is being removed.
-                    if !record.draining && self.state.replica_count(cs) > 0 {
+                    if !record.draining && self.state.chunks().replica_count(cs) > 0 {
                         offline_hosts.insert(record.host_id);
                     }
                 }
             }
         }
-        let limit = self.state.config_number(config::MAX_OFFLINE_CS_HOSTS);
+        let limit = self.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS);
         let status = if active + inactive + offline == 0 || self.registry.in_grace(self.now) && inactive > 0 {
             "unknown"
         } else if limit > 0 && offline_hosts.len() as u64 > limit {
@@ -176,24 +181,24 @@ impl Servers<'_> {
     }
 
     pub fn info(&self, cs: CsId) -> Option<CsInfo> {
-        let record = self.state.cs(cs)?;
+        let record = self.state.cluster().cs(cs)?;
         // One that was made and never started has not been away since this master began.
         let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs) };
-        Some(self.registry.info(cs, record, liveness, self.state.replica_count(cs)))
+        Some(self.registry.info(cs, record, liveness, self.state.chunks().replica_count(cs)))
     }
 
     /// The space of all servers that are expected to be there, and what they hold.
     pub fn physical_space(&self) -> Space {
         // The data of an offline server is copied elsewhere: it would be counted twice.
         let is_there = |cs: &CsId| self.liveness(*cs) != Liveness::Offline;
-        let there = self.state.cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
+        let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
         there.filter(is_there).map(|cs| self.registry.space(cs)).sum()
     }
 
     pub fn fs_stat(&self) -> FsStat {
         let views = self.views();
         let space = self.physical_space();
-        let policy = self.state.root_policy();
+        let policy = self.state.namespace().root_policy();
         // A server that is inactive is expected back soon. One whose space this master has never heard is not full.
         let takes_data =
             |v: &&CsView| !v.leaving && v.total_bytes > 0 && self.liveness(v.cs) != Liveness::Offline;
@@ -202,10 +207,14 @@ impl Servers<'_> {
         FsStat {
             total_bytes: space.total_bytes,
             free_bytes: space.free_bytes,
-            used_bytes: coded_user_bytes(space, self.state.chunk_count(), self.state.coded_totals()),
+            used_bytes: coded_user_bytes(
+                space,
+                self.state.chunks().count(),
+                self.state.chunks().coded().totals(),
+            ),
             available_bytes: allocatable_bytes(&rooms, &policy),
-            files: self.state.file_count(),
-            chunks: self.state.chunk_count(),
+            files: self.state.namespace().file_count(),
+            chunks: self.state.chunks().count(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses the requests with which a *tenant*, a node that is confined to a directory, would loosen what the administrator
 //! has set (docs/internals/limits.md). Some others get log entries of their own ([`crate::state::TenantOp`]).
 
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, queries};
 use wire::attribute::Attribute;
 use wire::coding::MAX_CODED_CHUNK_BYTES;
 use wire::mds_api::{MAX_SNAPSHOTS, MdsRequest, PosixChange, SnapshotRequest, TrashRequest};
@@ -62,10 +62,18 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
 
 /// More replicas take space that no quota counts, so they are refused like fewer.
 fn check_attribute(files: &[FileId], name: &str, value: &str, state: &State) -> Result<(), Refusal> {
-    let overlaps =
-        |at| files.iter().any(|file| state.is_live_within(at, *file) || state.is_live_within(*file, at));
+    let overlaps = |at| {
+        files.iter().any(|file| {
+            queries::is_live_within(state.namespace(), state.snapshots(), at, *file)
+                || queries::is_live_within(state.namespace(), state.snapshots(), *file, at)
+        })
+    };
     let is_coded = || {
-        state.files_with_property(ENCODING).any(|(at, value)| value != wire::property::NONE && overlaps(at))
+        state
+            .namespace()
+            .properties()
+            .files_with(ENCODING)
+            .any(|(at, value)| value != wire::property::NONE && overlaps(at))
     };
     match Attribute::parse(name, value) {
         Ok(Attribute::ChunkBytes(bytes)) if bytes > MAX_CODED_CHUNK_BYTES && is_coded() => {
@@ -78,7 +86,7 @@ fn check_attribute(files: &[FileId], name: &str, value: &str, state: &State) -> 
 }
 
 fn check_move(file: FileId, to: FileId, state: &State) -> Result<(), Refusal> {
-    let Some(name) = state.attribute_against_move(file, to) else { return Ok(()) };
+    let Some(name) = queries::attribute_against_move(state, file, to) else { return Ok(()) };
     let status = if state.level().has(Feature::Tenants) { Status::CrossDevice } else { Status::Denied };
     Err(Refusal {
         status,
@@ -89,27 +97,32 @@ fn check_move(file: FileId, to: FileId, state: &State) -> Result<(), Refusal> {
 /// A new directory of the same name would lack the properties.
 fn check_removal(parent: FileId, name: &str, state: &State) -> Result<(), Refusal> {
     let Some(directory) =
-        state.lookup(parent, name).ok().map(|a| a.file).filter(|file| state.is_directory(*file))
+        state.lookup(parent, name).ok().map(|a| a.file).filter(|file| state.namespace().is_directory(*file))
     else {
         return Ok(());
     };
     // Below this level a tenant's own properties look like the administrator's.
     let mut counted = KNOWN.iter().filter(|known| known.restrains || state.level().has(Feature::Tenants));
-    match counted.find(|known| state.administrators_property(directory, known.name).is_some()) {
+    match counted
+        .find(|known| queries::administrators_property(state.namespace(), directory, known.name).is_some())
+    {
         Some(known) => deny(format!("the administrator has set {} on '{name}'", known.name)),
         None => Ok(()),
     }
 }
 
 fn check_snapshot(request: &SnapshotRequest, state: &State) -> Result<(), Refusal> {
-    let schedule =
-        |owner| state.administrators_property(owner, SNAPSHOT_SCHEDULE).and_then(|text| rules(text).ok());
+    let schedule = |owner| {
+        queries::administrators_property(state.namespace(), owner, SNAPSHOT_SCHEDULE)
+            .and_then(|text| rules(text).ok())
+    };
     match *request {
         SnapshotRequest::Delete { file, id, .. } => {
             let scheduled =
-                state.snapshots_of(file).iter().find(|taken| taken.id == id.0 && taken.every_s != 0);
-            match scheduled.filter(|taken| !state.is_tenants_snapshot(taken.root) && schedule(file).is_some())
-            {
+                state.snapshots().of(file).iter().find(|taken| taken.id == id.0 && taken.every_s != 0);
+            match scheduled.filter(|taken| {
+                !state.snapshots().is_tenants_snapshot(taken.root) && schedule(file).is_some()
+            }) {
                 Some(taken) => {
                     deny(format!("'{}' belongs to the administrator's {SNAPSHOT_SCHEDULE}", taken.name))
                 }
@@ -118,7 +131,7 @@ fn check_snapshot(request: &SnapshotRequest, state: &State) -> Result<(), Refusa
         }
         // It is a repetition, and gets the first answer.
         SnapshotRequest::Create { file, id, .. }
-            if state.snapshots_of(file).iter().any(|taken| taken.id == id.0) =>
+            if state.snapshots().of(file).iter().any(|taken| taken.id == id.0) =>
         {
             Ok(())
         }
@@ -126,7 +139,11 @@ fn check_snapshot(request: &SnapshotRequest, state: &State) -> Result<(), Refusa
             // A rule takes its next snapshot before it deletes its oldest.
             let reserved =
                 schedule(file).map_or(0, |rules| rules.iter().map(|rule| rule.keep as usize + 1).sum());
-            let own = state.snapshots_of(file).iter().filter(|taken| state.is_tenants_snapshot(taken.root));
+            let own = state
+                .snapshots()
+                .of(file)
+                .iter()
+                .filter(|taken| state.snapshots().is_tenants_snapshot(taken.root));
             if reserved > 0 && (name.starts_with("auto-") || own.count() + reserved >= MAX_SNAPSHOTS) {
                 let why = format!(
                     "{reserved} snapshots and the names auto-* are kept for the administrator's schedule"
@@ -137,7 +154,7 @@ fn check_snapshot(request: &SnapshotRequest, state: &State) -> Result<(), Refusa
         }
         // What it removes goes on counting.
         SnapshotRequest::Rollback { file, .. }
-            if state.property_number(file, TRASH).is_some_and(|kept| kept > 0) =>
+            if state.namespace().property_number(file, TRASH).is_some_and(|kept| kept > 0) =>
         {
             check_within_quota(file, state)
         }

@@ -47,7 +47,8 @@ impl Topology {
     /// Reads all servers if one has changed.
     pub fn catch_up(&mut self, servers: Servers<'_>) {
         let state = servers.state;
-        let in_maintenance = state.maintenance().iter().flat_map(|host| &host.cs).copied().collect();
+        let in_maintenance =
+            state.cluster().maintenance().iter().flat_map(|host| &host.cs).copied().collect();
         let now = Some((servers.registry.version(), in_maintenance));
         if self.read_at == now {
             return;
@@ -55,13 +56,13 @@ impl Topology {
         self.read_at = now;
         self.pool.set_max_partners(servers.max_partners());
         self.by_host.clear();
-        for (cs, record) in state.cs_list() {
+        for (cs, record) in state.cluster().cs_list() {
             match record.dropped {
                 true => self.pool.remove(cs),
                 false => self.by_host.entry(record.host.clone()).or_default().push(cs),
             }
         }
-        for (view, availability) in servers.entries(state.cs_list().map(|(cs, _)| cs)) {
+        for (view, availability) in servers.entries(state.cluster().cs_list().map(|(cs, _)| cs)) {
             self.pool.update(view, availability);
         }
     }
@@ -80,7 +81,8 @@ impl Topology {
 
     /// As [`Servers::may_place`], which has to count only if many servers are not up.
     pub fn may_place(&self, servers: Servers<'_>) -> bool {
-        self.pool.restricted().len() as u64 <= servers.state.config_number(config::MAX_OFFLINE_CS_HOSTS)
+        self.pool.restricted().len() as u64
+            <= servers.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS)
             || servers.may_place()
     }
 }

@@ -12,8 +12,9 @@ const MAX_OVERDUE_MS: u64 = 60_000;
 /// Deletes some of the entries whose time is over. An open recovery may still need them.
 pub fn expire(cx: &mut Context<'_>) {
     let until_ms = cx.earliest_ms() + if on(Sabotage::TrashExpiresEarly) { 60_000 } else { 0 };
-    let was_overdue = |start_ms: u64| cx.state.has_expired_trash(start_ms.saturating_sub(MAX_OVERDUE_MS));
-    if cx.state.has_expired_trash(until_ms)
+    let was_overdue =
+        |start_ms: u64| cx.state.namespace().trash().has_expired(start_ms.saturating_sub(MAX_OVERDUE_MS));
+    if cx.state.namespace().trash().has_expired(until_ms)
         && cx.state.recovery().is_none()
         && !cx.clocks.unconfirmed_start_ms(cx.now()).is_some_and(was_overdue)
     {
@@ -38,10 +39,6 @@ pub fn with_safe_time(command: &Command, cx: &Context<'_>) -> Option<Command> {
     );
     let latest_ms = cx.latest_ms();
     let is_behind = latest_ms > time_ms + MAX_SKEW_MS as u64;
-    (removes && is_behind && cx.state.files_with_property(TRASH).next().is_some()).then(|| Command::Client {
-        client: *client,
-        request: *request,
-        time_ms: latest_ms,
-        op: op.clone(),
-    })
+    (removes && is_behind && cx.state.namespace().properties().files_with(TRASH).next().is_some())
+        .then(|| Command::Client { client: *client, request: *request, time_ms: latest_ms, op: op.clone() })
 }

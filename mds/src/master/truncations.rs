@@ -4,7 +4,7 @@
 //! goes on when the request is repeated.
 
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Op};
+use crate::state::{Command, Op, queries};
 use shards::sorted::SortedMap;
 use wire::FileId;
 use wire::mds_api::{AttrChange, MdsRequest};
@@ -21,11 +21,13 @@ impl Truncations {
         let &MdsRequest::SetAttr { client, file, ref change } = request else { return None };
         let size_bytes = change.size_bytes?;
         // A repetition must not cut off what was written since.
-        if cx.state.was_answered(client, asker.head.request) || !cx.state.may_truncate(client, file) {
+        if cx.state.leases().was_answered(client, asker.head.request)
+            || !queries::may_truncate(cx.state, client, file)
+        {
             return None;
         }
         if !self.steps.contains_key(&file) {
-            let size_bytes = Some(cx.state.truncation_step(file, size_bytes)?);
+            let size_bytes = Some(queries::truncation_step(cx.state, file, size_bytes)?);
             let op = Op::SetAttr { file, change: AttrChange { size_bytes, ..change.clone() } };
             let command = Command::Client { client, request: 0, time_ms: cx.wall_ms(), op };
             if cx.propose(&command, Waiter::Nobody).is_ok() {

@@ -50,7 +50,7 @@ pub fn check_level(request: &MdsRequest, cx: &Context<'_>) -> Result<(), Refusal
 pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) -> Versions {
     let release = |conn: ConnId| cx.net.agreed(conn).map(|agreed| agreed.release.clone());
     // A removed server applies the log until the quorum has let it go.
-    let listed = cx.state.mds_list().map(|(id, _)| id);
+    let listed = cx.state.cluster().mds_list().map(|(id, _)| id);
     let mds: SortedSet<MdsId> = listed.chain(cx.consensus.members().iter().map(|(id, _)| *id)).collect();
     let mds = mds.into_iter().map(|id| Program {
         role: ProgramRole::Mds,
@@ -61,7 +61,7 @@ pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) ->
             false => cx.net.line(id).filter(|_| cx.hears(id)).and_then(release),
         },
     });
-    let cs = cx.state.cs_list().filter(|(_, record)| !record.dropped).map(|(cs, record)| {
+    let cs = cx.state.cluster().cs_list().filter(|(_, record)| !record.dropped).map(|(cs, record)| {
         let shards = all_shards_of(cs, registry, cx).unwrap_or_default().into_iter().map(release);
         let oldest = shards.min_by_key(|release| release.as_ref().map(|release| release.level));
         Program {
@@ -71,7 +71,7 @@ pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) ->
             release: oldest.flatten(),
         }
     });
-    let clients = cx.state.clients().into_iter().map(|info| Program {
+    let clients = cx.state.leases().clients().into_iter().map(|info| Program {
         role: ProgramRole::Client,
         id: info.client.0,
         place: format!("{}:{}", info.host, info.mount_point),
@@ -83,7 +83,7 @@ pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) ->
 /// The connections of a chunk server, if all its shards are registered.
 fn all_shards_of(cs: CsId, registry: &CsRegistry, cx: &Context<'_>) -> Option<Vec<ConnId>> {
     let conns = registry.conns_of(cs);
-    let shards = usize::from(cx.state.cs(cs)?.shards);
+    let shards = usize::from(cx.state.cluster().cs(cs)?.shards);
     (shards > 0 && conns.len() == shards).then_some(conns)
 }
 
@@ -113,9 +113,13 @@ pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Contex
     if level < FeatureLevel::L3 || !stamp.awaits_confirmation() {
         return Ok(());
     }
-    let servers =
-        cx.state.mds_list().map(|(id, _)| id).filter(|id| *id != cx.me && !cx.net.mds_has_identity(*id));
-    let clients = cx.state.clients().into_iter().map(|info| info.client);
+    let servers = cx
+        .state
+        .cluster()
+        .mds_list()
+        .map(|(id, _)| id)
+        .filter(|id| *id != cx.me && !cx.net.mds_has_identity(*id));
+    let clients = cx.state.leases().clients().into_iter().map(|info| info.client);
     let clients =
         clients.filter(|client| !sessions.conn_of(*client).is_some_and(|conn| cx.net.has_identity(conn)));
     let late: Vec<String> =
@@ -133,7 +137,7 @@ pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Contex
 pub fn why_foreign(conn: ConnId, cs: CsId, cx: &Context<'_>) -> Option<String> {
     let id = cx.state.stamp().id?;
     let lacks_it = cx.net.agreed(conn).is_some_and(|agreed| agreed.stamp.id.is_none());
-    (lacks_it && !cx.state.unstamped().contains(&cs)).then(|| {
+    (lacks_it && !cx.state.cluster().unstamped().contains(&cs)).then(|| {
             format!(
                 "this directory lacks the cluster's identity, which CS#{cs} has recorded: it is of an earlier cluster \
                  of the same name, or a copy from before the upgrade. (Only for such a copy: add \"cluster_id\": \
@@ -148,7 +152,7 @@ pub fn note_stamped(registry: &CsRegistry, cx: &mut Context<'_>) {
         all_shards_of(*cs, registry, cx)
             .is_some_and(|conns| conns.iter().all(|conn| cx.net.has_recorded(*conn)))
     };
-    let cs: Vec<CsId> = cx.state.unstamped().iter().copied().filter(has_recorded).collect();
+    let cs: Vec<CsId> = cx.state.cluster().unstamped().iter().copied().filter(has_recorded).collect();
     if !cs.is_empty() {
         cx.propose_own(Internal::Stamped { cs });
     }

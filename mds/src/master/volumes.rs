@@ -2,7 +2,7 @@
 
 use super::hosts::DaemonExports;
 use crate::server::{Asker, Context};
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, queries};
 use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +36,8 @@ impl Volumes {
         let reply = match request {
             VolumeRequest::Report { client, mut volumes, writable } => {
                 let sender = cx.net.sender(asker.conn);
-                let is_seen = |file: &FileId| cx.state.session_exists(client) && sender.sees(cx.state, *file);
+                let is_seen =
+                    |file: &FileId| cx.state.leases().session_exists(client) && sender.sees(cx.state, *file);
                 volumes.truncate(MAX_ATTACHMENTS);
                 volumes.retain(|volume| is_seen(&volume.file));
                 if !sender.is_read_only() {
@@ -57,7 +58,7 @@ impl Volumes {
         let (state, now) = (cx.state, cx.now());
         self.exports.tick(cx);
         self.daemons.retain(|client, daemon| {
-            now.since(daemon.reported_at) < REPORT_LASTS && state.session_exists(*client)
+            now.since(daemon.reported_at) < REPORT_LASTS && state.leases().session_exists(*client)
         });
     }
 
@@ -85,7 +86,7 @@ impl Volumes {
     fn list(&self, top: FileId, after: FileId, state: &State) -> Result<VolumeReply, Refusal> {
         // The snapshots of a file lie below it, but are other disks.
         let is_directory = state.attr(top)?.kind == FileKind::Directory;
-        let is_meant = |file: FileId| file == top || is_directory && state.is_within(file, &[top]);
+        let is_meant = |file: FileId| file == top || is_directory && queries::is_within(state, file, &[top]);
         let mut found: Vec<_> =
             self.all().filter(|(_, volume)| volume.file > after && is_meant(volume.file)).collect();
         found.sort_by_key(|(_, volume)| (volume.file, !volume.is_in_use));
@@ -93,14 +94,14 @@ impl Volumes {
         // A page has all attachments of its last file, unless that is a template on hundreds of hosts.
         found.retain(|(_, volume)| next.is_none_or(|last| volume.file <= last));
         found.truncate(2 * VOLUMES_PER_PAGE);
-        let above = format!("{}/", state.unmasked_path_of(top).trim_end_matches('/'));
+        let above = format!("{}/", state.namespace().unmasked_path_of(top).trim_end_matches('/'));
         let describe = |(client, report): (ClientId, &VolumeReport)| {
-            let path = state.unmasked_path_of(report.file);
+            let path = state.namespace().unmasked_path_of(report.file);
             // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
             let path = if report.file == top { "" } else { path.strip_prefix(&above).unwrap_or("…") }.into();
             AttachedVolume {
                 client,
-                host: state.host_of(client).unwrap_or_default().into(),
+                host: state.leases().host_of(client).unwrap_or_default().into(),
                 path,
                 report: report.clone(),
             }
@@ -110,7 +111,8 @@ impl Volumes {
 
     fn grow(&mut self, resize: VolumeResize, state: &State) -> Result<VolumeReply, Refusal> {
         let size_bytes = state.attr(resize.file)?.size_bytes;
-        let has_lease = |client| state.leases_of_file(resize.file).iter().any(|lease| lease.client == client);
+        let has_lease =
+            |client| state.namespace().leases_of_file(resize.file).iter().any(|lease| lease.client == client);
         let writers = self.all().filter(|(_, volume)| volume.file == resize.file && !volume.is_read_only);
         let Some((client, volume)) = writers.max_by_key(|(client, _)| has_lease(*client)) else {
             return Ok(VolumeReply::NotAttached);

@@ -98,7 +98,7 @@ impl MdsNode {
     /// The leases that this server, as the master, tells chunk servers to refuse. For the simulator.
     pub fn revoked(&self) -> Vec<LeaseId> {
         match &self.stage {
-            Stage::Running(server) if server.is_ready_master() => server.state().revoked(),
+            Stage::Running(server) if server.is_ready_master() => server.state().leases().revoked(),
             _ => Vec::new(),
         }
     }

@@ -260,7 +260,7 @@ impl FileReader {
     }
 
     pub fn finish(self) -> Result<(SnapshotMeta, State), String> {
-        let state = self.state.finish()?;
+        let state = self.state.finish().map_err(|why| why.to_string())?;
         Ok((self.meta.ok_or("it has no members")?, state))
     }
 }

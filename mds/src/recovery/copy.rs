@@ -82,11 +82,11 @@ impl MetadataCopy {
                 self.commit();
             }
         }
-        if self.state.mds_list().count() == 1 {
+        if self.state.cluster().mds_list().count() == 1 {
             self.commit(); // No other master can have replaced an entry.
         }
         self.journal_end = self.index;
-        let last_event = self.state.event(self.state.events(0, 0).1);
+        let last_event = self.state.cluster().events().get(self.state.cluster().events().after(0, 0).1);
         self.time_ms = self.time_ms.max(last_event.map_or(0, |event| event.time_ms));
         Ok(self)
     }
@@ -161,8 +161,13 @@ impl MetadataCopy {
         };
         let index = self.index.max(self.journal_end) + 1;
         let me = self.state.recover(index, &rebirth, &self.committed);
-        let lost =
-            self.state.lost_mds().iter().map(|(id, ..)| *id).chain(control.peers.iter().map(|peer| peer.id));
+        let lost = self
+            .state
+            .recoveries()
+            .lost_mds()
+            .iter()
+            .map(|(id, ..)| *id)
+            .chain(control.peers.iter().map(|peer| peer.id));
         let mut removed = Vec::new();
         for id in self.removed.iter().copied().chain(lost).filter(|id| *id != me) {
             if let Err(at) = removed.binary_search(&id) {

@@ -2,7 +2,7 @@
 //! docs/internals/recovery.md has the reasoning.
 
 use super::data_ends::DataEnd;
-use crate::state::{ChunkView, Finding, State};
+use crate::state::{ChunkView, Finding, State, queries};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::mds_api::doubt;
 use wire::{BLOCK_BYTES, ChunkId, FileId};
@@ -25,9 +25,9 @@ pub(super) fn may_be_rolled_back(
     state: &State,
 ) -> SortedSet<FileId> {
     let mut found = SortedSet::new();
-    for (copy, file) in state.frozen_files() {
+    for (copy, file) in state.snapshots().frozen_files() {
         if let Some(indexes) = bound.get(&file).filter(|_| !found.contains(&file))
-            && state.differing_indexes(file, copy).any(|index| !indexes.contains(&index))
+            && queries::differing_indexes(state, file, copy).any(|index| !indexes.contains(&index))
         {
             found.insert(file);
         }
@@ -38,7 +38,8 @@ pub(super) fn may_be_rolled_back(
 /// A server holds an earlier chunk of this file that no file has. So there were snapshots or clones that the copy does not
 /// know, and a rollback may have been among them.
 pub(super) fn of_unknown_history(file: FileId, state: &State) -> Option<Finding> {
-    (state.chunk_count_of(file) > 1 && !state.is_frozen(file)).then(|| finding(file, doubt::MIXED))
+    (state.namespace().chunk_count_of(file) > 1 && !state.snapshots().is_frozen(file))
+        .then(|| finding(file, doubt::MIXED))
 }
 
 /// No server holds the chunk.
@@ -49,6 +50,7 @@ pub(super) fn of_gone(view: &ChunkView, state: &State) -> Vec<Finding> {
             .is_ok_and(|attr| attr.size_bytes > u64::from(view.index) * u64::from(attr.chunk_bytes))
     };
     state
+        .chunks()
         .files_of(view.chunk)
         .into_iter()
         .filter(reaches_it)
@@ -59,9 +61,9 @@ pub(super) fn of_gone(view: &ChunkView, state: &State) -> Vec<Finding> {
 /// The chunk was written, so by then only one file had it, and no snapshot.
 pub(super) fn of_written(view: &ChunkView, state: &State) -> Vec<Finding> {
     let (frozen, live): (Vec<FileId>, Vec<FileId>) =
-        state.files_of(view.chunk).into_iter().partition(|file| state.is_frozen(*file));
+        state.chunks().files_of(view.chunk).into_iter().partition(|file| state.snapshots().is_frozen(*file));
     let overwritten = frozen.iter().chain(live.iter().filter(|_| live.len() > 1));
-    let origins = frozen.iter().filter_map(|file| state.origin_of(*file));
+    let origins = frozen.iter().filter_map(|file| state.snapshots().origin_of(*file));
     // It has got the chunk back by a rollback, unless a clone has written it.
     let rolled_back =
         origins.filter(|file| live.is_empty() && chunk_at(*file, view.index, state) != Some(view.chunk));
@@ -71,8 +73,12 @@ pub(super) fn of_written(view: &ChunkView, state: &State) -> Vec<Finding> {
 
 /// The only file that can have written the chunk, if the chunk reaches beyond its size.
 pub(super) fn may_have_grown(view: &ChunkView, state: &State) -> Option<FileId> {
-    let live: Vec<FileId> =
-        state.files_of(view.chunk).into_iter().filter(|file| !state.is_frozen(*file)).collect();
+    let live: Vec<FileId> = state
+        .chunks()
+        .files_of(view.chunk)
+        .into_iter()
+        .filter(|file| !state.snapshots().is_frozen(*file))
+        .collect();
     let [file] = live[..] else { return None };
     let attr = state.attr(file).ok()?;
     (attr.size_bytes < (u64::from(view.index) + 1) * u64::from(attr.chunk_bytes)).then_some(file)
@@ -90,7 +96,8 @@ pub(super) fn of_growth(file: FileId, index: u32, end: DataEnd, state: &State) -
 
 /// Chunks without a file show that files are missing, and nothing shows where. A mirror must not delete its copies of them.
 pub(super) fn of_missing_files(state: &State) -> Vec<Finding> {
-    let sent =
-        state.mirrors().into_iter().filter(|(_, mirror)| mirror.role != wire::mds_api::MirrorRole::Copy);
+    let sent = queries::mirrors(state)
+        .into_iter()
+        .filter(|(_, mirror)| mirror.role != wire::mds_api::MirrorRole::Copy);
     sent.map(|(directory, _)| finding(directory, doubt::INCOMPLETE)).collect()
 }

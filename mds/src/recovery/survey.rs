@@ -14,7 +14,7 @@ use super::doubts::{self, finding};
 use super::orphans::{self, ChunkSizes, Orphan};
 use super::verdict::{Evidence, Testimony, judge, missing_may_matter, newest_by_version};
 use super::witness::WITNESSES;
-use crate::state::{ChunkView, Finding, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State};
+use crate::state::{ChunkView, Finding, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State, queries};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
@@ -143,7 +143,8 @@ impl Survey {
         if self.heard_at == Timestamp(0) {
             self.heard_at = now;
         }
-        let basis = (self.complete.len(), state.cs_list().filter(|(_, record)| record.dropped).count());
+        let basis =
+            (self.complete.len(), state.cluster().cs_list().filter(|(_, record)| record.dropped).count());
         if std::mem::replace(&mut self.basis, basis) != basis {
             self.pass = Pass::Servers;
         }
@@ -204,14 +205,15 @@ impl Survey {
     }
 
     fn has_answered(&self, cs: CsId, state: &State) -> bool {
-        let shards = state.cs(cs).filter(|record| !record.dropped).map_or(0, |record| record.shards);
+        let shards =
+            state.cluster().cs(cs).filter(|record| !record.dropped).map_or(0, |record| record.shards);
         shards > 0 && (0..shards).all(|shard| self.complete.contains_key(&(cs, ShardIndex(shard))))
     }
 
     /// The servers that may hold data from before the recovery, and have not said which.
     pub fn missing(&self, state: &State) -> Vec<CsId> {
         let Some(open) = state.recovery() else { return Vec::new() };
-        let expected = state.cs_list().filter(|(cs, record)| {
+        let expected = state.cluster().cs_list().filter(|(cs, record)| {
             !record.dropped && (*cs < open.first_new_cs && record.shards > 0 || open.added.contains(cs))
         });
         expected
@@ -221,12 +223,14 @@ impl Survey {
     }
 
     fn enter_servers(&mut self, state: &State, open: &Recovery, now: Timestamp) -> Option<RecoveryStep> {
-        let is_unknown = |cs: &CsId| state.cs(*cs).is_none_or(|record| record.shards == 0 && !record.dropped);
+        let is_unknown =
+            |cs: &CsId| state.cluster().cs(*cs).is_none_or(|record| record.shards == 0 && !record.dropped);
         let is_new = |cs: &CsId| is_unknown(cs) && !open.added.contains(cs) && !self.removed.contains(cs);
         let added: Vec<CsId> = self.named.iter().copied().filter(is_new).collect();
         // A server that the administrator has removed since is on the rosters as removed, but it is lost.
-        let stays =
-            |cs: &CsId| state.cs(*cs).is_none_or(|record| !record.dropped) && !open.retired.contains(cs);
+        let stays = |cs: &CsId| {
+            state.cluster().cs(*cs).is_none_or(|record| !record.dropped) && !open.retired.contains(cs)
+        };
         let retired: Vec<CsId> = self.removed.iter().copied().filter(stays).collect();
         if !added.is_empty() || !retired.is_empty() {
             return Some(RecoveryStep::Servers { added, retired });
@@ -240,9 +244,16 @@ impl Survey {
         };
         if may_begin {
             let mut bound: SortedMap<FileId, SortedSet<u32>> = SortedMap::new();
-            for (&(file, index), _) in
-                self.bindings.iter().filter(|(at, chunk)| state.lacks_binding(**chunk, at.0, at.1))
-            {
+            for (&(file, index), _) in self.bindings.iter().filter(|(at, chunk)| {
+                queries::lacks_binding(
+                    state.namespace(),
+                    state.chunks(),
+                    state.recoveries(),
+                    **chunk,
+                    at.0,
+                    at.1,
+                )
+            }) {
                 bound.entry(file).or_default().insert(index);
             }
             self.may_be_mixed = doubts::may_be_rolled_back(&bound, state);
@@ -253,15 +264,19 @@ impl Survey {
 
     /// Whether a witness of each binding has answered. Otherwise a hole in a file may be none.
     fn knows_all_bindings(&self, missing: &[CsId], state: &State) -> bool {
-        let host = |cs: CsId| state.cs(cs).filter(|record| record.shards > 0).map(|record| record.host_id);
+        let host =
+            |cs: CsId| state.cluster().cs(cs).filter(|record| record.shards > 0).map(|record| record.host_id);
         let first = host(missing[0]);
         let is_one_host = first.is_some() && missing.iter().all(|cs| host(*cs) == first);
-        let mut answered = state.cs_list().map(|(cs, _)| cs).filter(|cs| self.has_answered(*cs, state));
+        let mut answered =
+            state.cluster().cs_list().map(|(cs, _)| cs).filter(|cs| self.has_answered(*cs, state));
         answered.any(|cs| missing.len() < WITNESSES || is_one_host && host(cs) != first)
     }
 
     fn counts(&self, cs: CsId, chunk: ChunkId, state: &State, open: &Recovery) -> bool {
-        self.has_answered(cs, state) && !open.retired.contains(&cs) && !state.is_to_delete(cs, chunk)
+        self.has_answered(cs, state)
+            && !open.retired.contains(&cs)
+            && !state.chunks().deletions().contains(cs, chunk)
     }
 
     fn holders(&self, chunk: ChunkId, state: &State, open: &Recovery) -> Vec<(CsId, &HeldReplica)> {
@@ -275,7 +290,7 @@ impl Survey {
         let is_held = |chunk| !self.holders(chunk, state, open).is_empty();
         let mut places = self.bindings.range(from..).map(|((file, index), chunk)| (*chunk, *file, *index));
         let lacks = |(chunk, file, index): &(ChunkId, FileId, u32)| {
-            (state.lacks_binding(*chunk, *file, *index) || state.contradicts_binding(*chunk, *file, *index))
+            (queries::lacks_binding(state.namespace(), state.chunks(), state.recoveries(), *chunk, *file, *index) || queries::contradicts_binding(state.chunks(), state.recoveries(), *chunk, *file, *index))
                 // An earlier pass has made a hole of a chunk that nobody holds.
                 && (!open.is_serving || is_held(*chunk))
                 && !on(Sabotage::ForgetBindings)
@@ -284,7 +299,7 @@ impl Survey {
         // latter must not replace what a rollback has put in its place. If nobody holds it, the two look alike.
         let (missing, lost) = (self.missing(state).len(), open.lost.len());
         let may_predate_copy = |(chunk, file, _): &(ChunkId, FileId, u32)| {
-            let minimum = usize::from(state.policy(*file).map_or(1, |policy| policy.minimum));
+            let minimum = usize::from(state.namespace().policy(*file).map_or(1, |policy| policy.minimum));
             let may_exist =
                 missing_may_matter(missing, lost + open.retired.len(), minimum) || lost >= minimum;
             *chunk < open.first_uncommitted_chunk && !is_held(*chunk) && !may_exist
@@ -313,10 +328,12 @@ impl Survey {
     ) -> Vec<Finding> {
         let is_held = |chunk| !self.holders(chunk, state, open).is_empty();
         let mut findings = Vec::new();
-        if state.contradicts_binding(chunk, file, index) {
-            findings.extend(state.files_of(chunk).into_iter().map(|other| finding(other, doubt::UNCERTAIN)));
+        if queries::contradicts_binding(state.chunks(), state.recoveries(), chunk, file, index) {
+            findings.extend(
+                state.chunks().files_of(chunk).into_iter().map(|other| finding(other, doubt::UNCERTAIN)),
+            );
         }
-        if state.is_used_since_recovery(file) {
+        if queries::is_used_since_recovery(state.namespace(), state.recoveries(), file) {
             findings.push(finding(file, doubt::UNCERTAIN));
         } else if self.may_be_mixed.contains(&file) {
             findings.push(finding(file, doubt::MIXED));
@@ -335,8 +352,10 @@ impl Survey {
         let missing = self.missing(state);
         let (mut resolutions, mut findings) = (Vec::new(), Vec::new());
         self.pass = Pass::Orphans;
-        for (looked, chunk) in state.chunk_ids(after).enumerate().take_while(|_| open.waiting_chunks > 0) {
-            if let Some(view) = state.is_waiting(chunk).then(|| state.chunk(chunk)).flatten()
+        for (looked, chunk) in
+            state.chunks().ids_after(after).enumerate().take_while(|_| open.waiting_chunks > 0)
+        {
+            if let Some(view) = state.chunks().is_waiting(chunk).then(|| state.chunk(chunk)).flatten()
                 && let Some(resolution) = self.resolution(&view, state, open, &missing)
                 && let Some(found) = self.doubts_of_resolution(&view, &resolution, state)
             {
@@ -363,11 +382,12 @@ impl Survey {
         let has = |bits: u8| resolution.changes & bits != 0;
         let mut findings = Vec::new();
         if has(change::UNCERTAIN) {
-            findings
-                .extend(state.files_of(view.chunk).into_iter().map(|file| finding(file, doubt::UNCERTAIN)));
+            findings.extend(
+                state.chunks().files_of(view.chunk).into_iter().map(|file| finding(file, doubt::UNCERTAIN)),
+            );
         }
         // A chunk that a binding has put into a hole has epoch 0, and leaves the file as the copy knew it.
-        if has(change::CHUNK_GONE) && view.epoch > Epoch(0) && !state.knows_deletions() {
+        if has(change::CHUNK_GONE) && view.epoch > Epoch(0) && !queries::knows_deletions(state.namespace()) {
             findings.extend(doubts::of_gone(view, state));
         }
         if has(change::WRITTEN | change::SHARED) && !resolution.in_sync.is_empty() {
@@ -389,9 +409,9 @@ impl Survey {
     fn orphans<'a>(&'a self, state: &'a State) -> impl Iterator<Item = ChunkId> + 'a {
         let mut last = None;
         let is_orphan = move |((chunk, cs), held): &(&(ChunkId, CsId), &HeldReplica)| {
-            !state.has_chunk(*chunk)
-                && state.is_kept(*chunk)
-                && !state.is_abandoned(*chunk)
+            !state.chunks().contains(*chunk)
+                && state.chunks().is_kept(*chunk)
+                && !state.chunks().is_abandoned(*chunk)
                 && !on(Sabotage::DeleteOrphans)
                 && held.epoch != Epoch::OF_FRAGMENTS
                 && held.last_sequence > Sequence(0)
@@ -408,9 +428,9 @@ impl Survey {
             let holders = self.holders(chunk, state, open);
             let lease = holders.iter().map(|(_, held)| held.largest_lease).max().unwrap_or_default();
             let (servers, place) = (newest_by_version(&holders).0, self.places.get(&chunk).copied());
-            let is_superseded = place.is_some_and(|(file, _)| state.chunk_count_of(file) > 0);
+            let is_superseded = place.is_some_and(|(file, _)| state.namespace().chunk_count_of(file) > 0);
             let (replicas, tier) =
-                (servers.len() as u8, state.cs(servers[0]).map_or(0, |record| record.tier));
+                (servers.len() as u8, state.cluster().cs(servers[0]).map_or(0, |record| record.tier));
             let end = self.ends.get_or_ask(chunk, &servers);
             orphans.extend(end.map(|end| Orphan { chunk, place, is_superseded, lease, end, replicas, tier }));
         }
@@ -420,7 +440,8 @@ impl Survey {
         let of_mirrors = if lacks_files { doubts::of_missing_files(state) } else { Vec::new() };
         self.mark(of_files.chain(of_mirrors).collect());
         // A server that is missing may know where they belong. The end of the recovery waits for it, and looks again.
-        let may_adopt = self.missing(state).is_empty() && state.may_add_lost_files();
+        let may_adopt = self.missing(state).is_empty()
+            && queries::may_add_lost_files(state.namespace(), state.snapshots());
         self.pass = match () {
             () if self.ends.is_waiting() => Pass::DataEnds,
             // An answer has come during this round, perhaps for a chunk that the round had passed.
@@ -429,7 +450,7 @@ impl Survey {
             () => {
                 let of_file = &|file| Some(state.attr(file).ok()?.chunk_bytes);
                 let mut files =
-                    orphans::files(orphans, &ChunkSizes { of_file, in_use: &state.chunk_sizes() });
+                    orphans::files(orphans, &ChunkSizes { of_file, in_use: &queries::chunk_sizes(state) });
                 while !files.is_empty() {
                     let mut chunks = 0;
                     let has_room = |file: &&crate::state::LostFile| {
@@ -454,7 +475,7 @@ impl Survey {
     ) -> Option<Resolution> {
         let chunk = view.chunk;
         let holders = self.holders(chunk, state, open);
-        let testimony = |cs: CsId| match state.cs(cs) {
+        let testimony = |cs: CsId| match state.cluster().cs(cs) {
             _ if holders.iter().any(|(holder, _)| *holder == cs) => Testimony::Holds,
             _ if open.lost.contains(&cs) => Testimony::Lost,
             Some(record) if record.dropped || open.retired.contains(&cs) => Testimony::Lacks,
@@ -464,10 +485,10 @@ impl Survey {
             }
             _ => Testimony::Missing,
         };
-        let set = state.unconfirmed_set(chunk);
+        let set = state.chunks().unconfirmed_set(chunk);
         // A minimum that was raised holds only once the chunk has had that many replicas.
         let in_sync = set.iter().filter(|(_, role)| *role == Role::InSync).count();
-        let minimum = usize::from(state.policy(view.file).map_or(1, |policy| policy.minimum));
+        let minimum = usize::from(state.namespace().policy(view.file).map_or(1, |policy| policy.minimum));
         let verdict = judge(&Evidence {
             epoch: view.epoch,
             set: &set,
@@ -481,16 +502,19 @@ impl Survey {
         let lease = holders.iter().map(|(_, held)| held.largest_lease).max().unwrap_or_default();
         let has_data = holders.iter().any(|(_, held)| held.last_sequence > Sequence(0));
         let was_open = |file: &FileId| {
-            state.changes_of(*file) & change::WRITTEN != 0 && state.last_writer(*file) == lease
+            state.recoveries().changes_of(*file) & change::WRITTEN != 0
+                && state.namespace().last_writer(*file) == lease
         };
         // A backfill does not pass the lease on, so a chunk that has moved may have been written. But with the whole archive no
         // replica was deleted after the copy, so those that took such a write would have told their lease.
-        let has_all_writers =
-            state.knows_deletions() && missing.is_empty() && open.lost.is_empty() && open.retired.is_empty();
+        let has_all_writers = queries::knows_deletions(state.namespace())
+            && missing.is_empty()
+            && open.lost.is_empty()
+            && open.retired.is_empty();
         let is_written = lease >= open.first_lost_lease
-            || state.files_of(chunk).iter().any(was_open)
+            || state.chunks().files_of(chunk).iter().any(was_open)
             || has_data && lease == LeaseId(0) && verdict.epoch > view.epoch && !has_all_writers;
-        let is_adopted = view.epoch == Epoch(0) && view.file.0 >= state.first_id_since_recovery();
+        let is_adopted = view.epoch == Epoch(0) && view.file.0 >= state.recoveries().first_new_id();
         let flag = |is: bool, bit: u8| if is && !is_adopted { bit } else { 0 };
         let changes = flag(is_written, if view.is_shared { change::SHARED } else { change::WRITTEN })
             | flag(verdict.current.is_empty() && !verdict.is_proven, change::CHUNK_GONE)
@@ -508,29 +532,37 @@ impl Survey {
     /// What the administrator sees, with the files above `after`.
     pub fn stat(&self, state: &State, after: FileId) -> Option<RecoveryStat> {
         let open = state.recovery()?;
-        let mut files: SortedMap<FileId, u8> = state.changed_files(after).take(FILES_PER_PAGE + 1).collect();
+        let mut files: SortedMap<FileId, u8> =
+            state.recoveries().changed_files(state.namespace(), after).take(FILES_PER_PAGE + 1).collect();
         if open.is_serving && open.waiting_chunks > 0 {
-            let waiting = state.chunk_ids(ChunkId(0)).filter(|chunk| state.is_waiting(*chunk));
-            for file in waiting.flat_map(|chunk| state.files_of(chunk)).filter(|file| *file > after) {
-                files.insert(file, state.changes_of(file) | change::WAITING);
+            let waiting =
+                state.chunks().ids_after(ChunkId(0)).filter(|chunk| state.chunks().is_waiting(*chunk));
+            for file in waiting.flat_map(|chunk| state.chunks().files_of(chunk)).filter(|file| *file > after)
+            {
+                files.insert(file, state.recoveries().changes_of(file) | change::WAITING);
             }
         }
         let mut waiting_chunks = open.waiting_chunks;
-        for chunk in state.chunks_without_base().filter(|chunk| !state.is_waiting(*chunk)) {
+        for chunk in
+            state.chunks().coded().chunks_without_base().filter(|chunk| !state.chunks().is_waiting(*chunk))
+        {
             waiting_chunks += 1;
-            for file in state.files_of(chunk).into_iter().filter(|file| *file > after) {
-                files.insert(file, state.changes_of(file) | change::WAITING);
+            for file in state.chunks().files_of(chunk).into_iter().filter(|file| *file > after) {
+                files.insert(file, state.recoveries().changes_of(file) | change::WAITING);
             }
         }
         let listed = |(file, changes): (&FileId, &u8)| ChangedFile {
             file: *file,
-            path: state.unmasked_path_of(*file),
+            path: state.namespace().unmasked_path_of(*file),
             changes: *changes,
         };
         let page: Vec<ChangedFile> = files.iter().take(FILES_PER_PAGE).map(listed).collect();
         let is_first_page = after == FileId(0);
-        let unknown_chunks =
-            if is_first_page { state.lost_chunk_count() + self.orphans(state).count() as u64 } else { 0 };
+        let unknown_chunks = if is_first_page {
+            queries::lost_chunk_count(state) + self.orphans(state).count() as u64
+        } else {
+            0
+        };
         Some(RecoveryStat {
             copy_time_ms: open.copy_time_ms,
             is_serving: open.is_serving,

@@ -6,7 +6,7 @@ use crate::control::{MdsControl, MdsPeer};
 use crate::raft::snapshot::FileReader;
 use crate::state::tests::create;
 use crate::state::{
-    Command, FrozenOp, Internal, NewSnapshot, Op, Placement, Rebirth, RecoveryStep, Reply, State,
+    Command, FrozenOp, Internal, NewSnapshot, Op, Placement, Rebirth, RecoveryStep, Reply, State, queries,
 };
 use proptest::prelude::*;
 use shards::{ConnId, Timestamp};
@@ -134,7 +134,7 @@ fn cluster() -> State {
     ask(&mut state, 1, create(ROOT, "disk", FileKind::File));
     let placements = vec![Placement { index: 0, replicas: vec![CsId(1)] }];
     ask(&mut state, 1, Op::Allocate { file: FILE, lease: LeaseId(1), first: 0, count: 1, placements });
-    assert!(state.has_chunk(CHUNK));
+    assert!(state.chunks().contains(CHUNK));
     state
 }
 
@@ -230,10 +230,14 @@ fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted(
     assert_eq!(sets, [(0, true, vec![current, stale]), (3, true, vec![current])]);
     let report = [ChunkReport { chunk: unknown, epoch: Epoch(1) }];
     assert!(
-        state.strays(CsId(2), &report).is_empty() && !state.is_behind(&report[0]) && state.deleting() == 0
+        state.chunks().strays(CsId(2), &report).is_empty()
+            && !state.chunks().is_behind(&report[0])
+            && state.chunks().deletions().count() == 0
     );
     assert_eq!(apply(&mut state, finish()), Reply::Wire(MdsReply::Done));
-    assert!(state.strays(CsId(2), &report).is_empty() && state.resolve("/lost+found/chunk-6").is_ok());
+    assert!(
+        state.chunks().strays(CsId(2), &report).is_empty() && state.resolve("/lost+found/chunk-6").is_ok()
+    );
 }
 
 #[test]
@@ -279,7 +283,7 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
         state.chunks_of(FILE, 0).map(|view| (view.chunk, view.index)).collect::<Vec<_>>(),
         [(CHUNK, 0), (chunk, 7)]
     );
-    assert_eq!(state.deleting(), 0);
+    assert_eq!(state.chunks().deletions().count(), 0);
 }
 
 #[test]
@@ -299,7 +303,7 @@ fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
         let open = Op::Open { file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
         let Reply::Wire(MdsReply::Opened { lease, .. }) = ask(&mut state, 1, open) else { panic!() };
         ask(&mut state, 1, Op::Allocate { file, lease, first: 0, count: 1, placements: Vec::new() });
-        (state.forks().last().unwrap(), lease)
+        (state.chunks().forks().ids().last().unwrap(), lease)
     };
     let ((in_progress, _), (undone, lease)) = (begin_fork(clone), begin_fork(FILE));
     apply(&mut state, Internal::Forked { cs: CsId(1), to: undone, sequence: Some(Sequence(4)) });
@@ -321,10 +325,13 @@ fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
     };
     let state = recovered(vec![held(1, 4, 4), HeldReplica { chunk: in_progress, ..held(2, 5, 5) }], &[1, 2]);
     assert_eq!([chunk_of(&state, clone), chunk_of(&state, FILE)], [Some(in_progress), Some(CHUNK)]);
-    assert_eq!([clone, FILE].map(|file| state.changes_of(file) & change::UNCERTAIN != 0), [false, true]);
+    assert_eq!(
+        [clone, FILE].map(|file| state.recoveries().changes_of(file) & change::UNCERTAIN != 0),
+        [false, true]
+    );
     // The fork may have moved to the server that is missing.
     let state = recovered(vec![held(1, 4, 4)], &[1, 2, 3]);
-    assert!(chunk_of(&state, clone) == Some(in_progress) && state.is_waiting(in_progress));
+    assert!(chunk_of(&state, clone) == Some(in_progress) && state.chunks().is_waiting(in_progress));
 }
 
 #[test]
@@ -366,7 +373,11 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
         master.hear(2, Vec::new(), &[1, 2], Vec::new());
         master.work(&mut state);
         let snapshot = state.resolve("/disk@s").unwrap().file;
-        assert_eq!(state.is_marked(snapshot), is_marked, "{knows_deletions} {largest_lease}");
+        assert_eq!(
+            state.namespace().marks().contains(snapshot),
+            is_marked,
+            "{knows_deletions} {largest_lease}"
+        );
     }
 }
 
@@ -390,14 +401,14 @@ fn no_data_is_cut_off_or_deleted_also_if_the_servers_can_not_tell_where_it_ends(
             ["/disk", "/lost+found/chunk-6"].map(|path| state.resolve(path).unwrap().size_bytes),
             sizes
         );
-        assert!(state.strays(CsId(1), &[ChunkReport { chunk: orphan, epoch: Epoch(1) }]).is_empty());
+        assert!(state.chunks().strays(CsId(1), &[ChunkReport { chunk: orphan, epoch: Epoch(1) }]).is_empty());
 
         // Servers of 0.6 store the same bytes, and carry them through snapshots and rollbacks.
         let name = crate::state::MARK_XATTR.to_string();
         let stored = state.query(&wire::mds_api::MdsRequest::GetXattr { file: FILE, name });
         assert_eq!(stored, Some(Reply::Wire(MdsReply::Xattr { value: vec![8, 0, 0, 0, 0, 0, 0, 0, 0] })));
         let again = backup::decode(&backup_of(&state)).unwrap().1.state;
-        assert_eq!(again.marked_files().collect::<Vec<_>>(), [FILE]);
+        assert_eq!(queries::marked_files(&again).collect::<Vec<_>>(), [FILE]);
     }
 }
 
@@ -424,7 +435,11 @@ fn a_chunk_that_nobody_holds_was_never_written_if_the_archive_knows_all_deletion
         }
         (1..=2).for_each(|cs| master.hear(cs, Vec::new(), &[1, 2], Vec::new()));
         master.work(&mut state);
-        assert_eq!((state.has_chunk(CHUNK), state.is_marked(FILE)), (false, is_marked), "{recoveries:?}");
+        assert_eq!(
+            (state.chunks().contains(CHUNK), state.namespace().marks().contains(FILE)),
+            (false, is_marked),
+            "{recoveries:?}"
+        );
     }
 }
 
@@ -442,8 +457,8 @@ fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
         else {
             panic!()
         };
-        let mds = state.mds_list().next().unwrap().0;
-        ([client.0, attr.file.0, lease.0, state.newest_chunk().0, cs.0.into(), mds.0], state.stamp())
+        let mds = state.cluster().mds_list().next().unwrap().0;
+        ([client.0, attr.file.0, lease.0, state.chunks().newest().0, cs.0.into(), mds.0], state.stamp())
     };
     let ((first, first_stamp), (second, second_stamp)) = (ids(NOW_MS), ids(NOW_MS + 600_000));
     assert!(

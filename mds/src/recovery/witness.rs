@@ -9,7 +9,7 @@ pub(super) const WITNESSES: usize = 3;
 
 pub fn roster(state: &State) -> Roster {
     let mut roster = Roster::default();
-    for (cs, record) in state.cs_list() {
+    for (cs, record) in state.cluster().cs_list() {
         match record.dropped {
             true => roster.removed.push(cs),
             false if record.shards > 0 => roster.servers.push(cs),
@@ -22,10 +22,10 @@ pub fn roster(state: &State) -> Roster {
 /// The servers that record which file a new chunk belongs to: those of its replicas, and others if these are too few.
 pub fn witnesses(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Vec<CsId> {
     let mut chosen: Vec<CsId> = view.in_sync().filter(|cs| is_up(*cs)).collect();
-    let host = |cs: &CsId| state.cs(*cs).map(|record| record.host_id);
+    let host = |cs: &CsId| state.cluster().cs(*cs).map(|record| record.host_id);
     let first = view.primary().unwrap_or_default();
     // From the primary on, so that the entries spread.
-    let servers = || state.cs_list().map(|(cs, _)| cs);
+    let servers = || state.cluster().cs_list().map(|(cs, _)| cs);
     let others = || {
         servers()
             .filter(|cs| *cs > first)
@@ -47,7 +47,7 @@ pub fn witnesses(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) 
 /// has missed them.
 pub fn newest_bindings(state: &State, cs: CsId) -> impl Iterator<Item = Binding> + '_ {
     const IDS: u64 = 1024;
-    let newest = state.chunks_on(cs, ChunkId(state.newest_chunk().0.saturating_sub(IDS)));
+    let newest = state.chunks().on_server(cs, ChunkId(state.chunks().newest().0.saturating_sub(IDS)));
     let views = newest.filter_map(|chunk| state.chunk(chunk)).filter(|view| view.primary().is_some());
     views.map(|view| Binding { chunk: view.chunk, file: view.file, index: view.index })
 }

@@ -4,7 +4,7 @@
 use super::base_state::BaseCondition;
 use super::coding::fragment_state;
 use super::story::{Teller, list};
-use crate::state::{BaseRecord, ChunkView, Link, Liveness, Stage, Wish, config};
+use crate::state::{BaseRecord, ChunkView, Link, Liveness, Stage, Wish, config, queries};
 use shards::{plural, plural_as};
 use wire::coding::FragmentState;
 use wire::{CsId, Epoch};
@@ -26,8 +26,8 @@ pub(super) struct Sentences {
 
 pub(super) fn of_chunk(view: &ChunkView, teller: &Teller<'_>) -> Sentences {
     let (state, mut told) = (teller.state, Sentences::default());
-    match state.base_link(view.chunk) {
-        Some(link) => match state.base(link.base) {
+    match state.chunks().coded().base_link(view.chunk) {
+        Some(link) => match state.chunks().coded().base(link.base) {
             Some(record) => {
                 stage(view, link, record, teller, &mut told);
                 if record.sealed.is_some() {
@@ -51,15 +51,18 @@ pub(super) fn of_chunk(view: &ChunkView, teller: &Teller<'_>) -> Sentences {
 
 fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
     let state = teller.state;
-    let Wish::Coded(encoding) = state.wish(view.chunk) else {
-        let is_asked = |file| matches!(state.wish_of_file(file), Wish::Coded(_));
-        if state.files_of(view.chunk).into_iter().any(is_asked) {
+    let Wish::Coded(encoding) = queries::wish_of_chunk(state, view.chunk) else {
+        let is_asked = |file| matches!(queries::wish_of_file(state, file), Wish::Coded(_));
+        if state.chunks().files_of(view.chunk).into_iter().any(is_asked) {
             let why = "The chunk is not coded: one of its files has to survive more failures than the encoding of another.";
             told.why.push(why.into());
         }
         return;
     };
-    let (thaws, min_mb) = (state.outgrown(view.chunk).times, state.config_number(config::ENCODE_MIN_SIZE_MB));
+    let (thaws, min_mb) = (
+        state.chunks().coded().outgrown(view.chunk).times,
+        state.cluster().config_number(config::ENCODE_MIN_SIZE_MB),
+    );
     told.why.push(format!("The file has encoding={encoding}, and this chunk is replicated at present."));
     let longer = match thaws {
         0 => String::new(),
@@ -68,7 +71,7 @@ fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
     told.next.push(format!(
         "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed after {} s without writes \
          (mds.encode.after){longer}. 'pstorage encode' seals it now.",
-        state.config_number(config::ENCODE_AFTER_S)
+        state.cluster().config_number(config::ENCODE_AFTER_S)
     ));
 }
 
@@ -82,11 +85,15 @@ fn stage(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<'_>,
             encoding.fragments()
         ));
     }
-    if state.policy(view.file).is_ok_and(|own| own.normal < state.overlay_replicas(view.chunk)) {
+    if state
+        .namespace()
+        .policy(view.file)
+        .is_ok_and(|own| own.normal < state.chunks().overlay_replicas(view.chunk))
+    {
         let replicas = plural(view.policy.normal, "replica");
         told.why.push(format!("The overlay has {replicas}, to survive as many failures as the base."));
     }
-    let is_wanted = [Wish::Unset, Wish::Coded(encoding)].contains(&state.wish(view.chunk));
+    let is_wanted = [Wish::Unset, Wish::Coded(encoding)].contains(&queries::wish_of_chunk(state, view.chunk));
     told.next.push(
         match link.stage {
             Stage::Sealing => {
@@ -155,7 +162,7 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
         .values()
         .any(|to| !to.leaving && live(to.cs) == Liveness::Active && is_unused(&to.cs));
     let is_awaited = good > needed && down.iter().all(|cs| live(*cs) == Liveness::Inactive)
-        || down.iter().all(|cs| teller.state.in_maintenance(*cs));
+        || down.iter().all(|cs| teller.state.cluster().in_maintenance(*cs));
     let sentence = match () {
         () if good == encoding.fragments() || !next.is_empty() => None,
         () if good < needed && good + down.len() >= needed => {

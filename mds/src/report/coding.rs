@@ -1,7 +1,7 @@
 //! The coded chunks in figures: their stages, their fragments, and the space that they save.
 
 use super::Report;
-use crate::state::{BaseRecord, ChunkView, Fragment, Liveness, NO_SERVER, Refusal, Stage, State};
+use crate::state::{BaseRecord, ChunkView, Fragment, Liveness, NO_SERVER, Refusal, Stage, State, queries};
 use shards::sorted::SortedSet;
 use wire::coding::{CodedChunk, CodingReply, CodingStage, CodingStat, FragmentInfo, FragmentState};
 use wire::extents::EXTENT_BYTES;
@@ -14,8 +14,11 @@ fn bytes(extents: u32) -> u64 {
 /// What one chunk adds to the figures. `counts_base` is asked whether its base has yet to be counted.
 fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId) -> bool) -> CodingStat {
     let none = CodingStat::default();
-    let Some(link) = state.base_link(view.chunk) else { return none };
-    let sealed = match (link.stage, state.base(link.base).and_then(|record| record.sealed.as_ref())) {
+    let Some(link) = state.chunks().coded().base_link(view.chunk) else { return none };
+    let sealed = match (
+        link.stage,
+        state.chunks().coded().base(link.base).and_then(|record| record.sealed.as_ref()),
+    ) {
         (Stage::Sealing | Stage::Attaching, _) => return CodingStat { sealing: 1, ..none },
         (Stage::Thawing, _) => return CodingStat { thawing: 1, ..none },
         (Stage::Coded, Some(sealed)) => sealed,
@@ -28,7 +31,7 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
     };
     let overlay_bytes = bytes(link.usage.extents);
     // What one replica would hold without the base. In doubt, the overlay has replaced data and added none.
-    let plain_bytes = match state.users_of(link.base).nth(1) {
+    let plain_bytes = match state.chunks().coded().users_of(link.base).nth(1) {
         Some(_) => data_bytes + overlay_bytes,
         None => {
             let visible =
@@ -36,7 +39,7 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
             data_bytes.min(visible + overlay_bytes)
         }
     };
-    let replicas = state.policy(view.file).map_or(view.policy.normal, |policy| policy.normal);
+    let replicas = state.namespace().policy(view.file).map_or(view.policy.normal, |policy| policy.normal);
     let taken_bytes = stored_bytes + overlay_bytes * u64::from(view.policy.normal);
     let saved_bytes = (plain_bytes * u64::from(replicas)) as i64 - taken_bytes as i64;
     CodingStat { coded: 1, data_bytes, stored_bytes, overlay_bytes, saved_bytes, ..none }
@@ -44,8 +47,10 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
 
 /// What one chunk adds to the figures of the cluster, where a base counts with its first coded chunk.
 pub(super) fn share_of_cluster(view: &ChunkView, state: &State) -> CodingStat {
-    let is_coded = |chunk: &ChunkId| state.base_link(*chunk).is_some_and(|link| link.stage == Stage::Coded);
-    stat_of(view, state, &mut |base| state.users_of(base).find(is_coded) == Some(view.chunk))
+    let is_coded = |chunk: &ChunkId| {
+        state.chunks().coded().base_link(*chunk).is_some_and(|link| link.stage == Stage::Coded)
+    };
+    stat_of(view, state, &mut |base| state.chunks().coded().users_of(base).find(is_coded) == Some(view.chunk))
 }
 
 pub(super) fn fragment_state(
@@ -64,13 +69,17 @@ pub(super) fn fragment_state(
 
 impl Report<'_, '_> {
     pub fn coding_stat(&self) -> CodingStat {
-        if self.cx.state.has_links() { self.newest_counts().coding } else { CodingStat::default() }
+        if self.cx.state.chunks().coded().has_links() {
+            self.newest_counts().coding
+        } else {
+            CodingStat::default()
+        }
     }
 
     /// A base that the file shares with others counts in full.
     pub fn coding_stat_of(&self, file: FileId) -> CodingStat {
         let (state, mut counted, mut sum) = (self.cx.state, SortedSet::new(), CodingStat::default());
-        for view in state.chunks_of(file, 0).take_while(|_| state.has_links()) {
+        for view in state.chunks_of(file, 0).take_while(|_| state.chunks().coded().has_links()) {
             sum.add(stat_of(&view, state, &mut |base| counted.insert(base)));
         }
         sum
@@ -79,8 +88,8 @@ impl Report<'_, '_> {
     /// `None` if the chunk is only replicated.
     pub fn coded_chunk(&self, chunk: ChunkId) -> Option<CodedChunk> {
         let state = self.cx.state;
-        let link = state.base_link(chunk)?;
-        let record = state.base(link.base);
+        let link = state.chunks().coded().base_link(chunk)?;
+        let record = state.chunks().coded().base(link.base);
         let base = record.and_then(|record| record.base(link.base));
         let describe = |record: &BaseRecord, nth: usize| {
             let (id, fragment) = (ChunkId(link.base.0 + nth as u64), &record.fragments[nth]);
@@ -89,7 +98,7 @@ impl Report<'_, '_> {
                 is_parity: nth >= record.encoding().data.into(),
                 state: fragment_state(record, fragment, &|cs| self.servers.liveness(cs)),
                 cs: Some(fragment.cs).filter(|cs| *cs != NO_SERVER),
-                host: state.cs(fragment.cs).map_or_else(String::new, |server| server.host.clone()),
+                host: state.cluster().cs(fragment.cs).map_or_else(String::new, |server| server.host.clone()),
                 addr: self.servers.registry.addr_of(fragment.cs, id),
                 moving_to: fragment.next,
             }
@@ -107,7 +116,7 @@ impl Report<'_, '_> {
             fragments: record.map_or_else(Vec::new, |record| {
                 (0..record.fragments.len()).map(|nth| describe(record, nth)).collect()
             }),
-            users: record.map_or(1, |_| state.users_of(link.base).count() as u64),
+            users: record.map_or(1, |_| state.chunks().coded().users_of(link.base).count() as u64),
             data_bytes: base.as_ref().map_or(0, |base| bytes(base.data_extents)),
             stored_bytes: base.as_ref().map_or(0, |base| bytes(base.stored_extents)),
             overlay_bytes: bytes(link.usage.extents),
@@ -118,13 +127,18 @@ impl Report<'_, '_> {
     /// The data in the bases that would be deleted with a snapshot, for a page of its chunks.
     pub fn unshared_bases(&self, root: FileId, from: (FileId, u32)) -> Result<CodingReply, Refusal> {
         let state = self.cx.state;
-        let (views, next) = state.unshared_chunks(root, from)?;
-        let is_inside =
-            |chunk| state.files_of(chunk).into_iter().all(|file| state.snapshot_root_of(file) == Some(root));
+        let (views, next) = queries::unshared_chunks(state, root, from)?;
+        let is_inside = |chunk| {
+            state
+                .chunks()
+                .files_of(chunk)
+                .into_iter()
+                .all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
+        };
         let data_of = |view: &ChunkView| {
-            let (base, record) = state.base_of(view.chunk)?;
-            let is_own =
-                state.users_of(base).next() == Some(view.chunk) && state.users_of(base).all(is_inside);
+            let (base, record) = state.chunks().coded().base_of(view.chunk)?;
+            let is_own = state.chunks().coded().users_of(base).next() == Some(view.chunk)
+                && state.chunks().coded().users_of(base).all(is_inside);
             record.sealed.as_ref().filter(|_| is_own).map(|sealed| bytes(sealed.data_extents))
         };
         Ok(CodingReply::Unshared { bytes: views.iter().filter_map(data_of).sum(), next })

@@ -6,7 +6,7 @@ use super::Report;
 use super::chunk_state::{Condition, Surroundings};
 use super::protection::ProtectionCheck;
 use crate::master::placement;
-use crate::state::ChunkView;
+use crate::state::{ChunkView, queries};
 use shards::Timestamp;
 use std::time::Duration;
 use wire::coding::CodingStat;
@@ -127,14 +127,16 @@ impl Report<'_, '_> {
             tiers: placement::tiers(&servers),
             live: &|cs| self.servers.liveness(cs),
             stage: &|chunk| self.repair.stage(chunk),
-            has_gone: &|chunk| self.cx.state.gone_blocks(chunk).next().is_some(),
+            has_gone: &|chunk| self.cx.state.chunks().losses().of(chunk).next().is_some(),
             base: &|chunk| {
                 let link = self
                     .cx
                     .state
+                    .chunks()
+                    .coded()
                     .base_link(chunk)
                     .filter(|link| link.stage != crate::state::Stage::Sealing)?;
-                Some(self.cx.state.base(link.base).cloned())
+                Some(self.cx.state.chunks().coded().base(link.base).cloned())
             },
             was_reported: &|chunk| self.inventory.was_reported(chunk),
         })
@@ -146,12 +148,17 @@ impl Report<'_, '_> {
     }
 
     pub(super) fn newest_counts(&self) -> Counts {
-        if self.counts_by_and_by() { self.kept_counts() } else { self.count(&mut self.cx.state.all_chunks()) }
+        if self.counts_by_and_by() {
+            self.kept_counts()
+        } else {
+            self.count(&mut queries::all_chunks(self.cx.state))
+        }
     }
 
     fn counts_by_and_by(&self) -> bool {
         let state = self.cx.state;
-        state.chunk_count() + state.sharer_count() / SHARERS_PER_CHUNK > u64::from(COUNTED_AT_ONCE)
+        state.chunks().count() + state.chunks().sharer_count() / SHARERS_PER_CHUNK
+            > u64::from(COUNTED_AT_ONCE)
     }
 
     /// Whether all chunks have been counted under this master.
@@ -173,18 +180,18 @@ impl Report<'_, '_> {
     /// Counts the chunks of a small cluster again, if the kept counts may be wrong.
     pub fn recount(&self) -> Option<Part> {
         let (state, counting) = (self.cx.state, self.counting);
-        let newest = state.newest_chunk();
+        let newest = state.chunks().newest();
         let is_valid = !counting.is_outdated()
             && counting.valid_up_to == Some(newest)
-            && counting.sharers == state.sharer_count()
-            && self.kept_counts().states.total == state.chunk_count()
+            && counting.sharers == state.chunks().sharer_count()
+            && self.kept_counts().states.total == state.chunks().count()
             && self.servers.now < counting.not_before;
         (!is_valid && !self.counts_by_and_by()).then(|| Part {
             counts: self.newest_counts(),
             is_first: true,
             last: None,
             newest,
-            sharers: state.sharer_count(),
+            sharers: state.chunks().sharer_count(),
         })
     }
 
@@ -197,17 +204,17 @@ impl Report<'_, '_> {
             return None;
         }
         let (mut next, mut budget) = (Vec::new(), u64::from(COUNTED_AT_ONCE));
-        let mut views = state.chunk_ids(counting.after).filter_map(|chunk| state.chunk(chunk));
+        let mut views = state.chunks().ids_after(counting.after).filter_map(|chunk| state.chunk(chunk));
         while budget > 0
             && let Some(view) = views.next()
         {
-            let sharers = if view.is_shared { state.files_of(view.chunk).len() as u64 } else { 0 };
+            let sharers = if view.is_shared { state.chunks().files_of(view.chunk).len() as u64 } else { 0 };
             budget = budget.saturating_sub(1 + sharers / SHARERS_PER_CHUNK);
             next.push(view);
         }
         let last = next.last().map(|view| view.chunk).filter(|_| budget == 0);
         let counts = self.count(&mut next.into_iter());
-        let (newest, sharers) = (state.newest_chunk(), state.sharer_count());
+        let (newest, sharers) = (state.chunks().newest(), state.chunks().sharer_count());
         Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest, sharers })
     }
 
@@ -222,7 +229,7 @@ impl Report<'_, '_> {
                 counts.sharing += u64::from(condition.deviation.shared > 0);
                 counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
                 if condition.lacks_fragments {
-                    counts.lacking_fragments.add(1, self.cx.state.files_of(view.chunk));
+                    counts.lacking_fragments.add(1, self.cx.state.chunks().files_of(view.chunk));
                 }
                 if condition.state == ChunkState::Healthy
                     && let Some(shortfall) = protection.shortfall(&view)

@@ -23,9 +23,9 @@ impl Report<'_, '_> {
     /// Counts the chunks of a file by state. `total` is that of the whole file, the states may be those of its first
     /// chunks.
     pub fn file_chunks(&self, file: FileId) -> Result<ChunkCounts, Refusal> {
-        self.cx.state.policy(file)?;
+        self.cx.state.namespace().policy(file)?;
         let counts = self.count(&mut self.cx.state.chunks_of(file, 0).take(MOST_COUNTED)).states;
-        Ok(ChunkCounts { total: self.cx.state.chunk_count_of(file), ..counts })
+        Ok(ChunkCounts { total: self.cx.state.namespace().chunk_count_of(file), ..counts })
     }
 
     fn with_teller<T>(&self, of: impl FnOnce(&Teller<'_>) -> T) -> T {
@@ -53,7 +53,7 @@ impl Report<'_, '_> {
         let mut rest = self.cx.state.chunks_of(attr.file, first);
         // Of shared chunks it tells what this file needs.
         let as_of_it = |view: ChunkView| {
-            let normal = attr.replicas.normal.max(self.cx.state.overlay_replicas(view.chunk));
+            let normal = attr.replicas.normal.max(self.cx.state.chunks().overlay_replicas(view.chunk));
             ChunkView { policy: ReplicaPolicy { normal, ..attr.replicas }, ..view }
         };
         let page: Vec<ChunkView> = rest.by_ref().take(EXPLAINED_CHUNKS).map(as_of_it).collect();
@@ -72,9 +72,13 @@ impl Report<'_, '_> {
 
     fn explain_chunk(&self, chunk: ChunkId) -> Result<Explanation, Refusal> {
         let state = self.cx.state;
-        let of_fragment = state.base_with(chunk).and_then(|(base, ..)| state.users_of(base).next());
+        let of_fragment = state
+            .chunks()
+            .coded()
+            .base_with(chunk)
+            .and_then(|(base, ..)| state.chunks().coded().users_of(base).next());
         let Some(view) = state.chunk(of_fragment.unwrap_or(chunk)) else {
-            let detail = if chunk.0 > 0 && chunk <= self.cx.state.newest_chunk() {
+            let detail = if chunk.0 > 0 && chunk <= self.cx.state.chunks().newest() {
                 format!("chunk {chunk} was deleted, with its file or by a truncation")
             } else {
                 format!("chunk {chunk} never existed: 'explain FILE' lists the chunks of a file")
@@ -94,10 +98,16 @@ impl Report<'_, '_> {
             let detail = format!("there is no CS#{cs}: 'pstorage stat' lists the chunk servers");
             return Err(Refusal { status: Status::NotFound, detail });
         };
-        let held = || self.cx.state.chunks_on(cs, ChunkId(0)).filter_map(|c| self.cx.state.chunk(c));
+        let held = || self.cx.state.chunks().on_server(cs, ChunkId(0)).filter_map(|c| self.cx.state.chunk(c));
         let state = self.cx.state;
-        let bases = state.fragments_on(cs).filter_map(|fragment| state.base_with(fragment));
-        let users = bases.flat_map(|(base, ..)| state.users_of(base)).filter_map(|chunk| state.chunk(chunk));
+        let bases = state
+            .chunks()
+            .coded()
+            .fragments_on(cs)
+            .filter_map(|fragment| state.chunks().coded().base_with(fragment));
+        let users = bases
+            .flat_map(|(base, ..)| state.chunks().coded().users_of(base))
+            .filter_map(|chunk| state.chunk(chunk));
         let coded = users.filter(|view| view.replicas.iter().all(|(other, _)| *other != cs));
         let (states, leads) = (
             self.count(&mut held().chain(coded)).states,

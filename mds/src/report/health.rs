@@ -5,7 +5,7 @@ use super::Report;
 use super::counting::{Affected, Counts};
 use crate::master::hosts::services::Services;
 use crate::master::upgrade;
-use crate::state::config;
+use crate::state::{config, queries};
 use health::{Backup, ClockOwner, Facts, Placed};
 use std::time::Duration;
 use wire::coding::Encoding;
@@ -33,7 +33,7 @@ impl Report<'_, '_> {
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
         let names = |affected: Affected| affected.files().map(|file| self.name(file, shows_paths)).collect();
-        let marked = cx.state.marked_files().take(health::MAX_NAMED + 1);
+        let marked = queries::marked_files(cx.state).take(health::MAX_NAMED + 1);
         let services = Services::new(self.sessions, cx.state);
         let facts = Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
@@ -62,9 +62,11 @@ impl Report<'_, '_> {
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
             clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
             recovery_waits: cx.state.recovery().is_some_and(|open| {
-                !open.is_serving || open.waiting_chunks > 0 || cx.state.chunks_without_base().next().is_some()
+                !open.is_serving
+                    || open.waiting_chunks > 0
+                    || cx.state.chunks().coded().chunks_without_base().next().is_some()
             }),
-            marked_files: cx.state.marked_files().count() as u64,
+            marked_files: queries::marked_files(cx.state).count() as u64,
             marked_paths: marked.map(|file| self.name(file, shows_paths)).collect(),
             chunks_lacking_fragments: counts.lacking_fragments.chunks,
             files_lacking_fragments: names(counts.lacking_fragments),
@@ -73,18 +75,25 @@ impl Report<'_, '_> {
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             unserved: self.unserved(&services, shows_paths),
-            maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),
-            services_in_maintenance: (cx.state.maintenance().iter())
+            maintenance: cx.state.cluster().maintenance().iter().map(|m| m.host.clone()).collect(),
+            services_in_maintenance: (cx.state.cluster().maintenance().iter())
                 .map(|host| services.on(host, false, servers, cx))
                 .collect(),
-            mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
+            mds_in_maintenance: cx
+                .state
+                .cluster()
+                .maintenance()
+                .iter()
+                .flat_map(|m| m.mds.iter().copied())
+                .collect(),
         };
         health::judge(stat, &facts)
     }
 
     fn notable_drives(&self, stat: &ClusterStat) -> Vec<(CsId, ServerDrives)> {
         let notable = |cs: &CsInfo| {
-            let drives = self.cx.state.drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
+            let drives =
+                self.cx.state.cluster().drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
             let has_warnings = drives.all().any(|drive| !drive.warnings().is_empty());
             (has_warnings || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
         };
@@ -98,8 +107,14 @@ impl Report<'_, '_> {
     /// Each pair of an encoding and a failure domain that is set, with an example.
     fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, FailureDomain, String)> {
         let (state, mut found) = (self.cx.state, Vec::new());
-        for (file, value) in state.files_with_property(ENCODING).filter(|(file, _)| !state.is_frozen(*file)) {
-            if let (Ok(encoding), Some(policy)) = (Encoding::parse(value), state.named_policy(file))
+        for (file, value) in state
+            .namespace()
+            .properties()
+            .files_with(ENCODING)
+            .filter(|(file, _)| !state.snapshots().is_frozen(*file))
+        {
+            if let (Ok(encoding), Some(policy)) =
+                (Encoding::parse(value), state.namespace().named_policy(file))
                 && found.iter().all(|(known, domain, _)| (*known, *domain) != (encoding, policy.domain))
             {
                 found.push((encoding, policy.domain, self.name(file, shows_paths)));
@@ -109,19 +124,21 @@ impl Report<'_, '_> {
     }
 
     fn unserved(&self, services: &Services<'_>, shows_paths: bool) -> Vec<(String, Export)> {
-        let unserved = self.cx.state.exports().filter(|(file, export)| !services.is_served(*file, export));
+        let unserved =
+            queries::exports(self.cx.state).filter(|(file, export)| !services.is_served(*file, export));
         let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
         unserved.enumerate().map(named).collect()
     }
 
     fn clock_keeps_trash(&self) -> bool {
         let state = self.cx.state;
-        state.has_expired_trash(self.cx.wall_ms()) && !state.has_expired_trash(self.cx.earliest_ms())
+        state.namespace().trash().has_expired(self.cx.wall_ms())
+            && !state.namespace().trash().has_expired(self.cx.earliest_ms())
     }
 
     fn late_mirrors(&self, shows_paths: bool) -> Vec<(String, Duration)> {
         let (state, mut late) = (self.cx.state, Vec::new());
-        for (directory, mirror) in state.mirrors() {
+        for (directory, mirror) in queries::mirrors(state) {
             let lag_s = mirror.lag_s(self.cx.wall_ms());
             if mirror.max_lag_s != 0 && lag_s > mirror.max_lag_s {
                 let path =
@@ -150,12 +167,13 @@ impl Report<'_, '_> {
         if state.level() < FeatureLevel::L3 {
             return None;
         }
-        let last_ms = state.last_backup_ms();
-        let since_ms = last_ms.or_else(|| state.events(0, 1).0.first().map(|event| event.time_ms))?;
+        let last_ms = state.recoveries().last_backup_ms();
+        let since_ms =
+            last_ms.or_else(|| state.cluster().events().after(0, 1).0.first().map(|event| event.time_ms))?;
         Some(Backup {
             age: Duration::from_millis(self.cx.wall_ms().saturating_sub(since_ms)),
             exists: last_ms.is_some(),
-            max_age: Duration::from_secs(state.config_number(config::BACKUP_MAX_AGE_HOURS) * 3600),
+            max_age: Duration::from_secs(state.cluster().config_number(config::BACKUP_MAX_AGE_HOURS) * 3600),
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The cluster's metrics for Prometheus, which only the master has. docs/admin-guide/metrics.md explains each.
 
 use super::Report;
+use crate::state::queries;
 use ::metrics::Figures;
 use health::Code;
 use shards::sorted::SortedSet;
@@ -99,7 +100,7 @@ impl Report<'_, '_> {
         ] {
             f.gauge(name, help, &[], value);
         }
-        let mirrors = self.cx.state.mirrors();
+        let mirrors = queries::mirrors(self.cx.state);
         for role in wire::mds_api::MirrorRole::ALL {
             let lags =
                 mirrors.iter().filter(|(_, m)| m.role == role).map(|(_, m)| m.lag_s(self.cx.wall_ms()));
@@ -108,7 +109,7 @@ impl Report<'_, '_> {
         }
         let status = self.license.status().name().to_ascii_lowercase();
         f.state("license_status", "1 for the status of the license", "status", &LICENSE, &status);
-        let capacity = self.cx.state.license().map_or(0, |signed| signed.license.capacity_bytes);
+        let capacity = self.cx.state.cluster().license().map_or(0, |signed| signed.license.capacity_bytes);
         f.gauge("license_capacity_bytes", "Licensed users' data; 0: unlimited", &[], capacity);
     }
 }

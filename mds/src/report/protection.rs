@@ -4,7 +4,7 @@
 //! or encoding, so it also finds a chunk for which those are wrong.
 
 use crate::master::placement::{CsView, domain_of};
-use crate::state::{ChunkView, Stage, State};
+use crate::state::{ChunkView, Stage, State, queries};
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
@@ -34,16 +34,17 @@ impl<'a> ProtectionCheck<'a> {
     /// For a chunk that has all its replicas and fragments.
     pub fn shortfall(&mut self, view: &ChunkView) -> Option<Shortfall> {
         let (state, servers) = (self.state, self.servers);
-        let link = state.base_link(view.chunk).filter(|link| link.stage != Stage::Sealing);
-        let base = link.and_then(|link| state.base(link.base));
+        let link = state.chunks().coded().base_link(view.chunk).filter(|link| link.stage != Stage::Sealing);
+        let base = link.and_then(|link| state.chunks().coded().base(link.base));
         if !view.is_shared && base.is_none() {
             return None;
         }
         let mut checked: Vec<(ReplicaPolicy, u8)> = Vec::new();
-        for file in state.files_of(view.chunk) {
-            let policy = state.placement_policy(file);
-            let min_parity =
-                base.map_or(0, |_| *self.min_parity.entry(file).or_insert_with(|| state.min_parity_of(file)));
+        for file in state.chunks().files_of(view.chunk) {
+            let policy = queries::placement_policy(state.namespace(), state.snapshots(), file);
+            let min_parity = base.map_or(0, |_| {
+                *self.min_parity.entry(file).or_insert_with(|| queries::min_parity_of(state, file))
+            });
             if checked.contains(&(policy, min_parity)) {
                 continue;
             }

@@ -28,11 +28,11 @@ impl Report<'_, '_> {
             status: self.servers.tally().status.to_string(),
             license: self.license_line(fs.used_bytes),
             fs,
-            default_policy: self.cx.state.root_policy(),
+            default_policy: self.cx.state.namespace().root_policy(),
             mds: self.quorum.infos(self.cx),
             cs: self.cs_infos(all_servers),
             clients: self.client_infos(),
-            chunks: ChunkCounts { deleting: self.cx.state.deleting(), ..counts.states },
+            chunks: ChunkCounts { deleting: self.cx.state.chunks().deletions().count(), ..counts.states },
             repair: self.repair.stat(now),
             epoch_uptime_ms: now.since(self.since).as_millis() as u64,
         }
@@ -43,14 +43,14 @@ impl Report<'_, '_> {
         let is_news = |cs: &CsId| {
             self.servers.registry.dropped_at(*cs).is_some_and(|at| self.servers.now.since(at) < SHOW_DROPPED)
         };
-        let shown = self.cx.state.cs_list().filter(|(cs, r)| all || !r.dropped || is_news(cs));
+        let shown = self.cx.state.cluster().cs_list().filter(|(cs, r)| all || !r.dropped || is_news(cs));
         shown.filter_map(|(cs, _)| self.servers.info(cs)).collect()
     }
 
     /// Status and limits of the licence.
     fn license_line(&self, used_bytes: u64) -> String {
         let status = self.license.status();
-        match self.cx.state.license() {
+        match self.cx.state.cluster().license() {
             None => format!("{} (free, without limits)", status.name()),
             Some(signed) => {
                 format!("{} ({}, used: {})", status.name(), signed.license.limits(), size_text(used_bytes))
@@ -61,6 +61,7 @@ impl Report<'_, '_> {
     fn client_infos(&self) -> Vec<ClientInfo> {
         self.cx
             .state
+            .leases()
             .clients()
             .into_iter()
             .map(|c| ClientInfo { load: self.sessions.load(c.client), ..c })

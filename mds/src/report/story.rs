@@ -43,7 +43,7 @@ impl Teller<'_> {
     }
 
     fn status(&self, cs: CsId) -> CsStatus {
-        self.state.cs(cs).map_or(CsStatus::Dropped, |record| record.status(self.live(cs)))
+        self.state.cluster().cs(cs).map_or(CsStatus::Dropped, |record| record.status(self.live(cs)))
     }
 
     fn those(&self, view: &ChunkView, role: Role, is_there: bool) -> Vec<CsId> {
@@ -90,7 +90,7 @@ impl Teller<'_> {
                 format!("is being backfilled with the writes since it was last in sync (epoch {epoch})")
             }
             (Role::Learner, None) => "is being backfilled with a full copy".into(),
-            (Role::Stale, Some(_)) if self.state.missed_nothing(view.chunk, cs) => {
+            (Role::Stale, Some(_)) if self.state.chunks().history().missed_nothing(view.chunk, cs) => {
                 "was removed from the replica set, but has every acknowledged write: writes have been blocked \
                  since then".into()
             }
@@ -112,15 +112,19 @@ impl Teller<'_> {
             addr: (self.addr)(cs, view.chunk),
             role: format!("{role:?}").to_lowercase(),
             server: self.status(cs),
-            host: self.state.cs(cs).map_or_else(String::new, |r| r.host.clone()),
+            host: self.state.cluster().cs(cs).map_or_else(String::new, |r| r.host.clone()),
             says,
         }
     }
 
     fn why(&self, view: &ChunkView, c: &Condition, path: &str) -> Vec<String> {
         let mut why = vec![format!("This is chunk {} of {path}.", view.index)];
-        let of_file =
-            self.state.policy(view.file).ok().filter(|_| self.state.overlay_replicas(view.chunk) > 0);
+        let of_file = self
+            .state
+            .namespace()
+            .policy(view.file)
+            .ok()
+            .filter(|_| self.state.chunks().overlay_replicas(view.chunk) > 0);
         why.push(format!(
             "The file's policy is {} (minimum {}), failure domain {}, tier {}.",
             plural(of_file.unwrap_or(view.policy).normal, "replica"),
@@ -129,7 +133,8 @@ impl Teller<'_> {
             view.policy.tier
         ));
         if view.is_shared {
-            let paths = self.state.files_of(view.chunk).into_iter().map(|file| self.state.path_of(file));
+            let paths =
+                self.state.chunks().files_of(view.chunk).into_iter().map(|file| self.state.path_of(file));
             let (paths, most) = (paths.collect::<Vec<_>>(), 10);
             let more = if paths.len() > most { ", and more" } else { "" };
             why.push(format!(
@@ -190,7 +195,7 @@ impl Teller<'_> {
             let stale: Vec<CsId> = view.with_role(Role::Stale).collect();
             wrong.push(format!("The replica on {} is stale.", list(&stale)));
         }
-        for (first, blocks) in self.state.gone_blocks(view.chunk) {
+        for (first, blocks) in self.state.chunks().losses().of(view.chunk) {
             wrong.push(format!(
                 "The chunk has lost {} of 4 KiB, starting at block {first}. No replica had this data when the \
                  chunk was rebuilt; reading it fails until it is overwritten.",
@@ -250,7 +255,7 @@ impl Teller<'_> {
             Stage::Idle if lacks => next.push("The master checks the chunk again within minutes.".into()),
             Stage::Idle => {}
         }
-        let whole = |cs: &CsId| self.state.missed_nothing(view.chunk, *cs);
+        let whole = |cs: &CsId| self.state.chunks().history().missed_nothing(view.chunk, *cs);
         let whole: Vec<CsId> = self.those(view, Role::Stale, false).into_iter().filter(whole).collect();
         if !whole.is_empty() {
             next.push(format!(
@@ -259,7 +264,7 @@ impl Teller<'_> {
                 are(&whole)
             ));
         }
-        if self.state.gone_blocks(view.chunk).next().is_some() {
+        if self.state.chunks().losses().of(view.chunk).next().is_some() {
             next.push(
                 "Restore the lost blocks from a backup, or give them up with 'pstorage salvage FILE'.".into(),
             );
@@ -272,7 +277,7 @@ impl Teller<'_> {
 
     /// Explains a server; `states` counts the chunks it holds replicas or fragments of, `leads` those it leads.
     pub fn server(&self, server: CsInfo, states: ChunkCounts, leads: u64) -> CsStory {
-        let (cs, fragments) = (server.cs, self.state.fragment_count(server.cs));
+        let (cs, fragments) = (server.cs, self.state.chunks().coded().fragment_count(server.cs));
         let location = if server.location.is_empty() { "no location" } else { &server.location };
         let mut why =
             vec![format!("The server is on host {} ({location}), on tier {}.", server.host, server.tier)];

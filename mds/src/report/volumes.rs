@@ -5,7 +5,7 @@ use super::Report;
 use super::base_state::worse;
 use super::chunk_state::{Condition, Surroundings};
 use crate::master::limits::LimitWatch;
-use crate::state::{NameWalk, Refusal};
+use crate::state::{NameWalk, Refusal, queries};
 use ::metrics::Figures;
 use shards::sorted::SortedSet;
 use wire::mds_api::{
@@ -95,9 +95,13 @@ impl Lister<'_, '_, '_, '_> {
         let (cx, file) = (self.report.cx, attr.file);
         let state = cx.state;
         self.work += WORK_PER_VOLUME;
-        let clients =
-            state.leases_of_file(file).iter().map(|lease| lease.client).chain(state.reserved_by(file));
-        let hosts: SortedSet<&str> = clients.filter_map(|client| state.host_of(client)).collect();
+        let clients = state
+            .namespace()
+            .leases_of_file(file)
+            .iter()
+            .map(|lease| lease.client)
+            .chain(state.leases().reserved_by(file));
+        let hosts: SortedSet<&str> = clients.filter_map(|client| state.leases().host_of(client)).collect();
         let (chunk_state, is_lossy) = self.condition(file);
         VolumeInfo {
             file,
@@ -105,14 +109,13 @@ impl Lister<'_, '_, '_, '_> {
             size_bytes: attr.size_bytes,
             used_bytes: attr.allocated_bytes,
             state: chunk_state,
-            is_damaged: is_lossy || state.is_marked(file),
+            is_damaged: is_lossy || state.namespace().marks().contains(file),
             hosts: hosts.into_iter().map(String::from).collect(),
             per_s: self.limits.load_of(file, cx),
             limits: self.limits.limits_of(file, state),
-            snapshots: state.snapshots_of(file).len() as u32,
+            snapshots: state.snapshots().of(file).len() as u32,
             directory_snapshots: self.directory_snapshots(file),
-            mirror: state
-                .mirror_over(file)
+            mirror: queries::mirror_over(state, file)
                 .map(|mirror| VolumeMirror { role: mirror.role, lag_s: mirror.lag_s(cx.wall_ms()) }),
             is_linked_outside: self.is_linked_outside(attr),
             backup: super::backups::of_volume(state, file, cx.wall_ms()),
@@ -123,14 +126,16 @@ impl Lister<'_, '_, '_, '_> {
         let state = self.report.cx.state;
         attr.links > 1
             && self.root != ROOT
-            && !state.is_frozen(attr.file)
-            && state.directories_of(attr.file).any(|directory| !state.is_live_within(directory, self.root))
+            && !state.snapshots().is_frozen(attr.file)
+            && state.namespace().directories_of(attr.file).any(|directory| {
+                !queries::is_live_within(state.namespace(), state.snapshots(), directory, self.root)
+            })
     }
 
     /// The worst state of a file's chunks, and whether one has lost blocks.
     fn condition(&mut self, file: FileId) -> (Option<ChunkState>, bool) {
         let (report, state) = (self.report, self.report.cx.state);
-        let chunks = state.chunk_count_of(file);
+        let chunks = state.namespace().chunk_count_of(file);
         if chunks == 0 || report.is_large_and_healthy() {
             return (Some(ChunkState::Healthy), false);
         }
@@ -151,9 +156,9 @@ impl Lister<'_, '_, '_, '_> {
 
     fn directory_snapshots(&self, file: FileId) -> u32 {
         let (state, mut count) = (self.report.cx.state, 0);
-        for directory in state.upwards(file).skip(1) {
+        for directory in state.namespace().upwards(file).skip(1) {
             // Ids grow, and a snapshot's root gets its id when the snapshot is taken.
-            let taken = state.snapshots_of(directory);
+            let taken = state.snapshots().of(directory);
             count += taken.len() - taken.partition_point(|taken| taken.root < file);
             if directory == self.root {
                 break;

@@ -23,8 +23,10 @@ pub fn answer(request: &WhatIfRequest, servers: Servers<'_>) -> Result<MdsReply,
     let reply = match request {
         WhatIfRequest::Plan(plan) => WhatIfReply::Page(Planner::new(plan, servers)?.page(plan.after)),
         WhatIfRequest::Paths(files) => {
-            let paths =
-                files.iter().take(MAX_WHAT_IF_PATHS).map(|file| servers.state.unmasked_path_of(*file));
+            let paths = files
+                .iter()
+                .take(MAX_WHAT_IF_PATHS)
+                .map(|file| servers.state.namespace().unmasked_path_of(*file));
             WhatIfReply::Paths(paths.collect())
         }
     };
@@ -68,8 +70,10 @@ fn splitmix(seed: &mut u64) -> u64 {
 }
 
 fn view_of_added(cs: CsId, added: &AddedServer, state: &State) -> CsView {
-    let beside =
-        state.cs_list().find(|(_, r)| !r.dropped && r.shards > 0 && r.host.eq_ignore_ascii_case(&added.host));
+    let beside = state
+        .cluster()
+        .cs_list()
+        .find(|(_, r)| !r.dropped && r.shards > 0 && r.host.eq_ignore_ascii_case(&added.host));
     let (host_id, location) = match beside {
         Some((_, record)) => (record.host_id, record.location.as_str()),
         None => ((u128::MAX - u128::from(wire::crc(added.host.as_bytes()))).to_be_bytes(), ""),
@@ -96,7 +100,7 @@ impl<'a> Planner<'a> {
         {
             return invalid(format!("at most {MAX_ADDED_SERVERS} servers of up to 1 PiB can be added"));
         }
-        let next = state.cs_list().map(|(cs, _)| cs.0 + 1).max().unwrap_or(1);
+        let next = state.cluster().cs_list().map(|(cs, _)| cs.0 + 1).max().unwrap_or(1);
         let added: SortedSet<CsId> = (next..).map(CsId).take(plan.added.len()).collect();
         let lost: SortedSet<CsId> = plan.lost.iter().copied().collect();
         let old = real.entries().map(|(view, availability)| {
@@ -139,28 +143,34 @@ impl<'a> Planner<'a> {
 
     fn is_rebuild_paused(&self) -> bool {
         let state = self.servers.state;
-        let is_missed =
-            |view: &&CsView| !self.stays(view.cs) && !view.leaving && state.replica_count(view.cs) > 0;
+        let is_missed = |view: &&CsView| {
+            !self.stays(view.cs) && !view.leaving && state.chunks().replica_count(view.cs) > 0
+        };
         let hosts: SortedSet<[u8; 16]> =
             self.pool.servers().values().filter(is_missed).map(|view| view.host_id).collect();
-        (1..hosts.len() as u64).contains(&state.config_number(config::MAX_OFFLINE_CS_HOSTS))
+        (1..hosts.len() as u64).contains(&state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS))
     }
 
     fn page(mut self, after: ChunkId) -> WhatIfPage {
         let state = self.servers.state;
         let (mut chunks, mut files) = (SortedMap::<Fate, u64>::new(), SortedMap::<FileId, Fate>::new());
-        for view in state.chunk_ids(after).filter_map(|chunk| state.chunk(chunk)) {
-            let of_base = state.base_of(view.chunk).and_then(|(base, record)| {
+        for view in state.chunks().ids_after(after).filter_map(|chunk| state.chunk(chunk)) {
+            let of_base = state.chunks().coded().base_of(view.chunk).and_then(|(base, record)| {
                 // Chunks that share a base share its rebuild.
-                self.plan_base(record, &view.policy, state.users_of(base).next() == Some(view.chunk))
+                self.plan_base(
+                    record,
+                    &view.policy,
+                    state.chunks().coded().users_of(base).next() == Some(view.chunk),
+                )
             });
-            let (fate, all) = (self.plan_replicas(&view).max(of_base), state.files_of(view.chunk));
+            let (fate, all) = (self.plan_replicas(&view).max(of_base), state.chunks().files_of(view.chunk));
             self.work += 1 + all.len() as u64;
             if let Some(fate) = fate {
                 *chunks.entry(fate).or_default() += 1;
                 // Nothing is written to a snapshot.
-                for file in
-                    all.into_iter().filter(|file| fate >= Fate::Unavailable || !state.is_frozen(*file))
+                for file in all
+                    .into_iter()
+                    .filter(|file| fate >= Fate::Unavailable || !state.snapshots().is_frozen(*file))
                 {
                     files.entry(file).and_modify(|worst| *worst = fate.max(*worst)).or_insert(fate);
                 }
@@ -233,8 +243,9 @@ impl<'a> Planner<'a> {
     /// The master does not know the size of a replica, only the mean on each server.
     fn replica_bytes(&self, cs: CsId) -> u64 {
         let (state, mut space) = (self.servers.state, self.servers.registry.space(cs));
-        let (coded, mut fragments) = (state.coded_totals(), state.fragment_count(cs));
-        let mut replicas = state.replica_count(cs) - fragments;
+        let (coded, mut fragments) =
+            (state.chunks().coded().totals(), state.chunks().coded().fragment_count(cs));
+        let mut replicas = state.chunks().replica_count(cs) - fragments;
         if space.total_bytes == 0 {
             // This master has never heard the server.
             (space, fragments) = (self.servers.physical_space(), coded.fragments);
@@ -306,8 +317,8 @@ impl<'a> Planner<'a> {
         let counts = |view: &&CsView| self.stays(view.cs) && !view.leaving && view.total_bytes > 0;
         let rooms: Vec<(&CsView, u64)> =
             self.pool.servers().values().filter(counts).map(|view| (view, view.room_bytes())).collect();
-        self.page.allocatable_bytes = allocatable_bytes(&rooms, &state.root_policy());
-        if state.config_number(config::BALANCE_MARGIN_PERCENT) == 0 {
+        self.page.allocatable_bytes = allocatable_bytes(&rooms, &state.namespace().root_policy());
+        if state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) == 0 {
             return;
         }
         let used = |view: &CsView| view.total_bytes.saturating_sub(view.free_bytes);

@@ -7,7 +7,7 @@ use super::times::Times;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::state::{Command, Internal, Op, Refusal, State, config};
+use crate::state::{Command, Internal, Op, Refusal, State, config, queries};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
@@ -59,7 +59,7 @@ impl Context<'_> {
     }
 
     pub fn encrypts(&self) -> bool {
-        self.state.config_number(config::ENCRYPT) != 0
+        self.state.cluster().config_number(config::ENCRYPT) != 0
     }
 
     /// Whether a metadata server has a vote, as far as this one knows.
@@ -75,7 +75,7 @@ impl Context<'_> {
     /// Addresses of all servers. Clients and chunk servers learn them from the master, as those they were started with
     /// may have been removed.
     pub fn mds_addrs(&self) -> Vec<SocketAddr> {
-        self.state.mds_list().map(|(_, record)| record.addr).collect()
+        self.state.cluster().mds_list().map(|(_, record)| record.addr).collect()
     }
 
     /// Whether the master hears from a server.
@@ -108,7 +108,7 @@ impl Context<'_> {
     /// Proposes a command that an administrator has asked for.
     pub fn propose_for_admin(&mut self, asker: Asker, op: Internal) {
         let (request, time_ms) = (asker.head.request, self.wall_ms());
-        let command = match self.state.remembers_answer_to(request) {
+        let command = match queries::remembers_answer_to(self.state, request) {
             true => Command::Client { client: ClientId(0), request, time_ms, op: Op::Admin(Box::new(op)) },
             false => Command::internal(time_ms, op),
         };

@@ -16,8 +16,8 @@ const CALL_FOR_MS: u64 = 30 * 24 * 3_600_000;
 
 /// The lost servers whose addresses no member has taken over.
 pub(super) fn to_call(state: &State, now_ms: u64) -> impl Iterator<Item = (MdsId, SocketAddr)> + '_ {
-    let is_free = |addr: &SocketAddr| state.mds_list().all(|(_, record)| record.raft_addr != *addr);
-    let lost = state.lost_mds().iter();
+    let is_free = |addr: &SocketAddr| state.cluster().mds_list().all(|(_, record)| record.raft_addr != *addr);
+    let lost = state.recoveries().lost_mds().iter();
     lost.filter(move |(_, addr, since_ms)| now_ms < since_ms + CALL_FOR_MS && is_free(addr))
         .map(|(id, addr, _)| (*id, *addr))
 }

@@ -9,10 +9,12 @@ impl Server {
     /// Renews this server's own certificate if the cluster's keys are newer, or its node has other rights.
     pub(super) fn renew_own(&mut self, io: &mut dyn Io) {
         let (state, credentials) = (&self.state, &self.config.credentials);
-        let has_other_rights =
-            |node| state.is_reassigned(node) && state.rights_of(node) != credentials.rights();
-        if state.key_generation() < credentials.generation()
-            || state.key_generation() == credentials.generation()
+        let has_other_rights = |node| {
+            state.cluster().rights().is_reassigned(node)
+                && state.cluster().rights().rights_of(node) != credentials.rights()
+        };
+        if state.cluster().nodes().key_generation() < credentials.generation()
+            || state.cluster().nodes().key_generation() == credentials.generation()
                 && !credentials.node_id().is_some_and(has_other_rights)
         {
             return;
@@ -20,7 +22,7 @@ impl Server {
         let Some(mine) = self.config.credentials.certificate().filter(|c| c.node != KEYLESS) else {
             return self.make_own_key(io);
         };
-        let Some(next) = self.state.certificate_of(mine.node, &mine.public_key) else { return };
+        let Some(next) = self.state.cluster().certificate_of(mine.node, &mine.public_key) else { return };
         let is_known = |new: &Voucher| mine.vouchers.iter().any(|v| v.authority == new.authority);
         if !next.vouchers.iter().any(is_known) {
             // Nobody believes a file from before the last change of keys. Another program may have renewed it meanwhile.
@@ -39,7 +41,7 @@ impl Server {
     /// Without a valid key file this server makes itself a key, as its state has what signs certificates: auth-node needs a
     /// master, and if most servers have lost their files, they would elect none.
     fn make_own_key(&mut self, io: &mut dyn Io) {
-        if let Some(own) = self.state.keyless(io.nonce()) {
+        if let Some(own) = self.state.cluster().nodes().keyless(io.nonce()) {
             tracing::warn!("no_valid_key_file: run auth-node on this host, then restart this server");
             self.config.credentials = own;
             self.certificate_renewed(io);

@@ -24,7 +24,7 @@ pub fn votes(consensus: &Consensus, id: MdsId) -> bool {
 }
 
 pub fn client_addr_of(id: MdsId, state: &State, config: &MdsConfig) -> Option<SocketAddr> {
-    let known = state.mds_list().find(|(known, _)| *known == id).map(|(_, record)| record.addr);
+    let known = state.cluster().mds_list().find(|(known, _)| *known == id).map(|(_, record)| record.addr);
     known.or_else(|| config.control.peers.iter().find(|p| p.id == id).map(|p| p.addr))
 }
 
@@ -34,7 +34,7 @@ impl Server {
     pub(super) fn update_members(&mut self, io: &mut dyn Io) {
         let mut members: SortedMap<MdsId, SocketAddr> =
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
-        members.extend(self.state.mds_list().map(|(id, record)| (id, record.raft_addr)));
+        members.extend(self.state.cluster().mds_list().map(|(id, record)| (id, record.raft_addr)));
         members.retain(|id, _| !self.removed.contains(id));
         members.extend(super::fence::to_call(&self.state, io.wall_ms()));
         let leaving: SortedSet<MdsId> =
@@ -49,7 +49,7 @@ impl Server {
         }
         self.report_peers_at = io.now().after(REPORT_PEERS_EVERY);
         let Some(master) = self.consensus.leader().filter(|id| *id != self.me) else { return };
-        let others = self.state.mds_list().map(|(id, _)| id).filter(|id| *id != self.me);
+        let others = self.state.cluster().mds_list().map(|(id, _)| id).filter(|id| *id != self.me);
         let down: Vec<MdsId> = others.filter(|id| self.net.line(*id).is_none()).collect();
         // Only on its own connection: on one that the master has opened, the master expects raft's messages alone.
         if let Some(conn) = self.net.line(master).filter(|_| !down.is_empty()) {
@@ -65,7 +65,7 @@ impl Server {
         }
         self.report_clock_at = io.now().after(wire::identity::CLOCK_EVERY);
         let report = wire::identity::clock_report(io.wall_ms());
-        for conn in self.state.mds_list().filter_map(|(id, _)| self.net.line(id)) {
+        for conn in self.state.cluster().mds_list().filter_map(|(id, _)| self.net.line(id)) {
             self.net.send(conn, &report, io);
         }
     }

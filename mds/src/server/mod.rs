@@ -307,12 +307,22 @@ impl Server {
             self.consensus.leader().and_then(|id| members::client_addr_of(id, &self.state, &self.config));
         // Until the first master has written the password to the state, the one this server was made with applies.
         let foundation = self.config.foundation.as_ref().map(|f| &f.password);
-        self.net.set_gate(self.state.password().or(foundation), master, self.consensus.is_leader(), io);
-        let encrypts = self.state.config_number(config::ENCRYPT) != 0;
-        let rules = Rules { encrypts, taken_out: self.state.taken_out(), stamp: self.stamp() };
+        self.net.set_gate(
+            self.state.cluster().nodes().password().or(foundation),
+            master,
+            self.consensus.is_leader(),
+            io,
+        );
+        let encrypts = self.state.cluster().config_number(config::ENCRYPT) != 0;
+        let rules =
+            Rules { encrypts, taken_out: self.state.cluster().nodes().taken_out(), stamp: self.stamp() };
         let mut events = self.net.set_rules(rules, io);
-        let tokens = self.state.token_digests(io.wall_ms());
-        let roll = Roll { roster: self.state.roster(), tokens, mds: self.state.nodes_of_mds() };
+        let tokens = self.state.cluster().rights().token_digests(io.wall_ms());
+        let roll = Roll {
+            roster: self.state.cluster().rights().roster(),
+            tokens,
+            mds: self.state.cluster().nodes_of_mds(),
+        };
         events.extend(self.net.set_roll(roll, io));
         self.on_new_terms(events, io);
         self.renew_own(io);
@@ -502,7 +512,7 @@ impl Server {
     }
 
     fn rows(&self) -> u64 {
-        self.state.file_count() + self.state.chunk_count()
+        self.state.namespace().file_count() + self.state.chunks().count()
     }
 
     /// Lets raft send the newest snapshot. False if raft already had it.

@@ -22,7 +22,7 @@ impl Server {
                 matches!(**request, RightsRequest::Change(RightsChange::MakeToken { .. }))
             }
             // A backup holds the password's digest and the authority's key.
-            MdsRequest::Backup { .. } => self.state.password().is_some(),
+            MdsRequest::Backup { .. } => self.state.cluster().nodes().password().is_some(),
             request => {
                 matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)))
             }

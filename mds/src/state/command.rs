@@ -10,10 +10,10 @@
 //!   that changes applies only to a new variant, or where a new field at the end says so (docs/formats.md).
 //!
 //! The operations mirror the wire's requests but are types of their own, so that a change of protocol does not
-//! silently change the log. Fields that have a type of `wire` are encoded as their counterparts in [`super::stored`].
+//! silently change the log. Fields that have a type of `wire` are encoded as their counterparts in [`super::format::stored`].
 
 use super::RightsOp;
-use super::stored::{self, As};
+use super::format::stored::{self, As};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::auth::{Foundation, PasswordDigest};
@@ -109,7 +109,7 @@ pub enum Op {
         mtime_ns: i64,
     },
     /// Makes sure that chunks `first .. first + count` exist, and begins forks of those that are shared. `placements`
-    /// names the replicas of those that were missing when the master looked ([`super::State::missing_chunks`]), first
+    /// names the replicas of those that were missing when the master looked ([`super::queries::missing_chunks`]), first
     /// the primary.
     Allocate {
         file: FileId,
@@ -235,7 +235,7 @@ pub struct Placement {
 pub enum Internal {
     /// Nothing; a new master proposes it to commit an entry of its own term.
     Noop,
-    /// A CS has registered and described itself. Proposed only when [`super::State::cs`] differs.
+    /// A CS has registered and described itself. Proposed only when [`super::Cluster::cs`] differs.
     RegisterCs {
         cs: CsId,
         host_id: [u8; 16],
@@ -259,7 +259,7 @@ pub enum Internal {
         cs: CsId,
         chunks: Vec<ChunkId>,
     },
-    /// A CS holds chunks it should not (see [`super::State::strays`]): they become pending deletions.
+    /// A CS holds chunks it should not (see [`super::Chunks::strays`]): they become pending deletions.
     DeleteStrays {
         cs: CsId,
         chunks: Vec<ChunkId>,

@@ -48,40 +48,6 @@ pub struct Table<K, V> {
     key: PhantomData<K>,
 }
 
-#[derive(Clone)]
-struct Shelf<V> {
-    /// Always [`SHELF_PAGES`].
-    pages: Vec<Option<Arc<Page<V>>>>,
-    used_pages: usize,
-}
-
-#[derive(Clone)]
-struct Page<V> {
-    present: u64,
-    /// The values of the ids present, in order.
-    values: Vec<V>,
-}
-
-/// The position of an id: shelf, page on it, bit of the page.
-fn place(number: u64) -> (usize, usize, u32) {
-    let shelf = (number / SHELF_IDS) as usize;
-    (shelf, (number % SHELF_IDS / PAGE_IDS) as usize, (number % PAGE_IDS) as u32)
-}
-
-impl<V> Page<V> {
-    /// The index of a bit's value, or where it would be inserted.
-    fn at(&self, bit: u32) -> Result<usize, usize> {
-        let before = (self.present & ((1 << bit) - 1)).count_ones() as usize;
-        if self.present & (1 << bit) != 0 { Ok(before) } else { Err(before) }
-    }
-}
-
-impl<V> Shelf<V> {
-    fn empty() -> Shelf<V> {
-        Shelf { pages: (0..SHELF_PAGES).map(|_| None).collect(), used_pages: 0 }
-    }
-}
-
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
         Table { shelves: Vec::new(), forgotten: 0, len: 0, touched: None, key: PhantomData }
@@ -218,6 +184,40 @@ impl<K: Id, V: Clone> Table<K, V> {
     }
 }
 
+#[derive(Clone)]
+struct Shelf<V> {
+    /// Always [`SHELF_PAGES`].
+    pages: Vec<Option<Arc<Page<V>>>>,
+    used_pages: usize,
+}
+
+impl<V> Shelf<V> {
+    fn empty() -> Shelf<V> {
+        Shelf { pages: (0..SHELF_PAGES).map(|_| None).collect(), used_pages: 0 }
+    }
+}
+
+#[derive(Clone)]
+struct Page<V> {
+    present: u64,
+    /// The values of the ids present, in order.
+    values: Vec<V>,
+}
+
+impl<V> Page<V> {
+    /// The index of a bit's value, or where it would be inserted.
+    fn at(&self, bit: u32) -> Result<usize, usize> {
+        let before = (self.present & ((1 << bit) - 1)).count_ones() as usize;
+        if self.present & (1 << bit) != 0 { Ok(before) } else { Err(before) }
+    }
+}
+
+/// The position of an id: shelf, page on it, bit of the page.
+fn place(number: u64) -> (usize, usize, u32) {
+    let shelf = (number / SHELF_IDS) as usize;
+    (shelf, (number % SHELF_IDS / PAGE_IDS) as usize, (number % PAGE_IDS) as u32)
+}
+
 /// The numbers of the bits that are set.
 struct Bits(u64);
 
@@ -230,6 +230,13 @@ impl Iterator for Bits {
             self.0 &= self.0 - 1;
             u64::from(bit)
         })
+    }
+}
+
+/// Removes the entry with the smallest key.
+pub(in crate::state) fn pop_first<K: Ord + Copy, V: Clone>(map: &mut base::cow::CowMap<K, V>) {
+    if let Some(first) = map.get_min().map(|(key, _)| *key) {
+        map.remove(&first);
     }
 }
 

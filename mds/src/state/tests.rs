@@ -13,19 +13,38 @@ mod redundancy;
 mod rollback;
 mod tenants;
 mod trash;
+mod verify;
 
+use super::format::{Block, load_block};
 use super::*;
+use shards::sorted::SortedMap;
 use shards::text::hex;
+use std::net::SocketAddr;
 use wire::license::License;
+use wire::license::SignedLicense;
 use wire::mds_api::{
-    AttrChange, ChangedDirectory, ClientNote, FileKind, LeaseMode, NameChange, NewName, ReleasedLease,
+    AttrChange, ChangedDirectory, ClientNote, Event, FailureDomain, FileKind, LeaseMode, MdsReply, NO_XATTRS,
+    NameChange, NewName, ReleasedLease, ReplicaPolicy,
 };
+use wire::{ClientId, CsId, LeaseId, MdsId, Status};
 use wire::{Epoch, Role, ShardIndex};
 
 fn restored(state: &State) -> State {
     let mut reader = StateReader::default();
     state.snapshot().for_each(|block| reader.take(&block).unwrap());
-    reader.finish().unwrap()
+    let again = reader.finish().unwrap();
+    assert_eq!(again.verify(), state.verify());
+    again
+}
+
+/// Enters rows as a snapshot has them, whatever the rules say.
+fn load(state: &mut State, blocks: impl IntoIterator<Item = Block>) {
+    blocks.into_iter().for_each(|block| load_block(state, block).unwrap());
+}
+
+fn raise_level(state: &mut State, level: wire::FeatureLevel) {
+    let State { namespace, chunks, cluster, .. } = state;
+    ops::raise_level(namespace, chunks, cluster, 9, level, wire::ClusterId([5; 16]), &mut Vec::new());
 }
 
 struct Bench {
@@ -50,7 +69,13 @@ impl Bench {
     fn apply(&mut self, command: Command) -> Outcome {
         self.index += 1;
         let bytes = command.encode();
-        self.state.apply(self.index, &Command::decode(&bytes).unwrap())
+        let outcome = self.state.apply(self.index, &Command::decode(&bytes).unwrap());
+        // A large state is checked less often, as each check reads all of it.
+        let rows = self.state.namespace().file_count() + self.state.chunks().count();
+        if self.index % (1 + rows / 64) == 0 {
+            assert_eq!(self.state.verify(), [], "after {command:?}");
+        }
+        outcome
     }
 
     fn ask(&mut self, client: ClientId, op: Op) -> Reply {
@@ -123,7 +148,7 @@ impl Bench {
     }
 
     fn only_fork(&self) -> ChunkId {
-        let forks: Vec<ChunkId> = self.state.forks().collect();
+        let forks: Vec<ChunkId> = self.state.chunks().forks().ids().collect();
         assert_eq!(forks.len(), 1);
         forks[0]
     }
@@ -292,13 +317,16 @@ fn an_open_file_outlives_its_name_and_its_chunks_are_deleted_with_it() {
     b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
     assert_eq!(b.state.attr(file).unwrap().links, 0);
     assert!(b.state.chunk(chunk).is_some());
-    let lease = b.state.leases_of_file(file)[0].id;
+    let lease = b.state.namespace().leases_of_file(file)[0].id;
     b.release(ClientId(1), file, lease, None);
     assert!(b.state.chunk(chunk).is_none() && b.state.attr(file).is_err());
-    assert_eq!(b.state.pending_deletes(CsId(2)).collect::<Vec<_>>(), [chunk]);
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(2)).collect::<Vec<_>>(), [chunk]);
     b.apply(Command::internal(1, Internal::Deleted { cs: CsId(2), chunks: vec![chunk] }));
-    assert_eq!(b.state.pending_deletes(CsId(2)).count(), 0);
-    assert_eq!(b.state.strays(CsId(2), &[wire::cs_api::ChunkReport { chunk, epoch: Epoch(1) }]), [chunk]);
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(2)).count(), 0);
+    assert_eq!(
+        b.state.chunks().strays(CsId(2), &[wire::cs_api::ChunkReport { chunk, epoch: Epoch(1) }]),
+        [chunk]
+    );
 }
 
 #[test]
@@ -306,9 +334,9 @@ fn a_replica_that_is_newer_than_the_state_shows_that_it_is_an_old_copy() {
     let mut b = Bench::new();
     let (_, chunk) = b.chunk();
     let is_behind =
-        |chunk, epoch| b.state.is_behind(&wire::cs_api::ChunkReport { chunk, epoch: Epoch(epoch) });
+        |chunk, epoch| b.state.chunks().is_behind(&wire::cs_api::ChunkReport { chunk, epoch: Epoch(epoch) });
     assert!(
-        !is_behind(chunk, 1) && is_behind(chunk, 2) && is_behind(ChunkId(b.state.newest_chunk().0 + 1), 1)
+        !is_behind(chunk, 1) && is_behind(chunk, 2) && is_behind(ChunkId(b.state.chunks().newest().0 + 1), 1)
     );
 }
 
@@ -328,7 +356,7 @@ fn a_file_is_created_with_its_first_chunk_and_does_not_keep_one_that_stays_empty
         b.release(ClientId(1), file, lease, size);
         assert_eq!(b.state.map(file, 0, 9).unwrap().len(), chunks, "{size:?}");
     }
-    assert_eq!(b.state.pending_deletes(CsId(2)).count(), 2);
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(2)).count(), 2);
     // An existing file is opened as it is.
     let (file, _) = make(&mut b, "Some(5)");
     assert_eq!(b.state.map(file, 0, 9).unwrap().len(), 1);
@@ -348,18 +376,18 @@ fn chunks_allocated_ahead_are_deleted_when_the_writer_closes_the_file() {
         (L1, false, 2 * CHUNK, 4),
     ] {
         let mut b = Bench::new();
-        b.state.data.level.stamp.level = level;
+        raise_level(&mut b.state, level);
         let (file, lease) = b.file("f");
         let placements = (0..4).map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
         b.ask(ClientId(1), Op::Allocate { file, lease, first: 0, count: 4, placements });
-        b.state.written(file, 1, None).unwrap();
+        ops::note_written(&mut b.state.namespace, file, 1, None).unwrap();
         if is_revoked {
             b.ask(ClientId(0), Op::Revoke { file });
         }
         b.release(ClientId(1), file, lease, Some(size));
         let left: Vec<u32> = b.state.map(file, 0, 9).unwrap().iter().map(|view| view.index).collect();
         assert_eq!(left, Vec::from_iter(0..kept), "{level} {is_revoked} {size}");
-        assert_eq!(b.state.pending_deletes(CsId(1)).count(), 4 - left.len());
+        assert_eq!(b.state.chunks().deletions().on_server(CsId(1)).count(), 4 - left.len());
     }
 }
 
@@ -409,7 +437,10 @@ fn the_end_of_a_session_revokes_all_its_leases_at_once() {
 fn who_wants_a_chunk_after_its_session_has_ended_is_told_of_that() {
     let mut b = Bench::new();
     let (file, lease) = b.file("f");
-    let missing = |b: &Bench| b.state.missing_chunks(ClientId(1), file, lease, 0, 1).map_err(|e| e.status);
+    let missing = |b: &Bench| {
+        queries::missing_chunks(b.state.namespace(), b.state.leases(), ClientId(1), file, lease, 0, 1)
+            .map_err(|e| e.status)
+    };
     assert_eq!(missing(&b), Ok(vec![0]));
     b.apply(Command::internal(1, Internal::ExpireClients { clients: vec![ClientId(1)] }));
     assert_eq!(missing(&b), Err(Status::StaleHandle));
@@ -424,7 +455,7 @@ fn who_looks_at_a_file_while_another_writes_to_it_gets_no_lease() {
         panic!()
     };
     assert_eq!((none, written_by), (LeaseId(0), lease));
-    assert_eq!(b.state.leases_of_file(file).len(), 1);
+    assert_eq!(b.state.namespace().leases_of_file(file).len(), 1);
 }
 
 #[test]
@@ -512,7 +543,10 @@ fn several_leases_are_given_back_at_once() {
     ];
     let before = b.state.attr(second).unwrap();
     assert_eq!(b.ask(ClientId(1), Op::Release { leases }), Reply::Wire(MdsReply::Done));
-    assert!(b.state.leases_of_file(first).is_empty() && b.state.leases_of_file(second).is_empty());
+    assert!(
+        b.state.namespace().leases_of_file(first).is_empty()
+            && b.state.namespace().leases_of_file(second).is_empty()
+    );
     let attr = b.state.attr(first).unwrap();
     assert_eq!((attr.size_bytes, attr.mtime_ns), (7, 70), "only its holder's word counts");
     assert_eq!(b.state.attr(second).unwrap(), before);
@@ -530,7 +564,7 @@ fn repeated_requests_get_the_first_answer() {
     b.file("f");
     assert_eq!(b.apply(command).reply, first, "not executed again");
     assert!(b.state.lookup(ROOT, "f").is_ok());
-    assert_eq!([900, 901].map(|request| b.state.was_answered(ClientId(1), request)), [true, false]);
+    assert_eq!([900, 901].map(|request| b.state.leases().was_answered(ClientId(1), request)), [true, false]);
 }
 
 #[test]
@@ -544,7 +578,8 @@ fn replica_sets_change_by_the_rules() {
     assert_eq!(b.set(chunk, 2, drop(3)), SetOutcome::BelowMinimum);
     assert_eq!(b.set(chunk, 2, drop(2)), SetOutcome::Changed, "a lost primary must be replaced");
     assert_eq!(b.set(chunk, 3, drop(3)), SetOutcome::NoneWouldRemain);
-    let next = |b: &Bench| b.state.repair_step(&b.state.chunk(chunk).unwrap(), &|_| Liveness::Active);
+    let next =
+        |b: &Bench| queries::repair_step(&b.state, &b.state.chunk(chunk).unwrap(), &|_| Liveness::Active);
     assert!(
         matches!(next(&b), Some(RepairStep::Change(c)) if c.action == SetAction::AddLearner { cs: CsId(2) } || c.action == SetAction::AddLearner { cs: CsId(1) })
     );
@@ -626,21 +661,33 @@ fn who_left_a_set_below_its_minimum_missed_nothing() {
     let drop = |cs: u32| SetAction::Drop { cs: vec![CsId(cs)], force: true };
     let learn = |cs: u32| SetAction::AddLearner { cs: CsId(cs) };
     let joined = |cs: u32| SetAction::Joined { cs: CsId(cs) };
-    let whole =
-        |b: &Bench| (1u32..=4).filter(|cs| b.state.missed_nothing(chunk, CsId(*cs))).collect::<Vec<_>>();
-    let give_up =
-        |b: &Bench, epoch, liveness| b.state.may_give_up(CsId(3), chunk, Epoch(epoch), &|_| liveness);
+    let whole = |b: &Bench| {
+        (1u32..=4)
+            .filter(|cs| b.state.chunks().history().missed_nothing(chunk, CsId(*cs)))
+            .collect::<Vec<_>>()
+    };
+    let give_up = |b: &Bench, epoch, liveness| {
+        queries::may_give_up(&b.state, CsId(3), chunk, Epoch(epoch), &|_| liveness)
+    };
     b.set(chunk, 1, drop(1));
-    assert_eq!((whole(&b), b.state.below_minimum_since(chunk)), (vec![], None), "two of 3:2 are left");
+    assert_eq!(
+        (whole(&b), b.state.chunks().history().below_minimum_since(chunk)),
+        (vec![], None),
+        "two of 3:2 are left"
+    );
     b.set(chunk, 2, drop(2));
-    assert_eq!((whole(&b), b.state.below_minimum_since(chunk)), (vec![2], Some(Epoch(3))));
+    assert_eq!((whole(&b), b.state.chunks().history().below_minimum_since(chunk)), (vec![2], Some(Epoch(3))));
     assert!(give_up(&b, 3, Liveness::Offline).unwrap_err().starts_with("CS#2 has all"));
     assert!(give_up(&b, 2, Liveness::Offline).unwrap_err().contains("another epoch"));
     b.set(chunk, 3, learn(1));
     b.set(chunk, 4, drop(1));
-    assert_eq!((whole(&b), b.state.below_minimum_since(chunk)), (vec![2], Some(Epoch(3))), "still");
+    assert_eq!(
+        (whole(&b), b.state.chunks().history().below_minimum_since(chunk)),
+        (vec![2], Some(Epoch(3))),
+        "still"
+    );
     let again = restored(&b.state);
-    assert!(again.missed_nothing(chunk, CsId(2)) && again.digest() == b.state.digest());
+    assert!(again.chunks().history().missed_nothing(chunk, CsId(2)) && again.digest() == b.state.digest());
 
     // The minimum changes and changes back: writes may have gone on in between.
     let policy = |value: &str| {
@@ -661,7 +708,7 @@ fn who_left_a_set_below_its_minimum_missed_nothing() {
     // A replica that joins ends it.
     b.set(chunk, 6, learn(2));
     b.set(chunk, 7, joined(2));
-    assert_eq!(b.state.below_minimum_since(chunk), None);
+    assert_eq!(b.state.chunks().history().below_minimum_since(chunk), None);
     b.set(chunk, 8, drop(2));
     assert_eq!(whole(&b), [2]);
     b.set(chunk, 9, SetAction::Damaged { cs: CsId(2), force: true });
@@ -676,13 +723,13 @@ fn a_revoked_lease_keeps_others_away_until_its_holder_has_stopped() {
         let mut b = Bench::new();
         let (file, lease) = b.file("f");
         assert_eq!(b.ask(ClientId(0), Op::Revoke { file }), revoking(&[lease]));
-        assert_eq!(b.state.revoked(), [lease]);
+        assert_eq!(b.state.leases().revoked(), [lease]);
         assert_eq!(b.ask(ClientId(0), Op::Revoke { file }), revoking(&[lease]), "once is enough");
-        assert_eq!(b.state.revoked().len(), 1);
+        assert_eq!(b.state.leases().revoked().len(), 1);
         assert_eq!(status(&b.open(ClientId(2), file, LeaseMode::Read)), Status::HolderAway);
         let extend = Op::Extend { file, lease, size_bytes: 9, mtime_ns: 1 };
         assert_eq!(status(&b.ask(ClientId(1), extend)), Status::LeaseLost);
-        assert_eq!(restored(&b.state).revoking().collect::<Vec<_>>(), [lease]);
+        assert_eq!(restored(&b.state).leases().revoking().collect::<Vec<_>>(), [lease]);
         match way {
             0 => {
                 b.release(ClientId(1), file, lease, Some(7));
@@ -695,11 +742,11 @@ fn a_revoked_lease_keeps_others_away_until_its_holder_has_stopped() {
                 b.apply(Command::internal(1, Internal::EndRevoked { leases: vec![lease] }));
             }
         }
-        assert_eq!(b.state.revoking().count(), 0);
-        assert_eq!(b.state.revoke_stat(file, &[lease]), MdsReply::Done);
+        assert_eq!(b.state.leases().revoking().count(), 0);
+        assert_eq!(b.state.leases().revoke_stat(file, &[lease]), MdsReply::Done);
         assert!(opened(b.open(ClientId(2), file, LeaseMode::Write)) > lease);
         b.apply(Command::internal(1, Internal::EndRevoked { leases: vec![lease] }));
-        assert_eq!(b.state.leases_of_file(file).len(), 1, "the new one stays");
+        assert_eq!(b.state.namespace().leases_of_file(file).len(), 1, "the new one stays");
     }
 }
 
@@ -709,7 +756,7 @@ fn who_was_deprived_of_a_lease_may_open_the_file_again() {
     let (file, lease) = b.file("f");
     b.ask(ClientId(0), Op::Revoke { file });
     assert!(opened(b.open(ClientId(1), file, LeaseMode::Write)) > lease);
-    assert_eq!((b.state.revoking().count(), b.state.leases_of_file(file).len()), (0, 1));
+    assert_eq!((b.state.leases().revoking().count(), b.state.namespace().leases_of_file(file).len()), (0, 1));
 }
 
 #[test]
@@ -721,13 +768,13 @@ fn gone_blocks_are_told_once_and_forgotten_with_the_chunk() {
         b.apply(Command::internal(1, op)).effects.len()
     };
     assert_eq!((told(5, 2), told(5, 2), told(6, 1), told(5, 3), told(100, 1)), (1, 0, 0, 1, 1));
-    assert_eq!(b.state.gone_blocks(chunk).collect::<Vec<_>>(), [(5, 3), (100, 1)]);
-    let (events, _) = b.state.events(0, 100);
+    assert_eq!(b.state.chunks().losses().of(chunk).collect::<Vec<_>>(), [(5, 3), (100, 1)]);
+    let (events, _) = b.state.cluster().events().after(0, 100);
     let first = events.iter().find(|e| e.message.contains("gone")).expect("an event");
     assert!(first.message.contains("(/disk, bytes 20480 to 28672)"), "{}", first.message);
     let change = AttrChange { size_bytes: Some(0), ..AttrChange::default() };
     b.ask(ClientId(1), Op::SetAttr { file, change });
-    assert_eq!(b.state.gone_blocks(chunk).count(), 0);
+    assert_eq!(b.state.chunks().losses().of(chunk).count(), 0);
 }
 
 #[test]
@@ -738,7 +785,10 @@ fn lost_blocks_are_forgotten_only_by_an_answer_of_the_present_epoch() {
     let epoch = b.state.chunk(chunk).unwrap().epoch;
     let mut told = |epoch, lost: &[(u32, u32)]| {
         b.apply(Command::internal(1, Internal::StillLost { chunk, epoch, lost: lost.to_vec() }));
-        (b.state.gone_blocks(chunk).collect::<Vec<_>>(), b.state.lossy_chunk_from(ChunkId(0)))
+        (
+            b.state.chunks().losses().of(chunk).collect::<Vec<_>>(),
+            b.state.chunks().losses().lossy_chunk_from(ChunkId(0)),
+        )
     };
     assert_eq!(told(Epoch(epoch.0 - 1), &[]), (vec![(5, 3)], Some(chunk)));
     assert_eq!(told(epoch, &[(5, 1), (7, 1)]), (vec![(5, 1), (7, 1)], Some(chunk)));
@@ -883,9 +933,12 @@ fn the_authority_changes_in_steps_and_members_alone_get_certificates() {
     for early in [KeyStep::Cancel, finish.clone(), begin(&old)] {
         assert!(refused(&step(&mut b, early.clone()), Status::InvalidArgument), "{early:?}");
     }
-    assert_eq!((b.state.key_generation(), b.state.is_renewed(NodeId(2))), (1, true));
+    assert_eq!(
+        (b.state.cluster().nodes().key_generation(), b.state.cluster().nodes().is_renewed(NodeId(2))),
+        (1, true)
+    );
     let by = |b: &Bench, node: u32| {
-        let given = b.state.certificate_of(NodeId(node), &public_key(&[node as u8; 32]))?;
+        let given = b.state.cluster().certificate_of(NodeId(node), &public_key(&[node as u8; 32]))?;
         Some(given.vouchers.iter().map(|v| v.authority).collect::<Vec<_>>())
     };
     let (old_key, new_key) = (old.public_key(), new.public_key());
@@ -896,26 +949,32 @@ fn the_authority_changes_in_steps_and_members_alone_get_certificates() {
         (finish, 5, vec![new_key]),
     ] {
         assert_eq!(step(&mut b, todo.clone()), Reply::Wire(MdsReply::Done), "{todo:?}");
-        assert_eq!((b.state.key_generation(), b.state.is_renewed(NodeId(2))), (generation, false));
+        assert_eq!(
+            (b.state.cluster().nodes().key_generation(), b.state.cluster().nodes().is_renewed(NodeId(2))),
+            (generation, false)
+        );
         let is_between = expected.len() == 2;
         assert_eq!(by(&b, 2), Some(expected));
         if is_between {
             assert!(refused(&step(&mut b, begin(&Authority::new([11; 32]))), Status::Busy));
         }
-        assert_eq!(node.renew(&b.state.certificate_of(NodeId(2), &public_key(&[2; 32])).unwrap()), Ok(true));
+        assert_eq!(
+            node.renew(&b.state.cluster().certificate_of(NodeId(2), &public_key(&[2; 32])).unwrap()),
+            Ok(true)
+        );
         let renewed = |generation| Internal::Renewed { generation, nodes: vec![NodeId(2)] };
         b.apply(Command::internal(7, renewed(generation - 1)));
-        assert!(!b.state.is_renewed(NodeId(2)), "of the generation before");
+        assert!(!b.state.cluster().nodes().is_renewed(NodeId(2)), "of the generation before");
         b.apply(Command::internal(7, renewed(generation)));
-        assert!(b.state.is_renewed(NodeId(2)));
+        assert!(b.state.cluster().nodes().is_renewed(NodeId(2)));
     }
     // Nodes and keys that don't belong together get nothing. The old authority's holder could certify such a pair.
     assert_eq!(by(&b, 3), None);
-    assert_eq!(b.state.certificate_of(NodeId(2), &public_key(&[7; 32])), None);
+    assert_eq!(b.state.cluster().certificate_of(NodeId(2), &public_key(&[7; 32])), None);
     b.ask(ClientId(0), Op::TakeOut { node: NodeId(2) });
     assert_eq!(by(&b, 2), None);
     let again = restored(&b.state);
-    assert_eq!((again.digest(), again.key_generation()), (b.state.digest(), 5));
+    assert_eq!((again.digest(), again.cluster().nodes().key_generation()), (b.state.digest(), 5));
 }
 
 #[test]
@@ -940,7 +999,7 @@ fn nodes_come_in_once_go_and_get_another_number() {
     };
     found(&mut b, "secret");
     found(&mut b, "another");
-    assert_eq!(b.state.password(), Some(&digest("secret")), "a cluster is founded once");
+    assert_eq!(b.state.cluster().nodes().password(), Some(&digest("secret")), "a cluster is founded once");
 
     let second = admitted(b.ask(nobody, new("second", 2)));
     assert_eq!(second.node, NodeId(2));
@@ -957,14 +1016,18 @@ fn nodes_come_in_once_go_and_get_another_number() {
     for _ in 0..2 {
         assert_eq!(b.ask(nobody, Op::TakeOut { node: NodeId(2) }), Reply::Wire(MdsReply::Done));
     }
-    assert_eq!(b.state.taken_out(), [NodeId(2)].into());
+    assert_eq!(b.state.cluster().nodes().taken_out(), [NodeId(2)].into());
     assert_eq!(admitted(b.ask(nobody, new("second", 2))).node, NodeId(3), "not the old number");
     b.ask(nobody, Op::SetPassword(Box::new(digest("new"))));
     let again = restored(&b.state);
-    assert_eq!((again.digest(), again.password()), (b.state.digest(), Some(&digest("new"))));
-    let names: Vec<_> = again.nodes().map(|(node, record)| (node.0, record.name.clone())).collect();
+    assert_eq!(
+        (again.digest(), again.cluster().nodes().password()),
+        (b.state.digest(), Some(&digest("new")))
+    );
+    let names: Vec<_> =
+        again.cluster().nodes().iter().map(|(node, record)| (node.0, record.name.clone())).collect();
     assert_eq!(names, [(1, "first".to_string()), (2, "second".into()), (3, "second".into())]);
-    let told: Vec<String> = again.events(0, 100).0.into_iter().map(|e| e.message).collect();
+    let told: Vec<String> = again.cluster().events().after(0, 100).0.into_iter().map(|e| e.message).collect();
     let expected = [
         "Node 2 (second) joined the cluster",
         "Node 2 (second) was taken out of the cluster",
@@ -1009,7 +1072,7 @@ fn attributes_of_a_file_are_limited_and_so_are_blocks_of_snapshots() {
         assert_eq!(set(16, 60), done, "another value");
     }
     assert!(b.state.snapshot().all(|block| block.len() < 10 << 20));
-    assert_eq!(restored(&b.state).file_count(), b.state.file_count());
+    assert_eq!(restored(&b.state).namespace().file_count(), b.state.namespace().file_count());
 }
 
 #[test]
@@ -1021,7 +1084,7 @@ fn a_listing_tells_which_files_have_no_attributes() {
     b.ask(ClientId(1), Op::SetXattr { file, name, value, create_only, replace_only });
     let change = AttrChange { mode: Some(0o644 | NO_XATTRS), ..AttrChange::default() };
     b.ask(ClientId(1), Op::SetAttr { file, change });
-    let (entries, _) = b.state.read_dir(ROOT, "", 2).unwrap();
+    let (entries, _) = queries::read_dir(&b.state, ROOT, "", 2).unwrap();
     assert_eq!(entries.iter().map(|e| e.attr.mode & NO_XATTRS != 0).collect::<Vec<_>>(), [false, true]);
 }
 
@@ -1060,7 +1123,7 @@ fn writes_go_on_when_the_minimum_is_lowered() {
             Effect::SetChanged { view } => Some((view.policy.minimum, view.epoch)),
             _ => None,
         });
-        (told.expect("who leads it hears of it"), b.state.below_minimum_since(chunk))
+        (told.expect("who leads it hears of it"), b.state.chunks().history().below_minimum_since(chunk))
     };
     assert_eq!(set("3:3"), ((3, Epoch(2)), Some(Epoch(2))));
     assert_eq!(set("3:1"), ((1, Epoch(3)), None));
@@ -1119,7 +1182,10 @@ fn a_raised_minimum_counts_replicas_that_a_chunk_has_lost() {
     b.set(chunk, 1, drop(2));
     b.set(chunk, 2, SetAction::AddLearner { cs: CsId(2) });
     b.set(chunk, 3, SetAction::Joined { cs: CsId(2) });
-    assert_eq!((b.chunk_of(file).policy.minimum, b.state.below_minimum_since(chunk)), (2, None));
+    assert_eq!(
+        (b.chunk_of(file).policy.minimum, b.state.chunks().history().below_minimum_since(chunk)),
+        (2, None)
+    );
 }
 
 #[test]
@@ -1148,7 +1214,7 @@ fn an_attribute_of_all_below_a_directory_is_changed_in_short_commands() {
         make(&mut b, below, &format!("a{}", counts.len()), FileKind::File);
     }
     assert_eq!(counts, [1024, 477], "what was made meanwhile had it");
-    let (entries, _) = b.state.read_dir(below, "", 10_000).unwrap();
+    let (entries, _) = queries::read_dir(&b.state, below, "", 10_000).unwrap();
     assert_eq!(entries.iter().filter(|entry| entry.attr.replicas.normal == 2).count(), 1502);
     assert_eq!(b.state.attr(top).unwrap().replicas.normal, 1, "of the directory itself it is set before");
 }
@@ -1159,11 +1225,11 @@ fn a_longer_lease_timeout_is_remembered_while_clients_may_go_by_it() {
     let mut set = |seconds: u32| {
         let (key, value) = (config::LEASE_TIMEOUT_MS.into(), format!("{seconds}000"));
         b.ask(ClientId(0), Op::SetConfig { key, value });
-        restored(&b.state).believed_timeout().as_secs()
+        restored(&b.state).cluster().believed_timeout().as_secs()
     };
     assert_eq!([60, 20, 10].map(&mut set), [60; 3]);
     b.apply(Command::internal(1, Internal::BelievedTimeout { timeout_ms: 10_000 }));
-    assert_eq!(b.state.believed_timeout().as_secs(), 10);
+    assert_eq!(b.state.cluster().believed_timeout().as_secs(), 10);
 }
 
 #[test]
@@ -1194,7 +1260,7 @@ fn a_delegated_file_may_lack_its_first_chunk() {
     let replicas = vec![vec![CsId(1)], vec![CsId(2)]];
     let reply = b.ask(ClientId(1), Op::Delegate { directory: ROOT, replicas });
     assert!(matches!(reply, Reply::Wire(MdsReply::Delegated(_))), "{reply:?}");
-    assert_eq!(b.state.chunk_count(), 1);
+    assert_eq!(b.state.chunks().count(), 1);
 }
 
 #[test]
@@ -1315,7 +1381,7 @@ fn a_licence_is_renewed_by_a_newer_one_of_its_number() {
         let license = License { key_number: number.into(), issued_s, ..license() };
         let license = Box::new(license.sign(&[7; 32]).unwrap());
         match b.ask(ClientId(0), Op::LoadLicense { license, renew }) {
-            Reply::Wire(MdsReply::Done) => Ok(b.state.license().unwrap().license.issued_s),
+            Reply::Wire(MdsReply::Done) => Ok(b.state.cluster().license().unwrap().license.issued_s),
             Reply::Wire(MdsReply::Failed { status, .. }) => Err(status),
             other => panic!("{other:?}"),
         }
@@ -1327,7 +1393,7 @@ fn a_licence_is_renewed_by_a_newer_one_of_its_number() {
     assert_eq!(load("A", 11, true), Ok(11));
     assert_eq!(load("A", 5, false), Ok(5), "whoever says so may go back");
     let again = restored(&b.state);
-    assert_eq!((again.license(), again.digest()), (b.state.license(), b.state.digest()));
+    assert_eq!((again.cluster().license(), again.digest()), (b.state.cluster().license(), b.state.digest()));
 }
 
 /// A file with one chunk that nobody has open, and a clone of it.
@@ -1335,7 +1401,7 @@ fn cloned() -> (Bench, FileId, FileId, ChunkId) {
     let mut b = Bench::new();
     let (file, chunk) = b.chunk();
     assert_eq!(status(&b.clone_file(file, "early")), Status::FileBusy);
-    let lease = b.state.leases_of_file(file)[0].id;
+    let lease = b.state.namespace().leases_of_file(file)[0].id;
     b.release(ClientId(1), file, lease, Some(9));
     let Reply::Wire(MdsReply::Attr(clone)) = b.clone_file(file, "clone") else { panic!() };
     assert_eq!((clone.size_bytes, clone.replicas.normal), (9, 3));
@@ -1353,11 +1419,16 @@ fn a_clone_shares_chunks_until_one_is_written_to() {
     let to = b.only_fork();
     b.ask(ClientId(1), Op::Allocate { file: clone, lease, first: 0, count: 1, placements: Vec::new() });
     assert_eq!(b.only_fork(), to, "it is begun once");
-    assert_eq!(b.state.fork(to), Some((chunk, vec![CsId(1), CsId(2), CsId(3)])));
+    assert_eq!(b.state.chunks().forks().progress(to), Some((chunk, vec![CsId(1), CsId(2), CsId(3)])));
     b.forked(1, to, Some(7));
     b.forked(3, to, Some(7));
-    assert_eq!(b.state.fork(to), Some((chunk, vec![CsId(2)])));
-    assert!(b.state.strays(CsId(1), &[wire::cs_api::ChunkReport { chunk: to, epoch: Epoch(1) }]).is_empty());
+    assert_eq!(b.state.chunks().forks().progress(to), Some((chunk, vec![CsId(2)])));
+    assert!(
+        b.state
+            .chunks()
+            .strays(CsId(1), &[wire::cs_api::ChunkReport { chunk: to, epoch: Epoch(1) }])
+            .is_empty()
+    );
     b.forked(2, to, Some(7));
     let own = b.chunk_of(clone);
     assert_eq!((own.chunk, own.epoch, own.is_shared), (to, Epoch(2), false));
@@ -1365,7 +1436,7 @@ fn a_clone_shares_chunks_until_one_is_written_to() {
     let original = b.chunk_of(file);
     assert_eq!((original.chunk, original.is_shared), (chunk, false));
     assert_eq!(original.epoch, Epoch(2), "who has the map from before must not see what is written now");
-    assert_eq!((b.state.forks().count(), b.state.replica_count(CsId(1))), (0, 2));
+    assert_eq!((b.state.chunks().forks().ids().count(), b.state.chunks().replica_count(CsId(1))), (0, 2));
     assert_eq!(restored(&b.state).digest(), b.state.digest());
 }
 
@@ -1413,7 +1484,7 @@ fn a_file_that_is_written_to_is_cloned_once_its_writer_has_settled() {
 
     // Under its new lease the client has to settle again; the old lease is worth nothing.
     let next = opened(b.open(ClientId(1), file, LeaseMode::Write));
-    assert!(next > lease && b.state.leases_of_file(file).len() == 1);
+    assert!(next > lease && b.state.namespace().leases_of_file(file).len() == 1);
     assert_eq!(status(&clone(&mut b, "two").reply), Status::FileBusy);
     assert_eq!(status(&b.ask(ClientId(1), settle(lease))), Status::LeaseLost);
     assert_eq!(status(&clone(&mut b, "two").reply), Status::FileBusy);
@@ -1429,18 +1500,18 @@ fn a_shared_chunk_lives_as_long_as_any_of_its_files() {
     let policy = b.chunk_of(file).policy;
     assert_eq!((policy.normal, policy.minimum), (4, 3), "that of the most careful");
     let Reply::Wire(MdsReply::Attr(second)) = b.clone_file(clone, "second") else { panic!() };
-    assert_eq!(b.state.files_of(chunk), [file, clone, second.file]);
+    assert_eq!(b.state.chunks().files_of(chunk), [file, clone, second.file]);
     for (name, left, epoch) in [("disk", vec![clone, second.file], 1), ("second", vec![clone], 2)] {
         b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: name.into(), directory: false });
-        assert_eq!((b.state.files_of(chunk), b.chunk_of(clone).epoch), (left, Epoch(epoch)));
-        assert_eq!(b.state.pending_deletes(CsId(1)).count(), 0);
+        assert_eq!((b.state.chunks().files_of(chunk), b.chunk_of(clone).epoch), (left, Epoch(epoch)));
+        assert_eq!(b.state.chunks().deletions().on_server(CsId(1)).count(), 0);
     }
     assert!(!b.chunk_of(clone).is_shared);
     b.open_to_write(clone);
     let change = AttrChange { size_bytes: Some(0), ..AttrChange::default() };
     b.ask(ClientId(1), Op::SetAttr { file: clone, change });
     assert!(b.state.chunk(chunk).is_none());
-    assert_eq!(b.state.pending_deletes(CsId(1)).collect::<Vec<_>>(), [chunk]);
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(1)).collect::<Vec<_>>(), [chunk]);
 }
 
 #[test]
@@ -1448,7 +1519,7 @@ fn what_is_gone_from_a_shared_chunk_is_told_for_all_its_files() {
     let (mut b, _, _, chunk) = cloned();
     let op = Internal::BlocksGone { cs: CsId(1), chunk, first_block: 5, blocks: 2 };
     b.apply(Command::internal(1, op));
-    let (events, _) = b.state.events(0, 100);
+    let (events, _) = b.state.cluster().events().after(0, 100);
     assert!(events.iter().any(|e| e.message.contains("names all 2 files")), "{events:?}");
 }
 
@@ -1458,10 +1529,10 @@ fn writes_go_on_without_a_clone_that_needs_more_replicas() {
     let (name, value) = ("replicas".into(), "3:3".into());
     b.ask(ClientId(0), Op::SetPolicy { file: clone, name, value, recursive: false });
     b.set(chunk, 1, SetAction::Drop { cs: vec![CsId(1)], force: true });
-    assert!(b.state.missed_nothing(chunk, CsId(1)));
+    assert!(b.state.chunks().history().missed_nothing(chunk, CsId(1)));
     b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: "clone".into(), directory: false });
     assert_eq!(b.chunk_of(file).epoch, Epoch(4), "who leads it hears of it");
-    assert!(!b.state.missed_nothing(chunk, CsId(1)));
+    assert!(!b.state.chunks().history().missed_nothing(chunk, CsId(1)));
 }
 
 #[test]
@@ -1471,11 +1542,11 @@ fn who_has_a_chunk_alone_again_writes_to_it_and_gets_no_fork() {
     let to = b.only_fork();
     b.forked(1, to, Some(7));
     b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
-    assert_eq!(b.state.forks().count(), 0, "what is written now would be missing in it");
+    assert_eq!(b.state.chunks().forks().ids().count(), 0, "what is written now would be missing in it");
     let own = b.chunk_of(clone);
     assert_eq!((own.chunk, own.file, own.is_shared), (chunk, clone, false));
     b.forked(2, to, Some(7));
-    assert!(b.state.pending_deletes(CsId(2)).any(|deleted| deleted == to));
+    assert!(b.state.chunks().deletions().on_server(CsId(2)).any(|deleted| deleted == to));
 }
 
 #[test]
@@ -1486,8 +1557,8 @@ fn a_fork_waits_for_no_server_that_left_and_begins_anew_when_replicas_differ() {
     b.forked(1, first, Some(7));
     b.forked(2, first, Some(7));
     b.forked(3, first, Some(8));
-    assert_eq!((b.state.forks().count(), b.chunk_of(clone).chunk), (0, chunk));
-    assert_eq!(b.state.pending_deletes(CsId(2)).collect::<Vec<_>>(), [first]);
+    assert_eq!((b.state.chunks().forks().ids().count(), b.chunk_of(clone).chunk), (0, chunk));
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(2)).collect::<Vec<_>>(), [first]);
     // Late or repeated reports change nothing.
     b.forked(2, first, Some(7));
     b.open_to_write(clone);
@@ -1498,7 +1569,7 @@ fn a_fork_waits_for_no_server_that_left_and_begins_anew_when_replicas_differ() {
     let own = b.chunk_of(clone);
     assert_eq!((own.chunk, own.epoch), (second, Epoch(3)));
     assert_eq!(own.replicas, [(CsId(2), Role::InSync), (CsId(3), Role::InSync)]);
-    assert_eq!(b.state.pending_deletes(CsId(1)).collect::<Vec<_>>(), [first, second]);
+    assert_eq!(b.state.chunks().deletions().on_server(CsId(1)).collect::<Vec<_>>(), [first, second]);
     b.forked(1, second, Some(8));
     assert_eq!(b.chunk_of(clone).replicas.len(), 2);
 
@@ -1507,13 +1578,13 @@ fn a_fork_waits_for_no_server_that_left_and_begins_anew_when_replicas_differ() {
     b.open_to_write(third.file);
     let to = b.only_fork();
     b.forked(2, to, None);
-    assert_eq!(b.state.forks().count(), 0);
+    assert_eq!(b.state.chunks().forks().ids().count(), 0);
     let (lease, _) = b.open_to_write(third.file);
     let to = b.only_fork();
     b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: "third".into(), directory: false });
     b.release(ClientId(1), third.file, lease, None);
-    assert_eq!(b.state.forks().count(), 0);
-    assert!(b.state.pending_deletes(CsId(3)).any(|chunk| chunk == to));
+    assert_eq!(b.state.chunks().forks().ids().count(), 0);
+    assert!(b.state.chunks().deletions().on_server(CsId(3)).any(|chunk| chunk == to));
     assert!(b.state.chunk(chunk).is_some(), "the original has it");
 }
 
@@ -1529,7 +1600,7 @@ fn a_fork_does_not_count_on_a_server_that_has_left_the_set_and_come_back() {
     b.forked(2, to, Some(7));
     b.forked(3, to, Some(7));
     assert_eq!(b.chunk_of(clone).in_sync().collect::<Vec<_>>(), [CsId(2), CsId(3)]);
-    assert!(b.state.pending_deletes(CsId(1)).eq([to]));
+    assert!(b.state.chunks().deletions().on_server(CsId(1)).eq([to]));
 }
 
 #[test]
@@ -1540,14 +1611,14 @@ fn no_fork_is_made_without_a_replica_that_is_waited_for() {
     b.set(chunk, 1, SetAction::Drop { cs: vec![CsId(1), CsId(2)], force: true });
     b.forked(3, to, Some(7));
     b.open_to_write(clone);
-    assert_eq!((b.state.forks().count(), b.chunk_of(clone).chunk), (0, chunk));
+    assert_eq!((b.state.chunks().forks().ids().count(), b.chunk_of(clone).chunk), (0, chunk));
     b.set(chunk, 2, SetAction::AddLearner { cs: CsId(2) });
     b.open_to_write(clone);
-    assert_eq!(b.state.forks().count(), 0, "it is not in sync yet");
+    assert_eq!(b.state.chunks().forks().ids().count(), 0, "it is not in sync yet");
     let (name, value) = ("replicas".into(), "3:1".into());
     b.ask(ClientId(0), Op::SetPolicy { file: clone, name, value, recursive: false });
     b.open_to_write(clone);
-    assert_eq!(b.state.forks().count(), 1, "this file is to go on with one replica");
+    assert_eq!(b.state.chunks().forks().ids().count(), 1, "this file is to go on with one replica");
 }
 
 #[test]
@@ -1561,8 +1632,8 @@ fn a_client_makes_files_in_a_directory_in_its_hands() {
     let delegate = Op::Delegate { directory, replicas };
     let Reply::Wire(MdsReply::Delegated(told)) = b.ask(mine, delegate.clone()) else { panic!() };
     assert_eq!((told.files, &told.directory), (3, &b.state.attr(directory).unwrap()));
-    assert_eq!(b.state.delegate_of(directory), Some((mine, told.lease)));
-    assert_eq!(b.state.delegate_of(told.first_file), None, "a file");
+    assert_eq!(queries::delegate_of(b.state.namespace(), directory), Some((mine, told.lease)));
+    assert_eq!(queries::delegate_of(b.state.namespace(), told.first_file), None, "a file");
     assert_eq!(status(&b.ask(ClientId(2), delegate)), Status::FileBusy);
 
     let file = |n: u64| (FileId(told.first_file.0 + n), LeaseId(told.first_lease.0 + n));
@@ -1599,7 +1670,7 @@ fn a_client_makes_files_in_a_directory_in_its_hands() {
     assert_eq!((whole.file, whole.size_bytes, whole.mode, whole.uid, whole.gid), (file(0).0, 5, 0o600, 7, 8));
     assert_eq!((whole.atime_ns, whole.mtime_ns, whole.ctime_ns, whole.links), (9, 11, 10, 1));
     opened(b.open(ClientId(2), whole.file, LeaseMode::Read)); // Its lease has ended.
-    assert_eq!(b.state.leases_of_file(file(1).0)[0].id, file(1).1);
+    assert_eq!(b.state.namespace().leases_of_file(file(1).0)[0].id, file(1).1);
     let Reply::Wire(MdsReply::Entered { refused, .. }) = b.ask(mine, enter(changes[..1].to_vec())) else {
         panic!()
     };
@@ -1611,10 +1682,10 @@ fn a_client_makes_files_in_a_directory_in_its_hands() {
     let release = Op::Release { leases: vec![ReleasedLease::unchanged(directory, told.lease)] };
     let given_back = Command::Client { client: mine, request: 1000, time_ms: 5, op: release };
     assert!(b.apply(given_back).effects.contains(&Effect::GivenBack { file: directory }));
-    assert_eq!(b.state.delegate_of(directory), None);
+    assert_eq!(queries::delegate_of(b.state.namespace(), directory), None);
     b.ask(mine, Op::CloseSession);
     assert!(b.state.attr(file(1).0).is_ok() && b.state.attr(file(2).0).is_err());
-    assert_eq!((b.state.chunk_count(), b.state.deleting()), (2, 1));
+    assert_eq!((b.state.chunks().count(), b.state.chunks().deletions().count()), (2, 1));
 }
 
 #[test]
@@ -1658,7 +1729,7 @@ fn who_only_reads_an_empty_file_leaves_a_lost_writer_his_chunk() {
 fn a_lease_of_an_ended_session_that_is_given_back_late_leaves_the_writer_his_chunk() {
     let mut b = Bench::new();
     let (file, chunk) = b.chunk();
-    let lease = b.state.leases_of_file(file)[0].id;
+    let lease = b.state.namespace().leases_of_file(file)[0].id;
     b.apply(Command::internal(1, Internal::ExpireClients { clients: vec![ClientId(1)] }));
     b.release(ClientId(2), file, lease, Some(4096));
     assert!(b.state.chunk(chunk).is_some(), "he will reclaim the file, and tell its size again");
@@ -1670,12 +1741,12 @@ fn a_writer_who_never_heard_that_he_has_reclaimed_a_file_can_do_it_again() {
     let (file, lease) = b.file("f");
     let mut nonce = 10;
     let mut in_next_session = |b: &mut Bench, reclaim| {
-        let clients = b.state.clients().iter().map(|known| known.client).collect();
+        let clients = b.state.leases().clients().iter().map(|known| known.client).collect();
         b.apply(Command::internal(1, Internal::ExpireClients { clients }));
         b.state = restored(&b.state);
         nonce += 1;
         b.ask(ClientId(0), Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce });
-        let client = b.state.clients()[0].client;
+        let client = b.state.leases().clients()[0].client;
         match b.ask(client, Op::Open { file, mode: LeaseMode::Write, reclaim }) {
             Reply::Wire(MdsReply::Opened { .. }) => Status::Ok,
             refused => status(&refused),

@@ -201,6 +201,18 @@ pub enum Sabotage {
     SnapshotsAreFree,
     /// The entries of the trash do not count towards a quota.
     TrashIsFree,
+    /// A directory goes on counting a name that was removed.
+    RemovedNameStaysCounted,
+    /// A deleted chunk stays in the index of its servers.
+    DeletedChunkStaysIndexed,
+    /// A session goes on listing a file whose lease has ended.
+    ClosedFileStaysInSession,
+    /// A deleted inode of a snapshot stays in the table of frozen inodes.
+    DeletedInodeStaysFrozen,
+    /// The number of a metadata server is given again.
+    MdsNumberIsReused,
+    /// A recovery that is finished goes on listing the files that it has changed.
+    FinishedRecoveryListsFiles,
     /// The master deletes entries of the trash before their time.
     TrashExpiresEarly,
     /// The master deletes by its own clock alone.

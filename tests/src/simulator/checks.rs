@@ -11,6 +11,7 @@ use client::Call;
 use engine::cache::CacheStat;
 use engine::{Backlog, CsShard};
 use mds::MdsNode;
+use mds::state::queries;
 use shards::Timestamp;
 use shards::sim::{CrashKind, HostId, VirtualDisk, Weather};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,8 +80,12 @@ impl Cluster {
     /// The sets that have fewer replicas in sync than they should, and the unfinished forks.
     fn explain_sets(&self) -> String {
         let Some(state) = self.newest_state() else { return String::new() };
-        let degraded = state.all_chunks().filter(|view| view.in_sync().count() < REPLICAS);
-        let forks = state.forks().map(|to| format!("\n  fork {to} of {:?}", state.fork(to)));
+        let degraded = queries::all_chunks(state).filter(|view| view.in_sync().count() < REPLICAS);
+        let forks = state
+            .chunks()
+            .forks()
+            .ids()
+            .map(|to| format!("\n  fork {to} of {:?}", state.chunks().forks().progress(to)));
         degraded.map(|view| format!("\n  {view:?}")).chain(forks).collect()
     }
 
@@ -445,7 +450,11 @@ impl Cluster {
             let mut orphans = Vec::new();
             for cs in &self.cs {
                 let mine = owned.entry(cs.id).or_default();
-                mine.extend(self.newest_state().into_iter().flat_map(|state| state.fragments_on(cs.id)));
+                mine.extend(
+                    self.newest_state()
+                        .into_iter()
+                        .flat_map(|state| state.chunks().coded().fragments_on(cs.id)),
+                );
                 for &host in &cs.hosts {
                     let store = self.world.node::<CsShard>(host).and_then(|n| n.store());
                     orphans.extend(

@@ -5,7 +5,7 @@ use super::hosts::quiet;
 use super::plan::{Fault, Place, Shape, What};
 use super::workload::CHUNK_BYTES;
 use client::{Call, WriteHow};
-use mds::state::State;
+use mds::state::{State, queries};
 use shards::Buf;
 use shards::sim::{CrashKind, Rng};
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     pub(super) fn stop_maintenance(&mut self) -> Result<(), String> {
-        let has_any = self.newest_state().is_none_or(|state| !state.maintenance().is_empty());
+        let has_any = self.newest_state().is_none_or(|state| !state.cluster().maintenance().is_empty());
         if has_any && self.upgrade.stamp.level.has(Feature::HealthReports) {
             for HostMaintenance { host, .. } in self.hosts_in_maintenance()? {
                 // It is refused if it has just expired.
@@ -180,8 +180,9 @@ pub fn large_server_is_dropped(seed: u64) -> Result<(), String> {
     const CHUNKS: u64 = 8401;
     let mut cluster = super::mds_disks::at_rest_with(seed)?.0;
     let (file, cs, client) = (cluster.workload().files[0], cluster.cs[0].id, ClientId(0));
-    let writer =
-        cluster.newest_state().and_then(|state| state.leases_of_file(file).first().map(|l| (l.client, l.id)));
+    let writer = cluster
+        .newest_state()
+        .and_then(|state| state.namespace().leases_of_file(file).first().map(|l| (l.client, l.id)));
     let (writer, lease) = writer.ok_or("the file is not open")?;
     for first in (1..CHUNKS as u32).step_by(400) {
         cluster.ask(MdsRequest::Allocate { client: writer, file, lease, first, count: 400 })?;
@@ -205,8 +206,11 @@ pub fn large_server_is_dropped(seed: u64) -> Result<(), String> {
     cluster.run_for(Duration::from_secs(2))?;
     cluster.remove_cs(0, true);
     let (until, mut counts) = (cluster.world.now().after(Duration::from_secs(20)), vec![CHUNKS]);
-    while cluster.newest_state().is_none_or(|state| state.cs(cs).is_some_and(|record| !record.dropped)) {
-        let count = cluster.newest_state().map(|state| state.replica_count(cs));
+    while cluster
+        .newest_state()
+        .is_none_or(|state| state.cluster().cs(cs).is_some_and(|record| !record.dropped))
+    {
+        let count = cluster.newest_state().map(|state| state.chunks().replica_count(cs));
         if count.is_some_and(|count| Some(&count) != counts.last()) {
             counts.extend(count);
             if seed.is_multiple_of(2) && counts.len() == 2 {
@@ -218,7 +222,7 @@ pub fn large_server_is_dropped(seed: u64) -> Result<(), String> {
         }
         cluster.step()?;
     }
-    let has_others = |state: &State| state.all_chunks().all(|view| view.in_sync().count() == 2);
+    let has_others = |state: &State| queries::all_chunks(state).all(|view| view.in_sync().count() == 2);
     if counts.len() < 2 || !cluster.newest_state().is_some_and(has_others) {
         return Err(format!("the server was dropped in one entry, or other replicas with it: {counts:?}"));
     }
@@ -231,7 +235,7 @@ fn large_file_is_truncated(cluster: &mut Cluster, file: FileId, changes_master: 
     cluster.order("truncate", MdsRequest::SetAttr { client: ClientId(0), file, change });
     let (until, mut counts) = (cluster.world.now().after(Duration::from_secs(20)), Vec::new());
     while counts.last() != Some(&1) && cluster.world.now() < until {
-        let count = cluster.newest_state().map(|state| state.chunk_count_of(file));
+        let count = cluster.newest_state().map(|state| state.namespace().chunk_count_of(file));
         if count.is_some_and(|count| counts.last().is_none_or(|last| count < *last)) {
             counts.extend(count);
             if changes_master && counts.len() == 2 {

@@ -14,11 +14,14 @@ impl Cluster {
     /// At rest. It takes only attributes and fragments from the state, and none of the master's conclusions.
     pub(super) fn redundancy_is_kept(&self) -> Result<(), String> {
         let Some(state) = self.newest_state() else { return Ok(()) };
-        for (base, record) in state.bases(ChunkId(0)) {
-            let files = state.users_of(base).flat_map(|chunk| state.files_of(chunk));
+        for (base, record) in state.chunks().coded().bases(ChunkId(0)) {
+            let files =
+                state.chunks().coded().users_of(base).flat_map(|chunk| state.chunks().files_of(chunk));
             for attr in files.filter_map(|file| state.attr(file).ok()).filter(|attr| attr.links > 0) {
-                let encoding =
-                    state.property(attr.file, ENCODING).and_then(|(_, value)| Encoding::parse(value).ok());
+                let encoding = state
+                    .namespace()
+                    .property(attr.file, ENCODING)
+                    .and_then(|(_, value)| Encoding::parse(value).ok());
                 let wanted = encoding.map_or(attr.replicas.normal - 1, |encoding| encoding.parity);
                 if record.parity < wanted {
                     let (path, encoding) = (state.path_of(attr.file), record.encoding());
@@ -68,7 +71,7 @@ pub fn clone_meets_an_encoding(seed: u64) -> Result<(), String> {
 
     let state = cluster.newest_state().ok_or("no state")?;
     let view = state.chunks_of(file, 0).next().ok_or("no chunk")?;
-    let servers = match state.base_of(view.chunk) {
+    let servers = match state.chunks().coded().base_of(view.chunk) {
         Some((_, base)) => base.fragments.iter().map(|fragment| fragment.cs).collect(),
         None if encoding.parity == 2 => {
             return Err("a chunk is not coded although that is enough for all".into());

@@ -580,8 +580,9 @@ pub fn rollback_meets_a_reader(seed: u64) -> Result<(), String> {
     let request = snapshot(SnapshotRequest::Rollback { client: ClientId(0), file: top, to });
     let done = Box::new(move |result| drop(tell.send(result)));
     cluster.world.message::<ClientCore>(admin, Call::Mds { request, done });
-    let is_in_progress =
-        |cluster: &Cluster| cluster.newest_state().is_some_and(|s| s.being_rolled_back().is_some());
+    let is_in_progress = |cluster: &Cluster| {
+        cluster.newest_state().is_some_and(|s| s.snapshots().being_rolled_back().is_some())
+    };
     while cluster.newest_state().is_none_or(|state| state.lookup(top, "new").is_ok()) {
         cluster.step()?;
     }

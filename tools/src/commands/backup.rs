@@ -39,7 +39,7 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     {
         eprintln!("pstorage: the backup is complete, but the cluster has not recorded its time: {why}");
     }
-    let (files, chunks) = (copy.state.file_count(), copy.state.chunk_count());
+    let (files, chunks) = (copy.state.namespace().file_count(), copy.state.chunks().count());
     let facts = serde_json::json!({
         "cluster": cluster, "file": file.to_string_lossy(), "bytes": bytes.len(),
         "time_ms": copy.time_ms, "files": files, "chunks": chunks,

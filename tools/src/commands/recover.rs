@@ -62,7 +62,7 @@ pub fn recover_mds(
     let _lock = shards::host::lock_within(lock, LOCK_WITHIN)
         .ok_or_else(|| format!("pstorage-mdsd is running in {shown}: stop it first. Nothing was changed"))?;
     let copy = read_directory(dir, &control)?;
-    if copy.state.mds_list().next().is_none() {
+    if copy.state.cluster().mds_list().next().is_none() {
         return Err(format!(
             "MDS#{} has never joined the quorum, so {shown} holds no metadata: use another server's directory, or a \
              backup (restore-metadata)",
@@ -70,7 +70,7 @@ pub fn recover_mds(
         ));
     }
     let mut report = vec![format!("MDS#{} in {shown} has {}.", me.id, contents(&copy))];
-    if dir.join(SUPERSEDED).exists() || copy.state.mds_list().all(|(id, _)| id != me.id) {
+    if dir.join(SUPERSEDED).exists() || copy.state.cluster().mds_list().all(|(id, _)| id != me.id) {
         report.push("The cluster has gone on without this server, so its metadata is outdated.".into());
     }
     if !context.json {
@@ -79,8 +79,13 @@ pub fn recover_mds(
     refuse_running_cluster(context, Some(&copy))?;
     let (copy, archive) =
         roll_forward(context, &mut ArchiveReader::new(context, options)?, Some(copy), me.addr, &mut report)?;
-    let others: Vec<(MdsId, SocketAddr)> =
-        copy.state.mds_list().filter(|(id, _)| *id != me.id).map(|(id, record)| (id, record.addr)).collect();
+    let others: Vec<(MdsId, SocketAddr)> = copy
+        .state
+        .cluster()
+        .mds_list()
+        .filter(|(id, _)| *id != me.id)
+        .map(|(id, record)| (id, record.addr))
+        .collect();
     let mut facts = facts_of(cluster, dir, &copy, archive);
     (facts["mds"], facts["lost_mds"]) = (json!(me.id), others.iter().map(|(id, _)| id.0).collect());
     if !others.is_empty() {
@@ -145,10 +150,10 @@ pub fn restore_metadata(
     }
     let mut facts = facts_of(cluster, dir, &copy, archive);
     report.extend(level_note(&copy));
-    if copy.state.password().is_some() {
+    if copy.state.cluster().nodes().password().is_some() {
         report.push("The password, the keys and the revoked nodes are those of that time.".into());
     }
-    let gone: Vec<SocketAddr> = copy.state.mds_list().map(|(_, record)| record.addr).collect();
+    let gone: Vec<SocketAddr> = copy.state.cluster().mds_list().map(|(_, record)| record.addr).collect();
     let recovered = recover(copy, MdsControl::joining(cluster, random_hex::<16>(), me, &[]), true)?;
     remove_leftovers(dir)?;
     KIND.make_ready(dir)?;
@@ -237,8 +242,8 @@ fn contents(copy: &MetadataCopy) -> String {
         "the metadata as of {}, {} ago: {} and {} (term {}, log entry {})",
         time_text(copy.time_ms),
         age_text(copy.time_ms),
-        plural(copy.state.file_count(), "file"),
-        plural(copy.state.chunk_count(), "chunk"),
+        plural(copy.state.namespace().file_count(), "file"),
+        plural(copy.state.chunks().count(), "chunk"),
         copy.term,
         copy.index
     )
@@ -247,7 +252,7 @@ fn contents(copy: &MetadataCopy) -> String {
 fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy, archive: Value) -> Value {
     json!({
         "cluster": cluster, "dir": dir, "time_ms": copy.time_ms, "term": copy.term, "index": copy.index,
-        "files": copy.state.file_count(), "chunks": copy.state.chunk_count(), "feature_level": copy.state.level(),
+        "files": copy.state.namespace().file_count(), "chunks": copy.state.chunks().count(), "feature_level": copy.state.level(),
         "recovered": false, "archive": archive,
     })
 }
@@ -290,7 +295,7 @@ fn check_identity(context: &Context, copy: &MetadataCopy) -> Outcome {
 fn refuse_running_cluster(context: &Context, copy: Option<&MetadataCopy>) -> Outcome {
     let cluster = context.cluster()?;
     let mut addrs: Vec<SocketAddr> =
-        copy.iter().flat_map(|copy| copy.state.mds_list()).map(|(_, record)| record.addr).collect();
+        copy.iter().flat_map(|copy| copy.state.cluster().mds_list()).map(|(_, record)| record.addr).collect();
     addrs.extend(context.mds().or_else(|_| context.bs_list()).unwrap_or_default());
     addrs.sort_unstable();
     addrs.dedup();

@@ -69,8 +69,11 @@ impl Balance {
         self.moves.retain(|m| now < m.counts_until);
         self.too_full.clear();
         let is_calm = is_calm && views.values().all(|view| !view.leaving);
-        let percent =
-            if is_calm { world.servers.state.config_number(config::BALANCE_MARGIN_PERCENT) } else { 0 };
+        let percent = if is_calm {
+            world.servers.state.cluster().config_number(config::BALANCE_MARGIN_PERCENT)
+        } else {
+            0
+        };
         self.margin = percent as f64 / 100.0;
         if !self.is_on() {
             return;

@@ -15,6 +15,7 @@ use crate::master::servers::Servers;
 use crate::server::Context;
 use crate::state::{
     BaseRecord, ChunkStep, ChunkView, CodingOp, Link, NO_SERVER, Refusal, Stage, State, Usage, Wish, config,
+    queries,
 };
 use shards::numbers::ByNumber;
 use shards::sorted::{SortedMap, SortedSet};
@@ -90,7 +91,7 @@ pub(super) struct Converter {
 }
 
 fn min_blocks(state: &State) -> u32 {
-    (state.config_number(config::ENCODE_MIN_SIZE_MB) << 20).div_ceil(BLOCK_BYTES as u64) as u32
+    (state.cluster().config_number(config::ENCODE_MIN_SIZE_MB) << 20).div_ceil(BLOCK_BYTES as u64) as u32
 }
 
 /// Whether the size of its file rules a base out. The chunk may hold still less.
@@ -105,13 +106,17 @@ fn is_unfit(view: &ChunkView, state: &State) -> bool {
 
 /// Whether a chunk is to leave its base, and if so whether writes are the reason.
 fn reason_to_thaw(chunk: ChunkId, link: Link, state: &State) -> Option<bool> {
-    let record = state.base(link.base).filter(|_| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
-    if ![Wish::Unset, Wish::Coded(record.encoding())].contains(&state.wish(chunk)) {
+    let record = state
+        .chunks()
+        .coded()
+        .base(link.base)
+        .filter(|_| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+    if ![Wish::Unset, Wish::Coded(record.encoding())].contains(&queries::wish_of_chunk(state, chunk)) {
         return Some(false);
     }
     let (sealed, Usage { extents, base_blocks }) = (record.sealed.as_ref()?, link.usage);
     // A base that others keep costs this chunk nothing, so leaving it pays much later.
-    let is_outgrown = match state.users_of(link.base).nth(1) {
+    let is_outgrown = match state.chunks().coded().users_of(link.base).nth(1) {
         None => 4 * extents >= sealed.data_extents || 2 * base_blocks < sealed.data_blocks,
         Some(_) => 4 * extents >= 3 * sealed.data_extents || base_blocks == 0,
     };
@@ -136,20 +141,21 @@ impl Converter {
         if now < self.scan_at {
             return;
         }
-        self.newest_inherited.get_or_insert(state.newest_chunk());
+        self.newest_inherited.get_or_insert(state.chunks().newest());
         let is_used = self.scanned > ChunkId(0)
-            || state.has_links()
-            || state.files_with_property(ENCODING).next().is_some();
-        let chunks =
-            state.within_budget(state.chunk_ids(self.scanned), if is_used { SCAN_PER_TICK } else { 0 });
+            || state.chunks().coded().has_links()
+            || state.namespace().properties().files_with(ENCODING).next().is_some();
+        let chunks = state
+            .chunks()
+            .within_budget(state.chunks().ids_after(self.scanned), if is_used { SCAN_PER_TICK } else { 0 });
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
         for &chunk in &chunks {
-            let link = state.base_link(chunk);
+            let link = state.chunks().coded().base_link(chunk);
             if link.is_some_and(|link| {
                 link.stage != Stage::Coded || reason_to_thaw(chunk, link, state).is_some()
             }) {
                 self.add(chunk);
-            } else if link.is_some() || matches!(state.wish(chunk), Wish::Coded(_)) {
+            } else if link.is_some() || matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_)) {
                 let view = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state));
                 let conn = view.and_then(|view| registry.conn_for(view.primary()?, chunk));
                 conn.into_iter().for_each(|conn| surveys.entry(conn).or_default().push(chunk));
@@ -158,17 +164,19 @@ impl Converter {
         for (conn, chunks) in surveys {
             cx.command_cs(conn, &CsCommand::Coding(Box::new(CodingCommand::Survey(chunks))));
         }
-        let has_next = |last: &ChunkId| state.chunk_ids(*last).next().is_some();
+        let has_next = |last: &ChunkId| state.chunks().ids_after(*last).next().is_some();
         self.scanned = chunks.last().copied().filter(has_next).unwrap_or_default();
         if self.scanned == ChunkId(0) {
-            let idle = Duration::from_secs(state.config_number(config::ENCODE_AFTER_S));
+            let idle = Duration::from_secs(state.cluster().config_number(config::ENCODE_AFTER_S));
             self.scan_at = now.after(if is_used {
                 (idle / 4).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)
             } else {
                 MIN_SCAN_PAUSE
             });
             self.round += 1;
-            self.seen.retain(|chunk, seen| seen.round + 2 >= self.round || state.base_link(*chunk).is_some());
+            self.seen.retain(|chunk, seen| {
+                seen.round + 2 >= self.round || state.chunks().coded().base_link(*chunk).is_some()
+            });
         }
     }
 
@@ -176,7 +184,7 @@ impl Converter {
         for &(chunk, sequence) in sequences {
             // A new master does not activate all overlays to measure them. A later fork may have been written already.
             let is_settled = Some(chunk) <= self.newest_inherited
-                && state.base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
+                && state.chunks().coded().base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
             let new = || Seen { sequence: Some(sequence), since: now, is_settled, round: self.round };
             let seen = self.seen.entry(chunk).or_insert_with(new);
             if seen.sequence.replace(sequence) != Some(sequence) {
@@ -199,8 +207,8 @@ impl Converter {
 
     pub fn progress(&self, file: FileId, servers: Servers<'_>) -> Result<Progress, Refusal> {
         let (state, mut progress) = (servers.state, Progress::default());
-        let domain = state.policy(file)?.domain;
-        if let Wish::Coded(encoding) = state.wish_of_file(file) {
+        let domain = state.namespace().policy(file)?.domain;
+        if let Wish::Coded(encoding) = queries::wish_of_file(state, file) {
             progress.encoding = Some(encoding);
             progress.obstacle = lack_of_domains(encoding, domain, &candidates(servers));
         }
@@ -208,7 +216,7 @@ impl Converter {
             progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
         }
         for view in state.chunks_of(file, 0) {
-            let (chunk, link) = (view.chunk, state.base_link(view.chunk));
+            let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
             let changes =
                 |link: Link| link.stage != Stage::Coded || reason_to_thaw(chunk, link, state) == Some(false);
             let is_small =
@@ -235,7 +243,7 @@ impl Converter {
     ) {
         let later = self.todo.range(self.looked_at..).filter(|chunk| **chunk != self.looked_at);
         let earlier = self.todo.iter().take_while(|chunk| **chunk <= self.looked_at);
-        for chunk in cx.state.within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK) {
+        for chunk in cx.state.chunks().within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK) {
             self.looked_at = chunk;
             if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done {
                 self.todo.remove(&chunk);
@@ -256,7 +264,7 @@ impl Converter {
         let writer = self.proposed.remove(&chunk);
         let Some(view) = state.chunk(chunk) else { return Outlook::Done };
         let shard = view.primary().and_then(|cs| Some((cs, registry.conn_for(cs, chunk)?)));
-        let link = state.base_link(chunk);
+        let link = state.chunks().coded().base_link(chunk);
         if let Some(link) =
             link.filter(|link| link.stage == Stage::Sealing && (writer.is_none() || shard.is_none()))
         {
@@ -284,7 +292,7 @@ impl Converter {
         let placed = || placed(link.base, state, registry).expect("only a complete base is attached");
         let conversion = match link.stage {
             Stage::Sealing => {
-                let record = state.base(link.base).expect("a link keeps its base");
+                let record = state.chunks().coded().base(link.base).expect("a link keeps its base");
                 let (encoding, places) = (record.encoding(), places(link.base, record, registry));
                 Conversion::Seal { base: link.base, encoding, places, min_blocks: min_blocks(state) }
             }
@@ -293,7 +301,9 @@ impl Converter {
             _ if !task.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
             Stage::Coded | Stage::Unconfirmed => Conversion::Measure,
             // The replicas give their blocks up only to a base that has all its redundancy.
-            Stage::Attaching if state.base(link.base).is_some_and(|record| world.is_whole(record)) => {
+            Stage::Attaching
+                if state.chunks().coded().base(link.base).is_some_and(|record| world.is_whole(record)) =>
+            {
                 Conversion::Attach(placed())
             }
             Stage::Attaching => return self.later(chunk),
@@ -336,8 +346,10 @@ impl Converter {
             is_unfit(view, state)
                 || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled) && !self.hurried.contains(&chunk)
         };
-        let (Wish::Coded(encoding), false) = (state.wish(chunk), is_small()) else { return Outlook::Done };
-        if state.gone_blocks(chunk).next().is_some() {
+        let (Wish::Coded(encoding), false) = (queries::wish_of_chunk(state, chunk), is_small()) else {
+            return Outlook::Done;
+        };
+        if state.chunks().losses().of(chunk).next().is_some() {
             return Outlook::Done; // Each try would write fragments up to the lost block.
         }
         let is_healthy = view.replicas.len() >= view.policy.minimum.into()
@@ -345,9 +357,10 @@ impl Converter {
         if !is_healthy || state.recovery().is_some() {
             return self.later(chunk);
         }
-        let relatives = || state.relatives(chunk).into_iter().flat_map(|side| side.take(REACH));
+        let relatives =
+            || state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(REACH));
         let shared = relatives().filter_map(|relative| base_to_share(chunk, relative, encoding, state));
-        let mut shared = shared.filter_map(|base| Some((base, state.base(base)?)));
+        let mut shared = shared.filter_map(|base| Some((base, state.chunks().coded().base(base)?)));
         let step = match shared.find(|(_, record)| record.spare(|f| world.is_up(f.cs) && !f.is_damaged) >= 0)
         {
             Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
@@ -374,16 +387,17 @@ impl Converter {
     }
 
     fn is_idle(&self, view: &ChunkView, cx: &Context<'_>) -> bool {
-        let (state, thaws) = (cx.state, cx.state.outgrown(view.chunk).times);
-        let needed =
-            Duration::from_secs(state.config_number(config::ENCODE_AFTER_S) << thaws.min(MAX_DOUBLINGS));
+        let (state, thaws) = (cx.state, cx.state.chunks().coded().outgrown(view.chunk).times);
+        let needed = Duration::from_secs(
+            state.cluster().config_number(config::ENCODE_AFTER_S) << thaws.min(MAX_DOUBLINGS),
+        );
         let is_unchanged = |attr: wire::mds_api::FileAttr| {
             let changed_ms = attr.mtime_ns.max(attr.ctime_ns).max(0) as u64 / 1_000_000;
-            !state.is_written(view.file)
+            !queries::is_written(state.namespace(), view.file)
                 && Duration::from_millis(cx.wall_ms().saturating_sub(changed_ms)) >= needed
         };
         self.hurried.contains(&view.chunk)
-            || thaws == 0 && (view.is_shared || state.is_frozen(view.file))
+            || thaws == 0 && (view.is_shared || state.snapshots().is_frozen(view.file))
             || self.seen.get(&view.chunk).is_some_and(|seen| cx.now().since(seen.since) >= needed)
             || state.attr(view.file).is_ok_and(is_unchanged)
     }
@@ -469,9 +483,13 @@ fn may_convert(conn: ConnId, world: &World<'_>, scheduler: &Scheduler) -> bool {
 
 /// The base of a relative, if the chunk has not outgrown it or a later one.
 fn base_to_share(chunk: ChunkId, relative: ChunkId, encoding: Encoding, state: &State) -> Option<ChunkId> {
-    let link =
-        state.base_link(relative).filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
-    (state.base(link.base)?.encoding() == encoding && link.base > state.outgrown(chunk).base)
+    let link = state
+        .chunks()
+        .coded()
+        .base_link(relative)
+        .filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+    (state.chunks().coded().base(link.base)?.encoding() == encoding
+        && link.base > state.chunks().coded().outgrown(chunk).base)
         .then_some(link.base)
 }
 

@@ -61,8 +61,9 @@ impl<'a> Subject<'a> {
     /// `None` unless the base is complete.
     fn of(id: ChunkId, servers: Servers<'a>) -> Option<Subject<'a>> {
         let state = servers.state;
-        let record = state.base(id).filter(|record| record.sealed.is_some())?;
-        let users = state.users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
+        let record = state.chunks().coded().base(id).filter(|record| record.sealed.is_some())?;
+        let users =
+            state.chunks().coded().users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
         let policy = users.map(|view| view.policy).min_by_key(|policy| std::cmp::Reverse(policy.domain))?;
         Some(Subject { id, record, policy, spare: record.spare(|f| is_up(servers, f.cs) && !f.is_damaged) })
     }
@@ -131,8 +132,11 @@ impl Rebuilder {
 
     pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
         // A rebuild meets the damage that it is there to repair, and that of others which is known.
-        let is_news =
-            state.base_with(fragment).is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
+        let is_news = state
+            .chunks()
+            .coded()
+            .base_with(fragment)
+            .is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
         if is_news && !jobs.is_running(fragment) {
             self.doubted.insert(fragment, true);
         }
@@ -148,14 +152,18 @@ impl Rebuilder {
     fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
         let (state, mut fragments) = (servers.state, Vec::new());
         self.doubted_servers.retain(|&cs, &mut count| {
-            fragments.extend(state.fragments_on(cs).rev().take(if is_up(servers, cs) { count } else { 0 }));
-            !is_up(servers, cs) && state.fragment_count(cs) > 0
+            fragments.extend(state.chunks().coded().fragments_on(cs).rev().take(if is_up(servers, cs) {
+                count
+            } else {
+                0
+            }));
+            !is_up(servers, cs) && state.chunks().coded().fragment_count(cs) > 0
         });
         if state.recovery().is_none() {
             self.recovered.clear();
         }
-        for (id, record) in changed.iter().filter_map(|id| Some((*id, state.base(*id)?))) {
-            if state.is_kept(id) && self.recovered.insert(id) {
+        for (id, record) in changed.iter().filter_map(|id| Some((*id, state.chunks().coded().base(*id)?))) {
+            if state.chunks().is_kept(id) && self.recovered.insert(id) {
                 fragments.extend((id.0..).map(ChunkId).take(record.fragments.len()));
             }
         }
@@ -167,13 +175,13 @@ impl Rebuilder {
         let (state, now) = (servers.state, servers.now);
         let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
         self.add_doubts(&bases, servers);
-        if state.coded_totals().bases == 0 {
+        if state.chunks().coded().totals().bases == 0 {
             return;
         }
         self.scrub(cx);
         if now >= self.scan_at {
             let before = bases.len();
-            bases.extend(state.bases(self.scanned).take(SCAN_PER_TICK).map(|(id, _)| id));
+            bases.extend(state.chunks().coded().bases(self.scanned).take(SCAN_PER_TICK).map(|(id, _)| id));
             self.scanned = bases.get(before + SCAN_PER_TICK - 1).copied().unwrap_or_default();
             self.scan_at = if self.scanned == ChunkId(0) { now.after(SCAN_PAUSE) } else { now };
         }
@@ -197,18 +205,25 @@ impl Rebuilder {
 
     /// The scrub of a server finds damaged blocks, but not missing ones.
     fn scrub(&mut self, cx: &mut Context<'_>) {
-        let (state, period_h) = (cx.state, cx.state.config_number(config::SCRUB_PERIOD_HOURS));
+        let (state, period_h) = (cx.state, cx.state.cluster().config_number(config::SCRUB_PERIOD_HOURS));
         if period_h == 0 || cx.now() < self.scrub_at || self.doubted.len() >= MAX_TODO {
             return;
         }
-        self.scrub_at =
-            cx.now().after(Duration::from_secs(period_h * 3600).div_f64(state.coded_totals().bases as f64));
+        self.scrub_at = cx.now().after(
+            Duration::from_secs(period_h * 3600).div_f64(state.chunks().coded().totals().bases as f64),
+        );
         let Some(after) = self.scrubbed else {
             // Masters that change often would never get beyond the first bases.
-            self.scrubbed = Some(ChunkId(cx.io.random() % state.newest_chunk().0));
+            self.scrubbed = Some(ChunkId(cx.io.random() % state.chunks().newest().0));
             return;
         };
-        if let Some((id, record)) = state.bases(after).next().or_else(|| state.bases(ChunkId(0)).next()) {
+        if let Some((id, record)) = state
+            .chunks()
+            .coded()
+            .bases(after)
+            .next()
+            .or_else(|| state.chunks().coded().bases(ChunkId(0)).next())
+        {
             self.scrubbed = Some(id);
             (id.0..)
                 .take(record.fragments.len())
@@ -237,7 +252,7 @@ impl Rebuilder {
         for (id, is_deep) in
             self.doubted.iter().map(|(id, is_deep)| (*id, *is_deep)).take(LOOKS_PER_TICK).collect::<Vec<_>>()
         {
-            let place = cx.state.base_with(id).and_then(|(base, record, nth)| {
+            let place = cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
                 Some((Subject::of(base, world.servers)?, record.fragments[nth].cs))
             });
             let place = place.filter(|(_, cs)| world.is_up(*cs));
@@ -267,7 +282,7 @@ impl Rebuilder {
             let holder = found.get(&id).filter(|cs| fragment.cs == NO_SERVER && fragment.next != Some(**cs));
             let step = match (
                 fragment.next,
-                holder.filter(|cs| world.is_up(**cs) && !cx.state.is_to_delete(**cs, id)),
+                holder.filter(|cs| world.is_up(**cs) && !cx.state.chunks().deletions().contains(**cs, id)),
             ) {
                 (_, Some(&on)) => {
                     self.doubted.entry(id).or_insert(false);
@@ -347,7 +362,7 @@ impl Rebuilder {
         jobs: &mut Jobs,
         cx: &mut Context<'_>,
     ) {
-        let Some((base, record, nth)) = cx.state.base_with(id) else { return }; // It was deleted.
+        let Some((base, record, nth)) = cx.state.chunks().coded().base_with(id) else { return }; // It was deleted.
         let (fragment, moves) = (record.fragments[nth], record.fragments[nth].next == Some(on));
         self.look_at(base);
         let step = match end {
@@ -387,7 +402,13 @@ impl Rebuilder {
 }
 
 fn loss_text(base: ChunkId, state: &State) -> String {
-    let view = state.users_of(base).next().and_then(|chunk| state.chunk(chunk)).expect("a base has a chunk");
+    let view = state
+        .chunks()
+        .coded()
+        .users_of(base)
+        .next()
+        .and_then(|chunk| state.chunk(chunk))
+        .expect("a base has a chunk");
     format!(
         "Blocks of chunk {} ({}) are gone: too many of its fragments are damaged or lost. Reading them fails until they \
          are written anew; restore them from a backup",
@@ -399,12 +420,12 @@ fn loss_text(base: ChunkId, state: &State) -> String {
 /// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance.
 fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
     let servers = world.servers;
-    let is_leaving = servers.state.cs(cs).is_none_or(|record| record.draining);
+    let is_leaving = servers.state.cluster().cs(cs).is_none_or(|record| record.draining);
     world.may_place
         && !is_up(servers, cs)
         && (is_leaving
             || servers.liveness(cs) == Liveness::Offline
-            || subject.spare <= 0 && !servers.state.in_maintenance(cs))
+            || subject.spare <= 0 && !servers.state.cluster().in_maintenance(cs))
 }
 
 /// A server for a lost fragment. Unlike new data, it may use the margin of free space: a full cluster still rebuilds.
@@ -420,7 +441,7 @@ fn new_place(
     let beside: Vec<&CsView> =
         servers.filter(|cs| !is_lost(subject, *cs, world)).filter_map(|cs| world.view(cs)).collect();
     let (state, policy, random) = (cx.state, &subject.policy, &mut || cx.io.random());
-    let is_free = |view: &CsView| !subject.uses(view.cs) && !state.is_to_delete(view.cs, id);
+    let is_free = |view: &CsView| !subject.uses(view.cs) && !state.chunks().deletions().contains(view.cs, id);
     let chosen = world.pool.replacement(policy, subject.record.fragments.len(), &beside, &is_free, random);
     let within_margins = || {
         let has_space = |view: &CsView| view.free_bytes > 2 * subject.bytes_of_fragment() && !view.leaving;

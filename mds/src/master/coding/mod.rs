@@ -78,7 +78,7 @@ pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Pl
 
 /// `None` unless the base is complete.
 pub fn placed(id: ChunkId, state: &State, registry: &CsRegistry) -> Option<PlacedBase> {
-    let record = state.base(id)?;
+    let record = state.chunks().coded().base(id)?;
     Some(PlacedBase { base: record.base(id)?, places: places(id, record, registry) })
 }
 
@@ -241,7 +241,8 @@ impl Coding {
 
 /// It needs no word of the quorum: a base never changes, and its places are hints.
 fn locate(asker: Asker, chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    let placed = cx.state.base_of(chunk).and_then(|(base, _)| placed(base, cx.state, registry));
+    let placed =
+        cx.state.chunks().coded().base_of(chunk).and_then(|(base, _)| placed(base, cx.state, registry));
     let lacks_address = placed.iter().flat_map(|placed| &placed.places).any(|place| place.addr.port() == 0);
     match lacks_address && registry.in_grace(cx.now()) {
         // The shard keeps the places that it has.

@@ -17,7 +17,7 @@ pub struct Needs<'a> {
 
 impl<'a> Needs<'a> {
     pub fn new(servers: Servers<'a>) -> Needs<'a> {
-        let all = servers.state.cs_list().map(|(cs, _)| cs).chain([NO_SERVER]);
+        let all = servers.state.cluster().cs_list().map(|(cs, _)| cs).chain([NO_SERVER]);
         Needs { state: servers.state, down: all.filter(|cs| !is_up(servers, *cs)).collect() }
     }
 
@@ -27,7 +27,7 @@ impl<'a> Needs<'a> {
 
     /// Whether its base can't be decoded from the other servers that are up.
     pub fn is_needed(&self, cs: CsId, fragment: ChunkId) -> bool {
-        self.state.is_needed(cs, fragment, &|other| self.is_readable(other))
+        self.state.chunks().coded().is_needed(cs, fragment, &|other| self.is_readable(other))
     }
 
     /// The chunks of its base, if that can't be decoded while the servers of `host` and those in maintenance are down. A
@@ -39,24 +39,31 @@ impl<'a> Needs<'a> {
         host: &[CsId],
     ) -> impl Iterator<Item = ChunkId> {
         let remains = |other: &Fragment| {
-            !host.contains(&other.cs) && !self.state.in_maintenance(other.cs) && self.is_readable(other)
+            !host.contains(&other.cs)
+                && !self.state.cluster().in_maintenance(other.cs)
+                && self.is_readable(other)
         };
-        let unreadable = self.state.base_with(fragment).filter(|(_, record, nth)| {
+        let unreadable = self.state.chunks().coded().base_with(fragment).filter(|(_, record, nth)| {
             let first_here = record.fragments.iter().position(|other| host.contains(&other.cs));
             first_here == Some(*nth) && record.fragments[*nth].cs == cs && record.spare(remains) < 0
         });
-        unreadable.into_iter().flat_map(|(base, ..)| self.state.users_of(base))
+        unreadable.into_iter().flat_map(|(base, ..)| self.state.chunks().coded().users_of(base))
     }
 }
 
 /// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
     let (state, candidates) = (servers.state, candidates(servers));
-    let held = state.fragments_on(cs).take(SAMPLE).filter_map(|fragment| state.base_with(fragment));
+    let held = state
+        .chunks()
+        .coded()
+        .fragments_on(cs)
+        .take(SAMPLE)
+        .filter_map(|fragment| state.chunks().coded().base_with(fragment));
     let stuck = held.filter(|(_, record, nth)| {
         let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);
         record.fragments[*nth].next.is_none() && candidates.iter().all(|view| is_used(view.cs))
     });
-    let count = state.fragment_count(cs);
+    let count = state.chunks().coded().fragment_count(cs);
     stuck.count() as u64 * count / count.clamp(1, SAMPLE as u64)
 }

@@ -23,7 +23,7 @@ pub fn answer(request: &CodingRequest, master: &mut Master, cx: &Context<'_>) ->
             CodingReply::Chunks(asked.filter_map(|chunk| report.coded_chunk(*chunk)).collect())
         }
         CodingRequest::Verify { fragment } => {
-            if cx.state.base_with(fragment).is_none() {
+            if cx.state.chunks().coded().base_with(fragment).is_none() {
                 return Err(Refusal {
                     status: Status::UnknownChunk,
                     detail: format!("there is no fragment {fragment}"),

@@ -61,7 +61,7 @@ impl HealthWatch {
         if servers.now < self.judge_at {
             return false;
         }
-        let count = servers.state.cs_list().count() as u32;
+        let count = servers.state.cluster().cs_list().count() as u32;
         self.judge_at = servers.now.after(JUDGE_EVERY + LATER_PER_SERVER * count);
         self.paths.expire(servers.now);
         self.waits.expire(servers.now);
@@ -81,7 +81,7 @@ impl HealthWatch {
             format!("{} active, {} inactive, {} offline CS", tally.active, tally.inactive, tally.offline);
         let (severity, text) = match tally.status {
             "failure" => {
-                let limit = cx.state.config_number(crate::state::config::MAX_OFFLINE_CS_HOSTS);
+                let limit = cx.state.cluster().config_number(crate::state::config::MAX_OFFLINE_CS_HOSTS);
                 (
                     Severity::Err,
                     format!("The cluster failed with {counts} (mds.wd.max_offline_cs_hosts={limit})"),
@@ -109,8 +109,8 @@ fn is_step_of_setup(condition: &HealthCondition, servers: Servers<'_>, cx: &Cont
     match Code::named(&condition.code) {
         // The tally leaves out the servers that were never started.
         Some(CsInactive) => servers.tally().inactive == 0,
-        Some(MdsDown) => cx.state.mds_list().all(|(id, _)| cx.hears(id) || !cx.votes(id)),
-        Some(PolicyUnsatisfiable | NewDataRefused | NoSpace) => cx.state.newest_chunk() == ChunkId(0),
+        Some(MdsDown) => cx.state.cluster().mds_list().all(|(id, _)| cx.hears(id) || !cx.votes(id)),
+        Some(PolicyUnsatisfiable | NewDataRefused | NoSpace) => cx.state.chunks().newest() == ChunkId(0),
         Some(HealthUnknown) => servers.tally().status == "healthy",
         _ => false,
     }

@@ -81,7 +81,7 @@ impl Paths {
     /// The whole list of chunk servers that a client fails to reach.
     pub fn client_report(&mut self, client: ClientId, mut to: Vec<CsId>, servers: Servers<'_>) {
         to.retain(|cs| servers.registry.away(*cs, servers.now).is_none());
-        match to.is_empty() || !servers.state.session_exists(client) {
+        match to.is_empty() || !servers.state.leases().session_exists(client) {
             true => self.of_clients.remove(&client),
             false => self.of_clients.insert(client, (servers.now, to)),
         };
@@ -110,7 +110,9 @@ impl Paths {
 
     pub fn of_clients(&self, servers: Servers<'_>) -> Vec<(ClientId, CsId)> {
         let mut broken = Vec::new();
-        for (client, (_, to)) in self.of_clients.iter().filter(|(c, _)| servers.state.session_exists(**c)) {
+        for (client, (_, to)) in
+            self.of_clients.iter().filter(|(c, _)| servers.state.leases().session_exists(**c))
+        {
             broken.extend(
                 to.iter().filter(|cs| servers.registry.is_heard(**cs, servers.now)).map(|cs| (*client, *cs)),
             );

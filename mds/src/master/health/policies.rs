@@ -3,7 +3,7 @@
 //! Files inherit their policies, so a new one appears only when an attribute is set. The namespace is read then, and when
 //! an example has gone, a part at each tick.
 
-use crate::state::State;
+use crate::state::{State, queries};
 use wire::FileId;
 use wire::mds_api::ReplicaPolicy;
 
@@ -39,13 +39,13 @@ impl Policies {
     /// Checks the examples, and reads the next files if any have to be read.
     pub fn advance(&mut self, state: &State) {
         let known = self.examples.len();
-        self.examples.retain(|example| state.named_policy(example.file) == Some(example.policy));
+        self.examples.retain(|example| state.namespace().named_policy(example.file) == Some(example.policy));
         self.is_outdated |= self.examples.len() < known;
         if self.next.is_none() && std::mem::take(&mut self.is_outdated) {
             self.next = Some(FileId(0));
         }
         let Some(first) = self.next.take() else { return };
-        for (read, (file, policy)) in state.policies_from(first).enumerate() {
+        for (read, (file, policy)) in queries::policies_from(state, first).enumerate() {
             if read == FILES_AT_ONCE {
                 self.next = Some(file);
                 break;

@@ -21,7 +21,7 @@ impl Waits {
         let sender = cx.net.sender(asker.conn);
         files.truncate(MAX_WAITING_FILES);
         files.retain(|waiting| sender.sees(cx.state, waiting.file));
-        match files.is_empty() || !cx.state.session_exists(client) {
+        match files.is_empty() || !cx.state.leases().session_exists(client) {
             true => self.reports.remove(&client),
             false => self.reports.insert(client, (cx.now(), files)),
         };

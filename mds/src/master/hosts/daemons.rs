@@ -2,7 +2,7 @@
 //! because a daemon also detaches disks while the cluster is down.
 
 use crate::server::Context;
-use crate::state::{Internal, State};
+use crate::state::{Internal, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::mds_api::{Export, MAX_EXPORTS, MAX_HOST_NAME_BYTES};
 use wire::{ClientId, FileId};
@@ -29,17 +29,18 @@ impl DaemonExports {
     /// Reads all exports once, if any daemon has reported a change.
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         let state = cx.state;
-        self.reported.retain(|client, _| state.session_exists(*client));
+        self.reported.retain(|client, _| state.leases().session_exists(*client));
         let changed = std::mem::take(&mut self.changed);
         if changed.is_empty() {
             return;
         }
         let mut recorded = BTreeMap::<Name, BTreeSet<FileId>>::new();
-        for (file, export) in state.all_exports() {
+        for (file, export) in queries::all_exports(state) {
             recorded.entry((export.host, export.program)).or_default().insert(file);
         }
         // Of two sessions with one name, the later one is the daemon's.
-        let sessions = state.clients().into_iter().filter(|info| self.reported.contains_key(&info.client));
+        let sessions =
+            state.leases().clients().into_iter().filter(|info| self.reported.contains_key(&info.client));
         let daemons: BTreeMap<Name, ClientId> =
             sessions.map(|info| ((info.host, info.mount_point), info.client)).collect();
         for (name, client) in daemons.into_iter().filter(|(_, client)| changed.contains(client)) {
@@ -58,7 +59,7 @@ impl DaemonExports {
 }
 
 fn has_room(file: FileId, state: &State) -> bool {
-    state.is_live_file(file) && state.exports_of(file).count() < MAX_EXPORTS
+    queries::is_live_file(state.namespace(), file) && queries::exports_of(state, file).count() < MAX_EXPORTS
 }
 
 pub(super) fn is_well_named(export: &Export) -> bool {

@@ -48,14 +48,17 @@ impl StopGrants {
         if host.len() > MAX_HOST_NAME_BYTES || self.grants.len() >= MAX_GRANTS {
             return invalid("the host's name is too long, or too many hosts are stopping".into());
         }
-        if let Some(unknown) = cs.iter().find(|cs| state.cs(**cs).is_none()) {
+        if let Some(unknown) = cs.iter().find(|cs| state.cluster().cs(**cs).is_none()) {
             return invalid(format!("there is no CS#{unknown}"));
         }
-        if let Some(unknown) = mds.iter().find(|id| state.mds_list().all(|(known, _)| known != **id)) {
+        if let Some(unknown) =
+            mds.iter().find(|id| state.cluster().mds_list().all(|(known, _)| known != **id))
+        {
             return invalid(no_such_mds(*unknown));
         }
         // The administrator has accepted the risks of a maintenance, and others count these servers as down already.
-        if cs.iter().all(|cs| state.in_maintenance(*cs)) && mds.iter().all(|id| state.mds_in_maintenance(*id))
+        if cs.iter().all(|cs| state.cluster().in_maintenance(*cs))
+            && mds.iter().all(|id| state.cluster().mds_in_maintenance(*id))
         {
             return Ok(Some(Vec::new()));
         }

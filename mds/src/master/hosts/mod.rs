@@ -11,7 +11,7 @@ use super::Master;
 use super::maintenance::find_host;
 use super::waiting::Deadline;
 use crate::server::{Asker, Context};
-use crate::state::{Command, Maintenance, Op, Refusal, State, set_export};
+use crate::state::{Command, Maintenance, Op, Refusal, State, queries, set_export};
 use services::Services;
 use wire::mds_api::{Export, HostReply, HostRequest, MAX_EXPORTS, MAX_HOST_NAME_BYTES, MdsReply, MdsRequest};
 use wire::{ClientId, FileId, Status};
@@ -59,7 +59,7 @@ impl Master {
             }
             HostRequest::Unserved { file } => {
                 let services = Services::new(&self.sessions, cx.state);
-                let exports = cx.state.exports_of(*file);
+                let exports = queries::exports_of(cx.state, *file);
                 Ok(HostReply::Unserved(exports.filter(|export| !services.is_served(*file, export)).collect()))
             }
             HostRequest::SetExport { file, export, is_started } => {
@@ -82,7 +82,9 @@ fn check_export(file: FileId, export: &Export, is_started: bool, state: &State) 
         format!(
             "the names in an export have 1 to {MAX_HOST_NAME_BYTES} bytes, and that of the program no blank"
         )
-    } else if is_started && state.exports_of(file).filter(|other| other != export).count() >= MAX_EXPORTS {
+    } else if is_started
+        && queries::exports_of(state, file).filter(|other| other != export).count() >= MAX_EXPORTS
+    {
         format!("at most {MAX_EXPORTS} hosts can serve a file")
     } else {
         return Ok(());

@@ -3,7 +3,7 @@
 use crate::master::servers::Servers;
 use crate::master::sessions::Sessions;
 use crate::server::Context;
-use crate::state::{Maintenance, State};
+use crate::state::{Maintenance, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::mds_api::{ClientInfo, Export, HostService, LeaseMode};
@@ -19,7 +19,7 @@ pub struct Services<'a> {
 impl<'a> Services<'a> {
     pub fn new(sessions: &'a Sessions, state: &'a State) -> Services<'a> {
         let mut running = BTreeMap::<String, Vec<ClientInfo>>::new();
-        for client in state.clients().into_iter().filter(|info| !sessions.has_left(info.client)) {
+        for client in state.leases().clients().into_iter().filter(|info| !sessions.has_left(info.client)) {
             running.entry(client.host.clone()).or_default().push(client);
         }
         Services { sessions, state, running }
@@ -30,7 +30,7 @@ impl<'a> Services<'a> {
             .running
             .get(&export.host)
             .is_some_and(|all| all.iter().any(|c| c.mount_point == export.program));
-        let mut leases = self.state.leases_of_file(file).iter();
+        let mut leases = self.state.namespace().leases_of_file(file).iter();
         runs && (!export.has_failover || leases.any(|lease| !self.sessions.has_left(lease.client)))
     }
 
@@ -47,11 +47,13 @@ impl<'a> Services<'a> {
         addresses.extend(
             host.cs.iter().filter_map(|cs| servers.registry.addr_for(*cs, ChunkId(0))).map(|a| a.ip()),
         );
-        addresses
-            .extend(state.mds_list().filter(|(id, _)| host.mds.contains(id)).map(|(_, mds)| mds.addr.ip()));
+        addresses.extend(
+            state.cluster().mds_list().filter(|(id, _)| host.mds.contains(id)).map(|(_, mds)| mds.addr.ip()),
+        );
         // A name that other hosts have too says nothing.
         let is_own_name = |name: &str| {
             let same = state
+                .cluster()
                 .cs_list()
                 .filter(|(_, cs)| !cs.dropped && cs.shards > 0 && cs.host.eq_ignore_ascii_case(name));
             let are_here: Vec<bool> = same.map(|(cs, _)| host.cs.contains(&cs)).collect();
@@ -66,7 +68,7 @@ impl<'a> Services<'a> {
             let is_named = is_own_name(name);
             here.extend(clients.iter().filter(|client| is_named || has_own_address(client)));
         }
-        let exports: Vec<(FileId, Export)> = state.exports().collect();
+        let exports: Vec<(FileId, Export)> = queries::exports(state).collect();
         let describe = |client: &&ClientInfo| {
             let is_its = |export: &Export| export.host == client.host && export.program == client.mount_point;
             let exported: Vec<&(FileId, Export)> =
@@ -77,8 +79,7 @@ impl<'a> Services<'a> {
             } else {
                 // A mount keeps the leases of files that were only read for a while after they are closed.
                 let counts = |mode| mode == LeaseMode::Write || !client.mount_point.starts_with('/');
-                state
-                    .open_files(client.client)
+                queries::open_files(state, client.client)
                     .filter(|(_, mode)| counts(*mode))
                     .map(|(file, _)| file)
                     .collect()
@@ -99,12 +100,13 @@ impl<'a> Services<'a> {
         let is_in_maintenance = |name: &str| {
             servers
                 .state
+                .cluster()
                 .maintenance()
                 .iter()
                 .flat_map(|host| &host.cs)
-                .any(|cs| servers.state.cs(*cs).is_some_and(|record| record.host == name))
+                .any(|cs| servers.state.cluster().cs(*cs).is_some_and(|record| record.host == name))
         };
-        let mut exports = self.state.exports_of(file);
+        let mut exports = queries::exports_of(self.state, file);
         exports.any(|other| {
             other.host != host && self.is_served(file, &other) && !is_in_maintenance(&other.host)
         })

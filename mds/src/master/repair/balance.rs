@@ -19,7 +19,7 @@ use super::levels::{Cost, Level, ReplicaSize};
 use super::moves::{is_movable, keeps_policy};
 use super::planner::{FEW_BRANCHES, Planner, has_set};
 use crate::master::scheduler::Priority;
-use crate::state::ChunkView;
+use crate::state::{ChunkView, queries};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
@@ -181,7 +181,7 @@ impl Balance {
             return Outcome::Busy;
         }
         // An overlay is far smaller than the replica that a move is expected to free.
-        let is_plain = |view: &ChunkView| world.state.base_link(view.chunk).is_none();
+        let is_plain = |view: &ChunkView| world.state.chunks().coded().base_link(view.chunk).is_none();
         let Some(view) = world.state.chunk(chunk).filter(|view| is_plain(view) && is_movable(view, world))
         else {
             return Outcome::Vain(1);
@@ -236,7 +236,7 @@ impl Balance {
         if relatives.branches.is_empty() {
             return Outcome::Busy;
         }
-        let is_known = relatives.count > 1 || world.state.knows_relatives(chunk);
+        let is_known = relatives.count > 1 || queries::knows_relatives(world.state, chunk);
         let mut parts = relatives.branches;
         // A split is for good, and the whole family may pay once the reports are in.
         let may_split =

@@ -64,10 +64,11 @@ impl Census {
                 None => self.next_seed().map(|seed| Family { seed, members: [seed].into() })?,
             };
             let (first, last) = (family.members[0], family.members[family.members.len() - 1]);
-            if state.family(first).is_none() || state.family(last).is_none() {
+            if state.chunks().families().of(first).is_none() || state.chunks().families().of(last).is_none() {
                 continue; // An end was deleted, and the scan will meet the rest.
             }
-            let ([before, _], [_, after]) = (state.relatives(first), state.relatives(last));
+            let ([before, _], [_, after]) =
+                (state.chunks().families().relatives(first), state.chunks().families().relatives(last));
             let known = family.members.len();
             before.take(*budget + 1).for_each(|member| family.members.push_front(member));
             family.members.extend(after.take(*budget + 1));

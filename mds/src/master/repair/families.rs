@@ -13,7 +13,7 @@ use super::queue::{Queue, Urgency};
 use super::{World, placement};
 use crate::master::placement::CsView;
 use crate::master::scheduler::{Priority, Source};
-use crate::state::{ChunkView, Liveness, State};
+use crate::state::{ChunkView, Liveness, State, queries};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId};
@@ -26,14 +26,14 @@ const REACH: usize = 1024;
 
 /// The nearest relatives of a chunk.
 pub fn neighbours(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
-    state.relatives(chunk).into_iter().flat_map(|side| side.take(2))
+    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(2))
 }
 
 /// Divides members of a family, in its order, into *branches*: each writable chunk with the snapshots before it, which have
 /// most in common with it.
 pub fn branches(members: impl Iterator<Item = ChunkId>, state: &State) -> Vec<Vec<ChunkId>> {
     let members: Vec<ChunkId> = members.collect();
-    members.split_inclusive(|chunk| state.is_writable(*chunk)).map(<[ChunkId]>::to_vec).collect()
+    members.split_inclusive(|chunk| queries::is_writable(state, *chunk)).map(<[ChunkId]>::to_vec).collect()
 }
 
 /// A server that holds a relative and is as good a place as `chosen`, or else `chosen`.
@@ -54,8 +54,10 @@ pub fn place(
             && placement::is_as_good(home, &world.servers[&chosen], &view.policy, beside)
             && is_outside(home.cs) <= is_outside(chosen)
     };
-    let homes =
-        view.primary().into_iter().flat_map(|primary| world.state.homes_of_relatives(view.chunk, primary));
+    let homes = view
+        .primary()
+        .into_iter()
+        .flat_map(|primary| queries::homes_of_relatives(world.state, view.chunk, primary));
     let mut homes =
         homes.filter(|home| view.role_of(*home).is_none()).filter_map(|home| world.servers.get(&home));
     homes.find(|home| is_as_good(home)).map_or(chosen, |home| home.cs)
@@ -63,7 +65,7 @@ pub fn place(
 
 /// Whether a fork lacks only replicas on servers that were down when it was made, and that its original waits for.
 pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
-    let [mut before, _] = world.state.relatives(view.chunk);
+    let [mut before, _] = world.state.chunks().families().relatives(view.chunk);
     let Some(original) = before.next().and_then(|chunk| world.state.chunk(chunk)) else { return false };
     let absent = original.replicas.iter().map(|replica| replica.0).filter(|cs| view.role_of(*cs).is_none());
     let awaited = absent.filter(|cs| world.live(*cs) == Liveness::Inactive).count();
@@ -79,18 +81,18 @@ pub struct Busy(SortedMap<ChunkId, Rank>);
 type Rank = (Priority, bool);
 
 fn writes_wait(chunk: ChunkId, state: &State) -> bool {
-    state.below_minimum_since(chunk).is_some()
+    state.chunks().history().below_minimum_since(chunk).is_some()
 }
 
 impl Busy {
     pub fn add(&mut self, chunk: ChunkId, priority: Priority, state: &State) {
-        let Some(family) = state.family(chunk) else { return };
+        let Some(family) = state.chunks().families().of(chunk) else { return };
         let rank = (priority, !writes_wait(chunk, state));
         self.0.entry(family).and_modify(|known| *known = rank.min(*known)).or_insert(rank);
     }
 
     pub fn holds_up(&self, chunk: ChunkId, priority: Priority, state: &State) -> bool {
-        let busy = state.family(chunk).and_then(|family| self.0.get(&family));
+        let busy = state.chunks().families().of(chunk).and_then(|family| self.0.get(&family));
         busy.is_some_and(|busy| *busy <= (priority, !writes_wait(chunk, state)))
     }
 }
@@ -113,7 +115,7 @@ impl Turns {
         if writes_wait(chunk, state) || self.0.get(&chunk) == Some(&MAX_YIELDS) {
             return Some(chunk);
         }
-        let [before, _] = state.relatives(chunk);
+        let [before, _] = state.chunks().families().relatives(chunk);
         let mut oldest = Some(chunk);
         for relative in before.take(REACH) {
             if queue.waits_for(relative) != Some(waits) {

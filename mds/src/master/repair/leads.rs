@@ -11,7 +11,7 @@
 mod writer;
 
 use super::World;
-use crate::state::{ChunkView, Liveness, SetAction, SetChange, SetOutcome, Stage, State, config};
+use crate::state::{ChunkView, Liveness, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
@@ -69,7 +69,7 @@ struct Doubts {
 impl Leads {
     /// A client has written to these files since its last report.
     pub fn report(&mut self, client: ClientId, files: &[FileId], state: &State, now: Timestamp) {
-        let Some(host) = state.host_of(client).filter(|_| max_rate(state) > 0) else { return };
+        let Some(host) = state.leases().host_of(client).filter(|_| max_rate(state) > 0) else { return };
         for &file in files.iter().filter(|file| writer_of(**file, state) == Some(client)) {
             if self.files.len() >= MAX_FILES && !self.files.contains_key(&file) {
                 continue;
@@ -104,7 +104,7 @@ impl Leads {
                 break;
             }
             let client = written.writer.client().expect("a sweep ends with its writer");
-            let Some(host) = world.state.host_of(client) else { continue };
+            let Some(host) = world.state.leases().host_of(client) else { continue };
             let moves = moves_to.entry(host).or_default();
             let most = (per_host - *moves).min(MOVES_PER_STEP - changes.len());
             if most == 0 {
@@ -159,7 +159,7 @@ impl WrittenFile {
         world: &World<'_>,
     ) -> Vec<SetChange> {
         let sweep = self.sweep.take().expect("only a file with a sweep is due");
-        let mut chunks = world.state.chunk_ids_of(file, sweep.next_index);
+        let mut chunks = queries::chunk_ids_of(world.state, file, sweep.next_index);
         let mut changes = Vec::new();
         while *looks > 0
             && changes.len() < most
@@ -202,7 +202,9 @@ impl Doubts {
         let stays = |&(cs, role): &(CsId, Role)| match role {
             Role::InSync => !self.troubled.contains_key(&cs),
             Role::Learner => false,
-            Role::Stale => world.state.in_maintenance(cs) || world.registry.away(cs, world.now).is_some(),
+            Role::Stale => {
+                world.state.cluster().in_maintenance(cs) || world.registry.away(cs, world.now).is_some()
+            }
         };
         let in_sync = view.in_sync().count() as u8;
         (view.policy.minimum..=view.policy.normal).contains(&in_sync) && view.replicas.iter().all(stays)
@@ -219,8 +221,9 @@ fn change_for(
 ) -> Option<SetChange> {
     let state = world.state;
     // Nobody writes to a shared chunk, and a new epoch would end a seal or a thaw.
-    let is_converting = state.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
-    if is_converting || state.is_shared(chunk) && !on(Sabotage::LeadOfSharedMoves) {
+    let is_converting =
+        state.chunks().coded().base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
+    if is_converting || state.chunks().is_shared(chunk) && !on(Sabotage::LeadOfSharedMoves) {
         return None;
     }
     let view = state.chunk(chunk)?;
@@ -238,7 +241,7 @@ fn change_for(
 
 /// Whether handing the lead to `next` would take it off the writer's host, so that a sweep would bring it back.
 pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
-    let Some(host) = writer_of(view.file, state).and_then(|client| state.host_of(client)) else {
+    let Some(host) = writer_of(view.file, state).and_then(|client| state.leases().host_of(client)) else {
         return false;
     };
     view.primary().is_some_and(|cs| is_on_host(cs, host, state))
@@ -248,13 +251,22 @@ pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
 
 /// Leads a second to one host; 0: none moves.
 fn max_rate(state: &State) -> u64 {
-    if state.level().has(Feature::LeadFollowsWriter) { state.config_number(config::LEAD_RATE) } else { 0 }
+    if state.level().has(Feature::LeadFollowsWriter) {
+        state.cluster().config_number(config::LEAD_RATE)
+    } else {
+        0
+    }
 }
 
 fn writer_of(file: FileId, state: &State) -> Option<ClientId> {
-    state.leases_of_file(file).iter().find(|lease| lease.mode == LeaseMode::Write).map(|lease| lease.client)
+    state
+        .namespace()
+        .leases_of_file(file)
+        .iter()
+        .find(|lease| lease.mode == LeaseMode::Write)
+        .map(|lease| lease.client)
 }
 
 fn is_on_host(cs: CsId, host: &str, state: &State) -> bool {
-    state.cs(cs).is_some_and(|record| record.host == host)
+    state.cluster().cs(cs).is_some_and(|record| record.host == host)
 }

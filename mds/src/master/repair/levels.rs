@@ -114,7 +114,7 @@ pub struct ReplicaSize {
 
 impl ReplicaSize {
     pub fn on(cs: CsId, world: &World<'_>) -> ReplicaSize {
-        let (space, count) = (world.registry.space(cs), world.state.replica_count(cs).max(1) as f64);
+        let (space, count) = (world.registry.space(cs), world.state.chunks().replica_count(cs).max(1) as f64);
         let used = space.used_bytes() as f64;
         ReplicaSize { stored: used / count, whole: (used + space.shared_bytes as f64) / count }
     }

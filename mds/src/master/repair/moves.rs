@@ -209,7 +209,7 @@ impl Moves {
             self.settling.pop_front();
         }
         // No event tells of a deletion.
-        self.running.retain(|chunk, _| launcher.world.state.has_chunk(*chunk));
+        self.running.retain(|chunk, _| launcher.world.state.chunks().contains(*chunk));
         let mut batches: Vec<(u64, Batch)> = std::mem::take(&mut self.batches).into_iter().collect();
         batches.sort_by_key(|(_, batch)| batch.priority);
         for (number, batch) in batches {
@@ -281,7 +281,7 @@ pub fn is_movable(view: &ChunkView, world: &World<'_>) -> bool {
         role == Role::InSync
             && world.live(cs) == Liveness::Active
             && !world.is_leaving(cs)
-            && !world.state.in_maintenance(cs)
+            && !world.state.cluster().in_maintenance(cs)
     };
     view.replicas.len() == usize::from(view.policy.normal)
         && view.replicas.len() < MAX_REPLICAS

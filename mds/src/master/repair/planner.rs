@@ -46,8 +46,11 @@ impl<'a> Planner<'a, '_> {
     /// The chunks of a server, beginning with a random one.
     pub fn chunks_on(&mut self, cs: CsId) -> impl Iterator<Item = ChunkId> + use<'a> {
         let state = self.world.state;
-        let start = ChunkId((self.random)() % state.newest_chunk().0.max(1));
-        state.chunks_on(cs, start).chain(state.chunks_on(cs, ChunkId(0)).take_while(move |c| *c <= start))
+        let start = ChunkId((self.random)() % state.chunks().newest().0.max(1));
+        state
+            .chunks()
+            .on_server(cs, start)
+            .chain(state.chunks().on_server(cs, ChunkId(0)).take_while(move |c| *c <= start))
     }
 
     /// A chunk and its relatives on a server, as far as they can move and pass the filter.
@@ -58,12 +61,15 @@ impl<'a> Planner<'a, '_> {
         filter: impl Fn(&ChunkView) -> bool,
     ) -> Relatives {
         let state = self.world.state;
-        let [mut chunks, after] =
-            state.relatives(chunk).map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
+        let [mut chunks, after] = state
+            .chunks()
+            .families()
+            .relatives(chunk)
+            .map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
         chunks.reverse();
         chunks.extend([chunk].into_iter().chain(after));
         self.looks = self.looks.saturating_sub(chunks.len() / 8);
-        chunks.retain(|chunk| state.is_on(cs, *chunk));
+        chunks.retain(|chunk| state.chunks().is_on(cs, *chunk));
         let mut branches = branches(chunks.iter().copied(), state);
         let all = branches.len();
         branches.retain(|branch| branch.iter().all(|chunk| self.is_free(*chunk)));

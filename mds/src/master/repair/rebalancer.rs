@@ -157,10 +157,12 @@ impl Rebalancer {
 
 fn is_in_order(view: &CsView, world: &World<'_>) -> bool {
     match world.live(view.cs) {
-        Liveness::Active => !view.leaving && world.is_steady(view.cs) && !world.state.in_maintenance(view.cs),
+        Liveness::Active => {
+            !view.leaving && world.is_steady(view.cs) && !world.state.cluster().in_maintenance(view.cs)
+        }
         Liveness::Inactive => false,
         // Its replicas were replaced elsewhere.
-        Liveness::Offline => world.state.replica_count(view.cs) == 0,
+        Liveness::Offline => world.state.chunks().replica_count(view.cs) == 0,
     }
 }
 

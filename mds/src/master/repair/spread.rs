@@ -22,7 +22,7 @@ use super::moves::is_movable;
 use super::planner::Planner;
 use crate::master::placement::CsView;
 use crate::master::scheduler::Priority;
-use crate::state::{ChunkView, State};
+use crate::state::{ChunkView, State, queries};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
@@ -75,19 +75,27 @@ struct Layout {
 }
 
 fn is_large(member: ChunkId, max_forks: usize, state: &State) -> bool {
-    max_forks > 0 && state.relatives(member).into_iter().flatten().nth(max_forks - 1).is_some()
+    max_forks > 0
+        && state.chunks().families().relatives(member).into_iter().flatten().nth(max_forks - 1).is_some()
 }
 
 fn is_first(chunk: ChunkId, state: &State) -> bool {
-    state.relatives(chunk).into_iter().next().is_some_and(|mut before| before.next().is_none())
+    state
+        .chunks()
+        .families()
+        .relatives(chunk)
+        .into_iter()
+        .next()
+        .is_some_and(|mut before| before.next().is_none())
 }
 
 impl Spread {
     /// A fork has been made.
     pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State) {
-        let [mut before, _] = state.relatives(fork);
+        let [mut before, _] = state.chunks().families().relatives(fork);
         // What a disk leaves to its snapshots is not forked again.
-        let is_template = |original: &ChunkId| is_first(*original, state) || state.is_writable(*original);
+        let is_template =
+            |original: &ChunkId| is_first(*original, state) || queries::is_writable(state, *original);
         if let Some(original) =
             before.next().filter(|original| is_large(fork, max_forks, state) && is_template(original))
         {
@@ -99,7 +107,9 @@ impl Spread {
     /// The scan has met a chunk.
     pub fn note(&mut self, chunk: ChunkId, world: &World<'_>) {
         let state = world.state;
-        if state.family(chunk).is_some() && is_first(chunk, state) && is_large(chunk, world.max_forks, state)
+        if state.chunks().families().of(chunk).is_some()
+            && is_first(chunk, state)
+            && is_large(chunk, world.max_forks, state)
         {
             self.census.request_later(chunk);
         }
@@ -118,10 +128,14 @@ impl Spread {
             planner.chunks_on(cs).take(HOT_SAMPLE).filter_map(|chunk| state.chunk(chunk)).collect();
         let open: Vec<ChunkId> =
             sample.iter().filter(|view| is_open(view, state)).map(|view| view.chunk).collect();
-        self.sampled
-            .insert(cs, (world.now, state.replica_count(cs) as usize * open.len() / sample.len().max(1)));
-        let families: SortedMap<ChunkId, ChunkId> =
-            open.into_iter().filter_map(|chunk| Some((state.family(chunk)?, chunk))).collect();
+        self.sampled.insert(
+            cs,
+            (world.now, state.chunks().replica_count(cs) as usize * open.len() / sample.len().max(1)),
+        );
+        let families: SortedMap<ChunkId, ChunkId> = open
+            .into_iter()
+            .filter_map(|chunk| Some((state.chunks().families().of(chunk)?, chunk)))
+            .collect();
         families.into_values().for_each(|member| self.census.request(member));
     }
 
@@ -175,7 +189,7 @@ impl Spread {
 }
 
 fn is_open(view: &ChunkView, state: &State) -> bool {
-    !view.is_shared && state.is_written(view.file)
+    !view.is_shared && queries::is_written(state.namespace(), view.file)
 }
 
 impl Layout {

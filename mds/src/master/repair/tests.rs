@@ -12,7 +12,7 @@ use crate::master::scheduler::Limits;
 use crate::master::servers::availability;
 use crate::master::sets::leave_out;
 use crate::state::tests::{create, created};
-use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply};
+use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, queries};
 use std::net::SocketAddr;
 use wire::cs_api::{Load, Space};
 use wire::mds_api::{FileKind, MdsReply};
@@ -178,11 +178,11 @@ impl Bench {
     }
 
     pub fn views(&self) -> Vec<ChunkView> {
-        self.state.list_chunks(ChunkId(0), u32::MAX)
+        queries::list_chunks(&self.state, ChunkId(0), u32::MAX)
     }
 
     fn servers(&self) -> SortedMap<CsId, CsView> {
-        let there = self.state.cs_list().filter(|(_, record)| !record.dropped);
+        let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped);
         there
             .map(|(cs, record)| (cs, CsView { margin_bytes: 5 * GB, ..self.registry.view(cs, record) }))
             .collect()
@@ -198,11 +198,15 @@ impl Bench {
     }
 
     fn space(&self, cs: CsId) -> Space {
-        let chunks = self.state.replica_count(cs);
+        let chunks = self.state.chunks().replica_count(cs);
         let mut shared_bytes = self.shared_bytes.get(&cs).map_or(0, |bytes| chunks.saturating_sub(1) * bytes);
         if self.common_bytes > 0 {
-            let families: Vec<ChunkId> =
-                self.state.chunks_on(cs, ChunkId(0)).filter_map(|c| self.state.family(c)).collect();
+            let families: Vec<ChunkId> = self
+                .state
+                .chunks()
+                .on_server(cs, ChunkId(0))
+                .filter_map(|c| self.state.chunks().families().of(c))
+                .collect();
             shared_bytes +=
                 (families.len() - SortedSet::from_iter(&families).len()) as u64 * self.common_bytes;
         }
@@ -220,11 +224,13 @@ impl Bench {
         if self.now.0 % 1_000_000_000 != 0 {
             return;
         }
-        let all: Vec<CsId> = self.state.cs_list().map(|(cs, _)| cs).collect();
+        let all: Vec<CsId> = self.state.cluster().cs_list().map(|(cs, _)| cs).collect();
         for cs in all {
             if self.writes_per_s > 0 {
-                let views = self.state.chunks_on(cs, ChunkId(0)).filter_map(|chunk| self.state.chunk(chunk));
-                let open = views.filter(|view| self.state.is_written(view.file)).count() as u64;
+                let views =
+                    self.state.chunks().on_server(cs, ChunkId(0)).filter_map(|chunk| self.state.chunk(chunk));
+                let open = views.filter(|view| queries::is_written(self.state.namespace(), view.file)).count()
+                    as u64;
                 *self.writes.entry(cs).or_default() += open * self.writes_per_s;
             }
             let load = Load { writes: self.writes.get(&cs).copied().unwrap_or(0), ..Load::default() };
@@ -416,7 +422,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.disconnect(cs[3]);
     b.run_until(2000, |b| b.misplaced() == 20);
     b.turns(1000);
-    assert_eq!((b.copies(), b.state.replica_count(cs[3])), (20, 20), "what it has is kept");
+    assert_eq!((b.copies(), b.state.chunks().replica_count(cs[3])), (20, 20), "what it has is kept");
     b.connect(cs[3]);
     b.registry.suspect(cs[3], b.now);
     b.turns(100);
@@ -426,7 +432,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.disconnect(cs[3]);
     b.run_until(2000, |b| b.misplaced() == 20);
     b.now = b.now.after(KEEP);
-    b.run_until(2000, |b| b.state.replica_count(cs[3]) == 0);
+    b.run_until(2000, |b| b.state.chunks().replica_count(cs[3]) == 0);
 }
 
 #[test]
@@ -451,17 +457,17 @@ fn a_drained_server_is_left_by_copies_first_and_then_dropped() {
     let cs: Vec<CsId> = (1..=5).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &in_turn(&cs, 3, 100));
-    let held = b.state.replica_count(cs[1]);
+    let held = b.state.chunks().replica_count(cs[1]);
     assert!(matches!(b.drop_cs(cs[1], false), Reply::Wire(MdsReply::Failed { .. })), "it holds replicas");
     b.drain(cs[1], true);
     b.run_until(3000, |b| {
         assert!(b.views().iter().all(|v| v.in_sync().count() >= 3), "never fewer in sync than before");
-        b.state.replica_count(cs[1]) == 0
+        b.state.chunks().replica_count(cs[1]) == 0
     });
     assert_eq!((b.copies(), b.copies_to.get(&cs[1])), (held, None));
     assert!(b.is_whole() && b.misplaced() == 0);
     assert_eq!(b.drop_cs(cs[1], false), Reply::Wire(MdsReply::Done));
-    assert!(b.state.cs(cs[1]).is_some_and(|r| r.dropped && !r.draining));
+    assert!(b.state.cluster().cs(cs[1]).is_some_and(|r| r.dropped && !r.draining));
 }
 
 #[test]
@@ -471,7 +477,7 @@ fn a_replica_of_a_full_set_leaves_before_another_one_comes() {
     b.set(ROOT, "replicas", "15:2");
     let file = b.file("disk", &[cs[..15].to_vec()]);
     b.drain(cs[0], true);
-    b.run_until(1000, |b| b.state.replica_count(cs[0]) == 0 && b.is_whole());
+    b.run_until(1000, |b| b.state.chunks().replica_count(cs[0]) == 0 && b.is_whole());
     // Where writes can't do without one, it stays.
     b.set(file, "replicas", "15:15");
     b.drain(cs[1], true);
@@ -489,9 +495,9 @@ fn a_cancelled_removal_moves_nothing_more() {
     b.run_until(1000, |b| b.copies() > 20);
     b.drain(cs[0], false);
     b.run_until(100, Bench::is_whole);
-    let (copies, left) = (b.copies(), b.state.replica_count(cs[0]));
+    let (copies, left) = (b.copies(), b.state.chunks().replica_count(cs[0]));
     b.turns(1000);
-    assert_eq!((b.copies(), b.state.replica_count(cs[0])), (copies, left));
+    assert_eq!((b.copies(), b.state.chunks().replica_count(cs[0])), (copies, left));
     assert!(left > 0 && b.misplaced() == 0);
 }
 
@@ -505,7 +511,7 @@ fn a_dead_server_that_is_removed_is_not_waited_for() {
     b.turns(50);
     assert_eq!(b.copies(), 0, "inactive for a short time");
     b.drain(cs[0], true);
-    b.run_until(400, |b| b.state.replica_count(cs[0]) == 0);
+    b.run_until(400, |b| b.state.chunks().replica_count(cs[0]) == 0);
     assert!(b.now.since(Timestamp(0)) < OFFLINE_AFTER);
     assert_eq!(b.drop_cs(cs[0], false), Reply::Wire(MdsReply::Done));
 }
@@ -520,7 +526,7 @@ fn a_server_stays_where_its_domain_is_needed() {
     b.turns(500);
     assert_eq!((b.copies(), b.repair.without_place(cs[0], &b.state)), (0, 10));
     let new = b.server(7, "");
-    b.run_until(500, |b| b.state.replica_count(cs[0]) == 0);
+    b.run_until(500, |b| b.state.chunks().replica_count(cs[0]) == 0);
     assert_eq!(b.copies_to, SortedMap::from([(new, 10)]));
 }
 
@@ -634,7 +640,7 @@ fn a_lost_server_is_copied_by_many_to_many_within_the_limits() {
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &in_turn(&cs, 3, 2000));
     b.limits = Limits { from_shard: 3, to_server: 5, moves: 1 };
-    let held = b.state.replica_count(cs[7]);
+    let held = b.state.chunks().replica_count(cs[7]);
     b.disconnect(cs[7]);
     b.run_until(100_000, |b| b.copies() > 0); // offline
     b.repair.look_at_server(cs[7], &b.state);
@@ -717,7 +723,7 @@ fn a_server_that_returns_cancels_the_copies_in_its_place() {
     b.connect(cs[2]);
     b.run_until(5000, Bench::is_whole);
     assert_eq!(b.copies() - b.copies_to[&cs[2]], elsewhere, "nothing more was copied elsewhere");
-    assert!(b.state.replica_count(cs[2]) > 100 - elsewhere, "none of those under way was ended");
+    assert!(b.state.chunks().replica_count(cs[2]) > 100 - elsewhere, "none of those under way was ended");
 }
 
 #[test]
@@ -733,7 +739,7 @@ fn a_server_that_crashes_again_and_again_is_replaced_once() {
         b.connect(cs[2]);
         b.turns(25);
     }
-    assert_eq!((&b.copies_to, b.state.replica_count(cs[2])), (&SortedMap::from([(cs[3], 20)]), 0));
+    assert_eq!((&b.copies_to, b.state.chunks().replica_count(cs[2])), (&SortedMap::from([(cs[3], 20)]), 0));
 }
 
 #[test]
@@ -971,7 +977,7 @@ fn one_that_missed_nothing_goes_before_all_others_even_if_it_is_to_leave() {
     b.fill_turns = 3;
     b.run_until(50, |b| b.views()[0].role_of(cs[1]) == Some(Role::InSync));
     assert_eq!(b.copies_to[&cs[1]], 1);
-    b.run_until(500, |b| b.is_whole() && b.state.replica_count(cs[1]) == 0);
+    b.run_until(500, |b| b.is_whole() && b.state.chunks().replica_count(cs[1]) == 0);
 }
 
 #[test]
@@ -985,10 +991,10 @@ fn what_is_in_danger_goes_before_what_only_moves() {
     b.drain(cs[1], true);
     b.limits = Limits { from_shard: 2, to_server: 4, moves: 1 };
     b.run_until(1000, |b| b.views().iter().all(|v| v.in_sync().count() >= 3));
-    let left = b.state.replica_count(cs[1]);
+    let left = b.state.chunks().replica_count(cs[1]);
     assert!(left >= 50, "{left} of 60 are still there");
     assert!(b.repair.stat(b.now).chunks_per_s > 0.0);
-    b.run_until(3000, |b| b.state.replica_count(cs[1]) == 0);
+    b.run_until(3000, |b| b.state.chunks().replica_count(cs[1]) == 0);
     assert!(b.is_whole());
 }
 
@@ -1084,10 +1090,10 @@ fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
     b.heartbeats();
     let new = b.server(4, "");
     b.turns(5000);
-    let moved = b.state.replica_count(new);
+    let moved = b.state.chunks().replica_count(new);
     assert!((1..=6).contains(&moved), "{moved} GB were filled to free a tenth of that");
     // It is worth it for a server that runs short: this one has 97 GB then.
-    b.file("more", &vec![vec![old[0]]; 961 - b.state.replica_count(old[0]) as usize]);
+    b.file("more", &vec![vec![old[0]]; 961 - b.state.chunks().replica_count(old[0]) as usize]);
     b.run_until(5000, |b| b.levels().1 <= 0.955);
 }
 
@@ -1100,7 +1106,7 @@ fn a_dead_server_that_holds_nothing_does_not_end_balance() {
     b.replica_bytes = Some(GB);
     b.disconnect(cs[3]);
     let new = b.server(5, "");
-    b.run_until(5000, |b| b.state.replica_count(new) > 20);
+    b.run_until(5000, |b| b.state.chunks().replica_count(new) > 20);
 }
 
 #[test]

@@ -22,27 +22,21 @@ mod walk;
 
 pub use walk::{Tree, TreeSize};
 
-use super::State;
-use super::data::{Body, Data, Inode};
+use crate::state::chunks::Chunks;
+use crate::state::leases::Leases;
+use crate::state::namespace::{Footprint, Namespace};
+use crate::state::snapshots::Snapshots;
+use crate::state::verify::{Report, require};
 use accounts::{Accounts, Charge, Sums};
 use shards::sabotage::{Sabotage, on};
-use snapshots::SnapshotUsage;
+use snapshots::{SnapshotUsage, holder_of};
 use walk::Walk;
 use wire::property::QUOTA;
-use wire::{BLOCK_BYTES, ChunkId, FileId};
+use wire::{ChunkId, FileId};
 
 /// Files and chunks of the backlog that are charged after each command, and at each tick: some ms of work.
 const BACKLOG_PER_COMMAND: usize = 1024;
 const BACKLOG_PER_TICK: usize = 16_384;
-
-#[derive(Clone, Default)]
-pub(super) struct Quotas {
-    accounts: Accounts,
-    snapshots: SnapshotUsage,
-    /// What is to be charged anew.
-    files: Walk,
-    chunks: Vec<ChunkId>,
-}
 
 /// A quota that holds for some file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,169 +48,193 @@ pub struct Quota {
     pub live_bytes: u64,
 }
 
-/// What decides a file's charge.
-#[derive(Clone, Copy, Default)]
-pub struct Footprint {
-    pub size_bytes: u64,
-    /// The size of all its chunks.
-    pub chunks_bytes: u64,
+#[derive(Clone, Default)]
+pub struct Quotas {
+    accounts: Accounts,
+    snapshots: SnapshotUsage,
+    /// What is to be charged anew.
+    files: Walk,
+    chunks: Vec<ChunkId>,
 }
 
-impl Footprint {
-    fn of(inode: &Inode) -> Footprint {
-        let Body::File { size_bytes, chunks } = &inode.body else { return Footprint::default() };
-        Footprint { size_bytes: *size_bytes, chunks_bytes: chunks.len() * u64::from(inode.chunk_bytes) }
-    }
-
-    /// As `du` shows it for a file whose holes were not measured: a client reports those.
-    pub fn bytes(self) -> u64 {
-        self.size_bytes.min(self.chunks_bytes).next_multiple_of(BLOCK_BYTES as u64)
-    }
-}
-
-impl State {
-    pub fn has_quotas(&self) -> bool {
-        self.quotas.accounts.is_any_open()
+impl Quotas {
+    pub fn is_any_set(&self) -> bool {
+        self.accounts.is_any_open()
     }
 
     /// The quotas of a file or directory and of those above it, the nearest first.
-    pub fn quotas_over(&self, file: FileId) -> impl Iterator<Item = Quota> {
-        let accounts = &self.quotas.accounts;
+    pub fn over(&self, namespace: &Namespace, file: FileId) -> impl Iterator<Item = Quota> {
+        let accounts = &self.accounts;
         let above =
-            accounts.account_within(file).into_iter().flat_map(|nearest| self.counted_upwards(nearest));
+            accounts.account_within(file).into_iter().flat_map(|nearest| namespace.counted_upwards(nearest));
         above.filter_map(|directory| {
             let Sums { all: used_bytes, live: live_bytes } = accounts.total(directory)?;
-            let quota_bytes = self.own_property(directory, QUOTA)?.parse().ok()?;
+            let quota_bytes = namespace.properties().own(directory, QUOTA)?.parse().ok()?;
             Some(Quota { directory, quota_bytes, used_bytes, live_bytes })
         })
     }
 
-    pub fn footprint(&self, file: FileId) -> Footprint {
-        self.data.inodes.get(file).map(Footprint::of).unwrap_or_default()
-    }
-
     /// Changes whenever a directory with a quota gets space back.
-    pub fn quota_releases(&self) -> u64 {
-        self.quotas.accounts.releases()
-    }
-
-    /// The directory of a file; for an entry of the trash, the one that it was removed from.
-    pub(super) fn directory_of(&self, file: FileId) -> Option<FileId> {
-        directory_of(&self.data, file)
-    }
-
-    pub(super) fn counted_upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
-        upwards(&self.data, file)
+    pub fn releases(&self) -> u64 {
+        self.accounts.releases()
     }
 
     /// A directory has a quota from now on, or none.
-    pub(super) fn keep_account(&mut self, directory: FileId, has_quota: bool) {
-        if !self.quotas.accounts.set_open(directory, has_quota) {
+    fn keep_account(
+        &mut self,
+        namespace: &mut Namespace,
+        leases: &Leases,
+        directory: FileId,
+        has_quota: bool,
+    ) {
+        if !self.accounts.set_open(directory, has_quota) {
             return;
         }
         if has_quota {
-            self.data.inodes.note_touches(true);
+            namespace.note_touches(true);
         } else {
             // Files that were removed while open are in no directory.
-            let open = self.data.sessions.values().flat_map(|session| session.files.iter());
-            self.quotas.files.add(open.chain(self.data.holders.keys()).copied());
+            self.files.add(leases.leased().map(|(_, file)| file));
+            self.files.add(leases.holdings().iter(None).map(|(file, _)| file));
         }
-        self.quotas.files.descend(directory);
+        self.files.descend(directory);
     }
 
     /// After a snapshot was read.
-    pub(super) fn open_accounts(&mut self) {
-        let directories: Vec<FileId> = self.files_with_property(QUOTA).map(|(file, _)| file).collect();
-        directories.into_iter().for_each(|directory| self.keep_account(directory, true));
-        for file in &self.data.frozen.of_tenants {
-            if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.get(*file) {
-                self.quotas.chunks.extend(chunks.chunks());
-            }
+    pub(in crate::state) fn open_accounts(
+        &mut self,
+        namespace: &mut Namespace,
+        chunks: &mut Chunks,
+        leases: &Leases,
+        snapshots: &Snapshots,
+    ) {
+        for runs in snapshots.frozen_for_tenants().filter_map(|file| namespace.runs_of(file)) {
+            self.chunks.extend(runs.chunks());
         }
-        self.charge(usize::MAX);
+        self.charge(namespace, chunks, leases, snapshots, usize::MAX);
     }
 
     /// After each command.
-    pub(super) fn update_accounts(&mut self) {
-        self.charge(BACKLOG_PER_COMMAND);
+    pub(in crate::state) fn update(
+        &mut self,
+        namespace: &mut Namespace,
+        chunks: &mut Chunks,
+        leases: &Leases,
+        snapshots: &Snapshots,
+    ) {
+        self.charge(namespace, chunks, leases, snapshots, BACKLOG_PER_COMMAND);
     }
 
     /// At each tick.
-    pub(super) fn advance_accounts(&mut self) {
-        self.charge(BACKLOG_PER_TICK);
+    pub(in crate::state) fn advance(
+        &mut self,
+        namespace: &mut Namespace,
+        chunks: &mut Chunks,
+        leases: &Leases,
+        snapshots: &Snapshots,
+    ) {
+        self.charge(namespace, chunks, leases, snapshots, BACKLOG_PER_TICK);
     }
 
     /// Charges what was touched, and so much of the backlog.
-    fn charge(&mut self, backlog: usize) {
-        let waiting = self.quotas.chunks.len();
-        self.quotas.chunks.extend(self.data.chunks.take_touched());
-        self.data.chunks.note_touches(!self.data.frozen.of_tenants.is_empty());
-        let mut budget = backlog.saturating_add(self.quotas.chunks.len() - waiting);
+    fn charge(
+        &mut self,
+        namespace: &mut Namespace,
+        chunks: &mut Chunks,
+        leases: &Leases,
+        snapshots: &Snapshots,
+        backlog: usize,
+    ) {
+        for directory in namespace.properties_mut().take_quota_changes() {
+            let has_quota = namespace.properties().own(directory, QUOTA).is_some();
+            self.keep_account(namespace, leases, directory, has_quota);
+        }
+        let waiting = self.chunks.len();
+        self.chunks.extend(chunks.take_touched());
+        chunks.note_touches(snapshots.frozen_for_tenants().len() > 0);
+        let mut budget = backlog.saturating_add(self.chunks.len() - waiting);
         let mut changed = Vec::new();
         while budget > 0
-            && let Some(chunk) = self.quotas.chunks.pop()
+            && let Some(chunk) = self.chunks.pop()
         {
-            let (holder, work) = snapshots::holder_of(chunk, self);
-            changed.extend(self.quotas.snapshots.assign(chunk, holder));
+            let (holder, work) = holder_of(namespace, chunks, snapshots, chunk);
+            changed.extend(self.snapshots.assign(chunk, holder));
             budget = budget.saturating_sub(work);
         }
-        self.quotas.chunks.shrink_to(1024.max(2 * self.quotas.chunks.len()));
-        if !self.has_quotas() {
-            if self.quotas.accounts.clear() {
-                self.quotas.files = Walk::default();
-                self.data.inodes.note_touches(false);
+        self.chunks.shrink_to(1024.max(2 * self.chunks.len()));
+        if !self.is_any_set() {
+            if self.accounts.clear() {
+                self.files = Walk::default();
+                namespace.note_touches(false);
             }
             return;
         }
-        changed.extend(self.data.inodes.take_touched());
+        changed.extend(namespace.take_touched());
         let mut budget = backlog.saturating_add(changed.len());
-        self.quotas.files.add(changed);
+        self.files.add(changed);
         while budget > 0
-            && let Some(file) = self.quotas.files.next(&self.data, true)
+            && let Some(file) = self.files.next(namespace, snapshots, true)
         {
-            self.recharge(file);
+            self.recharge(namespace, leases, snapshots, file);
             budget -= 1;
         }
         if budget == 0 {
-            self.quotas.accounts.rearrange();
+            self.accounts.rearrange();
         }
-        self.quotas.accounts.settle(budget > 0, &self.data);
+        self.accounts.settle(budget > 0, namespace);
     }
 
-    fn recharge(&mut self, file: FileId) {
-        if !self.data.inodes.contains(file) {
-            self.keep_account(file, false);
+    fn recharge(&mut self, namespace: &mut Namespace, leases: &Leases, snapshots: &Snapshots, file: FileId) {
+        if !namespace.contains(file) {
+            self.keep_account(namespace, leases, file, false);
         }
-        let accounts = &self.quotas.accounts;
-        let new = self.charged_bytes(file).and_then(|bytes| {
-            let directory = match self.directory_of(file) {
+        let new = self.due_charge(namespace, snapshots, file);
+        if self.accounts.set_charge(file, new, namespace) {
+            self.files.descend(file);
+        }
+    }
+
+    fn due_charge(&self, namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> Option<Charge> {
+        let accounts = &self.accounts;
+        self.charged_bytes(namespace, snapshots, file).and_then(|bytes| {
+            let directory = match namespace.directory_of(file) {
                 Some(parent) => accounts.account_within(parent)?,
                 None => accounts.charged_to(file).filter(|directory| accounts.total(*directory).is_some())?,
             };
-            Some(Charge { directory, bytes, is_live: !self.is_frozen(file) })
-        });
-        if self.quotas.accounts.set_charge(file, new, &self.data) {
-            self.quotas.files.descend(file);
-        }
+            Some(Charge { directory, bytes, is_live: !snapshots.is_frozen(file) })
+        })
     }
 
     /// What one inode counts; `None` if it and all below it are exempt.
-    fn charged_bytes(&self, file: FileId) -> Option<u64> {
-        let inode = self.data.inodes.get(file)?;
-        match self.is_frozen(file) {
+    fn charged_bytes(&self, namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> Option<u64> {
+        let inode = namespace.get(file)?;
+        match snapshots.is_frozen(file) {
             true if on(Sabotage::SnapshotsAreFree) => None,
-            true => self.is_tenants_snapshot(file).then(|| self.quotas.snapshots.held_by(file)),
-            false if on(Sabotage::TrashIsFree) && self.is_in_trash(file) => None,
+            true => snapshots.is_tenants_snapshot(file).then(|| self.snapshots.held_by(file)),
+            false if on(Sabotage::TrashIsFree) && namespace.trash().contains(file) => None,
             false => Some(Footprint::of(inode).bytes()),
         }
     }
-}
 
-fn directory_of(data: &Data, file: FileId) -> Option<FileId> {
-    let parent = Some(data.inodes.get(file)?.parent).filter(|parent| *parent != FileId(0));
-    parent.or_else(|| Some(data.trash.records.get(&file)?.directory))
-}
-
-fn upwards(data: &Data, file: FileId) -> impl Iterator<Item = FileId> {
-    std::iter::successors(Some(file), |at| directory_of(data, *at))
+    /// It is left out while there is a backlog, as the invariants don't hold then.
+    pub(super) fn verify(
+        &self,
+        namespace: &Namespace,
+        chunks: &Chunks,
+        snapshots: &Snapshots,
+        report: &mut Report,
+    ) {
+        if !self.files.is_done() || !self.chunks.is_empty() || chunks.deferred_sharers() > 0 {
+            return;
+        }
+        let holders = chunks
+            .ids_after(ChunkId(0))
+            .filter_map(|chunk| Some((chunk, holder_of(namespace, chunks, snapshots, chunk).0?)));
+        self.snapshots.verify(holders, report);
+        for (file, _) in namespace.inodes_from(FileId(0)) {
+            let is_right = self.accounts.charge_of(file) == self.due_charge(namespace, snapshots, file);
+            require!(report, is_right, "a file is charged to the nearest quota above it", "file {file}");
+        }
+        self.accounts.verify(namespace, report);
+    }
 }

@@ -1,9 +1,10 @@
 //! Visits a tree a little at a time, so that a large one keeps the server from nothing else.
 
 use crate::state::State;
-use crate::state::data::{Body, Data};
+use crate::state::namespace::Namespace;
+use crate::state::queries::footprint;
+use crate::state::snapshots::Snapshots;
 use smol_str::SmolStr;
-use std::ops::Bound::{Excluded, Unbounded};
 use wire::FileId;
 
 /// Entries of a directory that are read at once.
@@ -18,15 +19,11 @@ pub(super) struct Walk {
     listings: Vec<Listing>,
 }
 
-#[derive(Clone)]
-enum Listing {
-    /// The entries of a directory behind this name.
-    Entries(FileId, SmolStr),
-    /// What was removed from a directory into the trash, behind this id. Then come its snapshots.
-    Trash(FileId, FileId),
-}
-
 impl Walk {
+    pub fn is_done(&self) -> bool {
+        self.files.is_empty() && self.listings.is_empty()
+    }
+
     pub fn add(&mut self, files: impl IntoIterator<Item = FileId>) {
         self.files.extend(files);
     }
@@ -37,27 +34,31 @@ impl Walk {
     }
 
     /// `with_unnamed`: the entries of the trash and tenants' snapshots lie below a directory too.
-    pub fn next(&mut self, data: &Data, with_unnamed: bool) -> Option<FileId> {
+    pub fn next(
+        &mut self,
+        namespace: &Namespace,
+        snapshots: &Snapshots,
+        with_unnamed: bool,
+    ) -> Option<FileId> {
         while self.files.is_empty() {
             self.files.shrink_to(4 * PAGE);
             match self.listings.pop()? {
                 Listing::Entries(directory, after) => {
-                    let is_directory =
-                        data.inodes.get(directory).is_some_and(|i| matches!(i.body, Body::Directory { .. }));
-                    match is_directory.then(|| self.read_entries(directory, after, data)).flatten() {
+                    let is_directory = namespace.is_directory(directory);
+                    match is_directory.then(|| self.read_entries(directory, after, namespace)).flatten() {
                         Some(last) => self.listings.push(Listing::Entries(directory, last)),
                         None if with_unnamed => self.listings.push(Listing::Trash(directory, FileId(0))),
                         None => {}
                     }
                 }
                 Listing::Trash(directory, after) => {
-                    self.files.extend(data.trash.files_removed_from(directory, after).take(PAGE));
+                    self.files.extend(namespace.trash().files_removed_from(directory, after).take(PAGE));
                     if let Some(last) = self.files.get(PAGE - 1) {
                         self.listings.push(Listing::Trash(directory, *last));
                         continue;
                     }
-                    let roots = data.frozen.roots_of(directory);
-                    self.files.extend(roots.filter(|root| data.frozen.of_tenants.contains(root)));
+                    let roots = snapshots.roots_of(directory);
+                    self.files.extend(roots.filter(|root| snapshots.is_tenants_snapshot(*root)));
                 }
             }
         }
@@ -65,15 +66,22 @@ impl Walk {
     }
 
     /// Returns the last name if there may be more.
-    fn read_entries(&mut self, directory: FileId, after: SmolStr, data: &Data) -> Option<SmolStr> {
-        let rest = data.names.range((Excluded((directory, after)), Unbounded));
+    fn read_entries(&mut self, directory: FileId, after: SmolStr, namespace: &Namespace) -> Option<SmolStr> {
         let mut last = None;
-        for ((_, name), file) in rest.take_while(|((parent, _), _)| *parent == directory).take(PAGE) {
-            self.files.push(*file);
+        for (name, file) in namespace.entries(directory, &after).take(PAGE) {
+            self.files.push(file);
             last = Some(name);
         }
         last.filter(|_| self.files.len() == PAGE).cloned()
     }
+}
+
+#[derive(Clone)]
+enum Listing {
+    /// The entries of a directory behind this name.
+    Entries(FileId, SmolStr),
+    /// What was removed from a directory into the trash, behind this id. Then come its snapshots.
+    Trash(FileId, FileId),
 }
 
 /// A file or tree whose size matters to a request.
@@ -108,20 +116,26 @@ impl TreeSize {
     pub fn advance(&mut self, state: &State, budget: &mut usize) -> Option<u64> {
         let is_moved = matches!(self.tree, Tree::Moved(_));
         while *budget > 0 {
-            let Some(file) = self.walk.next(&state.data, is_moved) else { return Some(self.bytes) };
+            let Some(file) = self.walk.next(state.namespace(), state.snapshots(), is_moved) else {
+                return Some(self.bytes);
+            };
             *budget -= 1;
-            let total = state.quotas.accounts.total(file).filter(|_| is_moved).map(|sums| sums.all);
+            let total = state.quotas().accounts.total(file).filter(|_| is_moved).map(|sums| sums.all);
             if total.is_none() {
                 self.walk.descend(file);
             }
-            let own = match state.runs_of(file) {
-                _ if is_moved => state.charged_bytes(file).unwrap_or(0),
-                Some(chunks) if matches!(self.tree, Tree::Contents(_)) && state.is_frozen(file) => {
-                    *budget = budget.saturating_sub(chunks.len() as usize / CHUNKS_PER_FILE);
-                    let charged = state.quotas.snapshots.charged_for(chunks.chunks());
-                    state.footprint(file).bytes().saturating_sub(charged)
+            let own = match state.namespace().runs_of(file) {
+                _ if is_moved => {
+                    state.quotas().charged_bytes(state.namespace(), state.snapshots(), file).unwrap_or(0)
                 }
-                _ => state.footprint(file).bytes(),
+                Some(chunks)
+                    if matches!(self.tree, Tree::Contents(_)) && state.snapshots().is_frozen(file) =>
+                {
+                    *budget = budget.saturating_sub(chunks.len() as usize / CHUNKS_PER_FILE);
+                    let charged = state.quotas().snapshots.charged_for(chunks.chunks());
+                    footprint(state.namespace(), file).bytes().saturating_sub(charged)
+                }
+                _ => footprint(state.namespace(), file).bytes(),
             };
             self.bytes = self.bytes.saturating_add(total.unwrap_or(own));
         }

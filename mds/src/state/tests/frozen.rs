@@ -59,7 +59,7 @@ impl Bench {
 
     pub(super) fn remove_path(&mut self, path: &str) -> Reply {
         let (parent, name) = self.parent_of(path);
-        let directory = self.state.directory(self.at(path)).is_ok();
+        let directory = self.state.namespace().directory(self.at(path)).is_ok();
         self.ask(ME, Op::Unlink { parent, name: name.into(), directory })
     }
 
@@ -99,7 +99,7 @@ impl Bench {
     /// Takes the remaining steps, each in a state that was stored and read again. Returns their number.
     pub(super) fn finish_steps(&mut self) -> usize {
         let mut steps = 0;
-        while self.state.snapshots_need_step() {
+        while queries::snapshots_need_step(&self.state) {
             self.state = restored(&self.state);
             self.frozen(FrozenOp::Step);
             steps += 1;
@@ -114,7 +114,12 @@ impl Bench {
             let FileAttr { kind, mode, links, size_bytes, mtime_ns, .. } = self.state.attr(file).unwrap();
             let chunks: Vec<ChunkId> = self.state.chunks_of(file, 0).map(|view| view.chunk).collect();
             lines.push(format!("{path} {kind:?} {mode:o} {links} {size_bytes} {mtime_ns} {chunks:?}"));
-            left.extend(self.state.entries(file, "").map(|(name, child)| (format!("{path}/{name}"), child)));
+            left.extend(
+                self.state
+                    .namespace()
+                    .entries(file, "")
+                    .map(|(name, child)| (format!("{path}/{name}"), child)),
+            );
         }
         lines
     }
@@ -144,7 +149,7 @@ fn with_tree() -> Bench {
 #[test]
 fn a_rollback_undoes_every_change_and_deletion_frees_all() {
     let mut b = with_tree();
-    let (before, files, sub) = (b.tree("/d"), b.state.file_count(), b.at("/d/sub"));
+    let (before, files, sub) = (b.tree("/d"), b.state.namespace().file_count(), b.at("/d/sub"));
     assert_eq!(b.take("/d", "s"), DONE);
     assert_eq!(b.tree("/d@s"), before);
     b.remove_path("/d/a");
@@ -156,7 +161,7 @@ fn a_rollback_undoes_every_change_and_deletion_frees_all() {
     let (later, b_file) = (b.tree("/d"), b.at("/d/sub/b"));
     assert_eq!(b.take("/d", "t"), DONE);
 
-    let version = b.state.last_writer(b_file);
+    let version = b.state.namespace().last_writer(b_file);
     assert_eq!(b.roll("/d", "/d@s"), DONE);
     assert_eq!(
         (b.tree("/d"), b.tree("/d@s"), b.tree("/d@t")),
@@ -169,12 +174,16 @@ fn a_rollback_undoes_every_change_and_deletion_frees_all() {
     assert_eq!(b.tree("/d"), later);
     assert_eq!(b.roll("/d", "/d@s"), DONE);
 
-    let unshared = |b: &Bench, path| b.state.unshared_chunks(b.at(path), (FileId(0), 0)).unwrap().0.len();
+    let unshared =
+        |b: &Bench, path| queries::unshared_chunks(&b.state, b.at(path), (FileId(0), 0)).unwrap().0.len();
     assert_eq!((unshared(&b, "/d@s"), unshared(&b, "/d@t")), (0, 2));
     b.drop_snapshot("/d", "s");
     b.drop_snapshot("/d", "t");
-    assert_eq!((b.tree("/d"), b.state.file_count(), b.state.chunk_count()), (before, files, 2));
-    assert!(b.state.data.sharers.is_empty() && b.state.data.frozen.origins.is_empty());
+    assert_eq!(
+        (b.tree("/d"), b.state.namespace().file_count(), b.state.chunks().count()),
+        (before, files, 2)
+    );
+    assert!(b.state.chunks().sharer_count() == 0 && !b.state.snapshots().has_frozen_files());
 }
 
 #[test]
@@ -189,7 +198,7 @@ fn a_large_tree_is_copied_and_deleted_in_steps_and_its_writer_resumes_after_the_
         ME,
         Op::Settle { lease: ReleasedLease { size_bytes: Some(5), ..ReleasedLease::unchanged(file, lease) } },
     );
-    let (before, files) = (b.tree("/d"), b.state.file_count());
+    let (before, files) = (b.tree("/d"), b.state.namespace().file_count());
     assert_eq!(b.take("/d", "s"), DONE);
     assert!(b.state.resolve("/d@s").is_err(), "it is not whole yet");
     let (lease, chunk) = b.open_to_write(file);
@@ -203,7 +212,7 @@ fn a_large_tree_is_copied_and_deleted_in_steps_and_its_writer_resumes_after_the_
     let listed = b.state.query(&MdsRequest::ReadDir { directory: sub, after: String::new(), limit: 9 });
     assert_eq!(status(&listed.unwrap()), Status::NotFound, "a part of it must not pass for the whole");
     assert!(b.finish_steps() > 0);
-    assert_eq!(b.state.file_count(), files);
+    assert_eq!(b.state.namespace().file_count(), files);
 }
 
 #[test]
@@ -230,9 +239,9 @@ fn snapshots_outlast_removal_replacement_and_the_rollback_of_a_directory_above()
     let frozen = b.at("/d/sub/moved@s");
     let lease = opened(b.open(ME, frozen, LeaseMode::Read));
     b.drop_snapshot("/d/sub/moved", "s");
-    assert!(b.state.is_frozen(frozen) && b.state.chunk_count_of(frozen) == 1);
+    assert!(b.state.snapshots().is_frozen(frozen) && b.state.namespace().chunk_count_of(frozen) == 1);
     b.release(ME, frozen, lease, None);
-    assert!(b.state.was_deleted(frozen) && !b.state.is_frozen(frozen));
+    assert!(b.state.namespace().was_deleted(frozen) && !b.state.snapshots().is_frozen(frozen));
 
     let file = b.at("/d/sub/b");
     let lease = opened(b.open(ME, file, LeaseMode::Write));
@@ -259,7 +268,7 @@ fn real_names_win_over_those_of_snapshots() {
     }
     let (root, frozen) = (b.at("/d@s"), b.at("/d@s/sub/b"));
     assert_eq!(b.at(&b.state.path_of(frozen)), frozen);
-    let origins = b.state.query_snapshots(&SnapshotRequest::Origins { files: vec![frozen, ROOT] });
+    let origins = queries::query_snapshots(&b.state, &SnapshotRequest::Origins { files: vec![frozen, ROOT] });
     assert_eq!(
         origins,
         Ok(MdsReply::Snapshot(Box::new(SnapshotReply::Origins(vec![Some(b.at("/d/sub/b")), None]))))
@@ -267,10 +276,13 @@ fn real_names_win_over_those_of_snapshots() {
     assert!(b.state.lookup(ROOT, "d@s").is_err(), "a mount can create this name");
     b.put_file("/d@s", 1);
     b.put_file("/d/.snapshots", 1);
-    assert!(!b.state.is_frozen(b.at("/d@s")) && b.state.directory(b.at("/d/.snapshots")).is_err());
+    assert!(
+        !b.state.snapshots().is_frozen(b.at("/d@s"))
+            && b.state.namespace().directory(b.at("/d/.snapshots")).is_err()
+    );
     assert_eq!(b.at("/d/@s"), root);
     // A node that is confined to a directory sees its snapshots, and none of the directories above.
-    let sees = |file| b.state.is_visible(file, wire::NodeId(9), b.at("/d/sub"));
+    let sees = |file| queries::is_visible(&b.state, file, wire::NodeId(9), b.at("/d/sub"));
     assert_eq!([b.at("/d/sub@s/b"), b.at("/d/sub/.snapshots"), frozen].map(sees), [true, true, false]);
 }
 

@@ -6,10 +6,12 @@
 
 use super::*;
 use crate::state::SalvageOp;
-use crate::state::coding::CodedRows;
-use crate::state::data::{Answer, Body, Inode, Replicas, Session};
-use crate::state::runs::Runs;
-use crate::state::snapshot::Block;
+use crate::state::chunks::{ChunkRecord, CodedRows, Fork, Member, Replicas};
+use crate::state::format::stored::{self, Stored};
+use crate::state::leases::{Answer, SessionRow};
+use crate::state::namespace::Runs;
+use crate::state::recovery::RecoveriesRow;
+use crate::state::snapshots::{Copying, FrozenRows, Merge, Taken, Work};
 use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
 };
@@ -397,9 +399,8 @@ fn replies() -> Vec<MdsReply> {
 /// Has every record of level 1, with every variant. It is built from rows, so that no change of a rule changes it.
 #[rustfmt::skip]
 fn state_at_level_1() -> State {
-    use crate::state::data::{ChunkRecord, Fork, LeaseRecord};
-    let mut state = State::new();
-    state.found(9, &foundation());
+    let mut founded = State::new();
+    founded.cluster.nodes_mut().found(9, &foundation());
     let (cs, chunk, file, lease) = (CsId(4), ChunkId(5), FileId(6), LeaseId(7));
     let runs = |indexes: &[u32]| {
         let mut runs = Runs::None;
@@ -413,7 +414,7 @@ fn state_at_level_1() -> State {
     bodies.extend(KINDS.iter().filter_map(|kind| if let FileKind::Special(s) = kind { Some(Body::Special(*s)) } else { None }));
     covers!(&bodies, Body: File | Directory | Symlink | Special);
     covers!(&DOMAINS, FailureDomain: Disk | Host | Rack | Row | Room);
-    let data = &mut state.data;
+    let mut inodes = vec![(ROOT, founded.namespace().inode(ROOT).unwrap().clone())];
     for (n, body) in bodies.into_iter().enumerate() {
         let policy = ReplicaPolicy { normal: 3, minimum: 2, tier: 1, domain: DOMAINS[n % DOMAINS.len()] };
         let mut inode = Inode::new(body, policy, 1 << 20, ROOT);
@@ -424,47 +425,54 @@ fn state_at_level_1() -> State {
                 extras.leases.push(LeaseRecord { id: lease, client: ClientId(1), mode, settled: true });
                 extras.reclaimed = LeaseId(15);
             });
-            data.locks.insert(LeaseId(n as u64), mode);
-        }
-        data.inodes.insert(FileId(n as u64 + 2), inode);
+            }
+        inodes.push((FileId(n as u64 + 2), inode));
     }
     let set = [(CsId(1), Role::InSync), (CsId(2), Role::Learner), (CsId(3), Role::Stale), (cs, Role::Stale)];
     let sets = [Replicas::new(&set[..3]), Replicas::new(&set)];
     covers!(&sets, Replicas: Few | Many);
-    for (id, replicas) in (1..).zip(sets) {
-        data.chunks.insert(ChunkId(id), ChunkRecord { file, index: 8, epoch: Epoch(9), replicas });
-    }
+    let records = sets.map(|replicas| ChunkRecord { file, index: 8, epoch: Epoch(9), replicas });
     let answers: Vec<Answer> = replies().iter().map(Answer::of).chain([Answer::Maps]).collect();
     covers!(&answers, Answer: Wire | Maps);
-    let (files, answers) = ([file].into_iter().collect(), (1u64..).zip(answers).collect());
-    data.sessions.insert(ClientId(1), Session { host: "h".into(), mount_point: "/m".into(), nonce: 8, files, answers });
-    for (number, severity) in (1..).zip(SEVERITIES) {
-        data.events.insert(number, Event { number, time_ms: 8, system: "CS".into(), severity, message: "a long message".into() });
-    }
-    data.names.insert((ROOT, "a name".into()), file);
-    data.in_sync_until.insert((chunk, cs), Epoch(8));
-    data.below_minimum_since.insert(chunk, Epoch(8));
-    data.had_in_sync.insert(chunk, 3);
-    data.pending_deletes.insert((cs, chunk));
-    data.sharers.extend([(chunk, file)]);
-    data.forks.insert(ChunkId(8), Fork { file, index: 9, from: chunk, asked: vec![cs], done: vec![(CsId(10), Sequence(11))] });
-    data.gone.insert((chunk, 8), 9);
-    data.revoking.insert(lease, file);
-    data.journals.insert((cs, ShardIndex(8)), 9);
-    let (host, location) = ("h".to_string(), "room.row.rack".to_string());
-    let small = &mut data.small;
-    small.cs.insert(cs, CsRecord { host_id: [8; 16], host, location, tier: 3, shards: 9, dropped: false, draining: true });
-    small.mds.insert(MdsId(1), MdsRecord { addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") });
-    small.revoked.push((lease, ClientId(1)));
-    small.config.insert(config::ENCRYPT.into(), "on".into());
-    (small.believed_timeout_ms, small.license) = (8, Some(signed_license()));
+    let answers = (1u64..).zip(answers).collect();
+    let event = |(number, severity)| Event { number, time_ms: 8, system: "CS".into(), severity, message: "a long message".into() };
+    let server = CsRecord { host_id: [8; 16], host: "h".into(), location: "room.row.rack".into(), tier: 3, shards: 9, dropped: false, draining: true };
+    let small = Small {
+        revoked: vec![(lease, ClientId(1))],
+        cs: [(cs, server)].into(),
+        mds: [(MdsId(1), MdsRecord { addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") })].into(),
+        config: [(config::ENCRYPT.into(), "on".into())].into(),
+        believed_timeout_ms: 8,
+        membership: founded.cluster().nodes().to_row(),
+        license: Some(signed_license()),
+    };
+    let mut state = state_from_head(&Counters { next_file: 2, ..Counters::default() }, small);
+    let end = Block::End { inodes: inodes.len() as u64, chunks: 2 };
+    load(&mut state, [
+        Block::Inodes(inodes),
+        Block::Locks((0..).map(LeaseId).zip(MODES.iter().map(stored::LeaseMode::store)).collect()),
+        Block::Chunks((1..).map(ChunkId).zip(records).collect()),
+        Block::Sessions(vec![SessionRow { client: ClientId(1), host: "h".into(), mount_point: "/m".into(), nonce: 8, files: vec![file], answers }]),
+        Block::Events((1..).zip(SEVERITIES).map(|row| stored::Event::store(&event(row))).collect()),
+        Block::Names(vec![(ROOT, "a name".into(), file)]),
+        Block::InSyncUntil(vec![(chunk, cs, Epoch(8))]),
+        Block::BelowMinimumSince(vec![(chunk, Epoch(8))]),
+        Block::HadInSync(vec![(chunk, 3)]),
+        Block::PendingDeletes(vec![(cs, chunk)]),
+        Block::Sharers(vec![(chunk, file)]),
+        Block::Forks(vec![(ChunkId(8), Fork { file, index: 9, from: chunk, asked: vec![cs], done: vec![(CsId(10), Sequence(11))] })]),
+        Block::Gone(vec![(chunk, 8, 9)]),
+        Block::Revoking(vec![(lease, file)]),
+        Block::Journals(vec![(cs, ShardIndex(8), 9)]),
+        end,
+    ]);
     state
 }
 
 /// Also has the records of level 2.
 fn state_at_level_2() -> State {
     let mut state = state_at_level_1();
-    state.raise_level(9, FeatureLevel::L2, wire::ClusterId([5; 16]), &mut Vec::new());
+    raise_level(&mut state, FeatureLevel::L2);
     state
 }
 
@@ -478,26 +486,101 @@ fn maintenance() -> crate::state::Maintenance {
     }
 }
 
+/// Each field has another value.
+fn recoveries() -> RecoveriesRow {
+    let open = Recovery {
+        copy_time_ms: 1,
+        is_serving: true,
+        waiting_chunks: 2,
+        steps: 3,
+        first_lost_file: FileId(4),
+        first_lost_chunk: ChunkId(5),
+        first_lost_lease: LeaseId(6),
+        first_uncommitted_chunk: ChunkId(15),
+        first_new_cs: CsId(7),
+        added: vec![CsId(8)],
+        retired: vec![CsId(9)],
+        lost: vec![CsId(10)],
+    };
+    let lost_mds = vec![(MdsId(11), SocketAddr::from(([10, 1, 2, 3], 2511)), 12); 2];
+    RecoveriesRow { last_backup_ms: Some(13), generation_ms: 14, lost_mds, open: Some(open) }
+}
+
+/// Each field has another value.
+fn frozen_rows() -> [FrozenRows; 4] {
+    let name = "a long name".to_string();
+    let root = FileId(21);
+    let last = FileId(22);
+    let taken = Taken {
+        name: name.clone(),
+        id: [1; 16],
+        created_ms: 2,
+        every_s: 3,
+        root,
+        last,
+        files: 4,
+        size_bytes: 5,
+    };
+    let new = NewSnapshot {
+        owner: FileId(6),
+        source: FileId(7),
+        name,
+        id: [8; 16],
+        created_ms: Some(9),
+        every_s: 10,
+    };
+    let copying =
+        Copying { new, taken: taken.clone(), directories: vec![(root, last); 2], after: "a".into() };
+    [
+        FrozenRows::Origins(vec![(root, FileId(11)), (last, FileId(12))]),
+        FrozenRows::Copies(vec![(FileId(13), root), (FileId(14), last)]),
+        FrozenRows::Taken(vec![(FileId(15), vec![taken.clone(); 2]), (FileId(16), vec![taken])]),
+        FrozenRows::Work(Work { copying: Some(copying), doomed: vec![FileId(17)] }),
+    ]
+}
+
 fn state_at_level_3() -> State {
     let mut state = state_at_level_2();
-    state.raise_level(9, FeatureLevel::L3, wire::ClusterId([5; 16]), &mut Vec::new());
-    state.start_maintenance(3, &maintenance(), &mut Vec::new());
-    state.data.recoveries = crate::state::recovery::Recoveries::sample();
-    state.data.changed_files.extend([(FileId(6), 7u8), (FileId(8), 9)]);
-    rights_ops().iter().for_each(|op| drop(state.rights_op(9, op, &mut Vec::new()).unwrap()));
+    raise_level(&mut state, FeatureLevel::L3);
+    state.cluster.start_maintenance(3, &maintenance(), &mut Vec::new());
+    load(
+        &mut state,
+        [
+            Block::Recoveries(Box::new(recoveries())),
+            Block::ChangedFiles(vec![(FileId(6), 7), (FileId(8), 9)]),
+        ],
+    );
+    state.chunks.keep_below(state.recoveries.first_new_chunk());
+    rights_ops().iter().for_each(|op| {
+        drop(
+            ops::rights_op(
+                &mut state.namespace,
+                &mut state.chunks,
+                &mut state.leases,
+                &mut state.snapshots,
+                &mut state.cluster,
+                9,
+                op,
+                &mut Vec::new(),
+            )
+            .unwrap(),
+        )
+    });
     state
 }
 
 /// Also has the records of level 4.
 fn state_at_level_4() -> State {
     let mut state = state_at_level_3();
-    state.raise_level(9, FeatureLevel::L4, wire::ClusterId([5; 16]), &mut Vec::new());
-    state.put_property(FileId(6), "a name", Some("a value"));
-    state.data.frozen = crate::state::frozen::Frozen::sample();
+    raise_level(&mut state, FeatureLevel::L4);
+    state.namespace.properties_mut().set(FileId(6), "a name", Some("a value"));
+    load(&mut state, frozen_rows().map(|rows| Block::Frozen(Box::new(rows))));
     super::locks::add_records(&mut state);
     super::trash::add_records(&mut state);
-    state.data.families.add(ChunkId(8), ChunkId(9));
-    state.data.families.listed_from = ChunkId(7);
+    let member =
+        |before, after| Member { family: ChunkId(8), before: ChunkId(before), after: ChunkId(after) };
+    let family = vec![(ChunkId(8), member(0, 9)), (ChunkId(9), member(8, 0))];
+    load(&mut state, [Block::Families(family), Block::FamiliesFrom(ChunkId(7))]);
     super::posix::add_golden_records(&mut state);
     state
 }
@@ -505,7 +588,7 @@ fn state_at_level_4() -> State {
 /// Also has the records of level 5.
 fn state_at_level_5() -> State {
     let mut state = state_at_level_4();
-    state.raise_level(9, FeatureLevel::L5, wire::ClusterId([5; 16]), &mut Vec::new());
+    raise_level(&mut state, FeatureLevel::L5);
     let (base, usage) = (ChunkId(20), Usage { extents: 8, base_blocks: 9 });
     let stages = [Stage::Sealing, Stage::Attaching, Stage::Coded, Stage::Thawing, Stage::Unconfirmed];
     covers!(&stages, Stage: Sealing | Attaching | Coded | Thawing | Unconfirmed);
@@ -521,7 +604,7 @@ fn state_at_level_5() -> State {
         ]),
     ];
     covers!(&rows, CodedRows: Bases | Links | Outgrown);
-    rows.into_iter().for_each(|rows| state.data.coded.take(rows));
+    load(&mut state, rows.map(|rows| Block::Coded(Box::new(rows))));
     state
 }
 
@@ -537,18 +620,23 @@ fn drives() -> wire::drive::ServerDrives {
 /// Also has the records of level 7.
 fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
-    state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
+    raise_level(&mut state, FeatureLevel::L7);
     super::owners::add_records(&mut state);
     let abandoned =
         crate::state::AbandonedChunk { epoch: Epoch(26), servers: vec![CsId(27)], file: lost_file() };
-    state.data.abandoned.extend([25, 28].map(|chunk| (ChunkId(chunk), abandoned.clone())));
-    [29, 30].into_iter().for_each(|cs| state.data.drives.set(CsId(cs), drives()));
-    [31, 32]
-        .into_iter()
-        .for_each(|entry| state.data.tool_answers.insert(entry, !entry, Answer::of(&MdsReply::Done)));
-    state.data.reclaiming.extend([FileId(23), FileId(24)]);
-    state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
-    state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
+    load(
+        &mut state,
+        [
+            Block::Abandoned([25, 28].map(|chunk| (ChunkId(chunk), abandoned.clone())).into()),
+            Block::Drives([29, 30].map(|cs| (CsId(cs), drives())).into()),
+            Block::ToolAnswers([31, 32].map(|entry| (entry, !entry, Answer::of(&MdsReply::Done))).into()),
+            Block::Reclaiming(vec![FileId(23), FileId(24)]),
+            Block::TenantSnapshots(vec![FileId(21), FileId(22)]),
+        ],
+    );
+    state.snapshots.take_creation();
+    let [merge, ..] = Merge::samples();
+    load(&mut state, merge.into_rows().map(|rows| Block::Rollback(Box::new(rows))));
     state
 }
 
@@ -582,13 +670,13 @@ fn every_snapshot_record_has_its_golden_bytes() {
             samples.push((level, name, bytes));
         }
     }
-    for rows in crate::state::frozen::Merge::samples().into_iter().flat_map(|merge| merge.into_rows()) {
+    for rows in Merge::samples().into_iter().flat_map(|merge| merge.into_rows()) {
         samples.push((FeatureLevel::L7, "Rollback", wire::encode!(&Block::Rollback(Box::new(rows))).into_vec()));
     }
     check("record", samples);
     for state in states {
         let again = restored(&state);
-        assert_eq!((again.digest(), again.stamp(), again.unstamped()), (state.digest(), state.stamp(), state.unstamped()));
+        assert_eq!((again.digest(), again.stamp(), again.cluster().unstamped()), (state.digest(), state.stamp(), state.cluster().unstamped()));
     }
 }
 

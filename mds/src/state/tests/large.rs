@@ -18,17 +18,31 @@ impl Bench {
     }
 
     fn fill(&mut self, file: FileId, indexes: &[u32]) {
-        let lease = self.state.leases_of_file(file)[0].id;
+        let lease = self.state.namespace().leases_of_file(file)[0].id;
         for &index in indexes {
             let placements = [Placement { index, replicas: SERVERS.to_vec() }];
-            self.state.allocate(ME, file, lease, index, 1, &placements, &mut Vec::new()).unwrap();
+            ops::allocate(
+                &mut self.state.namespace,
+                &mut self.state.chunks,
+                &self.state.leases,
+                &self.state.snapshots,
+                &self.state.cluster,
+                ME,
+                file,
+                lease,
+                index,
+                1,
+                &placements,
+                &mut Vec::new(),
+            )
+            .unwrap();
             // No two are a run.
-            self.state.data.counters.next_chunk += 1;
+            self.state.chunks.take_ids(1);
         }
     }
 
     fn close(&mut self, file: FileId) {
-        self.release(ME, file, self.state.leases_of_file(file)[0].id, None);
+        self.release(ME, file, self.state.namespace().leases_of_file(file)[0].id, None);
     }
 
     fn truncate(&mut self, file: FileId, size_bytes: u64) -> Reply {
@@ -50,11 +64,14 @@ impl Bench {
             text.split(' ').next().unwrap().parse::<f64>().unwrap() / 1e6
         };
         let (mut times, mut goes_on) = (Vec::new(), true);
-        while goes_on || self.state.snapshots_need_step() || self.state.data.sharers.has_backlog() {
+        while goes_on
+            || queries::snapshots_need_step(&self.state)
+            || self.state.chunks().deferred_sharers() > 0
+        {
             let began = cpu_ms();
             match () {
                 () if goes_on => goes_on = step(self),
-                () if self.state.snapshots_need_step() => _ = self.frozen(FrozenOp::Step),
+                () if queries::snapshots_need_step(&self.state) => _ = self.frozen(FrozenOp::Step),
                 () => self.state.advance_backlogs(),
             }
             times.push(cpu_ms() - began);
@@ -83,11 +100,20 @@ fn stir(b: &mut Bench, step: usize, rng: &mut Rng) {
     let Ok(FileAttr { file, .. }) = b.state.resolve(&path) else {
         let sources = [format!("{other}@s"), other, "/template".into()];
         let source = sources.iter().find_map(|path| b.state.resolve(path).ok()).unwrap().file;
-        return drop(b.state.clone_file(source, ROOT, &path[1..], 5, &mut Vec::new()));
+        return drop(ops::clone_file(
+            &mut b.state.namespace,
+            &mut b.state.chunks,
+            &b.state.leases,
+            source,
+            ROOT,
+            &path[1..],
+            5,
+            &mut Vec::new(),
+        ));
     };
     // Not through the log, which would work the backlog off.
     let (now, effects) = (step as u64, &mut Vec::new());
-    let mut run = |b: &mut Bench, op: Op| b.state.run(ME, now, &op, effects);
+    let mut run = |b: &mut Bench, op: Op| b.state.run(ME, now, &op, effects).unwrap_or_else(Reply::from);
     let frozen = |op| Op::Frozen(Box::new(op));
     match (kind, b.state.resolve(&format!("{path}@s"))) {
         (0, _) => drop(run(b, Op::Unlink { parent: ROOT, name: path[1..].into(), directory: false })),
@@ -106,10 +132,19 @@ fn stir(b: &mut Bench, step: usize, rng: &mut Rng) {
                 _ => Op::Allocate { file, lease, first: index, count: 1, placements: Vec::new() },
             };
             run(b, op);
-            for to in b.state.forks().collect::<Vec<_>>() {
-                SERVERS
-                    .into_iter()
-                    .for_each(|cs| b.state.forked(cs, to, Some(wire::Sequence(1)), &mut Vec::new()));
+            for to in b.state.chunks().forks().ids().collect::<Vec<_>>() {
+                SERVERS.into_iter().for_each(|cs| {
+                    ops::forked(
+                        &mut b.state.namespace,
+                        &mut b.state.chunks,
+                        &b.state.snapshots,
+                        &b.state.cluster,
+                        cs,
+                        to,
+                        Some(wire::Sequence(1)),
+                        &mut Vec::new(),
+                    )
+                });
             }
             run(b, Op::Release { leases: vec![ReleasedLease::unchanged(file, lease)] });
         }
@@ -129,13 +164,21 @@ fn servers_agree_however_many_sharers_each_has_deferred() {
         for step in 0..150 {
             for (b, rng, pace) in &mut servers {
                 stir(b, step, rng);
-                b.state.enter_sharers(*pace);
+                b.state.chunks.enter_sharers(*pace);
             }
             let [eager, lazy] = servers.each_ref().map(|(b, ..)| &b.state);
-            assert_eq!((eager.sharer_count(), eager.digest()), (lazy.sharer_count(), lazy.digest()));
-            assert!(eager.all_chunks().eq(lazy.all_chunks()), "seed {seed}");
-            assert!(eager.chunk_ids(ChunkId(0)).all(|chunk| eager.files_of(chunk) == lazy.files_of(chunk)));
-            most_deferred = most_deferred.max(lazy.sharer_count() - lazy.data.sharers.rows().len() as u64);
+            assert_eq!(
+                (eager.chunks().sharer_count(), eager.digest()),
+                (lazy.chunks().sharer_count(), lazy.digest())
+            );
+            assert!(queries::all_chunks(eager).eq(queries::all_chunks(lazy)), "seed {seed}");
+            assert!(
+                eager
+                    .chunks()
+                    .ids_after(ChunkId(0))
+                    .all(|chunk| eager.chunks().files_of(chunk) == lazy.chunks().files_of(chunk))
+            );
+            most_deferred = most_deferred.max(lazy.chunks().deferred_sharers());
         }
         assert_eq!(restored(&servers[1].0.state).digest(), servers[0].0.state.digest());
     }
@@ -146,16 +189,19 @@ fn servers_agree_however_many_sharers_each_has_deferred() {
 fn a_large_file_is_snapshotted_truncated_and_rolled_back_in_steps() {
     let mut b = Bench::at_newest_level();
     let file = b.large_file("/disk", &scattered(3 * 4096));
-    let before: Vec<ChunkId> = b.state.runs_of(file).unwrap().chunks().collect();
+    let before: Vec<ChunkId> = b.state.namespace().runs_of(file).unwrap().chunks().collect();
     b.close(file);
     b.begin_snapshot("/disk", "s");
-    assert!(b.state.data.sharers.rows().len() <= 256 && before.iter().all(|chunk| b.state.is_shared(*chunk)));
+    assert!(
+        b.state.chunks().sharer_count() - b.state.chunks().deferred_sharers() <= 256
+            && before.iter().all(|chunk| b.state.chunks().is_shared(*chunk))
+    );
 
     b.open(ME, file, LeaseMode::Write);
     let mut counts = Vec::new();
-    while let Some(size_bytes) = b.state.truncation_step(file, 1) {
+    while let Some(size_bytes) = queries::truncation_step(&b.state, file, 1) {
         b.truncate(file, size_bytes);
-        counts.push(b.state.chunk_count_of(file));
+        counts.push(b.state.namespace().chunk_count_of(file));
     }
     assert_eq!(counts, [2 * 4096, 4096]);
     b.truncate(file, 1);
@@ -164,10 +210,10 @@ fn a_large_file_is_snapshotted_truncated_and_rolled_back_in_steps() {
     b.close(file);
 
     assert_eq!(b.begin_rollback("/disk", "/disk@s"), DONE);
-    assert!(b.state.deleting() <= 3 * 4096);
+    assert!(b.state.chunks().deletions().count() <= 3 * 4096);
     assert_eq!(b.finish_steps(), 3);
-    assert!(b.state.runs_of(file).unwrap().chunks().eq(before.iter().copied()));
-    assert_eq!((b.state.chunk_count(), b.state.sharer_count()), (3 * 4096, 3 * 4096));
+    assert!(b.state.namespace().runs_of(file).unwrap().chunks().eq(before.iter().copied()));
+    assert_eq!((b.state.chunks().count(), b.state.chunks().sharer_count()), (3 * 4096, 3 * 4096));
 }
 
 impl Bench {
@@ -181,20 +227,29 @@ impl Bench {
             stored_extents: 3,
             digests: vec![0; 3],
         };
-        for chunk in self.state.runs_of(file).unwrap().clone().chunks() {
-            let (base, epoch) = (ChunkId(self.state.data.counters.next_chunk), Epoch(1));
+        for chunk in self.state.namespace().runs_of(file).unwrap().clone().chunks() {
+            let (base, epoch) = (self.state.chunks().next_id(), Epoch(1));
             let step = ChunkStep::Seal { parity: 1, servers: SERVERS.to_vec() };
             let ops = [
                 CodingOp::Chunk { chunk, epoch, step },
                 CodingOp::Sealed { chunk, base, sealed: Some(sealed.clone()) },
             ];
-            ops.iter().for_each(|op| self.state.coding_op(op, &mut Vec::new()));
+            ops.iter().for_each(|op| {
+                ops::coding_op(
+                    &self.state.namespace,
+                    &mut self.state.chunks,
+                    &self.state.snapshots,
+                    &self.state.cluster,
+                    op,
+                    &mut Vec::new(),
+                )
+            });
         }
     }
 
     /// Returns whether the server had any.
     fn lose_fragments(&mut self, cs: CsId, most: usize) -> bool {
-        let fragments: Vec<ChunkId> = self.state.fragments_on(cs).take(most).collect();
+        let fragments: Vec<ChunkId> = self.state.chunks().coded().fragments_on(cs).take(most).collect();
         let has_any = !fragments.is_empty();
         self.apply(Command::internal(1, Internal::Coding(Box::new(CodingOp::Lose { cs, fragments }))));
         has_any
@@ -208,8 +263,14 @@ fn a_server_loses_only_the_fragments_that_their_bases_can_spare() {
     b.encode(file);
     b.lose_fragments(CsId(1), 2);
     b.lose_fragments(CsId(2), 3);
-    assert_eq!(SERVERS.map(|cs| b.state.fragment_count(cs)), [1, 2, 3]);
-    assert!(b.state.bases(ChunkId(0)).all(|(_, base)| base.spare(|fragment| fragment.cs != NO_SERVER) == 0));
+    assert_eq!(SERVERS.map(|cs| b.state.chunks().coded().fragment_count(cs)), [1, 2, 3]);
+    assert!(
+        b.state
+            .chunks()
+            .coded()
+            .bases(ChunkId(0))
+            .all(|(_, base)| base.spare(|fragment| fragment.cs != NO_SERVER) == 0)
+    );
 }
 
 #[test]
@@ -219,7 +280,7 @@ fn the_fragments_of_a_coded_file_count_towards_a_step() {
     b.encode(file);
     b.close(file);
     b.remove_path("/disk");
-    assert_eq!((b.finish_steps(), b.state.fragment_count(CsId(1))), (2, 0));
+    assert_eq!((b.finish_steps(), b.state.chunks().coded().fragment_count(CsId(1))), (2, 0));
 }
 
 #[test]
@@ -239,7 +300,7 @@ fn figures_of_long_operations() {
         (1..=3).for_each(|cs| b.forked(cs, b.only_fork(), Some(1)));
     });
     let truncate = |b: &mut Bench| {
-        let step = b.state.truncation_step(file, 0);
+        let step = queries::truncation_step(&b.state, file, 0);
         b.truncate(file, step.unwrap_or(0));
         step.is_some()
     };
@@ -255,7 +316,7 @@ fn figures_of_long_operations() {
     b.make_directory("/guests");
     for n in 0..chunks / 4096 {
         let file = b.large_file(&format!("/guests/{n}"), &scattered(4096));
-        let lease = ReleasedLease::unchanged(file, b.state.leases_of_file(file)[0].id);
+        let lease = ReleasedLease::unchanged(file, b.state.namespace().leases_of_file(file)[0].id);
         b.ask(ME, Op::Settle { lease });
     }
     b.measure_once("snapshot of open disks of 256 GiB", |b| b.begin_snapshot("/guests", "s"));

@@ -1,7 +1,7 @@
 //! Locks on ranges of bytes, and files that are kept without a lease.
 
 use super::*;
-use crate::state::locks::Holder;
+use crate::state::leases::Holder;
 use wire::mds_api::LockKind::{Exclusive, Shared};
 use wire::mds_api::{Holding, LockKind, LockRequest, MAX_LOCKS, RangeLock};
 
@@ -31,7 +31,10 @@ pub(super) fn samples() -> Vec<Op> {
 }
 
 pub(super) fn add_records(state: &mut State) {
-    state.data.holders.insert(FileId(6), holdings().map(|holding| Holder { client: A, holding }).to_vec());
+    load(
+        state,
+        [Block::Holders(vec![(FileId(6), holdings().map(|holding| Holder { client: A, holding }).to_vec())])],
+    );
 }
 
 fn query(state: &State, request: LockRequest) -> Reply {
@@ -84,7 +87,7 @@ fn a_removed_file_stays_until_its_last_holding_ends() {
         b.ask(A, Op::Unlink { parent: ROOT, name: "f".into(), directory: false });
         assert_eq!(b.state.attr(file).map(|attr| attr.links), Ok(0));
         b.ask(B, end(file));
-        assert!(b.state.attr(file).is_err() && b.state.data.holders.is_empty());
+        assert!(b.state.attr(file).is_err() && b.state.leases().holdings().iter(None).next().is_none());
         assert_eq!(status(&b.ask(A, set(file, Holding::Locks(Vec::new())))), Status::NotFound);
     }
 }

@@ -44,9 +44,9 @@ fn what_was_on_its_way_changes_neither_a_promoted_nor_a_demoted_directory() {
     assert_eq!(refusal(b.ask(ClientId(1), open.clone())), Some(Status::ReadOnly));
     for is_immutable in [false, true] {
         let mut chattr = wire::mds_api::PosixChange::SetImmutable { file, is_immutable }.request();
-        assert_eq!(b.state.check_mirrors(&mut chattr).is_err(), is_immutable);
+        assert_eq!(queries::check_mirrors(&b.state, &mut chattr).is_err(), is_immutable);
     }
-    assert_eq!(restored(&b.state).mirrors()[0].1.peer, "pcs1:/a b");
+    assert_eq!(queries::mirrors(&restored(&b.state))[0].1.peer, "pcs1:/a b");
     assert_eq!(set(&mut b, state("copy"), state("primary")), None);
     assert_eq!(set(&mut b, state("copy"), state("copy")), Some(Status::Exists));
     assert_eq!(refusal(b.ask(ClientId(1), open)), None);
@@ -62,13 +62,13 @@ fn only_staging_directories_are_discarded_and_only_kept_ones_outlive_their_sessi
     let discard = op(MirrorOp::Discard { parent: ROOT, name: "other".into() });
     assert_eq!(refusal(b.ask(ClientId(1), discard)), Some(Status::Denied));
     b.ask(ClientId(1), stage("kept", true));
-    let files = b.state.file_count();
+    let files = b.state.namespace().file_count();
     b.ask(ClientId(1), stage("own", false));
     let own = b.state.lookup(ROOT, "own").unwrap().file;
     b.create(own, "f", FileKind::File);
     b.ask(ClientId(1), Op::CloseSession);
     assert!(b.state.lookup(ROOT, "own").is_err() && b.state.lookup(ROOT, "kept").is_ok());
-    assert_eq!(b.state.file_count(), files);
+    assert_eq!(b.state.namespace().file_count(), files);
 }
 
 #[test]
@@ -77,7 +77,9 @@ fn a_hold_survives_a_restart_and_ends_with_its_session() {
     b.put_file("/disk", 1);
     b.take("/disk", "s");
     let (disk, root) = (b.at("/disk"), b.at("/disk@s"));
-    let holders = |state: &State| state.holders_of_snapshot(root).collect::<Vec<_>>();
+    let holders = |state: &State| {
+        queries::holders_of_snapshot(state.namespace(), state.leases(), root).collect::<Vec<_>>()
+    };
     let hold =
         |b: &mut Bench, root, is_held| refusal(b.ask(ClientId(1), op(MirrorOp::Hold { root, is_held })));
     assert_eq!(hold(&mut b, disk, true), Some(Status::NotFound));

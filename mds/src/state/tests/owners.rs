@@ -1,7 +1,7 @@
 //! Writer generations and reservations.
 
 use super::*;
-use crate::state::owners::OwnerRecord;
+use crate::state::leases::{Answer, OwnerRecord};
 use wire::mds_api::OwnerAction::*;
 use wire::mds_api::OwnerClaim::*;
 use wire::mds_api::{Generation, Holding, LockKind, OwnerAction, Ownership, RangeLock};
@@ -22,13 +22,12 @@ pub(super) fn samples() -> Vec<Op> {
 
 pub(super) fn add_records(state: &mut State) {
     let record = OwnerRecord { first: Generation(7), current: Generation(8), reserved_by: Some(ClientId(9)) };
-    state
-        .data
-        .owners
-        .extend([(FileId(6), record), (FileId(10), OwnerRecord { reserved_by: None, ..record })]);
+    load(
+        state,
+        [Block::Owners(vec![(FileId(6), record), (FileId(10), OwnerRecord { reserved_by: None, ..record })])],
+    );
     let ownership = Ownership { first: Generation(7), current: Generation(8), written_by: LeaseId(9) };
-    let session = state.data.sessions.get_mut(&A).expect("the state of level 1 has it");
-    session.answers.insert(100, crate::state::data::Answer::of(&MdsReply::Ownership(ownership)));
+    state.leases.remember_answer(A, 100, Answer::of(&MdsReply::Ownership(ownership)));
 }
 
 impl Bench {
@@ -117,7 +116,10 @@ fn a_reservation_ends_when_it_is_withdrawn_and_with_its_session() {
         b.owner(A, file, Offer).unwrap();
         b.release(A, file, lease, None);
         b.owner(B, file, Withdraw).unwrap();
-        assert_eq!(b.state.reserved_within(ROOT), Some((file, A)));
+        assert_eq!(
+            queries::reserved_within(b.state.namespace(), b.state.leases(), b.state.snapshots(), ROOT),
+            Some((file, A))
+        );
         match is_withdrawn {
             true => drop(b.owner(A, file, Withdraw)),
             false => b.expire(A),
@@ -134,9 +136,12 @@ fn a_restarted_server_ends_its_predecessors_lease_but_no_claim_passes_a_write_lo
     assert_eq!(b.owner(B, file, Take(Restarted(generation))), Err(Status::Busy));
     b.ask(A, Op::Locks(Box::new(LockOp::Drop { file })));
     assert_eq!(b.owner(B, file, Take(Restarted(generation))), Ok(generation));
-    assert_eq!((b.state.revoked(), b.state.leases_of_file(file)), (vec![lease], &[][..]));
+    assert_eq!(
+        (b.state.leases().revoked(), b.state.namespace().leases_of_file(file)),
+        (vec![lease], &[][..])
+    );
     let lease = b.write_lease(B, file, LeaseId(0)).unwrap();
     b.release(B, file, lease, None);
     b.ask(B, Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
-    assert!(b.state.data.owners.is_empty(), "the record goes with its file");
+    assert!(b.state.leases().generations_of(file).is_none(), "the record goes with its file");
 }

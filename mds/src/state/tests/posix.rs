@@ -34,8 +34,13 @@ pub(super) fn golden_ops() -> Vec<Op> {
 }
 
 pub(super) fn add_golden_records(state: &mut State) {
-    state.data.links.extend([((FileId(6), FileId(0)), 2), ((FileId(6), ROOT), 2u32)]);
-    state.data.flags.insert(FileId(6), 1);
+    load(
+        state,
+        [
+            Block::Links(vec![(FileId(6), FileId(0), 2), (FileId(6), ROOT, 2)]),
+            Block::Flags(vec![(FileId(6), 1)]),
+        ],
+    );
 }
 
 fn is_done(reply: &Reply) -> bool {
@@ -45,7 +50,15 @@ fn is_done(reply: &Reply) -> bool {
 impl Bench {
     fn at_level_4() -> Bench {
         let mut b = Bench::new();
-        b.state.raise_level(1, FeatureLevel::L4, wire::ClusterId([1; 16]), &mut Vec::new());
+        ops::raise_level(
+            &mut b.state.namespace,
+            &mut b.state.chunks,
+            &mut b.state.cluster,
+            1,
+            FeatureLevel::L4,
+            wire::ClusterId([1; 16]),
+            &mut Vec::new(),
+        );
         b
     }
 
@@ -147,7 +160,6 @@ fn link_counts_paths_and_lifetimes_follow_any_changes_of_names() {
                     }
                 }
             }
-            let mut rows = 0;
             for file in &files {
                 let names: Vec<_> =
                     model.iter().filter(|(_, of)| *of == file).map(|(name, _)| name).collect();
@@ -156,14 +168,13 @@ fn link_counts_paths_and_lifetimes_follow_any_changes_of_names() {
                     names.len(),
                     "seed {seed}"
                 );
-                assert_eq!(b.state.was_deleted(*file), names.is_empty());
+                assert_eq!(b.state.namespace().was_deleted(*file), names.is_empty());
                 assert!(names.is_empty() || b.state.resolve(&b.state.path_of(*file)).unwrap().file == *file);
                 let has = directories.map(|directory| names.iter().any(|name| name.0 == directory));
-                assert_eq!(directories.map(|directory| b.state.lies_in(*file, directory)), has);
-                rows += if names.len() > 1 { 1 + has.iter().filter(|has| **has).count() } else { 0 };
+                assert_eq!(directories.map(|directory| b.state.namespace().lies_in(*file, directory)), has);
                 most = most.max(names.len());
             }
-            assert_eq!(b.state.data.links.len(), rows);
+            assert_eq!(b.state.verify(), []);
             if rng.below(40) == 0 {
                 b.state = restored(&b.state);
             }
@@ -189,7 +200,7 @@ fn an_unnamed_file_is_linked_only_by_its_writer_and_a_directory_never() {
     assert!(is_done(&b.posix(link(kept))));
     b.release(ClientId(1), kept, lease, None);
     b.ask(ClientId(1), Op::CloseSession);
-    assert!(b.state.was_deleted(lost) && b.state.resolve("name").unwrap().links == 1);
+    assert!(b.state.namespace().was_deleted(lost) && b.state.resolve("name").unwrap().links == 1);
 }
 
 #[test]
@@ -226,7 +237,10 @@ fn acls_follow_the_mode_and_default_ones_replace_the_umask() {
     };
     let mut b = Bench::at_level_4();
     let of = |b: &Bench, file| {
-        (b.state.attr(file).unwrap().mode, b.state.inode(file).unwrap().xattr(ACCESS_ACL_XATTR).cloned())
+        (
+            b.state.attr(file).unwrap().mode,
+            b.state.namespace().inode(file).unwrap().xattr(ACCESS_ACL_XATTR).cloned(),
+        )
     };
     let top = b.make(ROOT, "d", FileKind::Directory, mode_bits::with_umask(0o777, 0o022)).file;
     assert!(is_done(&b.set_acl(top, DEFAULT_ACL_XATTR, acl([7, 7, 5, 7, 1]))));
@@ -336,14 +350,18 @@ fn a_range_is_shared_once_its_writer_has_paused_and_never_over_other_bytes() {
         matches!(b.posix(share(lease, MIB, 4 * MIB - 5)), Reply::Wire(MdsReply::Attr(a)) if a.size_bytes == 3 * MIB)
     );
     assert_eq!(b.chunk_ids(to), [ours[0], theirs[1], theirs[2]]);
-    assert!(!b.state.has_chunk(ours[1].1) && !b.state.has_chunk(ours[2].1) && b.state.is_shared(theirs[1].1));
+    assert!(
+        !b.state.chunks().contains(ours[1].1)
+            && !b.state.chunks().contains(ours[2].1)
+            && b.state.chunks().is_shared(theirs[1].1)
+    );
     let renewed = opened(b.open(ClientId(1), to, LeaseMode::Write));
     assert!(renewed > lease && status(&b.posix(share(lease, 0, MIB))) == Status::LeaseLost);
     assert_eq!(b.posix(share(renewed, MIB + 1, MIB + 2)), Reply::Wire(MdsReply::Done), "it has these chunks");
 
     b.release(ClientId(1), from, source_lease, None);
     b.ask(ClientId(1), Op::Unlink { parent: ROOT, name: "from".into(), directory: false });
-    assert!(!b.state.has_chunk(theirs[0].1) && b.state.files_of(theirs[1].1) == [to]);
+    assert!(!b.state.chunks().contains(theirs[0].1) && b.state.chunks().files_of(theirs[1].1) == [to]);
 }
 
 #[test]
@@ -359,5 +377,5 @@ fn a_measured_file_shows_its_data_and_at_least_a_block() {
         ClientId(1),
         Op::SetAttr { file, change: AttrChange { size_bytes: Some(0), ..Default::default() } },
     );
-    assert_eq!(b.state.inode(file).unwrap().xattr_names().count(), 0);
+    assert_eq!(b.state.namespace().inode(file).unwrap().xattr_names().count(), 0);
 }

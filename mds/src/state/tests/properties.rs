@@ -21,7 +21,7 @@ fn a_property_is_that_of_the_nearest_directory_and_ends_with_its_file() {
     let top = b.directory_in(ROOT, "top");
     let low = b.directory_in(top, "low");
     let (file, lease) = created(b.create(low, "f", FileKind::File));
-    let limit = |b: &Bench| restored(&b.state).property_number(file, IOPS_LIMIT);
+    let limit = |b: &Bench| restored(&b.state).namespace().property_number(file, IOPS_LIMIT);
     assert_eq!(limit(&b), None);
     for (at, value, recursive, expected) in [
         (top, Some("1"), false, Some(1)),
@@ -37,7 +37,7 @@ fn a_property_is_that_of_the_nearest_directory_and_ends_with_its_file() {
     }
     b.release(ClientId(1), file, lease, None);
     b.ask(ClientId(1), Op::Unlink { parent: low, name: "f".into(), directory: false });
-    assert!(b.state.data.properties.is_empty());
+    assert!(b.state.namespace().properties().is_empty());
 }
 
 #[test]
@@ -98,8 +98,12 @@ fn accounts_follow_random_changes_and_equal_those_of_a_restored_state() {
                 }
             }
             directories.retain(|directory| b.state.attr(*directory).is_ok());
-            for (directory, _) in b.state.files_with_property(QUOTA) {
-                let inside = b.state.data.inodes.iter().filter(|(file, _)| b.state.lies_in(*file, directory));
+            for (directory, _) in b.state.namespace().properties().files_with(QUOTA) {
+                let inside = b
+                    .state
+                    .namespace()
+                    .inodes_from(ROOT)
+                    .filter(|(file, _)| b.state.namespace().lies_in(*file, directory));
                 let expected: u64 = inside.map(|(file, inode)| inode.attr(file).allocated_bytes).sum();
                 assert_eq!(
                     b.state.quotas_over(directory).next().unwrap().used_bytes,

@@ -33,7 +33,7 @@ impl Replay {
     fn follow(&mut self, line: &str) -> Result<(), String> {
         let (kind, fields) = line.split_once(' ').unwrap_or((line, ""));
         match kind {
-            "block" => self.snapshot.take(&bytes(fields))?,
+            "block" => self.snapshot.take(&bytes(fields)).map_err(|why| why.to_string())?,
             "load" => self.state = self.take_snapshot()?,
             "entry" => self.apply(fields)?,
             "tick" => self.state.advance_backlogs(),
@@ -46,7 +46,7 @@ impl Replay {
 
     fn take_snapshot(&mut self) -> Result<State, String> {
         self.command = None;
-        std::mem::take(&mut self.snapshot).finish()
+        std::mem::take(&mut self.snapshot).finish().map_err(|why| why.to_string())
     }
 
     fn apply(&mut self, fields: &str) -> Result<(), String> {

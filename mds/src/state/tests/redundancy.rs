@@ -23,7 +23,7 @@ impl Bench {
     }
 
     fn wish_at(&self, path: &str) -> Wish {
-        self.state.wish(self.chunk_of(self.at(path)).chunk)
+        queries::wish_of_chunk(&self.state, self.chunk_of(self.at(path)).chunk)
     }
 }
 
@@ -44,9 +44,18 @@ fn with_archive() -> Bench {
     b.ask(ME, Op::Allocate { file, lease, first: 0, count: 1, placements });
     b.release(ME, file, lease, Some(1));
     let (chunk, base) = (b.chunk_of(file).chunk, ChunkId(100));
-    b.state.data.coded.take(coding::CodedRows::Bases(vec![(base, BaseRecord::new(1, &servers, None))]));
+    let sealed = Sealed {
+        cell_blocks: 1,
+        blocks: 1,
+        data_blocks: 1,
+        data_extents: 1,
+        stored_extents: 2,
+        digests: vec![],
+    };
+    b.state.chunks.skip_ids_below(base.0 + 3);
+    b.state.chunks.coded_mut().put_base(base, Some(BaseRecord::new(1, &servers, Some(sealed))));
     let link = Link { base, stage: Stage::Coded, usage: Usage::default() };
-    b.state.data.coded.take(coding::CodedRows::Links(vec![(chunk, link)]));
+    b.state.chunks.coded_mut().put_link(chunk, Some(link));
     b
 }
 

@@ -9,7 +9,15 @@ use wire::{ClusterId, FeatureLevel};
 impl Bench {
     pub(super) fn at_newest_level() -> Bench {
         let mut b = Bench::new();
-        b.state.raise_level(1, FeatureLevel::NEWEST, ClusterId([1; 16]), &mut Vec::new());
+        ops::raise_level(
+            &mut b.state.namespace,
+            &mut b.state.chunks,
+            &mut b.state.cluster,
+            1,
+            FeatureLevel::NEWEST,
+            ClusterId([1; 16]),
+            &mut Vec::new(),
+        );
         b
     }
 
@@ -68,37 +76,48 @@ impl Bench {
 /// The order in which release 0.6 does it. Its log entries must go on giving the same state.
 fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
     let all_entries = |state: &State, at| {
-        state.entries(at, "").map(|(name, file)| (name.clone(), file)).collect::<Vec<_>>()
+        state.namespace().entries(at, "").map(|(name, file)| (name.clone(), file)).collect::<Vec<_>>()
     };
     let (mut kept, mut restored) = (SortedMap::from([(top, to)]), SortedMap::from([(to, top)]));
     let (mut pairs, effects) = (vec![(top, to)], &mut Vec::new());
     while let Some((live, frozen)) = pairs.pop() {
         for (name, child) in all_entries(state, live) {
-            let Ok(Some(like)) = state.entry(frozen, &name) else { continue };
+            let Ok(Some(like)) = state.namespace().entry(frozen, &name) else { continue };
             let is_other_file =
-                state.is_linked(child) && state.data.frozen.origins.get(&like) != Some(&child);
+                state.namespace().is_linked(child) && state.snapshots().origin_of(like) != Some(child);
             let is_paired = kept.contains_key(&child) || restored.contains_key(&like);
-            if state.is_directory(child) == state.is_directory(like) && !is_other_file && !is_paired {
+            if state.namespace().is_directory(child) == state.namespace().is_directory(like)
+                && !is_other_file
+                && !is_paired
+            {
                 kept.insert(child, like);
                 restored.insert(like, child);
                 pairs.push((child, like));
             }
         }
     }
-    let version = LeaseId(state.data.counters.next_lease);
-    state.data.counters.next_lease += 1;
+    let version = state.leases.take_id();
     pairs.push((top, to));
     while let Some((live, frozen)) = pairs.pop() {
         for (name, child) in all_entries(state, live) {
             let is_removed =
-                kept.get(&child).is_none_or(|like| state.entry(frozen, &name) != Ok(Some(*like)));
+                kept.get(&child).is_none_or(|like| state.namespace().entry(frozen, &name) != Ok(Some(*like)));
             let mut doomed = Vec::from_iter(is_removed.then_some((live, name, child)));
             while let Some((parent, name, file)) = doomed.pop() {
                 let below = all_entries(state, file);
                 if below.is_empty() {
-                    state.keep_in_trash(file, parent, &name, now);
-                    state.enter(parent, &name, None, state.is_directory(file), now);
-                    state.unlinked(file, now, effects);
+                    ops::keep_in_trash(&mut state.namespace, file, parent, &name, now);
+                    state.namespace.remove_name(parent, &name, now);
+                    ops::unlinked(
+                        &mut state.namespace,
+                        &mut state.chunks,
+                        &mut state.leases,
+                        &mut state.snapshots,
+                        &state.cluster,
+                        file,
+                        now,
+                        effects,
+                    );
                 } else {
                     doomed.push((parent, name, file));
                     doomed.extend(below.into_iter().map(|(name, child)| (file, name, child)));
@@ -106,14 +125,28 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
             }
         }
         for (name, child) in all_entries(state, frozen) {
-            let file = restored.get(&child).copied().unwrap_or_else(|| state.create_like(child, now));
+            let file = restored
+                .get(&child)
+                .copied()
+                .unwrap_or_else(|| ops::create_like(&mut state.namespace, child, now));
             restored.insert(child, file);
-            if state.entry(live, &name) == Ok(None) {
-                state.give_name(file, live, &name, now);
+            if state.namespace().entry(live, &name) == Ok(None) {
+                state.namespace.link_into(file, live, &name, now);
             }
             pairs.push((file, child));
         }
-        state.restore(live, frozen, version, now, effects);
+        ops::restore_inode(
+            &mut state.namespace,
+            &mut state.chunks,
+            &mut state.leases,
+            &state.snapshots,
+            &state.cluster,
+            live,
+            frozen,
+            version,
+            now,
+            effects,
+        );
     }
 }
 
@@ -130,12 +163,31 @@ fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
         b.stir(60, &mut rng);
         let (top, to, mut expected) = (b.at("/d"), b.at("/d@s"), restored(&b.state));
         roll_back_as_released(&mut expected, top, to, 7);
-        b.state.begin_rollback(&NewRollback::plain(top, to), 1, 7, &mut Vec::new()).unwrap();
-        while b.state.being_rolled_back().is_some() {
+        ops::begin_rollback(
+            &mut b.state.namespace,
+            &mut b.state.chunks,
+            &mut b.state.leases,
+            &mut b.state.snapshots,
+            &mut b.state.cluster,
+            &NewRollback::plain(top, to),
+            1,
+            7,
+            &mut Vec::new(),
+        )
+        .unwrap();
+        while b.state.snapshots().being_rolled_back().is_some() {
             if rng.one_in(4) {
                 b.state = restored(&b.state);
             }
-            b.state.step_rollback(1 + rng.below(8) as usize, &mut Vec::new());
+            ops::step_rollback(
+                &mut b.state.namespace,
+                &mut b.state.chunks,
+                &mut b.state.leases,
+                &mut b.state.snapshots,
+                &mut b.state.cluster,
+                1 + rng.below(8) as usize,
+                &mut Vec::new(),
+            );
         }
         assert_eq!(b.tree("/d"), b.tree("/d@s"), "seed {seed}");
         assert_eq!(b.state.digest(), expected.digest(), "seed {seed}");
@@ -162,7 +214,7 @@ fn no_entry_of_a_large_rollback_does_more_than_a_step_and_its_snapshot_stays() {
     {
         assert!([Status::FileBusy, Status::NotEmptyDirectory].contains(&status(&refused)), "{refused:?}");
     }
-    assert!(b.state.directory(b.at("/copy")).unwrap() <= 4096);
+    assert!(b.state.namespace().directory(b.at("/copy")).unwrap() <= 4096);
     assert!(b.finish_steps() >= 2);
     assert_eq!(b.tree("/copy"), b.tree("/d@s"));
 }
@@ -188,19 +240,19 @@ fn a_rollback_that_is_refused_in_a_later_step_changes_nothing_and_its_repetition
 fn a_large_staging_directory_loses_its_name_at_once_and_is_deleted_in_steps_with_its_snapshots() {
     let mut b = Bench::at_newest_level();
     b.set_at("/", "trash", "60");
-    let files = b.state.file_count();
+    let files = b.state.namespace().file_count();
     let stage = MirrorOp::Stage { parent: ROOT, name: "staged".into(), like: ROOT, is_kept: false };
     b.ask(ClientId(2), Op::Mirror(Box::new(stage)));
     with_large_tree("/staged/tree", &mut b);
     b.put_file("/staged/file", 1);
     b.take("/staged/file", "s");
     b.take("/staged/tree", "s");
-    assert!(b.state.being_created().is_some());
+    assert!(b.state.snapshots().being_created().is_some());
     b.ask(ClientId(2), Op::CloseSession);
-    assert!(b.state.resolve("/staged").is_err() && b.state.file_count() > files + 6000);
+    assert!(b.state.resolve("/staged").is_err() && b.state.namespace().file_count() > files + 6000);
     b.finish_steps();
-    assert_eq!((b.state.file_count(), b.state.chunk_count()), (files, 0));
-    assert!(b.state.data.frozen.taken.is_empty() && b.state.data.names.is_empty());
+    assert_eq!((b.state.namespace().file_count(), b.state.chunks().count()), (files, 0));
+    assert!(b.state.snapshots().owners().next().is_none() && b.state.namespace().directory(ROOT) == Ok(0));
 }
 
 #[test]
@@ -216,10 +268,13 @@ fn a_large_file_is_gone_at_once_and_gives_its_chunks_up_in_steps() {
     b.clone_file(file, "clone");
     b.remove_path("/large");
     assert_eq!(status(&b.open(ME, file, LeaseMode::Read)), Status::NotFound);
-    assert_eq!((b.finish_steps(), b.state.chunk_count(), b.state.sharer_count()), (2, 10_000, 0));
+    assert_eq!((b.finish_steps(), b.state.chunks().count(), b.state.chunks().sharer_count()), (2, 10_000, 0));
     b.remove_path("/clone");
     b.frozen(FrozenOp::Step);
-    assert_eq!(b.state.chunk_count(), 10_000 - 4096);
+    assert_eq!(b.state.chunks().count(), 10_000 - 4096);
     b.finish_steps();
-    assert_eq!((b.state.chunk_count(), b.state.file_count(), b.state.deleting()), (0, 1, 10_000));
+    assert_eq!(
+        (b.state.chunks().count(), b.state.namespace().file_count(), b.state.chunks().deletions().count()),
+        (0, 1, 10_000)
+    );
 }

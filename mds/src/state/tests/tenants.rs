@@ -4,7 +4,7 @@ use super::frozen::{DONE, ME, id_of};
 use super::*;
 use crate::master::limits::LimitWatch;
 use crate::master::tenants::check;
-use crate::state::tenants::SharedCopy;
+use crate::state::ops::SharedCopy;
 use shards::sim::Rng;
 use wire::mds_api::{PosixChange, PosixRequest, SnapshotId, SnapshotRequest};
 use wire::property::{ENCODING, IOPS_BURST, IOPS_LIMIT, PropertyRequest, QUOTA, TRASH};
@@ -57,7 +57,7 @@ impl Bench {
         };
         let op = op.map_or_else(|| Op::from_request(&request).unwrap().1, |op| Op::Frozen(Box::new(op)));
         let reply = self.ask(ME, TenantOp::of(&op).map_or(op, |op| Op::Tenant(Box::new(op))));
-        while self.state.snapshots_need_step() {
+        while queries::snapshots_need_step(&self.state) {
             self.frozen(FrozenOp::Step);
         }
         if let Reply::Wire(MdsReply::Failed { status, .. }) = reply { Some(status) } else { None }
@@ -116,8 +116,8 @@ impl Bench {
 
     /// Replicas, tier, and the limit of IOPS.
     fn attributes(&self, path: &str) -> (u8, u8, u64) {
-        let (file, policy) = (self.at(path), self.state.policy(self.at(path)).unwrap());
-        (policy.normal, policy.tier, self.state.property_number(file, IOPS_LIMIT).unwrap_or(0))
+        let (file, policy) = (self.at(path), self.state.namespace().policy(self.at(path)).unwrap());
+        (policy.normal, policy.tier, self.state.namespace().property_number(file, IOPS_LIMIT).unwrap_or(0))
     }
 
     /// In blocks. A restarted server must have the same.
@@ -333,7 +333,7 @@ fn usage_follows_random_changes_with_snapshots_and_the_trash() {
             let mut any = || format!("{}/{}", ["/t", "/t/sub"][rng.below(2) as usize], rng.below(3));
             let (path, other, owner) = (any(), any(), ["/t", "/t/sub"][step % 2]);
             let snapshots: Vec<String> =
-                b.state.snapshots_of(b.at(owner)).iter().map(|t| t.name.clone()).collect();
+                b.state.snapshots().of(b.at(owner)).iter().map(|t| t.name.clone()).collect();
             let snapshot = snapshots.get(rng.below(4) as usize);
             match (rng.below(9), b.state.resolve(&path).is_ok(), snapshot) {
                 (0, _, _) => drop(b.put(b.at(owner), QUOTA, (!rng.one_in(3)).then_some("1000000000"), false)),
@@ -347,15 +347,23 @@ fn usage_follows_random_changes_with_snapshots_and_the_trash() {
                 (5, true, _) => drop(b.tenant_moves(&path, &other)),
                 (_, true, _) => drop(b.remove_path(&path)),
             }
-            if b.state.own_property(b.at("/t"), QUOTA).is_some() {
+            if b.state.namespace().properties().own(b.at("/t"), QUOTA).is_some() {
                 let state = &b.state;
-                let live = state.data.inodes.iter().filter(|(file, _)| !state.is_frozen(*file));
-                let held = state.chunk_ids(ChunkId(0)).map(|chunk| state.files_of(chunk)).filter(|files| {
-                    files.iter().all(|file| state.is_frozen(*file))
-                        && files.iter().any(|file| state.is_tenants_snapshot(*file))
-                });
-                let held: u64 = held.map(|files| state.footprint(files[0]).bytes()).sum();
-                let expected = held + live.map(|(file, _)| state.footprint(file).bytes()).sum::<u64>();
+                let live = state
+                    .namespace()
+                    .inodes_from(ROOT)
+                    .filter(|(file, _)| !state.snapshots().is_frozen(*file));
+                let held =
+                    state.chunks().ids_after(ChunkId(0)).map(|chunk| state.chunks().files_of(chunk)).filter(
+                        |files| {
+                            files.iter().all(|file| state.snapshots().is_frozen(*file))
+                                && files.iter().any(|file| state.snapshots().is_tenants_snapshot(*file))
+                        },
+                    );
+                let held: u64 =
+                    held.map(|files| queries::footprint(state.namespace(), files[0]).bytes()).sum();
+                let expected = held
+                    + live.map(|(file, _)| queries::footprint(state.namespace(), file).bytes()).sum::<u64>();
                 assert_eq!(b.used("/t") * BLOCK, expected, "seed {seed}, step {step}");
                 largest = largest.max(held);
             }
@@ -378,7 +386,7 @@ fn a_quota_on_a_large_tree_is_counted_in_the_background_also_if_it_comes_and_goe
     b.put_file("/t/sub/new", BLOCK);
     b.set_at("/t", QUOTA, "4096");
     assert_eq!(used(&b, "/"), 50_011, "the quota above is right meanwhile");
-    b.state.advance_accounts();
+    b.state.quotas.advance(&mut b.state.namespace, &mut b.state.chunks, &b.state.leases, &b.state.snapshots);
     assert_eq!((b.used("/t"), b.used("/")), (50_011, 50_011));
 
     let (mut size, mut tries) = (TreeSize::new(Tree::Moved(parent)), 1);

@@ -1,7 +1,7 @@
 //! What the trash keeps, for how long, and for whom.
 
 use super::*;
-use crate::state::trash::Trashed;
+use crate::state::namespace::Trashed;
 use wire::NodeId;
 use wire::mds_api::{TrashPage, TrashRequest};
 use wire::property::TRASH;
@@ -19,8 +19,8 @@ pub(super) fn samples() -> [Op; 3] {
 pub(super) fn add_records(state: &mut State) {
     let (directory, name) = (FileId(7), "a name that is long".into());
     state
-        .data
-        .trash
+        .namespace
+        .trash_mut()
         .insert(FileId(6), Trashed { directory, name, removed_ms: 8, expires_ms: 9, used_bytes: 10 });
 }
 
@@ -57,8 +57,8 @@ fn the_trash_keeps_what_is_removed_below_its_directory_with_the_way_there_until_
     let top = b.make_closed(ROOT, "top", FileKind::Directory);
     let kept = b.make_closed(top, "kept", FileKind::Directory);
     let off = b.make_closed(kept, "off", FileKind::Directory);
-    b.state.put_property(kept, TRASH, Some("10"));
-    b.state.put_property(off, TRASH, Some("0"));
+    b.state.namespace.properties_mut().set(kept, TRASH, Some("10"));
+    b.state.namespace.properties_mut().set(off, TRASH, Some("0"));
     let files = [top, kept, off].map(|directory| b.make_closed(directory, "f", FileKind::File));
     let new = b.make_closed(kept, "new", FileKind::File);
     let (from_name, to_name) = ("new".into(), "f".into());
@@ -70,7 +70,7 @@ fn the_trash_keeps_what_is_removed_below_its_directory_with_the_way_there_until_
     [top, kept, off].into_iter().for_each(|directory| b.remove_name(directory, "f", false));
     assert_eq!(b.trash_paths(kept, ""), ["/f", "/f"]);
     assert!(b.trash_paths(off, "").is_empty());
-    let sees = |b: &Bench, root| b.state.is_visible(new, NodeId(1), root);
+    let sees = |b: &Bench, root| queries::is_visible(&b.state, new, NodeId(1), root);
     assert_eq!([top, kept, off].map(|root| sees(&b, root)), [true, true, false]);
 
     for (parent, name) in [(kept, "off"), (top, "kept"), (ROOT, "top")] {
@@ -92,16 +92,22 @@ fn the_trash_keeps_what_is_removed_below_its_directory_with_the_way_there_until_
 
     b.ask(ClientId(0), op(TrashOp::Purge(vec![top, kept, new])));
     b.ask(ClientId(0), op(TrashOp::Expire { until_ms: 10_004 }));
-    assert_eq!((b.state.file_count(), b.state.has_expired_trash(10_004)), (5, false));
-    assert!(b.state.has_expired_trash(10_005));
+    assert_eq!(
+        (b.state.namespace().file_count(), b.state.namespace().trash().has_expired(10_004)),
+        (5, false)
+    );
+    assert!(b.state.namespace().trash().has_expired(10_005));
     b.ask(ClientId(0), op(TrashOp::Expire { until_ms: 10_007 }));
-    assert_eq!((b.state.file_count(), b.state.resolve("/back").map(|attr| attr.links)), (2, Ok(1)));
+    assert_eq!(
+        (b.state.namespace().file_count(), b.state.resolve("/back").map(|attr| attr.links)),
+        (2, Ok(1))
+    );
 }
 
 #[test]
 fn a_large_trash_is_listed_and_expired_in_steps() {
     let mut b = Bench::new();
-    b.state.put_property(ROOT, TRASH, Some("1"));
+    b.state.namespace.properties_mut().set(ROOT, TRASH, Some("1"));
     for _ in 0..2100 {
         b.make_closed(ROOT, "d", FileKind::Directory);
         b.remove_name(ROOT, "d", true);
@@ -111,7 +117,7 @@ fn a_large_trash_is_listed_and_expired_in_steps() {
     assert_eq!((first.entries.len() + second.entries.len(), second.next), (2100, None));
     let left = [(); 2].map(|()| {
         b.ask(ClientId(0), op(TrashOp::Expire { until_ms: u64::MAX }));
-        b.state.file_count() - 1
+        b.state.namespace().file_count() - 1
     });
     assert_eq!(left, [52, 0]);
 }

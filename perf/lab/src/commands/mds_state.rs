@@ -277,7 +277,7 @@ pub fn main(args: Args) -> Result<(), String> {
         "start from it                     {start:8.1} s, {:.3} ms the longest piece",
         longest.as_secs_f64() * 1e3
     );
-    assert_eq!(state.chunk_count(), args.chunks);
+    assert_eq!(state.chunks().count(), args.chunks);
     if start > args.most_start_s {
         broken.push(format!("a start of {start:.1} s"));
     }

@@ -5,7 +5,7 @@ use super::plan::CHAOS;
 use crate::simulator::cluster::Cluster;
 use crate::simulator::disasters::{Disaster, OUTAGE};
 use mds::recovery::MetadataCopy;
-use mds::state::{Stage, State, Wish};
+use mds::state::{Stage, State, Wish, queries};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -27,15 +27,20 @@ fn of_fragment(kind: Kind, chunk: ChunkId, blocks: Range<u32>) -> Frame {
 
 /// The epoch of each chunk, unless a chunk or fragment is on its way.
 fn epochs_at_rest(state: &State) -> Option<Vec<(ChunkId, Epoch)>> {
-    let mut fragments = state.bases(ChunkId(0)).flat_map(|(_, record)| &record.fragments);
+    let mut fragments = state.chunks().coded().bases(ChunkId(0)).flat_map(|(_, record)| &record.fragments);
     let follows = |chunk: ChunkId| {
-        let Some(link) = state.base_link(chunk) else { return true };
-        let fitting = state.base(link.base).map(|record| [Wish::Unset, Wish::Coded(record.encoding())]);
-        link.stage == Stage::Coded && fitting.is_some_and(|fitting| fitting.contains(&state.wish(chunk)))
+        let Some(link) = state.chunks().coded().base_link(chunk) else { return true };
+        let fitting = state
+            .chunks()
+            .coded()
+            .base(link.base)
+            .map(|record| [Wish::Unset, Wish::Coded(record.encoding())]);
+        link.stage == Stage::Coded
+            && fitting.is_some_and(|fitting| fitting.contains(&queries::wish_of_chunk(state, chunk)))
     };
     let is_at_rest = fragments.all(|f| f.next.is_none() && !f.is_damaged && f.cs != CsId(0))
-        && state.chunk_ids(ChunkId(0)).all(follows);
-    is_at_rest.then(|| state.all_chunks().map(|view| (view.chunk, view.epoch)).collect())
+        && state.chunks().ids_after(ChunkId(0)).all(follows);
+    is_at_rest.then(|| queries::all_chunks(state).map(|view| (view.chunk, view.epoch)).collect())
 }
 
 impl Cluster {
@@ -43,8 +48,9 @@ impl Cluster {
         let Some(state) = self.newest_state().filter(|_| self.shape.encoding.is_some()) else {
             return String::new();
         };
-        let chunks = state.all_chunks().map(|view| {
-            let (wish, link) = (state.wish(view.chunk), state.base_link(view.chunk));
+        let chunks = queries::all_chunks(state).map(|view| {
+            let (wish, link) =
+                (queries::wish_of_chunk(state, view.chunk), state.chunks().coded().base_link(view.chunk));
             format!(
                 "\n  chunk {} of file {} epoch {} {:?} {wish:?} {link:?}",
                 view.chunk, view.file, view.epoch, view.replicas
@@ -52,7 +58,11 @@ impl Cluster {
         });
         chunks
             .chain(
-                state.bases(ChunkId(0)).map(|(id, record)| format!("\n  base {id} {:?}", record.fragments)),
+                state
+                    .chunks()
+                    .coded()
+                    .bases(ChunkId(0))
+                    .map(|(id, record)| format!("\n  base {id} {:?}", record.fragments)),
             )
             .collect()
     }
@@ -64,8 +74,8 @@ impl Cluster {
             let waits = |state: &State| {
                 let is_within =
                     |attr: FileAttr| u64::from(map.index) * u64::from(attr.chunk_bytes) < attr.size_bytes;
-                matches!(state.wish(map.chunk), Wish::Coded(_))
-                    && state.base_link(map.chunk).is_none()
+                matches!(queries::wish_of_chunk(state, map.chunk), Wish::Coded(_))
+                    && state.chunks().coded().base_link(map.chunk).is_none()
                     && state.attr(map.file).is_ok_and(is_within)
             };
             if let Some(primary) = map.grant.primary().filter(|_| self.newest_state().is_some_and(waits))
@@ -103,7 +113,8 @@ impl Cluster {
 
     /// Each complete base, with the address of each fragment whose server runs.
     fn placed_bases(&self) -> Vec<(Base, Vec<Option<SocketAddr>>)> {
-        let bases = self.newest_state().into_iter().flat_map(|state| state.bases(ChunkId(0)));
+        let bases =
+            self.newest_state().into_iter().flat_map(|state| state.chunks().coded().bases(ChunkId(0)));
         let placed = bases.filter_map(|(id, record)| {
             let base = record.base(id)?;
             let servers = record.fragments.iter().map(|f| self.cs.iter().position(|cs| cs.id == f.cs));

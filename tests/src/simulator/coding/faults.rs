@@ -5,6 +5,7 @@ use crate::simulator::plan::{Fault, Place, What};
 use crate::simulator::prober::{Probe, Prober};
 use engine::{CsShard, JobStep};
 use mds::MdsNode;
+use mds::state::queries;
 use shards::{Buf, Timestamp};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -121,7 +122,7 @@ impl Cluster {
     /// has no regard for fragments.
     pub(in crate::simulator) fn lose_servers(&mut self, first: usize, count: usize) {
         let Some(state) = self.newest_state() else { return };
-        let mut sets: Vec<Vec<_>> = state.all_chunks().map(|view| view.in_sync().collect()).collect();
+        let mut sets: Vec<Vec<_>> = queries::all_chunks(state).map(|view| view.in_sync().collect()).collect();
         for n in (first..self.cs.len()).chain(0..first) {
             let id = self.cs[n].id;
             if self.lost.len() < count && !sets.iter().any(|set| set[..] == [id]) {
@@ -137,8 +138,8 @@ impl Cluster {
         let mut rng = self.world.rng().fork();
         let Some(state) = self.newest_state() else { return };
         let mut probes = Vec::new();
-        for fragment in state.fragments_on(self.cs[server].id) {
-            let base = state.base_with(fragment).and_then(|(id, record, _)| record.base(id));
+        for fragment in state.chunks().coded().fragments_on(self.cs[server].id) {
+            let base = state.chunks().coded().base_with(fragment).and_then(|(id, record, _)| record.base(id));
             let Some((base, addr)) = base.zip(self.address_of(server, fragment)) else { continue };
             let end = u64::from(base.geometry.table().end);
             let first = if rng.one_in(2) { 0 } else { rng.below(end) };

@@ -112,8 +112,15 @@ impl Cluster {
         else {
             return;
         };
-        let is_shared = state.bases(ChunkId(0)).any(|(base, _)| state.users_of(base).nth(1).is_some());
-        let is_outgrown = state.chunk_ids(ChunkId(0)).any(|chunk| state.outgrown(chunk).times > 0);
+        let is_shared = state
+            .chunks()
+            .coded()
+            .bases(ChunkId(0))
+            .any(|(base, _)| state.chunks().coded().users_of(base).nth(1).is_some());
+        let is_outgrown = state
+            .chunks()
+            .ids_after(ChunkId(0))
+            .any(|chunk| state.chunks().coded().outgrown(chunk).times > 0);
         if is_shared {
             self.coded.counts.insert("runs with a shared base", 1);
         }

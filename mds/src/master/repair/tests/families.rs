@@ -1,6 +1,7 @@
 //! Repair, removal and rebalancing of chunks that were forked from one another.
 
 use super::*;
+use crate::state::queries;
 use wire::mds_api::ReleasedLease;
 use wire::{FeatureLevel, Sequence};
 
@@ -32,8 +33,8 @@ impl Bench {
             }
             for first in 0..CHUNKS as u32 {
                 b.ask(Op::Allocate { file, lease, first, count: 1, placements: Vec::new() });
-                let to = b.state.forks().next().expect("a fork has begun");
-                for cs in b.state.fork(to).unwrap().1 {
+                let to = b.state.chunks().forks().ids().next().expect("a fork has begun");
+                for cs in b.state.chunks().forks().progress(to).unwrap().1 {
                     b.apply(Command::internal(1, Internal::Forked { cs, to, sequence: Some(Sequence(1)) }));
                 }
             }
@@ -49,8 +50,8 @@ impl Bench {
             self.turn();
             for view in self.views() {
                 let Some(learner) = view.with_role(Role::Learner).next() else { continue };
-                let lenders = self.state.lenders(view.chunk, view.primary().unwrap(), learner);
-                let [mut before, _] = self.state.relatives(view.chunk);
+                let lenders = queries::lenders(&self.state, view.chunk, view.primary().unwrap(), learner);
+                let [mut before, _] = self.state.chunks().families().relatives(view.chunk);
                 let has_lender = before.next().is_some_and(|original| lenders.contains(&original));
                 alone += usize::from(seen.insert((view.chunk, learner)) && !has_lender);
             }
@@ -83,7 +84,7 @@ fn a_primary_that_is_removed_keeps_each_chunk_until_the_next_one_is_copied() {
     let (mut b, cs) = Bench::with_families(8, false);
     b.drain(cs[0], true);
     b.repair.scan_anew(&b.state);
-    assert_eq!(b.copy_until(|b| b.state.replica_count(cs[0]) == 0), CHUNKS);
+    assert_eq!(b.copy_until(|b| b.state.chunks().replica_count(cs[0]) == 0), CHUNKS);
     assert!(b.is_whole() && b.families_are_together());
 }
 
@@ -91,7 +92,7 @@ fn a_primary_that_is_removed_keeps_each_chunk_until_the_next_one_is_copied() {
 fn rebalancing_moves_whole_families() {
     let (mut b, cs) = Bench::with_families(6, false);
     (b.balance_margin, b.replica_bytes) = (0.05, Some(GB));
-    let alone = b.copy_until(|b| cs.iter().all(|cs| b.state.replica_count(*cs) >= 18));
+    let alone = b.copy_until(|b| cs.iter().all(|cs| b.state.chunks().replica_count(*cs) >= 18));
     let alone = alone + b.copy_until(|b| b.now.since(Timestamp(0)) > Duration::from_secs(30));
     assert!(b.is_whole() && b.families_are_together());
     assert_eq!(b.copies(), (alone * (SNAPSHOTS + 1)) as u64);
@@ -114,7 +115,7 @@ fn a_removal_that_begins_amid_the_move_of_a_family_ends() {
     (b.balance_margin, b.replica_bytes) = (0.05, Some(GB));
     b.copy_until(|b| b.views().iter().any(|view| view.in_sync().count() > 3));
     b.drain(cs[0], true);
-    b.run_until(500, |b| b.state.replica_count(cs[0]) == 0);
+    b.run_until(500, |b| b.state.chunks().replica_count(cs[0]) == 0);
 }
 
 #[test]

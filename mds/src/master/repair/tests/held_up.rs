@@ -1,6 +1,7 @@
 //! Chunks whose last in-sync replica can't read a block that every copy needs.
 
 use super::*;
+use crate::state::queries;
 
 /// Five servers. The first alone is in sync; the second left the set before the third, and both have missed writes.
 fn with_two_stale_replicas() -> (Bench, Vec<CsId>) {
@@ -28,7 +29,7 @@ fn learner_when_allowed(b: &mut Bench) -> Result<CsId, String> {
         let view = b.views().remove(0);
         let Some(learner) = view.with_role(Role::Learner).next() else { continue };
         let live = |cs| b.registry.liveness(cs, b.now, OFFLINE_AFTER);
-        let verdict = b.state.may_give_up(view.primary().unwrap(), view.chunk, view.epoch, &live);
+        let verdict = queries::may_give_up(&b.state, view.primary().unwrap(), view.chunk, view.epoch, &live);
         b.repair.may_give_up(view.chunk, view.epoch, verdict.is_ok(), &b.state);
         match verdict {
             Ok(()) => return Ok(learner),

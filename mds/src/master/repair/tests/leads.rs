@@ -18,7 +18,7 @@ impl Bench {
     }
 
     fn put_beside_writer(&mut self, cs: CsId, tier: u8) {
-        let host_id = self.state.cs(cs).unwrap().host_id;
+        let host_id = self.state.cluster().cs(cs).unwrap().host_id;
         let op =
             Internal::RegisterCs { cs, host_id, host: "h".into(), location: String::new(), tier, shards: 1 };
         self.apply(Command::internal(1, op));

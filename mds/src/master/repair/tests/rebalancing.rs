@@ -20,7 +20,7 @@ impl Bench {
     }
 
     fn placed_file(&mut self, name: &str, chunks: usize) -> FileId {
-        let policy = self.state.root_policy();
+        let policy = self.state.namespace().root_policy();
         let places: Vec<Vec<CsId>> = self.with_world(|_, world, random| {
             (0..chunks).map(|_| world.pool.place(&policy, (3, 3), &[], &|_| true, random).unwrap()).collect()
         });
@@ -32,7 +32,7 @@ impl Bench {
     }
 
     pub(super) fn close(&mut self, file: FileId) {
-        let lease = self.state.leases_of_file(file)[0].id;
+        let lease = self.state.namespace().leases_of_file(file)[0].id;
         let lease = ReleasedLease { size_bytes: Some(GB), ..ReleasedLease::unchanged(file, lease) };
         self.as_client(Op::Release { leases: vec![lease] });
     }
@@ -40,7 +40,7 @@ impl Bench {
     pub(super) fn template(&mut self, chunks: usize) -> FileId {
         let file = self.placed_file("template", chunks);
         self.close(file);
-        assert_eq!(self.state.chunk_count_of(file), chunks as u64);
+        assert_eq!(self.state.namespace().chunk_count_of(file), chunks as u64);
         file
     }
 
@@ -50,11 +50,11 @@ impl Bench {
         let Reply::Wire(MdsReply::Attr(attr)) = self.ask(clone) else { panic!("no clone") };
         let file = attr.file;
         self.as_client(Op::Open { file, mode: wire::mds_api::LeaseMode::Write, reclaim: LeaseId(0) });
-        let lease = self.state.leases_of_file(file)[0].id;
-        for first in 0..self.state.chunk_count_of(file) as u32 {
+        let lease = self.state.namespace().leases_of_file(file)[0].id;
+        for first in 0..self.state.namespace().chunk_count_of(file) as u32 {
             self.ask(Op::Allocate { file, lease, first, count: 1, placements: Vec::new() });
-            let to = self.state.forks().next().expect("a fork has begun");
-            for cs in self.state.fork(to).unwrap().1 {
+            let to = self.state.chunks().forks().ids().next().expect("a fork has begun");
+            for cs in self.state.chunks().forks().progress(to).unwrap().1 {
                 self.apply(Command::internal(1, Internal::Forked { cs, to, sequence: Some(Sequence(1)) }));
             }
         }
@@ -85,17 +85,17 @@ impl Bench {
         let sets = self.sets();
         let partners =
             |cs| sets.iter().filter(|set| set.contains(&cs)).flatten().collect::<SortedSet<_>>().len();
-        self.state.cs_list().map(|(cs, _)| partners(cs).saturating_sub(1)).max().unwrap()
+        self.state.cluster().cs_list().map(|(cs, _)| partners(cs).saturating_sub(1)).max().unwrap()
     }
 
     fn most_replicas(&self) -> u64 {
-        self.state.cs_list().map(|(cs, _)| self.state.replica_count(cs)).max().unwrap()
+        self.state.cluster().cs_list().map(|(cs, _)| self.state.chunks().replica_count(cs)).max().unwrap()
     }
 
     fn most_led(&self) -> usize {
         let views = self.views();
         let led = |cs| views.iter().filter(|view| view.primary() == Some(cs)).count();
-        self.state.cs_list().map(|(cs, _)| led(cs)).max().unwrap()
+        self.state.cluster().cs_list().map(|(cs, _)| led(cs)).max().unwrap()
     }
 }
 
@@ -112,10 +112,10 @@ fn old_data_converges_on_copysets_and_is_rebuilt_from_many() {
     assert!(b.copies() <= 2 * 2000, "{} copies: one replica of each can stay", b.copies());
     assert!(b.most_to.values().all(|most| *most <= b.limits.moves), "at the rebalancer's pace");
 
-    let (held, before) = (b.state.replica_count(cs[7]), b.copies());
+    let (held, before) = (b.state.chunks().replica_count(cs[7]), b.copies());
     b.most_from.clear();
     b.disconnect(cs[7]);
-    b.run_until(3000, |b| b.state.replica_count(cs[7]) == 0);
+    b.run_until(3000, |b| b.state.chunks().replica_count(cs[7]) == 0);
     assert!(b.most_from.len() >= 8, "{:?}", b.most_from);
     b.settle();
     println!("{} copies for {held} lost replicas", b.copies() - before);
@@ -248,14 +248,14 @@ fn a_writer_waits_for_the_only_server_with_room_until_that_is_offline() {
 fn clones_spread_while_another_host_is_in_maintenance_and_a_server_is_drained() {
     let (mut b, cs) = Bench::of_today(24, 1);
     let template = b.template(1);
-    let others: Vec<CsId> = cs.into_iter().filter(|cs| b.state.replica_count(*cs) == 0).collect();
+    let others: Vec<CsId> = cs.into_iter().filter(|cs| b.state.chunks().replica_count(*cs) == 0).collect();
     let host = Maintenance { host: "h".into(), cs: vec![others[0]], mds: Vec::new(), until_ms: 9 };
     b.apply(Command::internal(1, Internal::StartMaintenance(Box::new(host))));
     b.drain(others[1], true);
     (0..200).for_each(|_| _ = b.guest(template));
     b.settle();
     assert!(b.most_replicas() <= 2 * 25, "{}", b.most_replicas());
-    assert_eq!(b.state.replica_count(others[0]) + b.state.replica_count(others[1]), 0);
+    assert_eq!(b.state.chunks().replica_count(others[0]) + b.state.chunks().replica_count(others[1]), 0);
 }
 
 #[test]
@@ -297,5 +297,5 @@ fn a_removal_does_not_wait_for_slow_moves_of_the_rebalancer() {
     b.turn();
     b.fill_turns = 2;
     b.drain(leaver, true);
-    b.run_until(100, |b| b.state.replica_count(leaver) == 0);
+    b.run_until(100, |b| b.state.chunks().replica_count(leaver) == 0);
 }

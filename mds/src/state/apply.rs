@@ -1,0 +1,343 @@
+//! Applies log entries: runs each request once, and hands the function of an entry the parts that it uses.
+//!
+//! Invariant: a repeated request of a session gets the remembered answer and is not executed again.
+
+use super::State;
+use super::answer::{Effect, Outcome, Refusal, Reply};
+use super::command::{Command, Internal, Op};
+use crate::state::cluster::MdsRecord;
+use crate::state::format::stored::Stored;
+use crate::state::leases::Answer;
+use crate::state::ops::{Committed, NewFile, Rebirth, nanoseconds, parse_attribute};
+use crate::state::{ops, queries};
+use wire::mds_api::MdsReply;
+use wire::{ClientId, ClusterId, FeatureLevel, MdsId};
+
+/// Deferred sharers that are entered after each command, for which a writer may wait, and at each tick.
+const SHARERS_PER_COMMAND: u64 = 256;
+const SHARERS_PER_TICK: u64 = 16_384;
+
+impl State {
+    pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
+        self.applied = index;
+        let mut effects = Vec::new();
+        let reply = match command {
+            Command::Client { client, request, time_ms, op } => {
+                self.client_command(*client, *request, *time_ms, op, &mut effects)
+            }
+            Command::Internal { time_ms, op } => {
+                self.internal(*time_ms, op, &mut effects).unwrap_or_else(Reply::from)
+            }
+        };
+        self.recoveries.set_waiting_chunks(self.chunks.waiting_count());
+        self.chunks.enter_sharers(SHARERS_PER_COMMAND);
+        self.quotas.update(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
+        Outcome { reply, effects }
+    }
+
+    /// Works off some of what large commands have left. Every server calls it at each tick; it changes no answer of the log.
+    pub fn advance_backlogs(&mut self) {
+        self.chunks.enter_sharers(SHARERS_PER_TICK);
+        self.quotas.advance(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
+    }
+
+    /// Turns a copy of the state into that of a cluster with one metadata server, whose chunks all wait. `committed`: the
+    /// state before the log entries that are not known to be committed. Returns the server's number.
+    pub fn recover(&mut self, index: u64, rebirth: &Rebirth, committed: &State) -> MdsId {
+        self.applied = index;
+        let committed = Committed {
+            next_file: committed.namespace.next_id(),
+            next_lease: committed.leases.next_id(),
+            chunks: &committed.chunks,
+        };
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
+        let me = ops::begin_recovery(
+            namespace, chunks, leases, snapshots, cluster, recoveries, rebirth, &committed,
+        );
+        self.quotas.update(namespace, chunks, leases, snapshots);
+        me
+    }
+
+    /// Runs a request once; a repetition gets the first answer.
+    fn client_command(
+        &mut self,
+        client: ClientId,
+        request: u64,
+        now: u64,
+        op: &Op,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        let is_of_tool = client == ClientId(0);
+        let is_remembered =
+            if is_of_tool { queries::remembers_answer_to(self, request) } else { request != 0 };
+        if !is_remembered {
+            return self.run(client, now, op, effects).unwrap_or_else(Reply::from);
+        }
+        if let Some(reply) = self.earlier_answer(client, request, op) {
+            return reply;
+        }
+        let reply = self.run(client, now, op, effects).unwrap_or_else(Reply::from);
+        if effects.last() == Some(&Effect::RollbackBegun) {
+            self.snapshots.note_rollback_request(client, request);
+        }
+        match (&reply, is_of_tool) {
+            (Reply::Sets(_), _) | (Reply::Maps(_) | Reply::Wire(MdsReply::Failed { .. }), true) => {}
+            (Reply::Wire(reply), true) => {
+                self.leases.tool_answers_mut().insert(self.applied, request, Answer::of(reply))
+            }
+            (Reply::Wire(reply), false) => self.leases.remember_answer(client, request, Answer::of(reply)),
+            (Reply::Maps(_), false) => self.leases.remember_answer(client, request, Answer::Maps),
+        }
+        reply
+    }
+
+    /// The reply to a request that must not run: it has run before, or its session has ended.
+    fn earlier_answer(&self, client: ClientId, request: u64, op: &Op) -> Option<Reply> {
+        if client == ClientId(0) {
+            return self.leases.tool_answers().answer_to(request).map(Reply::Wire);
+        }
+        if let Err(refusal) = self.leases.check_session(client) {
+            return Some(refusal.into());
+        }
+        Some(match (self.leases.remembered_answer(client, request)?, op) {
+            (Answer::Wire(reply), _) => Reply::Wire(reply.clone().load()),
+            // The sets may have changed since, and a fork may have replaced a shared chunk: what the file has now answers
+            // the request as well.
+            (Answer::Maps, Op::Allocate { file, first, count, .. }) => {
+                self.map(*file, *first, *count).map_or_else(Reply::from, Reply::Maps)
+            }
+            (Answer::Maps, _) => Reply::Maps(Vec::new()),
+        })
+    }
+
+    pub(super) fn run(
+        &mut self,
+        client: ClientId,
+        now_ms: u64,
+        op: &Op,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Reply, Refusal> {
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
+        let now = nanoseconds(now_ms);
+        ops::check_allowed(namespace, leases, client, op)?;
+        let reply = match op {
+            Op::OpenSession { host, mount_point, nonce } => {
+                Ok(ops::session_reply(cluster, leases.open_session(host, mount_point, *nonce)))
+            }
+            Op::CloseSession => {
+                ops::end_session(namespace, chunks, leases, snapshots, cluster, client, false, effects);
+                Ok(MdsReply::Done)
+            }
+            Op::Adopt { keep } => {
+                ops::adopt(namespace, chunks, leases, snapshots, cluster, client, keep, effects)
+            }
+            Op::Open { file, mode, reclaim } => {
+                ops::open_file(namespace, leases, recoveries, client, *file, *mode, *reclaim)
+            }
+            Op::Release { leases: released } => ops::release_leases(
+                namespace, chunks, leases, snapshots, cluster, recoveries, client, released, effects,
+            ),
+            Op::Extend { file, lease, size_bytes, mtime_ns } => {
+                ops::extend_file(namespace, leases, client, *file, *lease, *size_bytes, *mtime_ns)
+            }
+            Op::Settle { lease } => ops::settle(namespace, leases, client, lease),
+            Op::Share { file, lease, lock } => leases.share(namespace, client, *file, *lease, *lock),
+            Op::Revoke { file } => ops::revoke(namespace, leases, *file, effects),
+            Op::Locks(op) => ops::lock_op(namespace, chunks, leases, snapshots, cluster, client, op, effects),
+            Op::Owner(op) => {
+                ops::owner_op(namespace, chunks, leases, snapshots, cluster, recoveries, client, op, effects)
+            }
+
+            &Op::Create {
+                parent,
+                ref name,
+                kind,
+                mode,
+                uid,
+                gid,
+                ref symlink_target,
+                exclusive,
+                open,
+                ref first,
+            } => {
+                let new =
+                    NewFile { parent, name, kind, mode, uid, gid, symlink_target, exclusive, open, first };
+                ops::create_file(namespace, chunks, leases, snapshots, cluster, client, new, now, effects)
+            }
+            Op::Unlink { parent, name, directory } => ops::unlink(
+                namespace, chunks, leases, snapshots, cluster, *parent, name, *directory, now, effects,
+            ),
+            Op::Rename { .. } => {
+                ops::rename_op(namespace, chunks, leases, snapshots, cluster, op, now, effects)
+            }
+            Op::Clone { file, parent, name } => {
+                ops::clone_file(namespace, chunks, leases, *file, *parent, name, now, effects)
+                    .map(MdsReply::Attr)
+            }
+            Op::SetAttr { file, change } => ops::set_attr(
+                namespace, chunks, leases, snapshots, cluster, client, *file, change, now, effects,
+            ),
+            Op::SetXattr { file, name, value, create_only, replace_only } => {
+                ops::set_xattr(namespace, *file, name, value, *create_only, *replace_only, now)
+            }
+            Op::RemoveXattr { file, name } => ops::remove_xattr(namespace, *file, name, now),
+            Op::Rewrap(records) => ops::rewrap(namespace, records),
+            Op::Delegate { directory, replicas } => ops::delegate(
+                namespace, chunks, leases, snapshots, cluster, client, *directory, replicas, effects,
+            ),
+            Op::Enter { directory, changes, times_ns } => ops::enter_changes(
+                namespace, chunks, leases, snapshots, cluster, client, *directory, changes, *times_ns, now,
+                effects,
+            ),
+            Op::Posix(change) => {
+                ops::posix_op(namespace, chunks, leases, snapshots, cluster, client, now, change, effects)
+            }
+            Op::Tenant(op) => {
+                ops::tenant_op(namespace, chunks, leases, snapshots, cluster, client, now, op, effects)
+            }
+            Op::Trash(op) => {
+                ops::trash_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
+            }
+            Op::Frozen(op) => {
+                ops::frozen_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
+            }
+            Op::Mirror(op) => {
+                ops::mirror_op(namespace, chunks, leases, snapshots, cluster, client, now_ms, op, effects)
+            }
+            Op::Allocate { file, lease, first, count, placements } => {
+                let newest = chunks.newest();
+                let views = ops::allocate(
+                    namespace, chunks, leases, snapshots, cluster, client, *file, *lease, *first, *count,
+                    placements, effects,
+                )?;
+                let new = views.iter().filter(|view| view.chunk > newest);
+                effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
+                return Ok(Reply::Maps(views));
+            }
+
+            Op::SetProperty(set) => ops::set_property(namespace, set, effects),
+            Op::SetPolicy { file, name, value, recursive } => ops::set_policy(
+                namespace,
+                chunks,
+                snapshots,
+                *file,
+                parse_attribute(name, value)?,
+                *recursive,
+                effects,
+            ),
+            Op::SetPolicyBelow { name, value, directories, after } => Ok(ops::set_policy_below(
+                namespace,
+                chunks,
+                snapshots,
+                parse_attribute(name, value)?,
+                directories,
+                after,
+                effects,
+            )),
+            Op::NewCs { nonce, host } => cluster.new_cs(*nonce, host).map(|cs| MdsReply::NewCs { cs }),
+            Op::AddMds { addr, raft_addr } => cluster.add_mds(now_ms, *addr, *raft_addr, effects),
+            Op::RemoveMds { id } => cluster.remove_mds(now_ms, *id, effects),
+            Op::SetConfig { key, value } => cluster.set_config(now_ms, key, value, effects),
+            Op::LoadLicense { license, renew } => cluster.load_license(now_ms, license, *renew, effects),
+            Op::AddNode(new) => ops::add_node(cluster, now_ms, new, effects)
+                .and_then(|node| ops::admitted(cluster, node, new)),
+            Op::SetPassword(digest) => ops::change_password(cluster, now_ms, digest, effects),
+            Op::ChangeKey(step) => ops::change_cluster_key(cluster, now_ms, step, effects),
+            Op::TakeOut { node } => ops::take_out_node(cluster, now_ms, *node, effects),
+            Op::Rights(op) => {
+                ops::rights_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
+            }
+            Op::Admin(op) => return self.internal(now_ms, op, effects),
+        }?;
+        ops::confine_leases(namespace, chunks, leases, snapshots, cluster, op, &reply, effects);
+        Ok(Reply::Wire(reply))
+    }
+
+    fn internal(&mut self, now: u64, op: &Internal, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
+        match op {
+            Internal::Noop => {}
+            Internal::ChangeSets { changes } => {
+                let outcomes = changes
+                    .iter()
+                    .map(|change| ops::change_set(namespace, chunks, snapshots, cluster, change, effects));
+                return Ok(Reply::Sets(outcomes.collect()));
+            }
+            Internal::Forked { cs, to, sequence } => {
+                ops::forked(namespace, chunks, snapshots, cluster, *cs, *to, *sequence, effects)
+            }
+            Internal::Deleted { cs, chunks: ids } => chunks.deletions_mut().remove(*cs, ids),
+            Internal::DeleteStrays { cs, chunks: ids } => {
+                ops::delete_strays(chunks, cluster, *cs, ids, effects)
+            }
+            Internal::BlocksGone { cs, chunk, first_block, blocks } => ops::lose_blocks(
+                namespace,
+                chunks,
+                snapshots,
+                cluster,
+                now,
+                *cs,
+                *chunk,
+                *first_block,
+                *blocks,
+                effects,
+            ),
+            Internal::StillLost { chunk, epoch, lost } => {
+                ops::replace_lost(chunks, cluster, now, *chunk, *epoch, lost, effects)
+            }
+            Internal::Coding(op) => ops::coding_op(namespace, chunks, snapshots, cluster, op, effects),
+            Internal::Salvage(op) => {
+                ops::salvage_op(namespace, chunks, leases, snapshots, cluster, now, op, effects)?
+            }
+            Internal::Recovery(step) => ops::recovery_step(
+                namespace, chunks, leases, snapshots, cluster, recoveries, now, step, effects,
+            )?,
+
+            Internal::EndRevoked { leases: ids } => {
+                ops::end_revoked(namespace, chunks, leases, snapshots, cluster, ids, effects)
+            }
+            Internal::ExpireClients { clients } => {
+                for client in clients {
+                    ops::end_session(namespace, chunks, leases, snapshots, cluster, *client, true, effects);
+                }
+            }
+            Internal::SetExports { export, started, stopped } => {
+                ops::set_exports(namespace, export, started, stopped)
+            }
+
+            Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
+                cluster.register_cs(*cs, *host_id, host, location, *tier, *shards)?
+            }
+            Internal::DrainCs { cs, draining } => {
+                ops::drain_cs(chunks, cluster, now, *cs, *draining, effects)?
+            }
+            Internal::DropCs { cs, force } => {
+                ops::drop_cs(namespace, chunks, snapshots, cluster, recoveries, now, *cs, *force, effects)?
+            }
+            Internal::SetDrives { cs, drives } => cluster.drives_mut().set(*cs, (**drives).clone()),
+            Internal::JournalsAt { journals } => cluster.note_journals(journals),
+            Internal::Stamped { cs } => cluster.note_stamped(cs),
+            &Internal::SetMds { id, addr, raft_addr } => cluster.set_mds(id, MdsRecord { addr, raft_addr }),
+            Internal::StartMaintenance(host) => cluster.start_maintenance(now, host, effects),
+            Internal::EndMaintenance { host, until_ms } => {
+                cluster.end_maintenance(now, host, *until_ms, effects)
+            }
+            Internal::Found(foundation) => cluster.nodes_mut().found(now, foundation),
+            Internal::Renewed { generation, nodes } => cluster.nodes_mut().note_renewed(*generation, nodes),
+            Internal::BelievedTimeout { timeout_ms } => cluster.set_believed_timeout(*timeout_ms),
+            Internal::RaiseLevel { level, id } => ops::raise_level(
+                namespace,
+                chunks,
+                cluster,
+                now,
+                FeatureLevel(*level),
+                ClusterId(*id),
+                effects,
+            ),
+            Internal::Event { system, severity, message } => {
+                cluster.log(now, system, *severity, message.clone(), effects)
+            }
+        }
+        Ok(Reply::Wire(MdsReply::Done))
+    }
+}

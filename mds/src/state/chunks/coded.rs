@@ -1,0 +1,266 @@
+//! The tables of erasure coding: the bases with their fragments, and the chunks that use each.
+//!
+//! Invariants:
+//! - a base exists exactly while a chunk is linked to it;
+//! - the indexes and totals follow from the rows, which change only through [`Coded::put_base`] and [`Coded::put_link`].
+
+use super::bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Stage};
+use super::record::ChunkRecord;
+use crate::state::format::{Block, Order, ROWS, Sections, of_map};
+use crate::state::table::Table;
+use crate::state::verify::{ROW_HAS_CHUNK, Report, require};
+use base::cow::{CowMap, CowSet};
+use rkyv::{Archive, Deserialize, Serialize};
+use shards::sorted::SortedMap;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ChunkId, CsId};
+
+/// Sums over all complete bases.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Totals {
+    pub bases: u64,
+    pub fragments: u64,
+    pub data_extents: u64,
+    pub stored_extents: u64,
+}
+
+impl Totals {
+    fn change(&mut self, record: &BaseRecord, by: fn(u64, u64) -> u64) {
+        if let Some(sealed) = &record.sealed {
+            self.bases = by(self.bases, 1);
+            self.fragments = by(self.fragments, record.fragments.len() as u64);
+            self.data_extents = by(self.data_extents, sealed.data_extents.into());
+            self.stored_extents = by(self.stored_extents, sealed.stored_extents.into());
+        }
+    }
+}
+
+/// Rows of a raft snapshot.
+#[derive(Archive, Serialize, Deserialize)]
+pub(in crate::state) enum CodedRows {
+    Bases(Vec<(ChunkId, BaseRecord)>),
+    Links(Vec<(ChunkId, Link)>),
+    Outgrown(Vec<(ChunkId, Outgrown)>),
+}
+
+#[derive(Clone, Default)]
+pub struct Coded {
+    /// By the id of the first fragment.
+    bases: CowMap<ChunkId, BaseRecord>,
+    links: CowMap<ChunkId, Link>,
+    outgrown: CowMap<ChunkId, Outgrown>,
+    /// Base and chunk.
+    users: CowSet<(ChunkId, ChunkId)>,
+    copies: CowSet<(CsId, ChunkId)>,
+    copy_counts: SortedMap<CsId, u64>,
+    totals: Totals,
+}
+
+impl Coded {
+    pub fn base_link(&self, chunk: ChunkId) -> Option<Link> {
+        self.links.get(&chunk).copied()
+    }
+
+    pub fn has_links(&self) -> bool {
+        !self.links.is_empty()
+    }
+
+    pub fn base(&self, id: ChunkId) -> Option<&BaseRecord> {
+        self.bases.get(&id)
+    }
+
+    /// The base that a chunk may be read from.
+    pub fn base_of(&self, chunk: ChunkId) -> Option<(ChunkId, &BaseRecord)> {
+        let link = self.base_link(chunk).filter(|link| link.stage != Stage::Sealing)?;
+        Some((link.base, self.base(link.base)?))
+    }
+
+    /// The bases above `after`, in order.
+    pub fn bases(&self, after: ChunkId) -> impl Iterator<Item = (ChunkId, &BaseRecord)> {
+        self.bases.range(ChunkId(after.0.saturating_add(1))..).map(|(id, record)| (*id, record))
+    }
+
+    /// The base that has a fragment, and the number of the fragment there.
+    pub fn base_with(&self, fragment: ChunkId) -> Option<(ChunkId, &BaseRecord, usize)> {
+        let (id, record) = self.bases.get_prev(&fragment)?;
+        let nth = fragment.0 - id.0;
+        (nth < record.fragments.len() as u64).then_some((*id, record, nth as usize))
+    }
+
+    /// With those that are being rebuilt there, in order.
+    pub fn fragments_on(&self, cs: CsId) -> impl DoubleEndedIterator<Item = ChunkId> {
+        self.fragments_behind(cs, ChunkId(0))
+    }
+
+    pub fn fragments_behind(&self, cs: CsId, after: ChunkId) -> impl DoubleEndedIterator<Item = ChunkId> {
+        let copies = self.copies.range((cs, ChunkId(after.0 + 1))..=(cs, ChunkId(u64::MAX)));
+        copies.map(|(_, fragment)| *fragment)
+    }
+
+    pub fn fragment_count(&self, cs: CsId) -> u64 {
+        self.copy_counts.get(&cs).copied().unwrap_or(0)
+    }
+
+    pub(in crate::state) fn has_fragment(&self, cs: CsId, fragment: ChunkId) -> bool {
+        self.copies.contains(&(cs, fragment))
+    }
+
+    pub fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    pub fn outgrown(&self, chunk: ChunkId) -> Outgrown {
+        self.outgrown.get(&chunk).copied().unwrap_or_default()
+    }
+
+    /// Whether a complete base could not be decoded from the fragments that count, without this one on this server.
+    pub fn is_needed(&self, cs: CsId, fragment: ChunkId, counts: &dyn Fn(&Fragment) -> bool) -> bool {
+        self.base_with(fragment).is_some_and(|(_, record, nth)| {
+            let is_other = |fragment: &Fragment| ![cs, NO_SERVER].contains(&fragment.cs) && counts(fragment);
+            record.sealed.is_some() && record.fragments[nth].cs == cs && record.spare(is_other) < 0
+        })
+    }
+
+    /// The chunks of a recovered cluster whose base is unknown, or has too few known fragments.
+    pub fn chunks_without_base(&self) -> impl Iterator<Item = ChunkId> {
+        let lacks_fragments = |(_, record): &(ChunkId, &BaseRecord)| record.spare(|f| f.cs != NO_SERVER) < 0;
+        let lacking = self.bases(ChunkId(0)).filter(lacks_fragments).map(|(base, _)| base);
+        [ChunkId(0)].into_iter().chain(lacking).flat_map(|base| self.users_of(base))
+    }
+
+    /// Deleting a chunk takes as long as deleting so many that are not coded.
+    pub(in crate::state) fn deletion_weight(&self, chunk: ChunkId) -> usize {
+        let base = self.base_link(chunk).and_then(|link| self.base(link.base));
+        1 + base.map_or(0, |base| base.fragments.len())
+    }
+
+    pub(super) fn load(&mut self, rows: CodedRows) {
+        match rows {
+            CodedRows::Bases(rows) => {
+                rows.into_iter().for_each(|(id, record)| _ = self.put_base(id, Some(record)))
+            }
+            CodedRows::Links(rows) => {
+                rows.into_iter().for_each(|(chunk, link)| _ = self.put_link(chunk, Some(link)))
+            }
+            CodedRows::Outgrown(rows) => self.outgrown.extend(rows),
+        }
+    }
+
+    /// Returns the copies of fragments that the base no longer has.
+    pub(in crate::state) fn put_base(
+        &mut self,
+        id: ChunkId,
+        record: Option<BaseRecord>,
+    ) -> Vec<(CsId, ChunkId)> {
+        let mut left = Vec::new();
+        if let Some(old) = self.bases.remove(&id) {
+            self.totals.change(&old, u64::strict_sub);
+            left.extend(old.copies(id));
+        }
+        for copy in &left {
+            self.copies.remove(copy);
+            *self.copy_counts.entry(copy.0).or_default() -= 1;
+        }
+        if let Some(record) = record {
+            self.totals.change(&record, u64::strict_add);
+            for copy in record.copies(id) {
+                assert!(self.copies.insert(copy).is_none(), "fragment {} moves to its own server", copy.1);
+                *self.copy_counts.entry(copy.0).or_default() += 1;
+            }
+            self.bases.insert(id, record);
+        }
+        left.retain(|copy| !self.copies.contains(copy));
+        left
+    }
+
+    /// Returns the base that has lost its last user.
+    pub(in crate::state) fn put_link(&mut self, chunk: ChunkId, link: Option<Link>) -> Option<ChunkId> {
+        let old = self.links.remove(&chunk).inspect(|old| _ = self.users.remove(&(old.base, chunk)));
+        if let Some(link) = link {
+            self.users.insert((link.base, chunk));
+            self.links.insert(chunk, link);
+        }
+        old.map(|old| old.base).filter(|base| self.users_of(*base).next().is_none())
+    }
+
+    pub fn users_of(&self, base: ChunkId) -> impl Iterator<Item = ChunkId> {
+        self.users.range((base, ChunkId(0))..=(base, ChunkId(u64::MAX))).map(|(_, chunk)| *chunk)
+    }
+
+    /// A fork has the header of its original.
+    pub(super) fn inherit_base(&mut self, from: ChunkId, fork: ChunkId) {
+        self.put_link(fork, self.base_link(from).filter(|link| link.stage != Stage::Sealing));
+        if let Some(outgrown) = self.outgrown.get(&from).copied() {
+            self.outgrown.insert(fork, outgrown);
+        }
+    }
+
+    /// Writes have made a chunk leave this base.
+    pub(in crate::state) fn note_outgrown(&mut self, chunk: ChunkId, base: ChunkId) {
+        let times = self.outgrown(chunk).times.saturating_add(1);
+        self.outgrown.insert(chunk, Outgrown { times, base });
+    }
+
+    /// The chunk is deleted. Returns the base that has lost its last user.
+    pub(super) fn remove_user(&mut self, chunk: ChunkId) -> Option<ChunkId> {
+        self.outgrown.remove(&chunk);
+        self.put_link(chunk, None)
+    }
+
+    pub(super) fn write(&self, sections: &mut Sections) {
+        fn block(rows: CodedRows) -> Block {
+            Block::Coded(Box::new(rows))
+        }
+        let Coded { bases, links, outgrown, .. } = self.clone();
+        sections.add(
+            Order::Coded,
+            of_map(bases, ROWS, |id, base| (*id, base.clone()), |rows| block(CodedRows::Bases(rows))),
+        );
+        sections.add(
+            Order::Coded,
+            of_map(links, ROWS, |chunk, link| (*chunk, *link), |rows| block(CodedRows::Links(rows))),
+        );
+        sections.add(
+            Order::Coded,
+            of_map(outgrown, ROWS, |chunk, left| (*chunk, *left), |rows| block(CodedRows::Outgrown(rows))),
+        );
+    }
+
+    pub(super) fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
+        for chunk in self.links.keys().chain(self.outgrown.keys()) {
+            require!(report, records.contains(*chunk), ROW_HAS_CHUNK, "chunk {chunk} in the coded chunks");
+        }
+        for (chunk, Link { base, stage, .. }) in &self.links {
+            let has_base = match stage {
+                Stage::Unconfirmed => *base == ChunkId(0),
+                _ => self
+                    .bases
+                    .get(base)
+                    .is_some_and(|record| record.sealed.is_none() == (*stage == Stage::Sealing)),
+            };
+            require!(
+                report,
+                has_base,
+                "a coded chunk has a base that fits its stage",
+                "chunk {chunk}, {stage:?}, with base {base}"
+            );
+        }
+        let mut totals = Totals::default();
+        let mut copies = BTreeSet::new();
+        let mut counts = BTreeMap::<CsId, u64>::new();
+        for (&id, record) in &self.bases {
+            require!(report, self.users_of(id).next().is_some(), "a base has a user", "base {id}");
+            totals.change(record, u64::wrapping_add);
+            for copy in record.copies(id) {
+                copies.insert(copy);
+                *counts.entry(copy.0).or_default() += 1;
+            }
+        }
+        let rule = "the indexes and totals of erasure coding follow from the bases and their users";
+        let users: BTreeSet<_> = self.links.iter().map(|(chunk, link)| (link.base, *chunk)).collect();
+        report.compare(rule, &self.users, &users);
+        report.compare(rule, &self.copies, &copies);
+        report.compare(rule, self.copy_counts.iter().filter(|(_, count)| **count > 0), &counts);
+        require!(report, totals == self.totals, rule, "{:?} in place of {totals:?}", self.totals);
+    }
+}

@@ -1,0 +1,81 @@
+//! What is derived from the replica sets: the chunks on each server, and how many chunks wait after a recovery.
+
+use super::record::{ChunkRecord, Replicas};
+use crate::state::table::Table;
+use crate::state::verify::Report;
+use roaring::RoaringTreemap;
+use shards::sorted::SortedMap;
+use wire::{ChunkId, CsId};
+
+/// Replicas that are entered at once while a snapshot is read.
+const BATCH: usize = 200_000;
+
+#[derive(Clone, Default)]
+pub(super) struct ReplicaIndex {
+    on_cs: SortedMap<CsId, RoaringTreemap>,
+    waiting: u64,
+    /// Replicas that were read, and are not in `on_cs` yet. They are entered in large batches, sorted by server: one by
+    /// one, each would miss the CPU's cache.
+    batch: Vec<(CsId, ChunkId)>,
+}
+
+impl ReplicaIndex {
+    pub fn of_server(&self, cs: CsId) -> Option<&RoaringTreemap> {
+        self.on_cs.get(&cs)
+    }
+
+    pub fn waiting(&self) -> u64 {
+        self.waiting
+    }
+
+    /// A chunk has come, has gone, or has another set.
+    pub fn update(&mut self, chunk: ChunkId, old: Option<&Replicas>, new: Option<&Replicas>) {
+        for (cs, _) in old.into_iter().flat_map(Replicas::iter) {
+            if !new.is_some_and(|new| new.iter().any(|(stays, _)| stays == cs)) {
+                self.on_cs.entry(cs).or_default().remove(chunk.0);
+            }
+        }
+        for (cs, _) in new.into_iter().flat_map(Replicas::iter) {
+            self.on_cs.entry(cs).or_default().insert(chunk.0);
+        }
+        self.waiting += u64::from(new.is_some_and(Replicas::is_waiting));
+        self.waiting -= u64::from(old.is_some_and(Replicas::is_waiting));
+    }
+
+    /// Adds one of many chunks. [`ReplicaIndex::flush`] follows the last.
+    pub fn load(&mut self, chunk: ChunkId, replicas: &Replicas) {
+        self.waiting += u64::from(replicas.is_waiting());
+        self.batch.extend(replicas.iter().map(|(cs, _)| (cs, chunk)));
+        if self.batch.len() >= BATCH {
+            self.flush();
+        }
+    }
+
+    pub fn flush(&mut self) {
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.sort_unstable();
+        for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
+            self.on_cs.entry(of_one[0].0).or_default().extend(of_one.iter().map(|(_, chunk)| chunk.0));
+        }
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = (CsId, ChunkId)> {
+        self.on_cs.iter().flat_map(|(cs, ids)| ids.iter().map(|id| (*cs, ChunkId(id))))
+    }
+
+    pub fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
+        let mut rebuilt = ReplicaIndex::default();
+        records.iter().for_each(|(chunk, record)| rebuilt.load(chunk, &record.replicas));
+        rebuilt.flush();
+        report.compare(
+            "the index by server follows from the replica sets",
+            self.replicas(),
+            rebuilt.replicas(),
+        );
+        report.compare(
+            "the number of waiting chunks follows from the replica sets",
+            [self.waiting],
+            [rebuilt.waiting],
+        );
+    }
+}

@@ -1,0 +1,110 @@
+//! [`Cluster`] in a snapshot of the state.
+
+use super::Cluster;
+use super::drives::Drives;
+use super::events::EventLog;
+use super::nodes::Nodes;
+use super::rights::RightsTable;
+use crate::state::format::stored::Stored;
+use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
+use base::cow::CowMap;
+use rkyv::{Archive, Deserialize, Serialize};
+use shards::sorted::SortedSet;
+use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
+
+#[derive(Archive, Serialize, Deserialize)]
+pub(in crate::state) struct LevelRow {
+    pub level: u16,
+    pub id: [u8; 16],
+    pub unstamped: Vec<CsId>,
+}
+
+pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster {
+    let Small { revoked: _, cs, mds, config, believed_timeout_ms, membership, license } = small;
+    Cluster {
+        stamp: ClusterStamp::default(),
+        unstamped: SortedSet::new(),
+        cs,
+        next_cs: counters.next_cs,
+        mds,
+        next_mds: counters.next_mds,
+        journals: CowMap::new(),
+        maintenance: Vec::new(),
+        config,
+        believed_timeout_ms,
+        license,
+        drives: Drives::default(),
+        nodes: Nodes::from_row(membership),
+        rights: RightsTable::default(),
+        events: EventLog::starting_at(counters.next_event),
+    }
+}
+
+pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
+    match block {
+        Block::Level(row) => {
+            cluster.stamp = ClusterStamp { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
+            cluster.unstamped = row.unstamped.into_iter().collect();
+        }
+        Block::Journals(rows) => cluster.note_journals(&rows),
+        Block::Maintenance(hosts) => cluster.maintenance = hosts,
+        Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| cluster.drives.set(cs, drives)),
+        Block::Rights(rights) => cluster.rights = *rights,
+        Block::Events(rows) => cluster.events.load(rows.load()),
+        _ => unreachable!("the block is of another part"),
+    }
+}
+
+pub(in crate::state) fn write(
+    cluster: &Cluster,
+    counters: &mut Counters,
+    small: &mut Small,
+    sections: &mut Sections,
+) {
+    let Cluster {
+        stamp,
+        unstamped,
+        cs,
+        next_cs,
+        mds,
+        next_mds,
+        journals,
+        maintenance,
+        config,
+        believed_timeout_ms,
+        license,
+        drives,
+        nodes,
+        rights,
+        events,
+    } = cluster.clone();
+    *counters = Counters { next_cs, next_mds, next_event: events.next_number(), ..*counters };
+    *small = Small {
+        cs,
+        mds,
+        config,
+        believed_timeout_ms,
+        membership: nodes.to_row(),
+        license,
+        ..std::mem::take(small)
+    };
+    if let Some(id) = stamp.id {
+        let row = LevelRow { level: stamp.level.0, id: id.0, unstamped: unstamped.into_iter().collect() };
+        sections.add(Order::Level, once(Block::Level(Box::new(row))));
+    }
+    if rights != RightsTable::default() {
+        sections.add(Order::Rights, once(Block::Rights(Box::new(rights))));
+    }
+    if !maintenance.is_empty() {
+        sections.add(Order::Maintenance, once(Block::Maintenance(maintenance)));
+    }
+    sections.add(
+        Order::Journals,
+        of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
+    );
+    sections.add(
+        Order::Drives,
+        of_map(drives.into_rows(), FEW_ROWS, |cs, drives| (*cs, drives.clone()), Block::Drives),
+    );
+    events.write(sections);
+}

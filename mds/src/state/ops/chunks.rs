@@ -1,0 +1,149 @@
+//! Gives a file new chunks, and deletes those that no file has any more.
+
+use super::coding::put_base;
+use super::forks::{begin_fork, cancel_fork, cancel_forks_of};
+use super::sets::policy_changed;
+use crate::state::answer::{ChunkView, Effect, Refusal, refuse};
+use crate::state::chunks::{ChunkRecord, Chunks, RemovedChunk, Replicas};
+use crate::state::cluster::Cluster;
+use crate::state::command::Placement;
+use crate::state::leases::Leases;
+use crate::state::namespace::{Body, Namespace};
+use crate::state::queries::{chunk_map, missing_chunks};
+use crate::state::snapshots::Snapshots;
+use shards::sorted::SortedMap;
+use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
+
+pub(in crate::state) fn allocate(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &Leases,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    client: ClientId,
+    file: FileId,
+    lease: LeaseId,
+    first: u32,
+    count: u32,
+    placements: &[Placement],
+    effects: &mut Vec<Effect>,
+) -> Result<Vec<ChunkView>, Refusal> {
+    let missing = missing_chunks(namespace, leases, client, file, lease, first, count)?;
+    let minimum = usize::from(namespace.inode(file)?.policy.minimum);
+    // A server may have left the cluster since it was chosen. If too few remain, the client asks again.
+    let stays = |cs: &CsId| cluster.cs(*cs).is_none_or(|record| !record.dropped);
+    let there = |p: &Placement| p.replicas.iter().copied().filter(stays).collect::<Vec<CsId>>();
+    let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || there(p).len() >= minimum;
+    let placed: SortedMap<u32, Vec<CsId>> =
+        placements.iter().filter(is_enough).map(|p| (p.index, there(p))).collect();
+    if let Some(index) = missing.iter().find(|index| placed.get(index).is_none_or(|r| r.is_empty())) {
+        // Or the file was truncated in between: the client asks again.
+        return refuse(Status::Busy, format!("chunk {index} of file {file} vanished meanwhile"));
+    }
+    for index in missing {
+        let chunk = chunks.take_ids(1);
+        let replicas = Replicas::in_sync(&placed[&index]);
+        chunks.insert(chunk, ChunkRecord { file, index, epoch: Epoch(1), replicas });
+        if let Body::File { chunks: runs, .. } = &mut namespace.inode_mut(file)?.body {
+            runs.insert(index, chunk);
+        }
+    }
+    begin_fork(namespace, chunks, snapshots, cluster, file, first, effects);
+    chunk_map(namespace, chunks, snapshots, file, first, count)
+}
+
+/// Removes chunks from a file. Those that no other file shares are deleted.
+pub(super) fn give_up_chunks(
+    namespace: &Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    file: FileId,
+    ids: &[ChunkId],
+    effects: &mut Vec<Effect>,
+) {
+    let forks = chunks.forks().matching(|fork| fork.file == file && ids.contains(&fork.from));
+    forks.into_iter().for_each(|to| cancel_fork(chunks, cluster, to, effects));
+    if chunks.sharer_count() == 0 {
+        return delete_chunks(chunks, cluster, ids, effects);
+    }
+    let unshared: Vec<ChunkId> = ids
+        .iter()
+        .copied()
+        .filter(|chunk| !leave_chunk(namespace, chunks, snapshots, cluster, file, *chunk, effects))
+        .collect();
+    delete_chunks(chunks, cluster, &unshared, effects);
+}
+
+/// Returns false if the file is the only one that has the chunk. If one other file remains, it may write to the
+/// chunk from now on. A fork would lack that: forks are cancelled. And nobody else may read it by a map from before:
+/// the epoch grows. The primary hears of that from the first writer, as most chunks are never written to again.
+pub(super) fn leave_chunk(
+    namespace: &Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    file: FileId,
+    chunk: ChunkId,
+    effects: &mut Vec<Effect>,
+) -> bool {
+    if !chunks.unshare(chunk, file) {
+        return false;
+    }
+    if !chunks.is_shared(chunk) {
+        cancel_forks_of(chunks, cluster, chunk, effects);
+        chunks.raise_epoch(chunk, Epoch(0));
+    }
+    if chunks.history().is_degraded(chunk) {
+        policy_changed(namespace, chunks, snapshots, chunk, effects); // The file that left may have been the one that needs more replicas.
+    }
+    true
+}
+
+/// Removes chunks from the map; every CS with a replica has to delete it.
+pub(super) fn delete_chunks(
+    chunks: &mut Chunks,
+    cluster: &Cluster,
+    ids: &[ChunkId],
+    effects: &mut Vec<Effect>,
+) {
+    let mut by_cs: SortedMap<CsId, Vec<ChunkId>> = SortedMap::new();
+    for chunk in ids {
+        let Some(RemovedChunk { replicas, unused_base }) = chunks.remove(*chunk) else { continue };
+        if let Some(base) = unused_base {
+            put_base(chunks, cluster, base, None, effects);
+        }
+        for (cs, _) in replicas.iter() {
+            by_cs.entry(cs).or_default().push(*chunk);
+        }
+    }
+    for (cs, ids) in by_cs {
+        must_delete(chunks, cluster, cs, ids, effects);
+    }
+}
+
+pub(super) fn must_delete(
+    chunks: &mut Chunks,
+    cluster: &Cluster,
+    cs: CsId,
+    ids: Vec<ChunkId>,
+    effects: &mut Vec<Effect>,
+) {
+    if ids.is_empty() || !cluster.is_member(cs) {
+        return;
+    }
+    chunks.deletions_mut().add(cs, &ids);
+    effects.push(Effect::DeleteChunks { cs, chunks: ids });
+}
+
+/// The state may have moved on since the master has found that the server must not hold these.
+pub(in crate::state) fn delete_strays(
+    chunks: &mut Chunks,
+    cluster: &Cluster,
+    cs: CsId,
+    ids: &[ChunkId],
+    effects: &mut Vec<Effect>,
+) {
+    let strays = ids.iter().copied().filter(|id| chunks.is_stray(cs, *id)).collect();
+    must_delete(chunks, cluster, cs, strays, effects);
+}

@@ -1,0 +1,269 @@
+//! Erasure coding in the state (docs/internals/erasure-coding.md): which chunks have a base, and where its fragments are.
+//! The chunk's own header decides what it reads as. The state only has to keep every base that a header may name.
+//!
+//! Invariants:
+//! - a link exists before any job may write the header, and goes only after a thaw has removed that;
+//! - each change of stage raises the chunk's epoch, which ends the jobs of the stage before, and cancels its forks, which
+//!   may have copied the header of that stage;
+//! - a fragment leaves a server only when it is complete on another one, or with its base.
+
+use super::chunks::must_delete;
+use super::forks::cancel_forks_of;
+use crate::state::answer::Effect;
+use crate::state::chunks::{BaseRecord, Chunks, Fragment, Link, NO_SERVER, Sealed, Stage, Usage};
+use crate::state::cluster::Cluster;
+use crate::state::namespace::Namespace;
+use crate::state::queries::chunk_view;
+use crate::state::snapshots::Snapshots;
+use rkyv::{Archive, Deserialize, Serialize};
+use wire::{ChunkId, CsId, Epoch};
+
+/// A log entry. It does nothing if the state has moved on since the master looked.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum CodingOp {
+    /// The chunk must still be at this epoch, and so at the same stage.
+    Chunk {
+        chunk: ChunkId,
+        epoch: Epoch,
+        step: ChunkStep,
+    },
+    /// The fragments of the chunk's new base are complete, or with `None` are given up.
+    Sealed {
+        chunk: ChunkId,
+        base: ChunkId,
+        sealed: Option<Sealed>,
+    },
+    Fragment {
+        fragment: ChunkId,
+        step: FragmentStep,
+    },
+    /// A server that is to be dropped loses these fragments, except those that their bases can't do without. Level 7.
+    Lose {
+        cs: CsId,
+        fragments: Vec<ChunkId>,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum ChunkStep {
+    /// Begins a base with a fragment on each of these servers.
+    Seal {
+        parity: u8,
+        servers: Vec<CsId>,
+    },
+    /// Attaches to the base of a relative.
+    Share {
+        base: ChunkId,
+    },
+    /// Also ends the stage `Attaching`.
+    Measured(Usage),
+    Thaw {
+        is_outgrown: bool,
+    },
+    Thawed,
+    /// What the header of an unconfirmed chunk says, with the servers that have reported the fragments.
+    Confirm(Option<(ChunkId, BaseRecord, Usage)>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum FragmentStep {
+    /// Begins a rebuild on another server, or with `None` gives it up.
+    Move { to: Option<CsId> },
+    /// A rebuild on this server has ended, in place or for a move.
+    Rebuilt { on: CsId, is_damaged: bool },
+    /// A server has reported a fragment whose place a recovery did not know.
+    Found { on: CsId },
+}
+
+pub(in crate::state) fn coding_op(
+    namespace: &Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    op: &CodingOp,
+    effects: &mut Vec<Effect>,
+) {
+    match *op {
+        CodingOp::Chunk { chunk, epoch, ref step } => {
+            if chunks.get(chunk).is_some_and(|record| record.epoch == epoch && !record.replicas.is_waiting())
+            {
+                chunk_step(namespace, chunks, snapshots, cluster, chunk, step, effects);
+            }
+        }
+        CodingOp::Sealed { chunk, base, ref sealed } => {
+            if chunks
+                .coded()
+                .base_link(chunk)
+                .is_some_and(|link| (link.base, link.stage) == (base, Stage::Sealing))
+            {
+                let record = BaseRecord {
+                    sealed: sealed.clone(),
+                    ..chunks.coded().base(base).expect("a link has its base").clone()
+                };
+                put_base(chunks, cluster, base, Some(record), effects);
+                enter_stage(
+                    namespace,
+                    chunks,
+                    snapshots,
+                    cluster,
+                    chunk,
+                    sealed.as_ref().map(|_| new_link(base, Stage::Attaching)),
+                    effects,
+                );
+            }
+        }
+        CodingOp::Fragment { fragment, step } => fragment_step(chunks, cluster, fragment, step, effects),
+        CodingOp::Lose { cs, ref fragments } => {
+            for &fragment in fragments {
+                if chunks.coded().has_fragment(cs, fragment)
+                    && !chunks.coded().is_needed(cs, fragment, &|_| true)
+                {
+                    lose_fragment(chunks, cluster, cs, fragment, effects);
+                }
+            }
+        }
+    }
+}
+
+fn chunk_step(
+    namespace: &Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    chunk: ChunkId,
+    step: &ChunkStep,
+    effects: &mut Vec<Effect>,
+) {
+    let next = match (step, chunks.coded().base_link(chunk)) {
+        (ChunkStep::Seal { parity, servers }, None) if servers.iter().all(|cs| cluster.is_member(*cs)) => {
+            let base = chunks.take_ids(servers.len() as u64);
+            put_base(chunks, cluster, base, Some(BaseRecord::new(*parity, servers, None)), effects);
+            Some(new_link(base, Stage::Sealing))
+        }
+        (&ChunkStep::Share { base }, None)
+            if chunks.coded().base(base).is_some_and(|record| record.sealed.is_some()) =>
+        {
+            Some(new_link(base, Stage::Attaching))
+        }
+        (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Attaching, .. })) => {
+            Some(Link { stage: Stage::Coded, usage, ..link })
+        }
+        (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Coded, .. })) => {
+            chunks.coded_mut().put_link(chunk, Some(Link { usage, ..link }));
+            return effects.push(Effect::BaseChanged { base: link.base });
+        }
+        (
+            &ChunkStep::Thaw { is_outgrown },
+            Some(link @ Link { stage: Stage::Attaching | Stage::Coded, .. }),
+        ) => {
+            if is_outgrown {
+                chunks.coded_mut().note_outgrown(chunk, link.base);
+            }
+            Some(Link { stage: Stage::Thawing, ..link })
+        }
+        (ChunkStep::Thawed, Some(Link { stage: Stage::Thawing, .. }))
+        | (ChunkStep::Confirm(None), Some(Link { stage: Stage::Unconfirmed, .. })) => None,
+        (ChunkStep::Confirm(Some((base, record, usage))), Some(Link { stage: Stage::Unconfirmed, .. })) => {
+            if chunks.coded().base(*base).is_none() {
+                let mut record = record.clone();
+                let left = record.fragments.iter_mut().filter(|fragment| !cluster.is_member(fragment.cs));
+                left.for_each(|fragment| fragment.cs = NO_SERVER);
+                put_base(chunks, cluster, *base, Some(record), effects);
+            }
+            Some(Link { base: *base, stage: Stage::Coded, usage: *usage })
+        }
+        _ => return,
+    };
+    enter_stage(namespace, chunks, snapshots, cluster, chunk, next, effects);
+}
+
+fn enter_stage(
+    namespace: &Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    chunk: ChunkId,
+    link: Option<Link>,
+    effects: &mut Vec<Effect>,
+) {
+    if let Some(unused) = chunks.coded_mut().put_link(chunk, link) {
+        put_base(chunks, cluster, unused, None, effects);
+    }
+    cancel_forks_of(chunks, cluster, chunk, effects);
+    chunks.raise_epoch(chunk, Epoch::FIRST_OF_OVERLAYS);
+    effects.extend(chunk_view(namespace, chunks, snapshots, chunk).map(|view| Effect::SetChanged { view }));
+}
+
+pub(super) fn put_base(
+    chunks: &mut Chunks,
+    cluster: &Cluster,
+    base: ChunkId,
+    record: Option<BaseRecord>,
+    effects: &mut Vec<Effect>,
+) {
+    // During a recovery, the header of a chunk that is not confirmed yet may name the base too.
+    let is_kept = record.is_none() && chunks.is_kept(base);
+    for (cs, fragment) in chunks.coded_mut().put_base(base, record).into_iter().filter(|_| !is_kept) {
+        must_delete(chunks, cluster, cs, vec![fragment], effects);
+    }
+    effects.push(Effect::BaseChanged { base });
+}
+
+fn fragment_step(
+    chunks: &mut Chunks,
+    cluster: &Cluster,
+    id: ChunkId,
+    step: FragmentStep,
+    effects: &mut Vec<Effect>,
+) {
+    let Some((base, record, nth)) =
+        chunks.coded().base_with(id).filter(|(_, record, _)| record.sealed.is_some())
+    else {
+        return;
+    };
+    let may_take = |cs| {
+        cluster.is_member(cs) && !chunks.coded().has_fragment(cs, id) && !chunks.deletions().contains(cs, id)
+    };
+    let old = record.fragments[nth];
+    let mut record = record.clone();
+    record.fragments[nth] = match step {
+        FragmentStep::Move { to } if to.is_none_or(may_take) => Fragment { next: to, ..old },
+        FragmentStep::Rebuilt { on, is_damaged } if on == old.cs => Fragment { is_damaged, ..old },
+        // The old copy may have blocks that the new one lacks.
+        FragmentStep::Rebuilt { on, is_damaged }
+            if Some(on) == old.next && (!is_damaged || old.cs == NO_SERVER) =>
+        {
+            Fragment { cs: on, next: None, is_damaged }
+        }
+        FragmentStep::Found { on } if old.cs == NO_SERVER && may_take(on) => Fragment { cs: on, ..old },
+        _ => return,
+    };
+    put_base(chunks, cluster, base, Some(record), effects);
+}
+
+/// The server has left the cluster.
+pub(super) fn lose_fragments(chunks: &mut Chunks, cluster: &Cluster, cs: CsId, effects: &mut Vec<Effect>) {
+    for id in chunks.coded().fragments_on(cs).collect::<Vec<ChunkId>>() {
+        lose_fragment(chunks, cluster, cs, id, effects);
+    }
+}
+
+fn lose_fragment(chunks: &mut Chunks, cluster: &Cluster, cs: CsId, id: ChunkId, effects: &mut Vec<Effect>) {
+    let (base, record, nth) = chunks.coded().base_with(id).expect("a copy belongs to a base");
+    let old = record.fragments[nth];
+    let mut record = record.clone();
+    record.fragments[nth] = match old.cs == cs {
+        true => Fragment { cs: NO_SERVER, is_damaged: false, ..old },
+        false => Fragment { next: None, ..old },
+    };
+    put_base(chunks, cluster, base, Some(record), effects);
+}
+
+/// A recovery has found a chunk that may have a base.
+pub(super) fn doubt_base(chunks: &mut Chunks, chunk: ChunkId) {
+    chunks.coded_mut().put_link(chunk, Some(new_link(ChunkId(0), Stage::Unconfirmed)));
+}
+
+fn new_link(base: ChunkId, stage: Stage) -> Link {
+    Link { base, stage, usage: Usage::default() }
+}

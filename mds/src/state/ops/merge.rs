@@ -1,0 +1,221 @@
+//! The walk of a rollback over a live tree and a frozen one. A [`Merge`] is its position.
+//!
+//! Invariant: the order of the walk never changes. It decides the ids of new inodes, and so what a log entry does.
+
+use super::files::unlinked;
+use super::rollback::{create_like, restore_chunks, restore_inode};
+use super::tenants::restrain_copy;
+use super::trash::keep_in_trash;
+use crate::state::answer::{Effect, Refusal, refuse};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
+use crate::state::leases::Leases;
+use crate::state::namespace::Namespace;
+use crate::state::queries::{is_live_within, path_below, salt_of};
+use crate::state::snapshots::{Merge, MergePhase, Pair, Removal, RemovalStep, Snapshots};
+use wire::mds_api::FileKind;
+use wire::{Feature, FileId, Status};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Progress {
+    Unfinished,
+    Done,
+}
+
+pub(super) fn advance_merge(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    merge: &mut Merge,
+    mut budget: usize,
+    effects: &mut Vec<Effect>,
+) -> Result<Progress, Refusal> {
+    while budget > 0 {
+        let work = match merge.phase() {
+            MergePhase::Pairing => pair_next(namespace, leases, snapshots, merge)?,
+            MergePhase::Removing => {
+                remove_next(namespace, chunks, leases, snapshots, cluster, merge, effects)
+            }
+            MergePhase::Adding => {
+                if add_next(namespace, chunks, snapshots, merge, effects) {
+                    budget -= 1;
+                    continue;
+                }
+                if restore_chunks(namespace, chunks, snapshots, cluster, merge.pair(), budget, effects) {
+                    break;
+                }
+                let work = restore_pair(namespace, chunks, leases, snapshots, cluster, merge, effects);
+                let Some(next) = merge.pop() else { return Ok(Progress::Done) };
+                let is_directory = namespace.is_directory(next.1);
+                merge.enter(if is_directory { MergePhase::Removing } else { MergePhase::Adding }, next);
+                work
+            }
+        };
+        budget = budget.saturating_sub(work);
+    }
+    Ok(Progress::Unfinished)
+}
+
+fn pair_next(
+    namespace: &Namespace,
+    leases: &mut Leases,
+    snapshots: &Snapshots,
+    merge: &mut Merge,
+) -> Result<usize, Refusal> {
+    let (live, frozen) = merge.pair();
+    if let Some((name, child)) = merge.next_entry(live, namespace) {
+        if let Ok(Some(like)) = namespace.entry(frozen, &name)
+            && may_keep(namespace, snapshots, merge, (child, like))
+        {
+            merge.note_kept((child, like));
+            if namespace.is_directory(child) {
+                merge.push((child, like));
+            }
+        }
+    } else if let Some(next) = merge.pop() {
+        merge.enter(MergePhase::Pairing, next);
+    } else {
+        check_keeps_snapshots(namespace, snapshots, merge)?;
+        // As after a writer: caches are dropped, and one that was cut off can't continue.
+        merge.end_pairing(leases.take_id());
+    }
+    Ok(1)
+}
+
+fn may_keep(namespace: &Namespace, snapshots: &Snapshots, merge: &Merge, (child, like): Pair) -> bool {
+    let (Ok(ours), Ok(theirs)) = (namespace.inode(child), namespace.inode(like)) else { return false };
+    // Kernels cache the target of a symbolic link for as long as its inode lives.
+    let is_other_link = ours.kind() == FileKind::Symlink && ours.body != theirs.body;
+    // Its other names may lie outside the tree, and must not get the contents of another file.
+    // No file of a mirror's copy is an original, and each round would put those with several names into the trash.
+    let is_within_copy = || {
+        merge.rollback().mirror.is_some()
+            && namespace.has(Feature::KeptLinks)
+            && namespace.directories_of(child).all(|above| namespace.lies_in(above, merge.rollback().file))
+    };
+    let is_other_file =
+        namespace.is_linked(child) && snapshots.origin_of(like) != Some(child) && !is_within_copy();
+    let is_paired = merge.kept_as(child).is_some() || merge.restored_as(like).is_some();
+    // Programs that have it open would decrypt the new contents with the old key.
+    let has_same_key = salt_of(ours) == salt_of(theirs);
+    ours.kind() == theirs.kind() && has_same_key && !is_other_link && !is_other_file && !is_paired
+}
+
+fn check_keeps_snapshots(namespace: &Namespace, snapshots: &Snapshots, merge: &Merge) -> Result<(), Refusal> {
+    let top = merge.rollback().file;
+    let is_lost =
+        |owner: &FileId| merge.kept_as(*owner).is_none() && is_live_within(namespace, snapshots, *owner, top);
+    let Some(owner) = snapshots.owners().find(is_lost) else { return Ok(()) };
+    let why = format!(
+        "the rollback would remove {}, which has snapshots of its own: delete these, or move it away",
+        path_below(namespace, owner, top)
+    );
+    refuse(Status::Denied, why)
+}
+
+fn remove_next(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    merge: &mut Merge,
+    effects: &mut Vec<Effect>,
+) -> usize {
+    let now = merge.now();
+    if let Some(work) =
+        step_removal(namespace, chunks, leases, snapshots, cluster, merge.removal_mut(), now, effects)
+    {
+        return work;
+    }
+    let (live, frozen) = merge.pair();
+    match merge.next_entry(live, namespace) {
+        Some((name, child)) => {
+            if merge.kept_as(child).is_none_or(|like| namespace.entry(frozen, &name) != Ok(Some(like))) {
+                *merge.removal_mut() = Removal::of(live, name, child);
+            }
+        }
+        None => merge.enter(MergePhase::Adding, (live, frozen)),
+    }
+    1
+}
+
+/// Descends or removes a name. Returns the work done, or `None` if the tree is gone.
+pub(super) fn step_removal(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    removal: &mut Removal,
+    now: i64,
+    effects: &mut Vec<Effect>,
+) -> Option<usize> {
+    let RemovalStep::Leaf(directory, name, file) = removal.step(namespace)? else { return Some(1) };
+    let work = 1 + namespace.chunk_count_of(file) as usize;
+    if namespace.entry(directory, &name) == Ok(Some(file)) {
+        keep_in_trash(namespace, file, directory, &name, now);
+        namespace.remove_name(directory, &name, now);
+        unlinked(namespace, chunks, leases, snapshots, cluster, file, now, effects);
+    }
+    Some(work)
+}
+
+/// Returns false if the frozen inode has no further entry.
+fn add_next(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    merge: &mut Merge,
+    effects: &mut Vec<Effect>,
+) -> bool {
+    let (live, frozen) = merge.pair();
+    let now = merge.now();
+    let entry = namespace.is_directory(live).then(|| merge.next_entry(frozen, namespace));
+    let Some((name, child)) = entry.flatten() else { return false };
+    // A kept inode can lose its last name meanwhile, if that is a hard link outside the tree.
+    let known = merge.restored_as(child).filter(|file| namespace.inode(*file).is_ok());
+    let file = known.unwrap_or_else(|| create_like(namespace, child, now));
+    if namespace.entry(live, &name) == Ok(None) {
+        namespace.link_into(file, live, &name, now);
+    }
+    if known.is_none() {
+        merge.note_restored((file, child));
+        if merge.rollback().is_by_tenant {
+            restrain_copy(namespace, chunks, snapshots, file, child, effects);
+        }
+    }
+    merge.push((file, child));
+    true
+}
+
+fn restore_pair(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    merge: &Merge,
+    effects: &mut Vec<Effect>,
+) -> usize {
+    let (live, frozen) = merge.pair();
+    let count = namespace.chunk_count_of(live).max(namespace.chunk_count_of(frozen));
+    // A step must not panic, whatever has got past the master: every server would, at each start.
+    if namespace.inode(live).is_ok() && namespace.inode(frozen).is_ok() {
+        restore_inode(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            live,
+            frozen,
+            merge.version(),
+            merge.now(),
+            effects,
+        );
+    }
+    1 + count as usize
+}

@@ -1,0 +1,169 @@
+//! Runs a [`PosixChange`] (docs/internals/posix.md).
+
+use super::confinement::confine_leases_of;
+use super::files::{changed_directory, nested_rename};
+use super::immutable::set_immutable;
+use super::keys::inherit_key;
+use super::leases::open_lease;
+use super::ranges::share_chunks;
+use crate::state::answer::{Effect, Refusal, refuse, refuse_name};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
+use crate::state::command::Op;
+use crate::state::leases::Leases;
+use crate::state::namespace::{Body, FILL_XATTR, Inode, Namespace, Runs, acl};
+use crate::state::snapshots::Snapshots;
+use wire::mds_api::{FULL, FileKind, LeaseMode, MdsReply, PosixChange, Special};
+use wire::{ClientId, FileId, LeaseId, Status};
+
+const SET_GROUP_ID: u32 = 0o2000;
+/// As in ext4.
+const MAX_LINKS: u32 = 65_000;
+
+pub(in crate::state) fn posix_op(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    client: ClientId,
+    now: i64,
+    change: &PosixChange,
+    effects: &mut Vec<Effect>,
+) -> Result<MdsReply, Refusal> {
+    match *change {
+        PosixChange::Link { file, parent, ref name } => {
+            link(namespace, chunks, leases, snapshots, cluster, client, file, (parent, name), now, effects)
+        }
+        PosixChange::CreateUnnamed { parent, mode, uid, gid } => {
+            create_unnamed(namespace, leases, cluster, client, parent, (mode, uid, gid), now)
+        }
+        PosixChange::RenameWhiteout { from_parent, ref from_name, uid, gid, .. } => {
+            let rename = change.as_rename(client).as_ref().and_then(Op::from_request);
+            let (_, rename) = rename.expect("a whiteout comes with a rename");
+            let mut reply =
+                nested_rename(namespace, chunks, leases, snapshots, cluster, client, &rename, now, effects)?;
+            if let MdsReply::Renamed { from, .. } = &mut reply {
+                let body = Body::Special(Special::CharacterDevice { device: 0 });
+                let whiteout = new_inode(namespace, cluster, from_parent, body, (0, uid, gid), now)?;
+                namespace.link_into(whiteout, from_parent, from_name, now);
+                from.attr = namespace.attr(from_parent)?;
+            }
+            Ok(reply)
+        }
+        PosixChange::SetImmutable { file, is_immutable } => {
+            set_immutable(namespace, leases, client, file, is_immutable, now)
+        }
+        PosixChange::SetFill { file, lease, fill } => set_fill(namespace, leases, client, file, lease, fill),
+        PosixChange::ShareChunks { from, to, lease, size_bytes, offset, end } => share_chunks(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            client,
+            from,
+            (to, lease, size_bytes),
+            offset..end,
+            effects,
+        ),
+    }
+}
+
+fn link(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    client: ClientId,
+    file: FileId,
+    (parent, name): (FileId, &str),
+    now: i64,
+    effects: &mut Vec<Effect>,
+) -> Result<MdsReply, Refusal> {
+    namespace.check_new_name(name)?;
+    namespace.check_directory(parent)?;
+    if namespace.entry(parent, name)?.is_some() {
+        return refuse_name(Status::Exists, name);
+    }
+    if namespace.inode(file)?.kind() == FileKind::Directory {
+        return refuse(Status::NotPermitted, "a directory can't have a second name");
+    }
+    match namespace.link_count(file) {
+        0 if !leases.writes(namespace, client, file) || namespace.trash().contains(file) => {
+            return refuse(Status::NotFound, "the file was removed");
+        }
+        MAX_LINKS.. => {
+            return refuse(Status::TooManyLinks, format!("a file has at most {MAX_LINKS} names"));
+        }
+        _ => {}
+    }
+    let ctime_was_ns = namespace.link_into(file, parent, name, now);
+    namespace.inode_mut(file)?.changed(now);
+    // An unnamed file was within reach of all who had it open.
+    confine_leases_of(namespace, chunks, leases, snapshots, cluster, file, effects);
+    let directory = Some(changed_directory(namespace, parent, ctime_was_ns)?);
+    Ok(MdsReply::Created { attr: namespace.attr(file)?, lease: None, first: None, directory })
+}
+
+/// Makes a file without a name, with what it inherits from a directory.
+fn new_inode(
+    namespace: &mut Namespace,
+    cluster: &Cluster,
+    directory: FileId,
+    body: Body,
+    (mode, uid, gid): (u32, u32, u32),
+    now: i64,
+) -> Result<FileId, Refusal> {
+    let above = namespace.inode(directory)?;
+    let gid = if above.mode & SET_GROUP_ID == 0 { gid } else { above.gid };
+    let bare = Inode::new(body, above.policy, above.chunk_bytes, FileId(0));
+    let mut inode = Inode { mode, uid, gid, atime_ns: now, mtime_ns: now, ctime_ns: now, ..bare };
+    acl::inherit(above, &mut inode);
+    inherit_key(namespace, cluster, directory, &mut inode, now);
+    Ok(namespace.create(inode))
+}
+
+fn create_unnamed(
+    namespace: &mut Namespace,
+    leases: &mut Leases,
+    cluster: &Cluster,
+    client: ClientId,
+    parent: FileId,
+    owner: (u32, u32, u32),
+    now: i64,
+) -> Result<MdsReply, Refusal> {
+    namespace.check_directory(parent)?;
+    // Only the end of its lease deletes the file.
+    leases.check_session(client)?;
+    let file = new_inode(
+        namespace,
+        cluster,
+        parent,
+        Body::File { size_bytes: 0, chunks: Runs::default() },
+        owner,
+        now,
+    )?;
+    let lease = Some(open_lease(namespace, leases, client, file, LeaseMode::Write)?);
+    Ok(MdsReply::Created { attr: namespace.attr(file)?, lease, first: None, directory: None })
+}
+
+/// The ctime stays: backup programs would take the file for changed.
+fn set_fill(
+    namespace: &mut Namespace,
+    leases: &Leases,
+    client: ClientId,
+    file: FileId,
+    lease: LeaseId,
+    fill: u32,
+) -> Result<MdsReply, Refusal> {
+    if !leases.holds(namespace, client, file, lease) || namespace.inode(file)?.kind() != FileKind::File {
+        return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
+    }
+    namespace.inode_mut(file)?.change_extras(|extras| match fill {
+        FULL.. => extras.xattrs.remove(FILL_XATTR),
+        _ => extras.xattrs.insert(FILL_XATTR.into(), fill.to_le_bytes().into()),
+    });
+    namespace.attr(file).map(MdsReply::Attr)
+}

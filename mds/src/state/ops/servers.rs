@@ -1,0 +1,135 @@
+//! Takes chunk servers out of the cluster, and raises its feature level.
+
+use super::coding::lose_fragments;
+use super::sets::change_set;
+use crate::state::answer::{Effect, Refusal, refuse};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
+use crate::state::command::{SetAction, SetChange};
+use crate::state::namespace::Namespace;
+use crate::state::queries::chunk_view;
+use crate::state::recovery::{Recoveries, Recovery};
+use crate::state::snapshots::Snapshots;
+use shards::plural;
+use wire::mds_api::Severity;
+use wire::{ChunkId, ClusterId, CsId, Feature, FeatureLevel, Role, Status};
+
+/// The deletions that are forgotten when their server is dropped. The master sees to the rest. Never change it:
+/// it decides what an entry does.
+const FORGOTTEN_AT_ONCE: usize = 16_384;
+
+pub(in crate::state) fn drain_cs(
+    chunks: &Chunks,
+    cluster: &mut Cluster,
+    now: u64,
+    cs: CsId,
+    draining: bool,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refusal> {
+    if !cluster.set_draining(cs, draining)? {
+        return Ok(());
+    }
+    let left = chunks.replica_count(cs);
+    let message = match draining {
+        true => format!("CS#{cs} is being removed: {left} replicas have to go elsewhere"),
+        false => format!("The removal of CS#{cs} was cancelled: {left} replicas are still there"),
+    };
+    cluster.log(now, "MDS", Severity::Info, message, effects);
+    effects.push(Effect::PolicyChanged);
+    Ok(())
+}
+
+/// Refused while the server holds in-sync replicas, or with `force` while it holds the only one of a chunk.
+pub(in crate::state) fn drop_cs(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    cluster: &mut Cluster,
+    recoveries: &mut Recoveries,
+    now: u64,
+    cs: CsId,
+    force: bool,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refusal> {
+    let waits =
+        |open: &Recovery| open.waiting_chunks > 0 || chunks.coded().chunks_without_base().next().is_some();
+    if !force && recoveries.open().is_some_and(waits) {
+        let detail = format!("CS#{cs} may hold chunks that the recovery waits for; nothing was dropped");
+        return refuse(Status::InvalidArgument, detail);
+    }
+    let there: Vec<ChunkId> = chunks.on_server(cs, ChunkId(0)).collect();
+    let needed = there.iter().filter_map(|c| chunk_view(namespace, chunks, snapshots, *c)).filter(|view| {
+        let in_sync = |other: CsId| view.role_of(other) == Some(Role::InSync);
+        in_sync(cs) && (!force || view.in_sync().all(|other| other == cs))
+    });
+    let needed = needed.count();
+    if needed > 0 {
+        let detail = match force {
+            true => {
+                format!(
+                    "CS#{cs} holds the only good replica of {}; nothing was dropped",
+                    plural(needed, "chunk")
+                )
+            }
+            false => format!("CS#{cs} still holds {}; nothing was dropped", plural(needed, "replica")),
+        };
+        return refuse(Status::InvalidArgument, detail);
+    }
+    let is_needed = |fragment: &ChunkId| chunks.coded().is_needed(cs, *fragment, &|_| true);
+    let bases = if force {
+        chunks.coded().fragments_on(cs).filter(is_needed).count() as u64
+    } else {
+        chunks.coded().fragment_count(cs)
+    };
+    if bases > 0 {
+        let detail = format!(
+            "CS#{cs} holds needed fragments of {}; nothing was dropped",
+            plural(bases, "coded chunk")
+        );
+        return refuse(Status::InvalidArgument, detail);
+    }
+    cluster.set_dropped(cs)?;
+    recoveries.note_lost(cs);
+    lose_fragments(chunks, cluster, cs, effects);
+    for chunk in there {
+        let Some(view) = chunk_view(namespace, chunks, snapshots, chunk) else { continue };
+        let action = SetAction::Remove { cs, force: true };
+        change_set(
+            namespace,
+            chunks,
+            snapshots,
+            cluster,
+            &SetChange { chunk, epoch: view.epoch, action },
+            effects,
+        );
+    }
+    let most = if cluster.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
+    let deletes: Vec<ChunkId> = chunks.deletions().on_server(cs).take(most).collect();
+    chunks.deletions_mut().remove(cs, &deletes);
+    effects.push(Effect::CsDropped { cs });
+    cluster.log(now, "MDS", Severity::Info, format!("CS#{cs} was dropped"), effects);
+    Ok(())
+}
+
+pub(in crate::state) fn raise_level(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    cluster: &mut Cluster,
+    now: u64,
+    level: FeatureLevel,
+    id: ClusterId,
+    effects: &mut Vec<Effect>,
+) {
+    if level <= cluster.level() {
+        return;
+    }
+    if !cluster.level().has(Feature::ChunkFamilies) && level.has(Feature::ChunkFamilies) {
+        chunks.begin_families();
+    }
+    cluster.set_level(level, id);
+    namespace.set_level(level);
+    // A new cluster has no servers yet, and its first level is no event.
+    if cluster.mds_list().next().is_some() {
+        cluster.log(now, "MDS", Severity::Info, format!("The feature level was raised to {level}"), effects);
+    }
+}

@@ -1,0 +1,304 @@
+//! Creates snapshots in steps, so that neither a writer nor the master stands still for a large tree.
+//!
+//! The first entry is the snapshot's moment. It copies the files that are open for writing, and their writers resume.
+//! Later entries walk the tree and copy the rest, which the master keeps from changing meanwhile.
+
+use super::nanoseconds;
+use super::reclaim::{drop_if_unused, reclaim_step};
+use super::rollback::{ROLLBACK_STEP, begin_rollback, step_rollback};
+use super::sweep::{delete_snapshot, sweep};
+use crate::state::answer::{Effect, Refusal};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
+use crate::state::leases::Leases;
+use crate::state::namespace::{Body, Inode, Namespace};
+use crate::state::queries::{check_snapshot_now, leases_within, shown_in};
+use crate::state::snapshots::{Copying, Job, NewRollback, NewSnapshot, Snapshots, Taken};
+use rkyv::{Archive, Deserialize, Serialize};
+use shards::sabotage::{Sabotage, on};
+use wire::FileId;
+use wire::mds_api::{ClientNote, LeaseMode, MdsReply};
+
+/// Files and chunks that one entry copies or deletes: a few ms of work. Never change it: it decides what an entry does.
+pub(super) const STEP: usize = 2048;
+/// The most that [`crate::state::FrozenOp::Begin`] copies besides the files that are open for writing. Never change it either.
+const SHORT_STEP: usize = 128;
+
+/// A log entry about snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum FrozenOp {
+    /// Refused unless all writers have settled. Until the snapshot is whole, the master lets no other file of the source
+    /// change.
+    Create(NewSnapshot),
+    /// Goes on with the rollback or the snapshot that is in progress, or else with the trees and files that are being deleted.
+    Step,
+    /// In one entry, however large the tree is.
+    Rollback {
+        file: FileId,
+        to: FileId,
+    },
+    Delete {
+        file: FileId,
+        id: [u8; 16],
+    },
+    /// Like `Create`, but leaves all except a small tree to the steps. Level 5.
+    Begin(NewSnapshot),
+
+    // Level 7.
+    /// Like `Begin`, for a snapshot that counts towards the quotas over its owner.
+    BeginForTenant(Box<NewSnapshot>),
+    /// Like `Rollback`, but leaves all except a small tree to the steps.
+    BeginRollback(Box<NewRollback>),
+}
+
+/// How far an entry walks the tree.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stride {
+    /// Until [`STEP`] is used up. The last file may exceed it by any number of chunks.
+    Full,
+    /// Within [`SHORT_STEP`], because writers wait for the entry.
+    Short,
+}
+
+pub(in crate::state) fn frozen_op(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &mut Cluster,
+    now_ms: u64,
+    op: &FrozenOp,
+    effects: &mut Vec<Effect>,
+) -> Result<MdsReply, Refusal> {
+    let now = nanoseconds(now_ms);
+    match op {
+        FrozenOp::Create(new) => begin_snapshot(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            new,
+            Stride::Full,
+            false,
+            now_ms,
+            effects,
+        )?,
+        FrozenOp::Begin(new) => begin_snapshot(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            new,
+            Stride::Short,
+            false,
+            now_ms,
+            effects,
+        )?,
+        FrozenOp::BeginForTenant(new) => begin_snapshot(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            new,
+            Stride::Short,
+            true,
+            now_ms,
+            effects,
+        )?,
+        FrozenOp::Step if snapshots.being_rolled_back().is_some() => {
+            step_rollback(namespace, chunks, leases, snapshots, cluster, ROLLBACK_STEP, effects)
+        }
+        FrozenOp::Step if !snapshots.is_walking_tree() && !snapshots.is_deleting() => {
+            reclaim_step(namespace, chunks, leases, snapshots, cluster, effects)
+        }
+        FrozenOp::Step => {
+            step_snapshots(namespace, chunks, leases, snapshots, cluster, Stride::Full, now, effects)
+        }
+        FrozenOp::Rollback { file, to } => begin_rollback(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            &NewRollback::plain(*file, *to),
+            usize::MAX,
+            now,
+            effects,
+        )?,
+        FrozenOp::BeginRollback(new) => {
+            begin_rollback(namespace, chunks, leases, snapshots, cluster, new, ROLLBACK_STEP, now, effects)?
+        }
+        FrozenOp::Delete { file, id } => {
+            delete_snapshot(namespace, chunks, leases, snapshots, cluster, *file, *id, now, effects)?
+        }
+    }
+    Ok(MdsReply::Done)
+}
+
+fn begin_snapshot(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    new: &NewSnapshot,
+    stride: Stride,
+    is_by_tenant: bool,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refusal> {
+    check_snapshot_now(namespace, leases, snapshots, new)?;
+    let now = nanoseconds(now_ms);
+    let mut writers = leases_within(namespace, leases, snapshots, new.source);
+    writers.retain(|(_, lease)| lease.mode == LeaseMode::Write);
+    let mut taken = Taken {
+        name: new.name.clone(),
+        id: new.id,
+        created_ms: new.created_ms.unwrap_or(now_ms),
+        every_s: new.every_s,
+        root: FileId(0),
+        last: FileId(0),
+        files: 0,
+        size_bytes: 0,
+    };
+    taken.root = freeze(namespace, chunks, snapshots, new.source, new.owner, &mut taken);
+    if is_by_tenant {
+        snapshots.note_frozen(taken.root, new.source, true);
+    }
+    for (file, lease) in writers {
+        if file != new.source {
+            let copy = freeze(namespace, chunks, snapshots, file, FileId(0), &mut taken);
+            snapshots.note_copy(file, copy);
+        }
+        effects.push(Effect::TellClient { client: lease.client, note: ClientNote::GoOn { file } });
+    }
+    let directories = vec![(new.source, taken.root)];
+    snapshots.put_job(Job::Creating(Copying { new: new.clone(), taken, directories, after: String::new() }));
+    step_snapshots(namespace, chunks, leases, snapshots, cluster, stride, now, effects);
+    Ok(())
+}
+
+/// Makes a frozen copy of one inode, without a name. That of a directory is empty.
+fn freeze(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &mut Snapshots,
+    file: FileId,
+    parent: FileId,
+    taken: &mut Taken,
+) -> FileId {
+    let mut inode = namespace.get(file).expect("it has a name or a lease").copy_in(parent);
+    match &mut inode.body {
+        Body::File { size_bytes, chunks: runs } => {
+            // What a writer has allocated ahead stays its own.
+            if let Ok(unused) = u32::try_from(size_bytes.div_ceil(u64::from(inode.chunk_bytes))) {
+                runs.split_off(unused);
+            }
+            taken.files += 1;
+            taken.size_bytes = taken.size_bytes.saturating_add(*size_bytes);
+        }
+        Body::Directory { entries, subdirectories } => (*entries, *subdirectories) = (0, 0),
+        Body::Symlink { .. } | Body::Special(_) => {}
+    }
+    let copy = namespace.create(inode);
+    if let Some(runs) = namespace.runs_of(copy).filter(|_| !on(Sabotage::SnapshotSharesNothing)) {
+        chunks.share_with_copy(file, copy, runs);
+    }
+    snapshots.note_frozen(copy, file, snapshots.is_tenants_snapshot(taken.root));
+    taken.last = copy;
+    copy
+}
+
+/// Gives a frozen inode a name in a frozen directory, whose times stay.
+fn name_frozen(namespace: &mut Namespace, directory: FileId, name: &str, copy: FileId) {
+    let &Inode { mtime_ns, ctime_ns, .. } = namespace.get(directory).expect("it was copied");
+    namespace.link_into(copy, directory, name, 0);
+    let inode = namespace.get_mut(directory).expect("it was copied");
+    (inode.mtime_ns, inode.ctime_ns) = (mtime_ns, ctime_ns);
+}
+
+pub(super) fn step_snapshots(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    stride: Stride,
+    now: i64,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(mut copying) = snapshots.take_creation() else {
+        return sweep(namespace, chunks, leases, snapshots, cluster, now, effects);
+    };
+    let mut budget = if stride == Stride::Short { SHORT_STEP } else { STEP };
+    while let Some((directory, copy)) = copying.directories.last().copied() {
+        if budget == 0 {
+            return snapshots.put_job(Job::Creating(copying));
+        }
+        budget -= 1;
+        let next =
+            namespace.entries(directory, &copying.after).next().map(|(name, file)| (name.clone(), file));
+        let Some((name, file)) = next else {
+            copying.directories.pop();
+            copying.after.clear();
+            continue;
+        };
+        let copied = snapshots.copy_of(file);
+        if stride == Stride::Short && copied.is_none() && namespace.chunk_count_of(file) > budget as u64 {
+            budget = 0;
+            continue;
+        }
+        copying.after = name.to_string();
+        let child = match copied {
+            Some(child) => child,
+            None => {
+                budget = budget.saturating_sub(namespace.chunk_count_of(file) as usize);
+                let child = freeze(namespace, chunks, snapshots, file, FileId(0), &mut copying.taken);
+                if namespace.is_linked(file) {
+                    snapshots.note_copy(file, child);
+                }
+                child
+            }
+        };
+        name_frozen(namespace, copy, &name, child);
+        if namespace.is_directory(child) {
+            copying.directories.insert(copying.directories.len() - 1, (file, child));
+        }
+    }
+    for copy in snapshots.take_copies() {
+        drop_if_unused(namespace, chunks, leases, snapshots, cluster, copy, effects);
+    }
+    // A client that knows all names of the directory learns from its ctime that there is one more.
+    if let Ok(directory) = namespace.inode_mut(shown_in(namespace, copying.new.owner)) {
+        directory.changed(now);
+    }
+    snapshots.publish(namespace, copying);
+}
+
+/// Completes the snapshot or rollback in progress, before a recovery changes the files that it has yet to visit.
+pub(super) fn complete_snapshot(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &mut Cluster,
+    now_ms: u64,
+) {
+    step_rollback(namespace, chunks, leases, snapshots, cluster, usize::MAX, &mut Vec::new());
+    while snapshots.being_created().is_some() {
+        step_snapshots(
+            namespace,
+            chunks,
+            leases,
+            snapshots,
+            cluster,
+            Stride::Full,
+            nanoseconds(now_ms),
+            &mut Vec::new(),
+        );
+    }
+    chunks.enter_sharers(u64::MAX);
+}

@@ -1,0 +1,241 @@
+//! The commands of a *tenant*, a node that is confined to a directory, which differ from an administrator's: they keep
+//! what the administrator has set (docs/internals/limits.md). The master refuses the others ([`crate::master::tenants`]).
+//!
+//! Invariant: a property is the administrator's unless its file also has the row `tenant:NAME`.
+
+use super::check_allowed;
+use super::clones::clone_file;
+use super::files::nested_rename;
+use super::policies::{SetProperty, set_attribute, set_property};
+use super::ranges::share_chunks;
+use crate::state::answer::{Effect, Refusal, refuse};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
+use crate::state::command::Op;
+use crate::state::leases::Leases;
+use crate::state::namespace::Namespace;
+use crate::state::queries::{RATES, Restraints, administrators_property, is_tighter, marker, restraints_of};
+use crate::state::snapshots::Snapshots;
+use rkyv::{Archive, Deserialize, Serialize};
+use wire::attribute::Attribute;
+use wire::mds_api::{FileKind, MdsReply, PosixChange, ReplicaPolicy};
+use wire::property::{ENCODING, TRASH};
+use wire::{ClientId, FileId, LeaseId, Status, property};
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum TenantOp {
+    /// The clone has the limits of its original, and no placement that its directory does not offer.
+    Clone { file: FileId, parent: FileId, name: String },
+    /// The file takes over the attributes of the one that it replaces, as if it had overwritten that.
+    Rename { from_parent: FileId, from_name: String, to_parent: FileId, to_name: String },
+    /// Refused where the administrator has set this property.
+    SetProperty(SetProperty),
+    /// What `cp` does. A file that takes over the beginning of another one gets the limits that were set on that.
+    ShareChunks(Box<SharedCopy>),
+}
+
+impl TenantOp {
+    /// `None` if the operation is the same for a tenant.
+    pub fn of(op: &Op) -> Option<TenantOp> {
+        match op {
+            Op::Clone { file, parent, name } => {
+                Some(TenantOp::Clone { file: *file, parent: *parent, name: name.clone() })
+            }
+            Op::Rename { from_parent, from_name, to_parent, to_name, no_replace: false, exchange: false } => {
+                let (from_name, to_name) = (from_name.clone(), to_name.clone());
+                Some(TenantOp::Rename {
+                    from_parent: *from_parent,
+                    from_name,
+                    to_parent: *to_parent,
+                    to_name,
+                })
+            }
+            Op::SetProperty(set) => Some(TenantOp::SetProperty((**set).clone())),
+            Op::Posix(change) => match **change {
+                PosixChange::ShareChunks { from, to, lease, size_bytes, offset: 0, end } => {
+                    Some(TenantOp::ShareChunks(Box::new(SharedCopy { from, to, lease, size_bytes, end })))
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+/// A [`PosixChange::ShareChunks`] from offset 0.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct SharedCopy {
+    pub from: FileId,
+    pub to: FileId,
+    pub lease: LeaseId,
+    pub size_bytes: u64,
+    pub end: u64,
+}
+
+pub(in crate::state) fn tenant_op(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &mut Leases,
+    snapshots: &mut Snapshots,
+    cluster: &Cluster,
+    client: ClientId,
+    now: i64,
+    op: &TenantOp,
+    effects: &mut Vec<Effect>,
+) -> Result<MdsReply, Refusal> {
+    match op.clone() {
+        TenantOp::Clone { file, parent, name } => {
+            check_allowed(namespace, leases, client, &Op::Clone { file, parent, name: name.clone() })?;
+            let clone = clone_file(namespace, chunks, leases, file, parent, &name, now, effects)?;
+            restrain_copy(namespace, chunks, snapshots, clone.file, file, effects);
+            let restrained = namespace.attr(clone.file)?;
+            effects.extend((restrained.replicas != clone.replicas).then_some(Effect::PolicyChanged));
+            Ok(MdsReply::Attr(restrained))
+        }
+        TenantOp::Rename { from_parent, from_name, to_parent, to_name } => {
+            let regular = |parent, name| {
+                let file = namespace.entry(parent, name).ok()??;
+                (namespace.inode(file).ok()?.kind() == FileKind::File).then_some(file)
+            };
+            let taken_over =
+                regular(from_parent, &from_name).zip(regular(to_parent, &to_name)).map(|(file, over)| {
+                    // A placement of its own is the administrator's too.
+                    let is_ordinary = namespace.policy(file) == namespace.policy(from_parent);
+                    (
+                        file,
+                        restraints_of(namespace, over),
+                        namespace.policy(over).ok().filter(|_| is_ordinary),
+                    )
+                });
+            let rename =
+                Op::Rename { from_parent, from_name, to_parent, to_name, no_replace: false, exchange: false };
+            let reply =
+                nested_rename(namespace, chunks, leases, snapshots, cluster, client, &rename, now, effects)?;
+            if let (MdsReply::Renamed { .. }, Some((file, restraints, policy))) = (&reply, taken_over) {
+                if impose(namespace, file, restraints) {
+                    effects.push(Effect::LimitsChanged { below: file });
+                }
+                if policy
+                    .is_some_and(|policy| replace_policy(namespace, chunks, snapshots, file, policy, effects))
+                {
+                    effects.push(Effect::PolicyChanged);
+                }
+            }
+            Ok(reply)
+        }
+        TenantOp::ShareChunks(copy) => {
+            let SharedCopy { from, to, lease, size_bytes, end } = *copy;
+            let change = PosixChange::ShareChunks { from, to, lease, size_bytes, offset: 0, end };
+            check_allowed(namespace, leases, client, &Op::Posix(Box::new(change)))?;
+            let reply = share_chunks(
+                namespace,
+                chunks,
+                leases,
+                snapshots,
+                cluster,
+                client,
+                from,
+                (to, lease, size_bytes),
+                0..end,
+                effects,
+            )?;
+            let source = snapshots.placed_like(namespace, from);
+            let mut rates = restraints_of(namespace, source).rates;
+            // A directory's limit stays behind, as it does when `cp` reads and writes.
+            for (rate, (limit, _)) in rates.iter_mut().zip(RATES) {
+                rate.0 = namespace.properties().own(source, limit).map_or(0, |_| rate.0);
+            }
+            if impose(namespace, to, Restraints { rates, own_encoding: None }) {
+                effects.push(Effect::LimitsChanged { below: to });
+            }
+            Ok(reply)
+        }
+        TenantOp::SetProperty(set) => {
+            check_tenant_may_set(namespace, &set)?;
+            let reply = set_property(namespace, &set, effects)?;
+            mark_as_tenants(namespace, set.file, &set.name, set.value.is_some());
+            Ok(reply)
+        }
+    }
+}
+
+pub(super) fn mark_as_tenants(namespace: &mut Namespace, file: FileId, name: &str, is_tenants: bool) {
+    namespace.properties_mut().set(file, &marker(name), is_tenants.then_some(""));
+}
+
+fn check_tenant_may_set(
+    namespace: &Namespace,
+    &SetProperty { file, ref name, ref value, recursive }: &SetProperty,
+) -> Result<(), Refusal> {
+    let is_fixed = |at: FileId| administrators_property(namespace, at, name).is_some();
+    let is_fixed_below =
+        || namespace.properties().files_with(name).any(|(at, _)| namespace.lies_in(at, file) && is_fixed(at));
+    let is_inherited = property::known(name).is_some_and(|known| known.is_inherited);
+    let above = namespace
+        .upwards(file)
+        .find_map(|at| administrators_property(namespace, at, name))
+        .filter(|_| is_inherited);
+    let is_longer =
+        |(fixed, value): (&str, &str)| name == TRASH && value.parse::<u64>().ok() >= fixed.parse().ok();
+    if is_fixed(file) || recursive && is_fixed_below() || !above.zip(value.as_deref()).is_none_or(is_longer) {
+        return refuse(Status::Denied, format!("permission denied: the administrator has set {name} there"));
+    }
+    Ok(())
+}
+
+/// Gives a new file what holds for the one that it is a copy of, or for the original of that if it is frozen.
+pub(super) fn restrain_copy(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    copy: FileId,
+    source: FileId,
+    effects: &mut Vec<Effect>,
+) {
+    let source = snapshots.placed_like(namespace, source);
+    let around = |file| namespace.directory_of(file).and_then(|directory| namespace.policy(directory).ok());
+    // A snapshot's attributes are those of its time, and another directory's may be for its own quota.
+    let keeps_policy = !snapshots.is_frozen(source) && around(source) == around(copy);
+    if let Some(policy) = if keeps_policy { namespace.policy(source).ok() } else { around(copy) } {
+        replace_policy(namespace, chunks, snapshots, copy, policy, effects);
+    }
+    impose(namespace, copy, restraints_of(namespace, source));
+}
+
+/// Returns whether the file had another one.
+fn replace_policy(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    file: FileId,
+    policy: ReplicaPolicy,
+    effects: &mut Vec<Effect>,
+) -> bool {
+    if namespace.policy(file) == Ok(policy) {
+        return false;
+    }
+    let replicas = Attribute::Replicas { normal: policy.normal, minimum: Some(policy.minimum) };
+    let attributes = [Attribute::Tier(policy.tier), Attribute::FailureDomain(policy.domain), replicas];
+    attributes
+        .into_iter()
+        .all(|attribute| set_attribute(namespace, chunks, snapshots, file, attribute, false, effects).is_ok())
+}
+
+/// Returns whether a limit has changed.
+fn impose(namespace: &mut Namespace, file: FileId, restraints: Restraints) -> bool {
+    let present = restraints_of(namespace, file);
+    let mut has_changed = false;
+    for (((limit, burst), rate), present) in RATES.into_iter().zip(restraints.rates).zip(present.rates) {
+        if is_tighter(rate, present) {
+            namespace.properties_mut().set(file, limit, Some(&rate.0.to_string()));
+            if rate.1 != present.1 {
+                namespace.properties_mut().set(file, burst, Some(&rate.1.to_string()));
+            }
+            has_changed = true;
+        }
+    }
+    if let (Some(encoding), None) = (restraints.own_encoding, present.own_encoding) {
+        namespace.properties_mut().set(file, ENCODING, Some(&encoding));
+    }
+    has_changed
+}

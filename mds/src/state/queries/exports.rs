@@ -1,0 +1,65 @@
+//! Exports ([`Export`]) are rows in the table of properties, so they go with their file and are not copied.
+
+use crate::state::State;
+use crate::state::namespace::Namespace;
+use crate::state::ops::SetProperty;
+use wire::FileId;
+use wire::mds_api::{Export, FileKind};
+
+/// The name of a row goes on with the program, a blank and the host.
+const PREFIX: &str = "export ";
+const FAILOVER: &str = "failover";
+const SINGLE: &str = "single";
+
+/// The change that starts or stops an export.
+pub fn set_export(file: FileId, export: &Export, is_started: bool) -> SetProperty {
+    let name = format!("{PREFIX}{} {}", export.program, export.host);
+    let value = is_started.then(|| if export.has_failover { FAILOVER } else { SINGLE }.into());
+    SetProperty { file, name, value, recursive: false }
+}
+
+fn parse(name: &str, value: &str) -> Option<Export> {
+    let (program, host) = name.strip_prefix(PREFIX)?.split_once(' ')?;
+    Some(Export { host: host.into(), program: program.into(), has_failover: value == FAILOVER })
+}
+
+/// Those of all files that were not removed, in order. It reads the whole table.
+pub fn exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
+    all_exports(state).filter(|(file, _)| is_live_file(state.namespace(), *file))
+}
+
+/// Also those of files in the trash, which can come back.
+pub fn all_exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
+    state
+        .namespace()
+        .properties()
+        .rows_from(FileId(0), "")
+        .filter_map(|(file, name, value)| Some((file, parse(name, value)?)))
+}
+
+pub fn exports_of(state: &State, file: FileId) -> impl Iterator<Item = Export> {
+    let rows = state.namespace().properties().rows_from(file, PREFIX);
+    rows.take_while(move |(of, ..)| *of == file).map_while(|(_, name, value)| parse(name, value))
+}
+
+pub fn is_live_file(namespace: &Namespace, file: FileId) -> bool {
+    let inode = namespace.get(file);
+    inode.is_some_and(|inode| inode.kind() == FileKind::File && inode.is_named(file))
+        && !namespace.trash().contains(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_never_changes() {
+        for (has_failover, stored) in [(true, "failover"), (false, "single")] {
+            let export = Export { host: "my host".into(), program: "gateway".into(), has_failover };
+            let row = set_export(FileId(7), &export, true);
+            assert_eq!((&*row.name, row.value.as_deref()), ("export gateway my host", Some(stored)));
+            assert_eq!(parse(&row.name, stored), Some(export));
+        }
+        assert_eq!(parse("encoding", "4+2"), None);
+    }
+}

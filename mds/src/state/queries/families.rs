@@ -1,0 +1,79 @@
+//! The relatives of a chunk, and the servers that hold them (docs/internals/clones.md, "Repair").
+
+use crate::state::State;
+use crate::state::answer::Refusal;
+use crate::state::chunks::ChunkRecord;
+use crate::state::namespace::Body;
+use wire::mds_api::{ChunkLineage, SnapshotReply};
+use wire::{ChunkId, CsId, Feature, FileId, Role, shard_of};
+
+/// Relatives that are looked at on each side of a chunk.
+const REACH: usize = 128;
+/// Chunks in one answer about a file's lineage.
+const LINEAGE_AT_ONCE: usize = 1024;
+/// Relatives on each side that a backfill takes extents from.
+const LENDERS: usize = 3;
+
+pub(super) fn lineage(state: &State, file: FileId, first: u32) -> Result<SnapshotReply, Refusal> {
+    let Body::File { chunks, .. } = &state.namespace().inode(file)?.body else {
+        return Ok(SnapshotReply::Lineage { chunks: Vec::new(), next: None });
+    };
+    let describe = |(index, chunk): (u32, ChunkId)| {
+        // Between a fork and its original there are only younger chunks.
+        let [before, _] = state.chunks().families().relatives(chunk);
+        let older = before.take(REACH).find(|c| *c < chunk);
+        ChunkLineage {
+            index,
+            chunk,
+            parent: older.unwrap_or(chunk),
+            family: state.chunks().families().of(chunk).unwrap_or(chunk),
+        }
+    };
+    let mut rest = chunks.range(first, u32::MAX - first);
+    let chunks = rest.by_ref().take(LINEAGE_AT_ONCE).map(describe).collect();
+    Ok(SnapshotReply::Lineage { chunks, next: rest.next().map(|(index, _)| index) })
+}
+
+/// Whether all relatives of a chunk are known.
+pub fn knows_relatives(state: &State, chunk: ChunkId) -> bool {
+    state.level().has(Feature::ChunkFamilies) && chunk >= state.chunks().families().listed_from()
+}
+
+/// The servers that hold near relatives of a chunk in the shard that the chunk would be in, those of the nearest
+/// first. With repetitions. Only relatives that the primary has too can lend their extents.
+pub fn homes_of_relatives(state: &State, chunk: ChunkId, primary: CsId) -> impl Iterator<Item = CsId> {
+    let [mut before, mut after] = state.chunks().families().relatives(chunk);
+    let pairs = (0..REACH).map(move |_| [before.next(), after.next()]).take_while(|pair| *pair != [None; 2]);
+    pairs.flatten().flatten().filter(move |relative| state.chunks().is_on(primary, *relative)).flat_map(
+        move |relative| {
+            let replicas = state.chunks().get(relative).into_iter().flat_map(|record| record.replicas.iter());
+            replicas.map(|(cs, _)| cs).filter(move |cs| is_same_shard(state, *cs, chunk, relative))
+        },
+    )
+}
+
+fn is_same_shard(state: &State, cs: CsId, one: ChunkId, other: ChunkId) -> bool {
+    state
+        .cluster()
+        .cs(cs)
+        .is_some_and(|record| shard_of(one, record.shards) == shard_of(other, record.shards))
+}
+
+/// The nearest relatives that both servers hold in the shard of the chunk, and the first of the family.
+pub fn lenders(state: &State, chunk: ChunkId, primary: CsId, learner: CsId) -> Vec<ChunkId> {
+    let is_on_both = |relative: &ChunkId| {
+        let holds = |record: &ChunkRecord, wanted: CsId| {
+            // A stale replica may lack nothing, which its watermark shows.
+            record.replicas.iter().any(|(cs, role)| cs == wanted && role != Role::Learner)
+                && is_same_shard(state, wanted, chunk, *relative)
+        };
+        state.chunks().get(*relative).is_some_and(|record| holds(record, primary) && holds(record, learner))
+    };
+    let sides = state.chunks().families().relatives(chunk).into_iter();
+    let mut lenders: Vec<ChunkId> =
+        sides.flat_map(|side| side.take(REACH).filter(is_on_both).take(LENDERS)).collect();
+    let first =
+        state.chunks().families().of(chunk).filter(|first| *first != chunk && !lenders.contains(first));
+    lenders.extend(first.filter(is_on_both));
+    lenders
+}

@@ -1,0 +1,205 @@
+//! Who has files open, locked or reserved, and what that refuses.
+
+use super::exports::is_live_file;
+use super::files::{is_within, path_below};
+use super::snapshots::is_live_within;
+use crate::state::State;
+use crate::state::answer::{Refusal, refuse};
+use crate::state::leases::{Leases, Obstacle};
+use crate::state::namespace::{LeaseRecord, Namespace};
+use crate::state::recovery::Recoveries;
+use crate::state::snapshots::Snapshots;
+use shards::sabotage::{Sabotage, on};
+use wire::mds_api::{
+    FileKind, Holding, LeaseMode, LockKind, LockRequest, MAX_LOCKS, MdsReply, OwnerClaim, Ownership,
+    RangeLock,
+};
+use wire::{ClientId, FileId, LeaseId, Status};
+
+/// Whether a client has the file open for writing.
+pub fn is_written(namespace: &Namespace, file: FileId) -> bool {
+    namespace.inode(file).is_ok_and(|inode| inode.leases().iter().any(|lease| lease.mode == LeaseMode::Write))
+}
+
+/// The client that holds a directory, and its lease.
+pub fn delegate_of(namespace: &Namespace, directory: FileId) -> Option<(ClientId, LeaseId)> {
+    let inode = namespace.get(directory)?;
+    let lease = inode.leases().first().filter(|_| inode.kind() == FileKind::Directory)?;
+    Some((lease.client, lease.id))
+}
+
+/// The delegated directories that are one of these directories, or lie below one.
+pub fn delegated_within(state: &State, directories: &[FileId]) -> Vec<FileId> {
+    let leased = state.leases().leased().map(|(_, file)| file);
+    leased
+        .filter(|file| {
+            delegate_of(state.namespace(), *file).is_some() && is_within(state, *file, directories)
+        })
+        .collect()
+}
+
+/// The files at or below `top` on which each client has a lease.
+pub fn leased_below(state: &State, top: FileId) -> Vec<(ClientId, Vec<FileId>)> {
+    let below = |client| {
+        state.leases().leased_by(client).filter(|file| state.namespace().lies_in(*file, top)).collect()
+    };
+    state.leases().session_ids().map(|client| (client, below(client))).collect()
+}
+
+/// The regular files on which a session has a lease, each with its mode.
+pub fn open_files(state: &State, client: ClientId) -> impl Iterator<Item = (FileId, LeaseMode)> {
+    state.leases().leased_by(client).filter(|file| is_live_file(state.namespace(), *file)).filter_map(
+        move |file| {
+            Some((
+                file,
+                state.namespace().leases_of_file(file).iter().find(|lease| lease.client == client)?.mode,
+            ))
+        },
+    )
+}
+
+/// The leases on `top` and on what lies below it, delegations included.
+pub fn leases_within(
+    namespace: &Namespace,
+    leases: &Leases,
+    snapshots: &Snapshots,
+    top: FileId,
+) -> Vec<(FileId, LeaseRecord)> {
+    if !namespace.is_directory(top) {
+        return namespace.leases_of_file(top).iter().map(|lease| (top, *lease)).collect();
+    }
+    let mut found = Vec::new();
+    for (client, file) in leases.leased().filter(|(_, file)| is_live_within(namespace, snapshots, *file, top))
+    {
+        let own = namespace.leases_of_file(file).iter().filter(|lease| lease.client == client);
+        found.extend(own.map(|lease| (file, *lease)));
+    }
+    found
+}
+
+/// Names the file by its path below `top`: a node that is confined to a subtree must not learn the rest.
+pub(in crate::state) fn describe_lease(
+    namespace: &Namespace,
+    leases: &Leases,
+    file: FileId,
+    lease: &LeaseRecord,
+    top: FileId,
+) -> String {
+    let how = if lease.mode == LeaseMode::Write { "writing" } else { "reading" };
+    let host = leases.host_of(lease.client).unwrap_or("a host");
+    format!("{} is open for {how} on {host} (client {})", path_below(namespace, file, top), lease.client)
+}
+
+/// A file at or below `top` in which a host has locked a range, as qemu does in a backing file.
+pub fn locked_within(
+    namespace: &Namespace,
+    leases: &Leases,
+    snapshots: &Snapshots,
+    top: FileId,
+) -> Option<(FileId, ClientId)> {
+    let locked = leases.holdings().iter(None).filter(|(_, holder)| holder.holding.strongest().is_some());
+    locked
+        .map(|(file, holder)| (file, holder.client))
+        .find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
+}
+
+/// A reserved file at or below `top`.
+pub(in crate::state) fn reserved_within(
+    namespace: &Namespace,
+    leases: &Leases,
+    snapshots: &Snapshots,
+    top: FileId,
+) -> Option<(FileId, ClientId)> {
+    leases.reservations().find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
+}
+
+pub(in crate::state) fn ownership(
+    namespace: &Namespace,
+    leases: &Leases,
+    recoveries: &Recoveries,
+    file: FileId,
+) -> Result<Ownership, Refusal> {
+    let inode = namespace.inode(file)?;
+    if inode.kind() != FileKind::File {
+        return refuse(Status::InvalidArgument, format!("{file} is not a file"));
+    }
+    let (first, current) = leases.generations_of(file).map(|r| (r.first, r.current)).unwrap_or_default();
+    Ok(Ownership { first, current, written_by: recoveries.data_version(inode.last_writer) })
+}
+
+/// Refuses a claim for which it is of no use to ask the holder of the lease.
+pub fn check_claim(
+    namespace: &Namespace,
+    leases: &Leases,
+    recoveries: &Recoveries,
+    client: ClientId,
+    file: FileId,
+    claim: OwnerClaim,
+) -> Result<(), Refusal> {
+    if !claim.is_valid(&ownership(namespace, leases, recoveries, file)?) {
+        return refuse(Status::LeaseLost, "another writer, a rollback or a revocation has come in between");
+    }
+    match leases.holdings().write_locked_by(client, file).filter(|_| !on(Sabotage::TakeFromPausedGuest)) {
+        Some(holder) => {
+            let host = leases.host_of(holder).unwrap_or("a client");
+            refuse(Status::Busy, format!("locked for writing on {host} (client {holder})"))
+        }
+        None => Ok(()),
+    }
+}
+
+fn refusal_for(leases: &Leases, obstacle: &Obstacle) -> Refusal {
+    let (status, holder) = match obstacle {
+        Obstacle::Lock(holder, _) => (Status::FileBusy, *holder),
+        Obstacle::Delegations(holders) => (Status::HolderAway, holders[0]),
+    };
+    let host = leases.host_of(holder).unwrap_or("a client");
+    Refusal { status, detail: format!("locked on {host} (client {holder})") }
+}
+
+/// Refuses a holding that the session can't have.
+pub fn may_hold(
+    namespace: &Namespace,
+    leases: &Leases,
+    client: ClientId,
+    file: FileId,
+    holding: &Holding,
+) -> Result<(), Refusal> {
+    if namespace.inode(file)?.kind() != FileKind::File {
+        return refuse(Status::InvalidArgument, format!("{file} is not a file"));
+    }
+    match holding {
+        Holding::Locks(locks) if locks.len() > MAX_LOCKS || !locks.iter().all(RangeLock::is_valid) => {
+            refuse(Status::InvalidArgument, format!("at most {MAX_LOCKS} valid ranges can be locked"))
+        }
+        Holding::Locks(locks) => leases
+            .holdings()
+            .obstacle(client, file, locks)
+            .map_or(Ok(()), |obstacle| Err(refusal_for(leases, &obstacle))),
+        Holding::Delegation(kind) => {
+            let excludes = |theirs: LockKind| theirs.excludes(*kind);
+            let mut others = leases.holdings().holders(file).iter().filter(|holder| holder.client != client);
+            match others.any(|holder| holder.holding.strongest().is_some_and(excludes)) {
+                true => refuse(Status::FileBusy, "another host has locks in the file"),
+                false => Ok(()),
+            }
+        }
+    }
+}
+
+/// Answers the requests that change nothing.
+pub(super) fn lock_query(state: &State, request: &LockRequest) -> Result<MdsReply, Refusal> {
+    match *request {
+        LockRequest::Test { client, file, lock } => {
+            match state.leases().holdings().obstacle(client, file, &[lock]) {
+                None => Ok(MdsReply::Locks(Vec::new())),
+                Some(Obstacle::Lock(_, theirs)) => {
+                    let theirs = RangeLock { owner: 0, handle: 0, pid: 0, ..theirs };
+                    Ok(MdsReply::Locks(vec![(file, Holding::Locks(vec![theirs]))]))
+                }
+                Some(delegations) => Err(refusal_for(state.leases(), &delegations)),
+            }
+        }
+        LockRequest::Set { .. } | LockRequest::Drop { .. } => refuse(Status::BadRequest, "not a query"),
+    }
+}

@@ -1,0 +1,107 @@
+//! Mirrored directories, staging directories and holds, which are rows in the table of properties
+//! (docs/internals/transfer.md).
+//!
+//! By a *hold*, a session that sends a snapshot keeps it from being deleted. The master decides which holds count
+//! (`master/holds.rs`), so no entry's outcome depends on them.
+
+use super::snapshots::changed_by;
+use crate::state::State;
+use crate::state::answer::{Refusal, refuse};
+use crate::state::leases::Leases;
+use crate::state::namespace::Namespace;
+use wire::mds_api::{
+    MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole, PosixChange, SnapshotRequest,
+};
+use wire::{ClientId, FileId, Status};
+
+/// Its value is [`Mirror::to_text`].
+pub(in crate::state) const MIRROR: &str = "mirror";
+/// Its value is the number of the session, or 0 if the directory is kept.
+pub(in crate::state) const STAGING: &str = "staging";
+/// A property of a snapshot's root: the numbers of the sessions, with spaces between them. Some may have ended.
+pub(in crate::state) const HOLDS: &str = "holds";
+
+pub(in crate::state) fn role_in(text: &str) -> Option<MirrorRole> {
+    MirrorRole::ALL.into_iter().find(|role| text.starts_with(role.name()))
+}
+
+pub(in crate::state) fn is_read_only(text: &str) -> bool {
+    role_in(text) != Some(MirrorRole::Primary)
+}
+
+pub fn mirrors(state: &State) -> Vec<(FileId, Mirror)> {
+    state
+        .namespace()
+        .properties()
+        .files_with(MIRROR)
+        .filter_map(|(file, text)| Some((file, Mirror::from_text(text)?)))
+        .collect()
+}
+
+/// The mirror of the nearest directory at or above a file that has one.
+pub fn mirror_over(state: &State, file: FileId) -> Option<Mirror> {
+    Mirror::from_text(state.namespace().property(file, MIRROR)?.1)
+}
+
+pub(super) fn is_staging(namespace: &Namespace, directory: FileId) -> bool {
+    namespace.properties().own(directory, STAGING).is_some()
+}
+
+pub fn query_mirrors(state: &State, request: &MirrorRequest, now_ms: u64) -> MdsReply {
+    let &MirrorRequest::List { directory: top } = request else {
+        return Refusal { status: Status::BadRequest, detail: "this request is not a query".into() }.into();
+    };
+    let above = state.namespace().unmasked_path_of(top);
+    let mut found = Vec::new();
+    for (directory, mirror) in mirrors(state) {
+        if state.namespace().lies_in(directory, top) {
+            // Only a path that is too long to be shown whole lacks the prefix.
+            let path = state.namespace().unmasked_path_of(directory);
+            let path = path.strip_prefix(&above).filter(|rest| !rest.is_empty()).unwrap_or("…");
+            let path = if directory == top { "" } else { path.trim_start_matches('/') }.into();
+            found.push(MirrorInfo { path, lag_s: mirror.lag_s(now_ms), mirror });
+        }
+    }
+    MdsReply::Mirrors(found)
+}
+
+pub(in crate::state) fn check_not_mirror_copy(namespace: &Namespace, file: FileId) -> Result<(), Refusal> {
+    let is_copy = |at: FileId| namespace.properties().own(at, MIRROR).is_some_and(is_read_only);
+    let is_below_copy = |at: FileId| namespace.upwards(at).any(is_copy);
+    let has_name_there = || namespace.is_linked(file) && namespace.directories_of(file).any(is_below_copy);
+    match !namespace.properties().is_empty() && (is_below_copy(file) || has_name_there()) {
+        true => {
+            refuse(Status::ReadOnly, "this side of a mirror is read-only until 'pstorage mirror promote'")
+        }
+        false => Ok(()),
+    }
+}
+
+/// Refuses a request that would change the contents of a mirror's read-only side.
+pub fn check_mirrors(state: &State, request: &mut MdsRequest) -> Result<(), Refusal> {
+    let keeps_contents = match &*request {
+        MdsRequest::SetPolicy { .. } | MdsRequest::SetPolicyBelow { .. } | MdsRequest::Properties(_) => true,
+        MdsRequest::Coding(_) => true,
+        MdsRequest::Snapshot(request) => !matches!(**request, SnapshotRequest::Rollback { .. }),
+        MdsRequest::Mirror(request) => matches!(**request, MirrorRequest::Set { .. }),
+        // The flag is not mirrored, and keeps a demoted side from being replaced.
+        MdsRequest::Posix(request) => {
+            matches!(request.change, PosixChange::SetImmutable { is_immutable: false, .. })
+        }
+        _ => false,
+    };
+    if keeps_contents || state.namespace().properties().is_empty() {
+        return Ok(());
+    }
+    changed_by(request).into_iter().try_for_each(|file| check_not_mirror_copy(state.namespace(), file))
+}
+
+/// The sessions that hold the snapshot with this root.
+pub fn holders_of_snapshot(
+    namespace: &Namespace,
+    leases: &Leases,
+    root: FileId,
+) -> impl Iterator<Item = ClientId> {
+    let numbers = namespace.properties().own(root, HOLDS).unwrap_or_default().split(' ');
+    numbers.filter_map(|n| n.parse().ok().map(ClientId)).filter(|client| leases.session_exists(*client))
+}

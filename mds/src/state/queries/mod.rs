@@ -1,0 +1,70 @@
+//! What is read from several tables. Nothing here changes the state.
+//!
+//! A function that log entries use too takes the parts that it reads, and its results must never change. The others take
+//! the whole [`super::State`].
+
+mod chunks;
+mod exports;
+mod families;
+mod files;
+mod keys;
+mod leases;
+mod marks;
+mod mirrors;
+mod name_walk;
+mod recovery;
+mod redundancy;
+mod repair;
+mod requests;
+mod rights;
+mod snapshots;
+mod tenants;
+mod trash;
+mod views;
+
+pub(super) use chunks::awaits_whole_replica;
+pub use chunks::{
+    all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
+    list_chunks, missing_chunks,
+};
+pub use exports::{all_exports, exports, exports_of, is_live_file, set_export};
+pub use families::{homes_of_relatives, knows_relatives, lenders};
+pub use files::{
+    chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
+    properties_of, truncation_step,
+};
+pub(super) use files::{path_below, start_of_step};
+pub use keys::{check_rollback_keys, key_of, key_users};
+pub(super) use keys::{foreign_data, is_staged, key_for_new_files, record_of, salt_of};
+pub use leases::{
+    check_claim, delegate_of, delegated_within, is_written, leased_below, leases_within, locked_within,
+    may_hold, open_files,
+};
+pub(super) use leases::{describe_lease, ownership, reserved_within};
+pub(super) use marks::mark_of;
+pub use marks::{check_marks, list_marks, marked_files};
+pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
+pub use mirrors::{check_mirrors, holders_of_snapshot, mirror_over, mirrors, query_mirrors};
+pub use name_walk::NameWalk;
+pub(super) use recovery::{KNOWS_DELETIONS, lost_found, numbered};
+pub use recovery::{
+    contradicts_binding, is_used_since_recovery, knows_deletions, lacks_binding, lost_chunk_count,
+    may_add_lost_files,
+};
+pub(super) use redundancy::chunk_policy;
+pub use redundancy::{Wish, min_parity_of, placement_policy, wish_of_chunk, wish_of_file};
+pub use repair::{RepairStep, may_give_up, repair_step};
+pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};
+pub use rights::{
+    describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,
+    valid_leases,
+};
+pub(super) use snapshots::check_removable;
+pub use snapshots::{
+    against_snapshot, changed_by, check_frozen, check_new_snapshot, check_rollback, check_snapshot_now,
+    is_live_within, query_snapshots, reaches_into, snapshots_need_step, unshared_chunks,
+};
+pub(super) use tenants::{RATES, Restraints, is_tighter, marker, restraints_of};
+pub use tenants::{administrators_property, attribute_against_move};
+pub use views::has_view;
+pub(super) use views::shown_in;

@@ -1,0 +1,174 @@
+//! The redundancy of a chunk, from that of the files and snapshots that have it (docs/internals/clones.md).
+//!
+//! Invariant: a chunk survives as many failures, in as large a failure domain, as the most demanding of them asks for.
+//! [`Redundancy::with`] alone decides that. `health` checks the result by other means (`report/protection.rs`).
+
+use super::mirrors::is_staging;
+use crate::state::State;
+use crate::state::chunks::Chunks;
+use crate::state::namespace::{DEFAULT_POLICY, Namespace};
+use crate::state::snapshots::Snapshots;
+use shards::sabotage::{Sabotage, on};
+use wire::coding::Encoding;
+use wire::mds_api::ReplicaPolicy;
+use wire::property::ENCODING;
+use wire::{ChunkId, FileId, ROOT};
+
+/// What the `encoding` of a file asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Wish {
+    /// Chunks stay as they are. So a clone of a coded template keeps its base, and so does a file in the trash.
+    Unset,
+    Replicated,
+    Coded(Encoding),
+}
+
+/// What a file, or several files together, ask of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Redundancy {
+    policy: ReplicaPolicy,
+    encoding: Wish,
+    /// A base must survive the loss of this many fragments.
+    min_parity: u8,
+}
+
+impl Redundancy {
+    fn of_replicas(policy: ReplicaPolicy) -> Redundancy {
+        Redundancy { policy, encoding: Wish::Unset, min_parity: 0 }
+    }
+
+    /// What satisfies both. The state machine depends on the counts of replicas, so their rule never changes.
+    fn with(self, other: Redundancy) -> Redundancy {
+        let (ours, theirs) = (self.policy, other.policy);
+        let policy = ReplicaPolicy {
+            normal: ours.normal.max(theirs.normal),
+            minimum: ours.minimum.max(theirs.minimum),
+            domain: ours.domain.max(theirs.domain),
+            tier: if theirs.normal > ours.normal { theirs.tier } else { ours.tier },
+        };
+        let weight = |wish: &Wish| match wish {
+            Wish::Unset => (0, 0, 0),
+            Wish::Replicated => (1, 0, 0),
+            Wish::Coded(encoding) => (2, encoding.parity, encoding.data),
+        };
+        let encoding = std::cmp::max_by_key(self.encoding, other.encoding, weight);
+        Redundancy { policy, encoding, min_parity: self.min_parity.max(other.min_parity) }
+    }
+
+    /// `base`: the encoding that the chunk has at present.
+    fn wish(self, base: Option<Encoding>) -> Wish {
+        let coded_as = match self.encoding {
+            Wish::Coded(encoding) => Some(encoding),
+            Wish::Unset => base,
+            Wish::Replicated => None,
+        };
+        let is_too_weak = coded_as.is_some_and(|encoding| encoding.parity < self.min_parity);
+        if is_too_weak && !on(Sabotage::CodeForAnyFile) { Wish::Replicated } else { self.encoding }
+    }
+}
+
+/// The replicas, failure domain and tier that hold for a file's data.
+pub fn placement_policy(namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> ReplicaPolicy {
+    namespace.get(snapshots.placed_like(namespace, file)).map_or(DEFAULT_POLICY, |inode| inode.policy)
+}
+
+/// The policy for the replicas of a chunk whose record names `file`.
+pub(in crate::state) fn chunk_policy(
+    namespace: &Namespace,
+    chunks: &Chunks,
+    snapshots: &Snapshots,
+    chunk: ChunkId,
+    file: FileId,
+) -> ReplicaPolicy {
+    let own = placement_policy(namespace, snapshots, file);
+    let own = ReplicaPolicy { normal: own.normal.max(chunks.overlay_replicas(chunk)), ..own };
+    let others = chunks
+        .sharers(chunk)
+        .map(|file| Redundancy::of_replicas(placement_policy(namespace, snapshots, file)));
+    others.fold(Redundancy::of_replicas(own), Redundancy::with).policy
+}
+
+pub fn wish_of_file(state: &State, file: FileId) -> Wish {
+    let value = state.namespace().property(state.snapshots().placed_like(state.namespace(), file), ENCODING);
+    value.map_or(Wish::Unset, |(_, value)| Encoding::parse(value).map_or(Wish::Replicated, Wish::Coded))
+}
+
+/// Whether a chunk is to be coded, and how.
+pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
+    let of_file = |file| Redundancy {
+        policy: placement_policy(state.namespace(), state.snapshots(), file),
+        encoding: wish_of_file(state, file),
+        min_parity: min_parity_of(state, file),
+    };
+    let base = state
+        .chunks()
+        .coded()
+        .base_link(chunk)
+        .and_then(|link| state.chunks().coded().base(link.base))
+        .map(|base| base.encoding());
+    let all = state.chunks().files_of(chunk).into_iter().map(of_file).reduce(Redundancy::with);
+    all.map_or(Wish::Unset, |all| all.wish(base))
+}
+
+/// How many failures a file's coded data has to survive: as many as its encoding, or without one as its replicas.
+pub fn min_parity_of(state: &State, file: FileId) -> u8 {
+    // A thaw for a file that is about to go would only be undone.
+    let Some(file) = [state.snapshots().placed_like(state.namespace(), file), file]
+        .into_iter()
+        .find(|file| is_lasting(state, *file))
+    else {
+        return 0;
+    };
+    let encoding = state.namespace().inherited(file, ENCODING);
+    match encoding.map(Encoding::parse) {
+        Some(Ok(encoding)) => encoding.parity,
+        _ => placement_policy(state.namespace(), state.snapshots(), file).normal.saturating_sub(1),
+    }
+}
+
+/// False for a file that was removed while open, is in a deleted snapshot, or is staged for a transfer.
+fn is_lasting(state: &State, file: FileId) -> bool {
+    state.namespace().counted_upwards(file).take_while(|at| !is_staging(state.namespace(), *at)).last()
+        == Some(ROOT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use wire::mds_api::FailureDomain::*;
+
+    fn any_file() -> impl Strategy<Value = Redundancy> {
+        let domain = prop::sample::select(vec![Disk, Host, Rack, Row, Room]);
+        (1..5u8, domain, 0..5u8).prop_map(|(normal, domain, kind)| {
+            let (encoding, min_parity) = match kind {
+                0 => (Wish::Unset, normal - 1),
+                4 => (Wish::Replicated, normal - 1),
+                parity => (Wish::Coded(Encoding { data: 4, parity }), parity),
+            };
+            Redundancy { policy: ReplicaPolicy { normal, minimum: 1, tier: 0, domain }, encoding, min_parity }
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn a_chunk_survives_what_each_file_asks_for_in_any_order(
+            files in prop::collection::vec(any_file(), 1..5), parity in prop::option::of(1..4u8)
+        ) {
+            let base = parity.map(|parity| Encoding { data: 2, parity });
+            let all = files.iter().copied().reduce(Redundancy::with).unwrap();
+            prop_assert_eq!(files.iter().rev().copied().reduce(Redundancy::with), Some(all));
+            let stored_as = match all.wish(base) {
+                Wish::Coded(encoding) => Some(encoding),
+                Wish::Unset => base,
+                Wish::Replicated => None,
+            };
+            for file in &files {
+                prop_assert!(all.policy.normal >= file.policy.normal && all.policy.domain >= file.policy.domain);
+                prop_assert!(stored_as.is_none_or(|encoding| encoding.parity >= file.min_parity));
+            }
+            // A chunk that was thawed or sealed for its files stays so.
+            prop_assert!([Wish::Unset, all.wish(base)].contains(&all.wish(stored_as)));
+        }
+    }
+}
