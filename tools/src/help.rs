@@ -109,6 +109,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("backup", "Backs up files to a bucket, and restores them"),
             ("mirror", "Keeps a directory copied to another cluster"),
             ("backup-metadata", "Writes the cluster's metadata to a file"),
+            ("check-metadata", "Checks that the metadata or its backup is consistent"),
             ("restore-metadata", "Creates a metadata server from the archive or a backup"),
             ("recover-mds", "Makes a surviving metadata server the only one"),
             ("recovery", "Shows or finishes a recovery of the metadata"),

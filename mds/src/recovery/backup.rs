@@ -40,7 +40,7 @@ pub fn encode(cluster: &str, pieces: Vec<BackupPiece>) -> Vec<u8> {
 /// The length that a file must have, by its first [`HEADER_BYTES`]. `actual`: the one that it has, if that is known.
 pub fn check_header(file: &[u8], actual: Option<u64>) -> Result<u64, String> {
     if !file.starts_with(&MAGIC) {
-        return Err("it is not a backup of metadata".into());
+        return Err("it is not a backup of metadata, or it is still compressed or encrypted".into());
     }
     if file.len() < HEADER_BYTES {
         return Err("it is cut short".into());

@@ -145,6 +145,7 @@ const WHILE_RUNNING: &str = "
     pstorage may-stop --or-unused
     pstorage maintenance stop 127.0.0.1 --force
     pstorage backup-metadata NAME.backup
+    pstorage check-metadata NAME.backup
 ";
 const WITHOUT_SERVERS: &str = "
     pstorage recover-mds -r mds1 --force

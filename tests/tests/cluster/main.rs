@@ -11,6 +11,7 @@ mod backups;
 mod balance;
 mod capacity;
 mod check_flush;
+mod check_metadata;
 mod clones;
 mod coding;
 mod coherence;

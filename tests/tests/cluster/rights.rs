@@ -186,6 +186,7 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
         &["rotate-key"],
         &["stat"],
         &["get-event"],
+        &["check-metadata"],
         &["list-nodes"],
         &["explain", "/vm"],
     ] {

@@ -3,7 +3,7 @@
 use super::recover::time_text;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, on_mount, unexpected_answer};
-use mds::recovery::backup;
+use mds::recovery::{MetadataCopy, backup};
 use shards::plural;
 use shards::text::at;
 use std::fs::File;
@@ -23,14 +23,7 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     // Created with mode 0600, and first of all: a directory that can't be written must not cost the master a backup.
     let mut aside = tempfile::Builder::new().prefix(".pstorage-backup-").tempfile_in(dir).map_err(at(dir))?;
     let mut link = context.link()?.sealed();
-    let mut pieces = fetch(&mut link)?;
-    for _ in 1..ATTEMPTS {
-        pieces = if pieces.is_some() { break } else { fetch(&mut link)? };
-    }
-    let bytes =
-        backup::encode(cluster, pieces.ok_or("the master has changed during each attempt: try again later")?);
-    let (_, copy) = backup::decode(&bytes)
-        .map_err(|why| format!("the backup that the master sent is unusable: {why}"))?;
+    let (bytes, copy) = download(cluster, &mut link)?;
     aside.write_all(&bytes).and_then(|()| aside.as_file().sync_all()).map_err(at(file))?;
     aside.persist(&target).map_err(|failed| at(file)(failed.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
@@ -64,6 +57,19 @@ fn check_target(cluster: &str, file: &Path) -> Outcome<PathBuf> {
         return Err(format!("{shown} is not a regular file: name the file to write"));
     }
     file.canonicalize().or_else(|_| std::path::absolute(file)).map_err(at(file))
+}
+
+/// The master's metadata at one instant: as the file of a backup, and decoded.
+pub(super) fn download(cluster: &str, link: &mut MdsLink) -> Outcome<(Vec<u8>, MetadataCopy)> {
+    let mut pieces = fetch(link)?;
+    for _ in 1..ATTEMPTS {
+        pieces = if pieces.is_some() { break } else { fetch(link)? };
+    }
+    let bytes =
+        backup::encode(cluster, pieces.ok_or("the master has changed during each attempt: try again later")?);
+    let (_, copy) = backup::decode(&bytes)
+        .map_err(|why| format!("the backup that the master sent is unusable: {why}"))?;
+    Ok((bytes, copy))
 }
 
 /// All pieces of a backup; `None` if the master has changed meanwhile.

@@ -9,6 +9,7 @@ pub mod backups;
 pub mod check;
 mod check_coded;
 pub mod check_flush;
+pub mod check_metadata;
 pub mod clone;
 pub mod coding;
 pub mod config;

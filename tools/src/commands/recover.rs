@@ -1,6 +1,7 @@
 //! `recover-mds` and `restore-metadata`: a quorum of one server, from a stopped server's directory, a backup or the
 //! archive.
 
+use super::check_metadata::Findings;
 use super::make::{check_ip, check_mounted};
 use super::make_mds::check_ports;
 use super::roll_forward::{ArchiveOptions, ArchiveReader, RolledForward};
@@ -22,7 +23,7 @@ use wire::auth::Credentials;
 use wire::{ClusterId, FeatureLevel, MdsId};
 
 /// A killed server holds its lock a moment longer than it is visible.
-const LOCK_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const LOCK_WITHIN: Duration = Duration::from_secs(2);
 /// Servers that run and know no master get so long to elect one.
 const ELECTION: Duration = Duration::from_secs(3);
 /// The clocks of two hosts may differ by this much.
@@ -87,6 +88,7 @@ pub fn recover_mds(
         .map(|(id, record)| (id, record.addr))
         .collect();
     let mut facts = facts_of(cluster, dir, &copy, archive);
+    verify(&copy, &mut facts, &mut report);
     (facts["mds"], facts["lost_mds"]) = (json!(me.id), others.iter().map(|(id, _)| id.0).collect());
     if !others.is_empty() {
         let names: Vec<String> = others.iter().map(|(id, addr)| format!("MDS#{id} at {addr}")).collect();
@@ -149,20 +151,28 @@ pub fn restore_metadata(
             .map_err(|why| format!("the archive can't be restored: {why}. Nothing was changed"))?;
     }
     let mut facts = facts_of(cluster, dir, &copy, archive);
+    verify(&copy, &mut facts, &mut report);
     report.extend(level_note(&copy));
     if copy.state.cluster().nodes().password().is_some() {
         report.push("The password, the keys and the revoked nodes are those of that time.".into());
+    }
+    if !context.json {
+        report.iter().for_each(|line| println!("{line}"));
     }
     let gone: Vec<SocketAddr> = copy.state.cluster().mds_list().map(|(_, record)| record.addr).collect();
     let recovered = recover(copy, MdsControl::joining(cluster, random_hex::<16>(), me, &[]), true)?;
     remove_leftovers(dir)?;
     KIND.make_ready(dir)?;
     store(dir, &recovered)?;
-    if !context.json {
-        report.iter().for_each(|line| println!("{line}"));
-    }
     facts["mds"] = json!(recovered.control.id);
     conclude(context, dir, &recovered.control, &gone, facts)
+}
+
+/// Violations do not stop a recovery: the copy may be the only one, and the cluster has run with them.
+fn verify(copy: &MetadataCopy, facts: &mut Value, report: &mut Vec<String>) {
+    let findings = Findings::of(&copy.state);
+    findings.add_to(facts);
+    report.extend(findings.lines());
 }
 
 /// The newest of `base` and the archive, and the facts about the archive.
@@ -201,7 +211,7 @@ fn read_source(cluster: &str, source: &Path, reader: &mut ArchiveReader<'_>) -> 
 
 /// Reads no more than the header unless that fits the file, and the file this host: it may be a disk image, or a device
 /// without an end.
-fn read_backup(file: &Path) -> Outcome<Vec<u8>> {
+pub(super) fn read_backup(file: &Path) -> Outcome<Vec<u8>> {
     use std::io::Read;
     let failed = |error: std::io::Error| shards::text::cause(&error);
     let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(failed)?, Vec::new());
@@ -218,7 +228,7 @@ fn read_backup(file: &Path) -> Outcome<Vec<u8>> {
     Ok(bytes)
 }
 
-fn read_directory(dir: &Path, control: &MdsControl) -> Outcome<MetadataCopy> {
+pub(super) fn read_directory(dir: &Path, control: &MdsControl) -> Outcome<MetadataCopy> {
     let (found, copy) = std::sync::mpsc::channel();
     let control = control.clone();
     let reader = move || Reader::new(control, Box::new(move |copy| drop(found.send(copy))));
@@ -237,7 +247,7 @@ fn read_directory(dir: &Path, control: &MdsControl) -> Outcome<MetadataCopy> {
     Ok(copy.recv().expect("a reader that ends without an error has delivered"))
 }
 
-fn contents(copy: &MetadataCopy) -> String {
+pub(super) fn contents(copy: &MetadataCopy) -> String {
     format!(
         "the metadata as of {}, {} ago: {} and {} (term {}, log entry {})",
         time_text(copy.time_ms),

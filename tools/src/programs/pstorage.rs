@@ -2,10 +2,10 @@
 
 use crate::commands::setup::{add_disk, init, join, replace_disk};
 use crate::commands::{
-    advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
-    doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks, nbd, recover,
-    recovery, remove, report, revoke, roles, roll_forward, salvage, services, stat, top, trace, upgrade,
-    what_if,
+    advise, attributes, auth, backup, check, check_flush, check_metadata, clone, config, configure,
+    dashboard, discover, doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks,
+    nbd, recover, recovery, remove, report, revoke, roles, roll_forward, salvage, services, stat, top, trace,
+    upgrade, what_if,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -185,6 +185,14 @@ enum Command {
     BackupMetadata {
         /// Replaced once the new backup is complete.
         file: PathBuf,
+    },
+    /// Checks that the metadata is consistent: that of the running cluster, which keeps working, or of a backup. Exit
+    /// status: 0 consistent, 3 inconsistent, 1 not checked.
+    ///
+    /// Example: pstorage -c pcs1 check-metadata
+    CheckMetadata {
+        /// Written by backup-metadata, or the directory of a stopped metadata server. Neither needs -c.
+        backup: Option<PathBuf>,
     },
     /// Creates a metadata server after all were lost, from the archive on the chunk servers or from a backup.
     ///
@@ -645,6 +653,7 @@ impl Command {
                 | Command::MayStop(_)
                 | Command::Discover { .. }
                 | Command::CheckFlush(_)
+                | Command::CheckMetadata { backup: Some(_) }
                 | Command::Doctor { .. }
                 | Command::Local(_)
                 | Command::Completion { .. }
@@ -693,6 +702,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
     let done = match command {
         // Their exit status is the result.
         Command::CheckFlush(arguments) => return check_flush::check_flush(&arguments, context.json),
+        Command::CheckMetadata { backup } => {
+            return check_metadata::check_metadata(context, backup.as_deref());
+        }
         Command::Health(arguments) => return health::health(context, &arguments),
         Command::Doctor { dirs } => return doctor::doctor(context, &dirs),
         Command::Init(arguments) => init::init(context, &arguments),
