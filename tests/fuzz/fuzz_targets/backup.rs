@@ -1,4 +1,4 @@
-//! Any bytes as a backup of the metadata: an error or a state, never a panic.
+//! Any bytes as a backup of the metadata: an error or a state that can be verified, never a panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -18,5 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let level = wire::FeatureLevel::NEWEST;
     let file = backup::encode("pcs1", vec![wire::recovery::BackupPiece { bytes: body, index: 1, term: 1, level, time_ms: 1 }]);
-    let _ = backup::decode(&file);
+    if let Ok((_, copy)) = backup::decode(&file) {
+        let _ = copy.state.verify();
+    }
 });

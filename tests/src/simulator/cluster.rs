@@ -1,5 +1,6 @@
 //! The cluster in the world: where everything runs, how it is started again, how it is asked and checked.
 
+use super::consistency::Consistency;
 use super::filler::Fillers;
 use super::lanes::LanedClient;
 use super::plan::{BadDisk, DiskKind, NetKind, Place, Shape};
@@ -77,6 +78,7 @@ pub struct Cluster {
     /// Chunk servers that never come back.
     pub(super) lost: BTreeSet<usize>,
     watch: Watch,
+    consistency: Consistency,
     pub(super) disaster: super::disasters::Disaster,
     /// [`Options::tenants`]
     pub(super) has_tenants: bool,
@@ -120,6 +122,13 @@ fn speeds(shape: &Shape) -> Speeds {
         speeds.tcp_patience = (ms(1500), ms(6000));
     }
     speeds
+}
+
+/// Scenarios end in many ways, and this is the one step that all of them take.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.consistency.assert_at_end(&self.world, &self.mds);
+    }
 }
 
 impl Cluster {
@@ -175,6 +184,7 @@ impl Cluster {
             coded: Default::default(),
             has_punched_fragments: false,
             watch: Watch::default(),
+            consistency: Consistency::default(),
             disaster: Default::default(),
             has_tenants: options.tenants,
             upgrade: Default::default(),
@@ -536,6 +546,7 @@ impl Cluster {
                 }
             }
         }
+        self.consistency.check_when_due(&self.world, &self.mds)?;
         self.watch.look_at_world(&self.world)
     }
 

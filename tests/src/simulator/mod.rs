@@ -5,7 +5,7 @@
 //! slowed down, then heals everything and checks:
 //! - every read was linearizable, cell by cell ([`crate::registers`]), across crashes of clients and hand-overs of files;
 //! - what was made or removed in the name space, and acknowledged, is so; of directories that a client fills, what was synced;
-//! - the cluster heals: every chunk has all replicas in sync, every metadata server has the same state;
+//! - the cluster heals: every chunk has all replicas in sync, every metadata server has the same, consistent state;
 //! - the replicas of every chunk are equal, block by block, on their disks;
 //! - the archive on the chunk servers gives the state of the metadata servers;
 //! - no server stopped by itself, no client hangs.
@@ -17,6 +17,7 @@ mod campaign;
 mod checks;
 mod cluster;
 pub mod coding;
+mod consistency;
 mod disasters;
 mod filler;
 mod guests;

@@ -114,7 +114,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (DeletedChunkStaysIndexed, Quick, Scenario(super::housekeeping::trash_expires), 1),
     (ClosedFileStaysInSession, Quick, Scenario(super::housekeeping::trash_expires), 1),
     (DeletedInodeStaysFrozen, Quick, Scenario(super::housekeeping::tenant_hoards_snapshots), 1),
-    (MdsNumberIsReused, Quick, Usual, 1),
+    (MdsNumberIsReused, Quick, Scenario(super::housekeeping::trash_expires), 1),
     (FinishedRecoveryListsFiles, Quick, Scenario(super::salvage::backup_lacks_newer_data), 1),
     (TrashIsFree, Quick, Scenario(super::housekeeping::quota_meets_the_trash), 1),
     (TrashExpiresEarly, Quick, Scenario(super::housekeeping::trash_expires), 1),

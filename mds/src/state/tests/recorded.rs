@@ -1,4 +1,5 @@
-//! Logs that release 0.7 has recorded give the same replies, effects and digests (`tests/fixtures/README.md`).
+//! Logs that release 0.7 has recorded give the same replies, effects and digests, and states in which
+//! [`State::verify`] finds nothing (`tests/fixtures/README.md`).
 //!
 //! ```sh
 //! cargo test -p mds --lib recorded
@@ -18,6 +19,8 @@ use wire::MdsId;
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/logs");
 /// One mistake shows in many logs.
 const MAX_SHOWN: usize = 10;
+/// A state with no more files and chunks is verified after each step, and a larger one with each digest.
+const FEW_ROWS: u64 = 100;
 
 #[derive(Default)]
 struct Replay {
@@ -26,7 +29,7 @@ struct Replay {
     snapshot: StateReader,
     /// The command at the state's index, unless a snapshot or a recovery has led there.
     command: Option<Command>,
-    last_equal_digest: u64,
+    digest_compared_at: u64,
 }
 
 impl Replay {
@@ -41,7 +44,20 @@ impl Replay {
             "digest" => self.compare_digest(fields)?,
             _ => return Err(format!("a line begins with '{kind}'")),
         }
+        let is_small = self.state.namespace().file_count() + self.state.chunks().count() <= FEW_ROWS;
+        if kind == "digest" || kind != "block" && is_small {
+            self.verify()?;
+        }
         Ok(())
+    }
+
+    fn verify(&self) -> Result<(), String> {
+        let violations: Vec<String> =
+            self.state.verify().iter().take(MAX_SHOWN).map(ToString::to_string).collect();
+        if violations.is_empty() {
+            return Ok(());
+        }
+        Err(format!("the state is inconsistent\n  {}", violations.join("\n  ")))
     }
 
     fn take_snapshot(&mut self) -> Result<State, String> {
@@ -74,7 +90,7 @@ impl Replay {
     }
 
     fn compare_digest(&mut self, recorded: &str) -> Result<(), String> {
-        let since = std::mem::replace(&mut self.last_equal_digest, self.state.applied());
+        let since = std::mem::replace(&mut self.digest_compared_at, self.state.applied());
         let what = format!("the digest differs, and was last compared at index {since}");
         compare(&what, recorded, &self.state.digest().to_string())
     }

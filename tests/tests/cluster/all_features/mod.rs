@@ -18,6 +18,7 @@ fn run(seed: u64, least: Duration) {
             let (name, step, _) = round.swap_remove(run.rng.below(round.len() as u64) as usize);
             eprintln!("{:7.1} s  {name}", began.elapsed().as_secs_f64());
             step(&mut run);
+            run.check_metadata();
         }
         run.verify();
         if began.elapsed() >= least {

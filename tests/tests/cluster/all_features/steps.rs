@@ -501,6 +501,12 @@ impl Run {
         }
     }
 
+    pub fn check_metadata(&self) {
+        for site in &self.sites {
+            site.cluster.admin(&["check-metadata"]);
+        }
+    }
+
     /// Compares all replicas, removes everything, and expects the space back.
     pub fn finish(self) {
         for site in &self.sites {
@@ -512,5 +518,6 @@ impl Run {
             site.shell("p trash empty / --yes");
         }
         self.sites.iter().for_each(Site::await_empty);
+        self.check_metadata();
     }
 }

@@ -67,6 +67,9 @@ fn the_clusters_of_all_releases_open_and_can_be_upgraded() {
 fn open(archive: &Path, programs: &Path) {
     let mut site = Site::new("fixture", programs);
     let mut manifest = unpack(archive, &site);
+    for server in ["mds1", "mds2", "mds3"] {
+        check_metadata(&site, &site.path(server));
+    }
     SERVERS.iter().for_each(|server| site.start(server));
     site.wait_healthy();
     verify_answers(&site, &manifest);
@@ -113,6 +116,13 @@ fn open(archive: &Path, programs: &Path) {
         level_7::import(&mut site, &mount);
     }
     check_replicas(&mut site);
+    check_metadata(&site, "");
+}
+
+/// Checks a stopped server's directory, or with "" the running cluster. Other programs than ours may lack the command.
+fn check_metadata(site: &Site, dir: &str) {
+    let line = format!("{} check-metadata {dir}", site.cluster_arguments());
+    run_command(Command::new(programs().join("pstorage")).args(line.split_whitespace())).ok();
 }
 
 #[test]
@@ -122,6 +132,7 @@ fn the_metadata_archive_of_level_7_is_restored() {
         let mut site = Site::new("fixture-archive", &programs);
         let manifest = unpack(&fixtures().join("0.7").join(ARCHIVE), &site);
         level_7::recover(&mut site, &manifest.level_7[0]);
+        check_metadata(&site, "");
     });
 }
 
