@@ -370,4 +370,9 @@ pub enum CsCommand {
         epoch: Epoch,
         known: Vec<(u32, u32)>,
     },
+    /// Level 8. Further donors for the block repair of a fork.
+    Ancestors {
+        chunk: ChunkId,
+        ancestors: Vec<crate::mds_api::Ancestor>,
+    },
 }

@@ -697,6 +697,8 @@ pub enum MdsReply {
     Volumes(Box<VolumeReply>),
     VolumePage(Box<VolumePage>),
     KeyUsers(Box<KeyUsers>),
+    /// Each with its base, if it is coded.
+    Ancestors(Vec<(Ancestor, Option<crate::coding::PlacedBase>)>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

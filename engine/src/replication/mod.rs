@@ -540,6 +540,7 @@ impl Replication {
                     primary.relatives = relatives;
                 }
             }
+            CsCommand::Ancestors { chunk, ancestors } => self.verify.offer_ancestors(chunk, ancestors),
             CsCommand::FindDataEnds(chunks) => {
                 chunks.into_iter().for_each(|chunk| data_end::begin(context!(self, store, io), chunk))
             }

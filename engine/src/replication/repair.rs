@@ -29,6 +29,13 @@ const MAX_RUNNING: usize = 4;
 /// A donor that has not answered by then is not asked again by this job.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A replica that may have the blocks: one of the same chunk, or of a chunk that this one was forked from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Donor {
+    pub addr: SocketAddr,
+    pub chunk: ChunkId,
+}
+
 /// What a job needs next. Local operations end with a call that names the same `request`.
 #[derive(Debug)]
 pub(super) enum Step {
@@ -42,7 +49,7 @@ pub(super) enum Step {
     },
     Fetch {
         request: u64,
-        from: SocketAddr,
+        from: Donor,
         blocks: Range<u32>,
     },
     /// Stores blocks, or holes if `data` is `None`.
@@ -78,7 +85,7 @@ pub(super) struct Donation {
 enum Stage {
     ReadingChecksums,
     ReadingData,
-    Fetching { from: SocketAddr, since: Timestamp },
+    Fetching { from: Donor, since: Timestamp },
     Replacing { writes: usize },
 }
 
@@ -93,9 +100,9 @@ struct Piece {
     bad: Vec<u32>,
     overwritten: Vec<Range<u32>>,
     /// Donors that were not asked yet. The last one is next.
-    donors: Vec<SocketAddr>,
+    donors: Vec<Donor>,
     /// Donors that have offered another valid version of a block. They are asked again if nobody has the local one.
-    with_other_version: Vec<SocketAddr>,
+    with_other_version: Vec<Donor>,
     takes_other_version: bool,
 }
 
@@ -113,8 +120,8 @@ struct Job {
 
 /// What a job must know of its chunk to begin a piece.
 pub(super) trait Surroundings {
-    /// The other replicas, those in sync first; `None` while the replica set is unknown.
-    fn donors(&self, chunk: ChunkId) -> Option<Vec<SocketAddr>>;
+    /// The other replicas, those in sync first, and then those of ancestors; `None` while the replica set is unknown.
+    fn donors(&self, chunk: ChunkId) -> Option<Vec<Donor>>;
     /// The first block at or after `from` that may hold data.
     fn next_allocated(&self, chunk: ChunkId, from: u32) -> Option<u32>;
 }
@@ -209,7 +216,7 @@ impl Repairs {
             let Some(chunk) = next else { return };
             let Some(job) = self.jobs.get_mut(&chunk).filter(|job| job.piece.is_none()) else { continue };
             let Some(mut donors) = world.donors(chunk) else { continue }; // See `wake`.
-            donors.retain(|donor| !job.silent.contains(donor));
+            donors.retain(|donor| !job.silent.contains(&donor.addr));
             donors.reverse();
             let is_urgent = !job.urgent.is_empty();
             let first = job.urgent.pop().or_else(|| {
@@ -240,6 +247,11 @@ impl Repairs {
             self.running += 1;
             self.steps.push((chunk, Step::ReadChecksums { request, blocks }));
         }
+    }
+
+    /// Whether the repair of the chunk waits for the answer to this request.
+    pub fn awaits(&self, chunk: ChunkId, request: u64) -> bool {
+        self.jobs.get(&chunk).and_then(|job| job.piece.as_ref()).is_some_and(|piece| piece.request == request)
     }
 
     fn piece(&mut self, chunk: ChunkId, request: u64) -> Option<&mut Piece> {
@@ -349,9 +361,9 @@ impl Repairs {
         let mut late = Vec::new();
         for (chunk, job) in &mut self.jobs {
             if let Some(Piece { stage: Stage::Fetching { from, since }, .. }) = job.piece
-                && (down == Some(from) || now.since(since) >= FETCH_TIMEOUT)
+                && (down == Some(from.addr) || now.since(since) >= FETCH_TIMEOUT)
             {
-                job.silent.push(from);
+                job.silent.push(from.addr);
                 late.push(*chunk);
             }
         }

@@ -3,14 +3,14 @@
 //! or compare theirs.
 //!
 //! Invariant: blocks are given up only by the last replica in sync, after the metadata service has agreed at this epoch
-//! and block repair has asked every other replica, also the stale ones.
+//! and block repair has asked every other replica, also the stale ones and those of the chunk's ancestors.
 
 use super::chunk::{Chunks, known_epoch};
 use super::context::Rules;
 use super::damage::{Damaged, Loss, Report};
 use super::fragments::{is_fragment, report_damage};
 use super::outbox::{Outbox, Purpose};
-use super::repair::{Donation, PIECE_BLOCKS, Repairs, Step, Surroundings};
+use super::repair::{Donation, Donor, PIECE_BLOCKS, Repairs, Step, Surroundings};
 use super::request::whole_blocks;
 use super::set::ReplicaSet;
 use super::version::version_of;
@@ -18,13 +18,14 @@ use super::{BLOCK, status_of};
 use crate::scrub::{Piece, Scrubbed, Verified};
 use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::compare::Version;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::data::first_mismatch;
-use wire::mds_api::Severity;
+use wire::mds_api::{Ancestor, Severity};
 use wire::{BlockCrcs, ChunkId, CsId, DataMeta, FeatureLevel, Frame, Head, Kind, Role, Status};
 
 /// A chunk, and its replica set if that is known.
@@ -42,12 +43,18 @@ struct View<'a> {
     me: CsId,
     chunks: &'a Chunks,
     store: &'a Store,
+    ancestors: &'a SortedMap<ChunkId, Vec<Ancestor>>,
 }
 
 impl Surroundings for View<'_> {
-    fn donors(&self, chunk: ChunkId) -> Option<Vec<SocketAddr>> {
+    fn donors(&self, chunk: ChunkId) -> Option<Vec<Donor>> {
         let others = self.chunks.set(chunk)?.grant.replicas.iter().filter(|r| r.cs != self.me);
-        Some(others.map(|r| r.addr).filter(|addr| addr.port() != 0).collect())
+        let mut donors: Vec<Donor> =
+            others.filter(|r| r.addr.port() != 0).map(|r| Donor { addr: r.addr, chunk }).collect();
+        for ancestor in self.ancestors.get(&chunk).into_iter().flatten() {
+            donors.extend(ancestor.replicas.iter().map(|&(_, addr)| Donor { addr, chunk: ancestor.chunk }));
+        }
+        Some(donors)
     }
 
     fn next_allocated(&self, chunk: ChunkId, from: u32) -> Option<u32> {
@@ -59,13 +66,20 @@ impl Surroundings for View<'_> {
 pub(super) struct Verify {
     repairs: Repairs,
     damaged: Damaged,
+    /// For damaged forks: the further donors that the metadata service has named.
+    ancestors: SortedMap<ChunkId, Vec<Ancestor>>,
     scrubbed: Vec<(Piece, Scrubbed)>,
 }
 
 impl Verify {
     /// The requests of repairs are numbered from `first_request` on.
     pub fn new(first_request: u64) -> Verify {
-        Verify { repairs: Repairs::new(first_request), damaged: Damaged::default(), scrubbed: Vec::new() }
+        Verify {
+            repairs: Repairs::new(first_request),
+            damaged: Damaged::default(),
+            ancestors: SortedMap::new(),
+            scrubbed: Vec::new(),
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -117,7 +131,7 @@ impl Verify {
         if is_fragment(chunk, store) {
             log_hard_error(out, chunk, error);
             report_damage(out, chunk);
-        } else if !may_repair(rules, set) {
+        } else if !may_repair(rules, set) && !self.ancestors.contains_key(&chunk) {
             self.report_damaged(out, subject, error, store);
         } else if self.damaged.contains(chunk) {
             // A donor that was missing may be back.
@@ -157,7 +171,7 @@ impl Verify {
 
     /// The report has changed nothing. The damage is reported again when it is found again.
     pub fn report_refused(&mut self, chunk: ChunkId) {
-        self.damaged.forget(chunk);
+        self.forget_damage(chunk);
     }
 
     /// The replica is in sync at a new epoch. Unless it was before, it has been backfilled.
@@ -169,7 +183,7 @@ impl Verify {
                 reason: "found before the set changed".into(),
             });
         } else {
-            self.damaged.forget(set.chunk);
+            self.forget_damage(set.chunk);
         }
     }
 
@@ -180,8 +194,13 @@ impl Verify {
 
     /// The chunk is being deleted.
     pub fn forget(&mut self, chunk: ChunkId) {
-        self.damaged.forget(chunk);
+        self.forget_damage(chunk);
         self.repairs.forget(chunk);
+    }
+
+    fn forget_damage(&mut self, chunk: ChunkId) {
+        self.damaged.forget(chunk);
+        self.ancestors.remove(&chunk);
     }
 
     // ---- giving blocks up ----
@@ -205,7 +224,7 @@ impl Verify {
             return false; // The question was repeated, and this is the second answer.
         }
         self.damaged.set_loss(set.chunk, Loss::LastSearch);
-        match may_repair(rules, Some(set)) {
+        match may_repair(rules, Some(set)) || self.ancestors.contains_key(&set.chunk) {
             true => self.scan(out, (set.chunk, Some(set))),
             false => self.damaged.set_loss(set.chunk, Loss::Allowed),
         }
@@ -219,6 +238,21 @@ impl Verify {
         if set.is_none() {
             out.ask_set(chunk);
         }
+    }
+
+    /// The metadata service answers each report of damage with these donors. Only new ones are worth another scan.
+    pub fn offer_ancestors(&mut self, chunk: ChunkId, ancestors: Vec<Ancestor>) {
+        if self.damaged.contains(chunk) && self.ancestors.get(&chunk) != Some(&ancestors) {
+            self.ancestors.insert(chunk, ancestors);
+            self.repairs.scan(chunk);
+        }
+    }
+
+    /// The fork whose repair has sent this request to an ancestor, and that ancestor.
+    fn fork_that_asked(&self, reply: &Head) -> Option<(ChunkId, &Ancestor)> {
+        let (fork, ancestors) =
+            self.ancestors.iter().find(|(fork, _)| self.repairs.awaits(**fork, reply.request))?;
+        Some((*fork, ancestors.iter().find(|ancestor| ancestor.chunk == reply.chunk)?))
     }
 
     /// `pstorage check --repair` has found damage here.
@@ -267,7 +301,7 @@ impl Verify {
     }
 
     pub fn start_pieces(&mut self, me: CsId, chunks: &Chunks, store: &Store) {
-        self.repairs.start(&View { me, chunks, store });
+        self.repairs.start(&View { me, chunks, store, ancestors: &self.ancestors });
     }
 
     /// [`Verify::carry_out`] must follow for each.
@@ -296,9 +330,9 @@ impl Verify {
             Step::Fetch { request, from, blocks } => {
                 let (offset_bytes, length_bytes) = bytes_of(&blocks);
                 out.send(
-                    from,
+                    from.addr,
                     Frame::bare(Head {
-                        chunk,
+                        chunk: from.chunk,
                         offset_bytes,
                         length_bytes,
                         ..Head::new(Kind::Fetch, request)
@@ -387,7 +421,14 @@ impl Verify {
     ) {
         let Frame { head, meta, payload: data } = frame;
         let meta = DataMeta::decode(&meta).ok().filter(|_| head.status == Status::Ok);
-        let donation = meta.filter(|meta| first_mismatch(&data, &meta.crcs).is_none()).map(|meta| {
+        let meta = meta.filter(|meta| first_mismatch(&data, &meta.crcs).is_none());
+        if let Some((fork, ancestor)) = self.fork_that_asked(&head) {
+            let donation = meta.filter(|meta| ancestor.predates_fork(Version::told_by(meta))).map(|meta| {
+                Donation { data, crcs: meta.crcs, is_same_version: false, may_differ: Vec::new() }
+            });
+            return self.repairs.fetched(fork, head.request, donation, now);
+        }
+        let donation = meta.map(|meta| {
             let there = Version::told_by(&meta);
             let donor = set.filter(|set| set.epoch == head.epoch).and_then(|set| set.at(from));
             // A learner has the version of its last write long before it has everything, but no watermark.

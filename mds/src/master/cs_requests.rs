@@ -62,6 +62,11 @@ impl Master {
             }
             CsRequest::Damaged { chunks, reason } => {
                 let changes = self.complaints().damaged(cs, &chunks, &reason, cx);
+                for report in
+                    chunks.iter().filter(|report| changes.iter().all(|change| change.chunk != report.chunk))
+                {
+                    super::ancestors::offer_as_donors(report.chunk, asker.conn, &self.registry, cx);
+                }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Joined { chunk, epoch, cs: learner } => {

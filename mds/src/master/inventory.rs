@@ -1,5 +1,6 @@
 //! What chunk servers hold: their reports of chunks, the positions of their journals, and the replicas to delete.
 
+use super::ancestors;
 use super::archive::Archiving;
 use super::registry::CsRegistry;
 use crate::report::chunk_state::ReportsDue;
@@ -125,8 +126,9 @@ impl Inventory {
         self.deletes_at = now.after(REPEAT_DELETES);
         let servers: Vec<CsId> = cx.state.cluster().cs_list().map(|(cs, _)| cs).collect();
         for cs in servers {
-            let chunks: Vec<ChunkId> =
-                cx.state.chunks().deletions().on_server(cs).take(CHUNKS_PER_COMMAND).collect();
+            let pending = cx.state.chunks().deletions().on_server(cs);
+            let due = pending.filter(|chunk| !ancestors::is_needed(cs, *chunk, registry, cx.state));
+            let chunks: Vec<ChunkId> = due.take(CHUNKS_PER_COMMAND).collect();
             archive.repeat_deletion(cs, chunks, registry, cx);
         }
     }
@@ -157,7 +159,9 @@ pub(super) fn delete_chunks(cs: CsId, chunks: Vec<ChunkId>, registry: &CsRegistr
     }
     let mut by_conn: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
     for chunk in chunks {
-        if let Some(conn) = registry.conn_for(cs, chunk) {
+        if let Some(conn) = registry.conn_for(cs, chunk)
+            && !ancestors::is_needed(cs, chunk, registry, cx.state)
+        {
             by_conn.entry(conn).or_default().push(chunk);
         }
     }

@@ -16,6 +16,7 @@
 pub mod access;
 mod admission;
 mod allocation;
+mod ancestors;
 pub mod archive;
 pub mod coding;
 mod complaints;

@@ -1,5 +1,6 @@
 //! Requests that change nothing. They wait until the quorum has confirmed that this server is still the master.
 
+use super::ancestors;
 use super::registry::GRACE;
 use super::requests::MAX_CHUNKS;
 use super::waiting::{Deadline, Read, Request};
@@ -52,6 +53,7 @@ impl Master {
                     let verdict =
                         queries::may_give_up(cx.state, cs, *chunk, *epoch, &|cs| servers.liveness(cs));
                     self.repair.may_give_up(*chunk, *epoch, verdict.is_ok(), cx.state);
+                    ancestors::offer_as_donors(*chunk, read.asker.conn, &self.registry, cx);
                     match verdict {
                         Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
                         Err(detail) => cx.refuse(read.asker, Status::Busy, detail),
@@ -242,8 +244,12 @@ impl Master {
         let views = chunks.iter().filter_map(|chunk| cx.state.chunk(*chunk));
         let sets = views.map(|view| self.registry.chunk_set(&view, cx.state)).collect();
         let asking = self.registry.shard_at(asker.conn);
-        let is_withheld =
-            |chunk: &ChunkId| asking.is_some_and(|(cs, _)| self.archive.withholds(cs, *chunk, cx.state));
+        let is_withheld = |chunk: &ChunkId| {
+            asking.is_some_and(|(cs, _)| {
+                self.archive.withholds(cs, *chunk, cx.state)
+                    || ancestors::is_needed(cs, *chunk, &self.registry, cx.state)
+            })
+        };
         let withheld: Vec<ChunkId> = chunks.iter().copied().filter(is_withheld).collect();
         let reply = if withheld.is_empty() {
             CsReply::Sets { sets }

@@ -1,6 +1,7 @@
 //! The master's part in `pstorage salvage`: which chunks can't be read, what is left of them, and when they may be
 //! replaced. The command copies the data. It also watches for the servers of abandoned chunks.
 
+use super::ancestors;
 use super::registry::CsRegistry;
 use super::servers::Servers;
 use super::sessions::Sessions;
@@ -14,8 +15,8 @@ use std::cmp::Reverse;
 use wire::coding::PlacedBase;
 use wire::cs_api::{ChunkReport, CsCommand};
 use wire::mds_api::{
-    ClientNote, Freshness, LeaseMode, MdsReply, SalvageRequest, SalvageSource, Salvaged, UnreadableChunk,
-    UnreadablePage,
+    Ancestor, ClientNote, Freshness, LeaseMode, MdsReply, SalvageRequest, SalvageSource, Salvaged,
+    UnreadableChunk, UnreadablePage,
 };
 use wire::{ChunkId, CsId, FileId, Role, Status};
 
@@ -42,6 +43,14 @@ pub fn answer(request: &SalvageRequest, servers: Servers<'_>) -> Result<MdsReply
                     break;
                 }
             }
+        }
+        SalvageRequest::Ancestors { chunk } => {
+            let found = ancestors::reachable(queries::ancestors(state, chunk), servers.registry);
+            let with_base = |ancestor: Ancestor| {
+                let base = state.chunks().coded().base_of(ancestor.chunk);
+                (ancestor, base.and_then(|(id, _)| reachable_base(id, servers)))
+            };
+            return Ok(MdsReply::Ancestors(found.into_iter().map(with_base).collect()));
         }
         SalvageRequest::Replace(_) => unreachable!("it is no query"),
     }

@@ -266,7 +266,7 @@ impl State {
             Internal::Forked { cs, to, sequence } => {
                 ops::forked(namespace, chunks, snapshots, cluster, *cs, *to, *sequence, effects)
             }
-            Internal::Deleted { cs, chunks: ids } => chunks.deletions_mut().remove(*cs, ids),
+            Internal::Deleted { cs, chunks: ids } => chunks.end_deletions(*cs, ids),
             Internal::DeleteStrays { cs, chunks: ids } => {
                 ops::delete_strays(chunks, cluster, *cs, ids, effects)
             }

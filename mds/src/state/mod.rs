@@ -61,7 +61,7 @@ pub use ops::{
     ChunkStep, CodingOp, Finding, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, Rebirth, RecoveryStep,
     Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, TenantOp, TrashOp,
 };
-pub use queries::{NameWalk, RepairStep, Wish, changed_by, set_export};
+pub use queries::{AncestorView, NameWalk, RepairStep, Wish, changed_by, set_export};
 pub use quotas::{Quota, Quotas, Tree, TreeSize};
 pub use recovery::{Recoveries, Recovery};
 pub use snapshots::{NewRollback, NewSnapshot, Snapshots};

@@ -1,5 +1,6 @@
 //! Names, leases, sets, exactly-once, snapshots.
 
+mod ancestry;
 mod frozen;
 mod golden;
 mod large;

@@ -111,6 +111,10 @@ pub enum Sabotage {
     OldestTailWins,
     /// Block repair accepts a donor's block whatever its checksum and version.
     RepairFromAnybody,
+    /// Block repair does not ask the servers that have only the original of a fork.
+    RepairIgnoresAncestors,
+    /// The original of a fork stands in for it although another file has written to it since.
+    TrustRewrittenAncestor,
     /// Block repair replaces blocks that were written since it read them.
     RepairOverNewer,
     /// A damaged replica is emptied before it is backfilled, and is no donor of blocks.

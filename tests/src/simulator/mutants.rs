@@ -73,6 +73,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
     (TrustOldMapPages, Quick, Scenario(map_pages_are_old), 1),
     (OldestTailWins, Quick, Scenario(last_write_is_forgotten), 1),
+    (RepairIgnoresAncestors, Quick, Scenario(super::relatives::fork_is_repaired_from_its_original), 1),
+    (TrustRewrittenAncestor, Quick, Scenario(super::relatives::original_is_rewritten), 1),
     (RepairFromAnybody, Quick, Scenario(repair_meets_old_donor), 2),
     (RepairOverNewer, Quick, Scenario(repair_meets_writes), 1),
     (IgnoreVersions, Quick, Scenario(directory_is_old), 1),

@@ -3,6 +3,7 @@
 
 use super::plan::Place::Cs;
 use super::stage::{Stage, WRITE_BACK_MS};
+use super::stale_copies::rot;
 use super::workload::CHUNK_BYTES;
 use client::changes::proves;
 use client::{Call, WriteHow};
@@ -171,6 +172,54 @@ pub fn lender_is_written(seed: u64) -> Result<(), String> {
     family.write(2, 2)?;
     family.stage.cluster.become_whole()?;
     family.verify_on(learner, false)
+}
+
+/// A file is cloned and written while a server is down. Both replicas of its fork are then damaged where it has not written.
+/// Returns the clone, and the server that is down.
+fn damage_fork(family: &mut Family, seed: u64) -> Result<(FileId, usize), String> {
+    let absent = seed as usize % 3;
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    family.stage.cluster.crash(Cs(absent), CrashKind::Process);
+    let clone = family.clone_file()?;
+    family.write(0, 2)?;
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    (0..3).filter(|server| *server != absent).for_each(|server| rot(&mut family.stage, server, 1));
+    Ok((clone, absent))
+}
+
+/// The server that was down has the damaged blocks, but only in the fork's original.
+pub fn fork_is_repaired_from_its_original(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    let (_, absent) = damage_fork(&mut family, seed)?;
+    family.stage.cluster.start(Cs(absent));
+    family.stage.cluster.become_whole()?;
+    family.verify_on(absent, false)
+}
+
+/// The same, but the clone has overwritten the original since: the file may lose its blocks, and never gets the clone's.
+pub fn original_is_rewritten(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    let (clone, absent) = damage_fork(&mut family, seed)?;
+    let file = std::mem::replace(&mut family.stage.file, clone);
+    // The fork wants no third replica, and so meets no damage, until the clone's writes are on that server.
+    family.set_replicas(file, "2:1")?;
+    family.stage.open(family.stage.user, LeaseMode::Write)?;
+    (0..EXTENTS).try_for_each(|nth| family.write(nth, 9))?;
+    family.stage.cluster.start(Cs(absent));
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    for _ in 0..8 {
+        let read = family.stage.cluster.admin("read", |done| Call::Read {
+            file,
+            offset: EXTENT_BYTES,
+            len: BLOCK_BYTES,
+            done,
+        });
+        if read.is_ok_and(|data| data[0] != 1) {
+            return Err("a file reads what its clone has written".into());
+        }
+        family.stage.wait_ms(1000)?;
+    }
+    Ok(())
 }
 
 /// The chunks that a writer has used are forked after a clone before it writes again, and no others.

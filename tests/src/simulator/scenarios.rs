@@ -74,6 +74,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("locks-meet-the-upgrade", locks::locks_meet_the_upgrade),
     ("reader-keeps-a-removed-file", locks::reader_keeps_a_removed_file),
     ("clones-are-repaired", super::relatives::clones_are_repaired),
+    ("fork-is-repaired-from-its-original", super::relatives::fork_is_repaired_from_its_original),
+    ("original-is-rewritten", super::relatives::original_is_rewritten),
     ("lender-is-written", super::relatives::lender_is_written),
     ("chunks-are-forked-ahead", super::relatives::chunks_are_forked_ahead),
     ("groups-are-forked-ahead", super::relatives::groups_are_forked_ahead),

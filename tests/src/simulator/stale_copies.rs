@@ -31,7 +31,7 @@ fn write_to_disk(stage: &mut Stage, blocks: Range<usize>, byte: u8) -> Result<()
 }
 
 /// Damages the blocks of data on a server that are filled with this byte.
-fn rot(stage: &mut Stage, server: usize, byte: u8) {
+pub(super) fn rot(stage: &mut Stage, server: usize, byte: u8) {
     let disk = stage.disk(server);
     for offset in disk.pages_of(DATA).into_iter().map(|page| page * BLOCK_BYTES as u64) {
         if disk.peek(DATA, offset, 1) == Some(vec![byte]) {

@@ -139,6 +139,40 @@ fn a_guest_that_waits_goes_on_with_the_stale_replica_and_the_lost_servers_can_be
 }
 
 #[test]
+fn a_fork_gets_the_data_of_its_ancestors_on_a_server_that_has_missed_it() {
+    let c = cluster("salvage-forks", 3);
+    let image = pattern(1, 256);
+    let disks = ["hourly", "backed-up", "salvaged-last", "source"];
+    c.admin(&["set-config", "mds.lease.timeout=4000"]);
+    c.admin(&["set-attr", "/", "replicas=3:1"]);
+    disks.iter().chain(&["template"]).for_each(|name| write_synced(&c.mnt(name), &image));
+    stop(&c, "cs3");
+    for (name, snapshot) in
+        [("hourly", "1"), ("hourly", "2"), ("hourly", "3"), ("backed-up", "1"), ("salvaged-last", "1")]
+    {
+        c.admin(&["snapshot", "create", &format!("/{name}"), snapshot]);
+        write_at(&c, name, 4096, &pattern(2, 1));
+    }
+    c.admin(&["snapshot", "delete", "/hourly", "2"]);
+    c.admin(&["snapshot", "delete", "/backed-up", "1"]);
+    c.admin(&["clone", "/template", "/guest"]);
+    c.admin(&["clone", "/source", "/sibling"]);
+    ["guest", "source", "sibling"].iter().for_each(|name| write_at(&c, name, 4096, &pattern(3, 1)));
+    c.kill_all(&["cs1", "cs2"]);
+    let _running = start(&c, "cs3");
+
+    c.admin(&["salvage", "/salvaged-last@1", "--yes"]);
+    for file in c.json(&["salvage", "/", "--yes"])["files"].as_array().unwrap() {
+        assert_eq!((&file["old"], &file["lost"]), (&ranges(&[(0, MIB)]), &json!([])), "{file}");
+    }
+    for name in disks.iter().chain(&["guest", ".snapshots/hourly@3"]) {
+        assert!(read(&c.mnt(name)) == image, "{name}");
+    }
+    ["1", "2"].iter().for_each(|cs| _ = c.admin(&["rm-cs", "-f", cs]));
+    wait_until("the ancestors to be deleted", LONG, || c.json(&["stat"])["chunks"]["deleting"] == 0);
+}
+
+#[test]
 fn blocks_come_from_several_stale_replicas_and_newer_data_that_returns_is_kept() {
     let (c, mut image) = (cluster("salvage-return", 3), pattern(1, 256));
     c.admin(&["set-attr", "/", "replicas=3:1"]);

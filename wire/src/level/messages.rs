@@ -77,6 +77,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
             VolumePage, KeyUsers;
+        L8: Ancestors;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -107,6 +108,7 @@ crate::variant_levels! {
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
+        L8: Ancestors;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -162,7 +164,7 @@ crate::variant_levels! {
     RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; }
     RightsRequest { L3: Own, List, Change(inner); }
     Role { L1: InSync, Learner, Stale; }
-    SalvageRequest { L7: List, Get, Replace; }
+    SalvageRequest { L7: List, Get, Replace; L8: Ancestors; }
     Severity { L1: Info, Warn, Err; }
     SlotContents { L7: Empty, Partial, Complete; }
     SnapshotReply { L4: List, Origins, Unshared; L7: Lineage; }

@@ -2,7 +2,8 @@
 
 use super::ReplicaPolicy;
 use crate::coding::PlacedBase;
-use crate::{ChunkId, CsId, Epoch, FileId, LeaseId};
+use crate::compare::Version;
+use crate::{ChunkId, CsId, Epoch, FileId, LeaseId, Sequence};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -15,6 +16,8 @@ pub enum SalvageRequest {
     Get { chunk: ChunkId },
     /// Answered by Done.
     Replace(Salvaged),
+    /// Level 8. The ancestors of a fork that have a replica up, the nearest first. Answered by Ancestors.
+    Ancestors { chunk: ChunkId },
 }
 
 /// What takes the place of a chunk in all its files.
@@ -80,4 +83,23 @@ pub enum Freshness {
     Stale,
     /// It may never have been complete, so its holes say nothing.
     Partial,
+}
+
+/// A chunk that another one was forked from, directly or not. It holds an older version of the other's data.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Ancestor {
+    pub chunk: ChunkId,
+    pub epoch: Epoch,
+    /// If a file could write to it after the fork: the last write that the fork has.
+    pub last_sequence: Option<Sequence>,
+    /// Those that are up, and are or were in sync; the newest first.
+    pub replicas: Vec<(CsId, SocketAddr)>,
+}
+
+impl Ancestor {
+    /// Whether a replica that has answered with this version holds no write from after the fork, which may be another
+    /// disk's. One with a torn or missing write tells no version, and so proves nothing.
+    pub fn predates_fork(&self, version: Version) -> bool {
+        self.last_sequence.is_none_or(|last| version != Version::default() && version.sequence() <= last)
+    }
 }

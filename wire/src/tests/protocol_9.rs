@@ -1,8 +1,13 @@
 //! Golden samples of what protocol 9 (feature level 8) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
+use crate::cs_api::CsCommand;
 use crate::mds_api::*;
 use crate::*;
+
+filled_structs! {
+    Ancestor { chunk, epoch, last_sequence, replicas }
+}
 
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L8, id: Some(ClusterId([5; 16])) };
@@ -10,6 +15,9 @@ pub(super) fn samples() -> Vec<Sample> {
         // One list for each enum.
         vec![sample("ClusterStamp at level 8", stamp)],
         variants!(MdsRequest: Writing { client, files }),
+        variants!(SalvageRequest: Ancestors { chunk }),
+        variants!(MdsReply: Ancestors(_)),
+        variants!(CsCommand: Ancestors { chunk, ancestors }),
         variants!(ClientNote: LeadsMoved { file, maps }),
     ];
     lists.concat()

@@ -33,7 +33,7 @@ impl Deletions {
         self.pending_deletes.extend(ids.iter().map(|id| (cs, *id)));
     }
 
-    pub(in crate::state) fn remove(&mut self, cs: CsId, ids: &[ChunkId]) {
+    pub(super) fn remove(&mut self, cs: CsId, ids: &[ChunkId]) {
         for id in ids {
             self.pending_deletes.remove(&(cs, *id));
         }

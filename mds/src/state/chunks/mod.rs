@@ -7,6 +7,7 @@
 //! - a chunk's epoch grows by one with every change of its set, when a lower minimum lets its writes go on, and when only
 //!   one of several files that shared it is left. It also grows with each stage of erasure coding.
 
+mod ancestry;
 mod bases;
 mod coded;
 mod deletions;
@@ -20,6 +21,7 @@ mod rows;
 mod sharers;
 mod verify;
 
+pub(super) use ancestry::{AncestryRows, Descent, IdleFile, Retired};
 pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Sealed, Stage, Usage};
 pub use coded::Totals;
 pub(super) use coded::{Coded, CodedRows};
@@ -32,6 +34,7 @@ pub(super) use verify::verify;
 
 use crate::state::namespace::Runs;
 use crate::state::table::Table;
+use ancestry::Ancestry;
 use base::cow::CowMap;
 use deletions::Deletions;
 use history::SyncHistory;
@@ -40,8 +43,9 @@ use losses::Losses;
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
 use shards::sabotage::{Sabotage, on};
+use std::cmp::Reverse;
 use wire::cs_api::ChunkReport;
-use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, FileId, Role};
+use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, FileId, Role, Sequence};
 
 const SHARERS_PER_LOOK: usize = 8;
 
@@ -78,6 +82,7 @@ pub struct Chunks {
     abandoned: CowMap<ChunkId, AbandonedChunk>,
     sharers: Sharers,
     families: Families,
+    ancestry: Ancestry,
     forks: Forks,
     coded: Coded,
     /// Derived. While a recovery is open: the first id that was given after it.
@@ -118,6 +123,10 @@ impl Chunks {
 
     pub fn families(&self) -> &Families {
         &self.families
+    }
+
+    pub fn ancestry(&self) -> &Ancestry {
+        &self.ancestry
     }
 
     pub fn forks(&self) -> &Forks {
@@ -299,6 +308,20 @@ impl Chunks {
         report.chunk > self.newest() || known.is_some_and(|known| report.epoch > known.epoch)
     }
 
+    /// The file of a chunk that is not shared.
+    pub(in crate::state) fn sole_file(&self, chunk: ChunkId) -> Option<FileId> {
+        self.records.get(chunk).filter(|_| !self.is_shared(chunk)).map(|record| record.file)
+    }
+
+    /// The servers whose replicas are in sync, and then those whose replicas were, the last to leave first.
+    pub(in crate::state) fn whole_replicas(&self, chunk: ChunkId) -> Vec<CsId> {
+        let replicas = self.records.get(chunk).into_iter().flat_map(|record| record.replicas.iter());
+        let in_sync = replicas.filter(|(_, role)| *role == Role::InSync).map(|(cs, _)| cs);
+        let mut left = self.history.in_sync_until(chunk);
+        left.sort_by_key(|(_, until)| Reverse(*until));
+        in_sync.chain(left.into_iter().map(|(cs, _)| cs)).collect()
+    }
+
     /// Gives out so many ids in a row, and returns the first.
     pub(in crate::state) fn take_ids(&mut self, count: u64) -> ChunkId {
         self.next_chunk += count;
@@ -333,6 +356,7 @@ impl Chunks {
         for file in self.sharers(chunk).collect::<Vec<FileId>>() {
             self.sharers.remove((chunk, file), &self.records);
         }
+        self.end_ancestor(chunk);
         let ChunkRecord { replicas, .. } = self.records.remove(chunk)?;
         if !on(Sabotage::DeletedChunkStaysIndexed) {
             self.index.update(chunk, Some(&replicas), None);
@@ -343,8 +367,38 @@ impl Chunks {
         Some(RemovedChunk { replicas, unused_base: self.coded.remove_user(chunk) })
     }
 
+    /// A chunk is about to be removed. It stays an ancestor while servers have it that lack one of its forks.
+    fn end_ancestor(&mut self, chunk: ChunkId) {
+        // A recovery also removes chunks that no server is told to delete.
+        let may_retire = self.ancestry.is_original(chunk) && self.kept_below.is_none();
+        let Some(record) = self.records.get(chunk).filter(|_| may_retire) else {
+            return self.ancestry.remove(chunk);
+        };
+        let mut servers = self.whole_replicas(chunk);
+        servers
+            .retain(|cs| self.ancestry.forks_of(chunk).any(|fork| !self.whole_replicas(fork).contains(cs)));
+        self.ancestry.retire(chunk, Retired { epoch: record.epoch, servers });
+    }
+
+    /// A server has deleted these replicas or fragments, or no longer has to.
+    pub(in crate::state) fn end_deletions(&mut self, cs: CsId, ids: &[ChunkId]) {
+        self.deletions.remove(cs, ids);
+        ids.iter().for_each(|id| self.ancestry.end_deletion(cs, *id));
+    }
+
+    /// The chunk has a single file from now on, which is no snapshot.
+    pub(in crate::state) fn note_writable(&mut self, chunk: ChunkId, idle: Option<IdleFile>) {
+        self.ancestry.note_writable(chunk, idle);
+    }
+
     /// Makes a chunk of a fork that its servers have made. It has the lost blocks and the base of its original.
-    pub(in crate::state) fn complete_fork(&mut self, to: ChunkId, epoch: Epoch, level: FeatureLevel) {
+    pub(in crate::state) fn complete_fork(
+        &mut self,
+        to: ChunkId,
+        epoch: Epoch,
+        sequence: Sequence,
+        level: FeatureLevel,
+    ) {
         let Fork { file, index, from, asked, .. } =
             self.forks.remove(to).expect("the caller has looked at the fork");
         self.insert(to, ChunkRecord { file, index, epoch, replicas: Replicas::in_sync(&asked) });
@@ -353,6 +407,9 @@ impl Chunks {
         self.coded.inherit_base(from, to);
         if level.has(Feature::ChunkFamilies) {
             self.families.add(from, to);
+        }
+        if level.has(Feature::Ancestry) {
+            self.ancestry.add(to, Descent { original: from, sequence });
         }
     }
 
@@ -432,6 +489,7 @@ impl Chunks {
         self.deletions.retain(|id| !self.records.contains(id) && self.coded.base_with(id).is_none());
         self.coded = Coded::default();
         self.forks = Forks::default();
+        self.ancestry = Ancestry::default(); // The copy does not know which originals were written since.
         self.history.forget_epochs();
         self.abandoned.clear(); // The survey finds them, and knows their epochs.
     }

@@ -33,6 +33,7 @@ pub(in crate::state) fn load(chunks: &mut Chunks, block: Block) {
         Block::Families(rows) => chunks.families.load(rows),
         Block::FamiliesFrom(chunk) => chunks.families.set_listed_from(chunk),
         Block::Forks(rows) => rows.into_iter().for_each(|(to, fork)| chunks.forks.insert(to, fork)),
+        Block::Ancestry(rows) => chunks.ancestry.load(*rows),
         Block::Coded(rows) => chunks.coded.load(*rows),
         _ => unreachable!("the block is of another part"),
     }
@@ -54,6 +55,7 @@ pub(in crate::state) fn write(
         abandoned,
         sharers,
         families,
+        ancestry,
         forks,
         coded,
         kept_below: _,
@@ -69,6 +71,7 @@ pub(in crate::state) fn write(
     deletions.write(sections);
     sharers.write(layout, sections);
     families.write(sections);
+    ancestry.write(sections);
     forks.write(sections);
     coded.write(sections);
 }

@@ -5,12 +5,14 @@ use super::forks::Fork;
 use super::record::Replicas;
 use crate::state::cluster::Cluster;
 use crate::state::namespace::{Body, Namespace};
+use crate::state::snapshots::Snapshots;
 use crate::state::verify::{ID_WAS_GIVEN, ROW_HAS_CHUNK, Report, require};
 use wire::{ChunkId, FileId};
 
 pub(in crate::state) fn verify(
     chunks: &Chunks,
     namespace: &Namespace,
+    snapshots: &Snapshots,
     cluster: &Cluster,
     report: &mut Report,
 ) {
@@ -34,6 +36,8 @@ pub(in crate::state) fn verify(
     chunks.history.verify(&chunks.records, report);
     chunks.families.verify(&chunks.records, report);
     chunks.coded.verify(&chunks.records, report);
+    let is_exclusive = |chunk| chunks.sole_file(chunk).is_some_and(|file| !snapshots.is_frozen(file));
+    chunks.ancestry.verify(&chunks.records, &chunks.deletions, is_exclusive, report);
 }
 
 fn verify_set(chunk: ChunkId, replicas: &Replicas, cluster: &Cluster, report: &mut Report) {

@@ -4,7 +4,7 @@
 //! record must be written only for state that an entry of its level has created.
 
 use super::Block;
-use crate::state::chunks::{CodedRows, Replicas, Stage};
+use crate::state::chunks::{AncestryRows, CodedRows, Replicas, Stage};
 use crate::state::cluster::ServerId;
 use crate::state::command::{Command, Internal, Op, SetAction, SetChange};
 use crate::state::format::stored::Reply;
@@ -78,6 +78,7 @@ wire::variant_levels! {
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
+        L8: Ancestry(inner);
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }
@@ -92,6 +93,7 @@ wire::variant_levels! {
     FrozenRows { L4: Origins, Taken, Copies, Work; }
     MergeRows { L7: Cursor, Kept, Restored, Stack; }
     MergePhase { L7: Pairing, Removing, Adding; }
+    AncestryRows { L8: Descents, Writable, Retired; }
     CodedRows { L5: Bases, Links, Outgrown; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
 }

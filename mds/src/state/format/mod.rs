@@ -14,7 +14,7 @@ pub use reader::{ReadError, StateReader};
 pub(super) use sections::{FEW_ROWS, Layout, Order, ROWS, Sections, of_map, of_set, of_table, once};
 pub use writer::StateWriter;
 
-use crate::state::chunks::{AbandonedChunk, ChunkRecord, CodedRows, Fork, Member};
+use crate::state::chunks::{AbandonedChunk, AncestryRows, ChunkRecord, CodedRows, Fork, Member};
 use crate::state::cluster::{CsRecord, LevelRow, Maintenance, MdsRecord, Membership, RightsTable};
 use crate::state::format::stored::As;
 use crate::state::leases::{Answer, Holder, OwnerRecord, SessionRow};
@@ -83,6 +83,8 @@ pub(in crate::state) enum Block {
     Drives(Vec<(CsId, wire::drive::ServerDrives)>),
     /// The index of a log entry, the number of its request, and the answer.
     ToolAnswers(Vec<(u64, u64, Answer)>),
+    // Level 8.
+    Ancestry(Box<AncestryRows>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -95,6 +95,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Families(_)
         | B::FamiliesFrom(_)
         | B::Forks(_)
+        | B::Ancestry(_)
         | B::Coded(_) => chunks::load(chunks, block),
         B::Sessions(_) | B::Revoking(_) | B::Locks(_) | B::Owners(_) | B::Holders(_) | B::ToolAnswers(_) => {
             leases::load(leases, block)

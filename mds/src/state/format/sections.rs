@@ -52,6 +52,7 @@ pub(in crate::state) enum Order {
     Sharers,
     Forks,
     Families,
+    Ancestry,
     Inodes,
     Chunks,
     Maintenance,

@@ -4,12 +4,12 @@ use super::coding::put_base;
 use super::forks::{begin_fork, cancel_fork, cancel_forks_of};
 use super::sets::policy_changed;
 use crate::state::answer::{ChunkView, Effect, Refusal, refuse};
-use crate::state::chunks::{ChunkRecord, Chunks, RemovedChunk, Replicas};
+use crate::state::chunks::{ChunkRecord, Chunks, IdleFile, RemovedChunk, Replicas};
 use crate::state::cluster::Cluster;
 use crate::state::command::Placement;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, Namespace};
-use crate::state::queries::{chunk_map, missing_chunks};
+use crate::state::queries::{chunk_map, is_written, missing_chunks};
 use crate::state::snapshots::Snapshots;
 use shards::sorted::SortedMap;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
@@ -90,12 +90,17 @@ pub(super) fn leave_chunk(
     if !chunks.unshare(chunk, file) {
         return false;
     }
-    if !chunks.is_shared(chunk) {
+    if let Some(last) = chunks.sole_file(chunk) {
         cancel_forks_of(chunks, cluster, chunk, effects);
         chunks.raise_epoch(chunk, Epoch(0));
+        if !snapshots.is_frozen(last) {
+            let idle = IdleFile { file: last, last_writer: namespace.last_writer(last) };
+            chunks.note_writable(chunk, Some(idle).filter(|_| !is_written(namespace, last)));
+        }
     }
     if chunks.history().is_degraded(chunk) {
-        policy_changed(namespace, chunks, snapshots, chunk, effects); // The file that left may have been the one that needs more replicas.
+        // The file that left may have been the one that needs more replicas.
+        policy_changed(namespace, chunks, snapshots, chunk, effects);
     }
     true
 }

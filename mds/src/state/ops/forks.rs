@@ -121,12 +121,11 @@ fn end_fork(
         // A late write has reached one of them in between, or no server is left: the fork begins anew.
         return cancel_fork(chunks, cluster, to, effects);
     }
-    if sequences.contains(&None) {
-        return;
-    }
+    // A server that has not reported comes first.
+    let Some(&Some(sequence)) = sequences.iter().next() else { return };
     let Fork { file, index, .. } = fork;
     let epoch = Epoch(view.epoch.0 + 1);
-    chunks.complete_fork(to, epoch, cluster.level());
+    chunks.complete_fork(to, epoch, sequence, cluster.level());
     if servers.len() < usize::from(view.policy.minimum) {
         // The original has lost replicas: writes wait here too.
         chunks.history_mut().set_below_minimum(to, Some(epoch));

@@ -128,7 +128,7 @@ fn replace_chunk(
     }
     let mut deletions = Vec::new();
     delete_chunks(chunks, cluster, &[chunk], &mut deletions);
-    keepers.iter().for_each(|cs| chunks.deletions_mut().remove(*cs, &[chunk]));
+    keepers.iter().for_each(|cs| chunks.end_deletions(*cs, &[chunk]));
     deletions.retain(|effect| !matches!(effect, Effect::DeleteChunks { cs, chunks: ids } if keepers.contains(cs) && ids[..] == [chunk]));
     effects.extend(deletions);
     // The epoch of a waiting chunk is not known. Its replicas stay until the recovery ends, and that finds them.
@@ -226,6 +226,7 @@ fn reclaim_abandoned(
     let replicas = Replicas::in_sync(&servers);
     let file = add_lost_file(namespace, snapshots, &file, now);
     chunks.insert(chunk, ChunkRecord { file, index: 0, epoch: Epoch(epoch.0 + 1), replicas });
+    chunks.note_writable(chunk, None);
     effects.extend(chunk_view(namespace, chunks, snapshots, chunk).map(|view| Effect::SetChanged { view }));
     let message = format!(
         "CS#{first} has returned with the data that chunk {chunk} had before it was salvaged: it is in {}",

@@ -105,7 +105,7 @@ pub(in crate::state) fn drop_cs(
     }
     let most = if cluster.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
     let deletes: Vec<ChunkId> = chunks.deletions().on_server(cs).take(most).collect();
-    chunks.deletions_mut().remove(cs, &deletes);
+    chunks.end_deletions(cs, &deletes);
     effects.push(Effect::CsDropped { cs });
     cluster.log(now, "MDS", Severity::Info, format!("CS#{cs} was dropped"), effects);
     Ok(())

@@ -3,6 +3,7 @@
 //! A function that log entries use too takes the parts that it reads, and its results must never change. The others take
 //! the whole [`super::State`].
 
+mod ancestors;
 mod chunks;
 mod exports;
 mod families;
@@ -22,6 +23,7 @@ mod tenants;
 mod trash;
 mod views;
 
+pub use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
 pub(super) use chunks::awaits_whole_replica;
 pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,

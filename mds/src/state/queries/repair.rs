@@ -1,5 +1,6 @@
 //! What repair should do next for a chunk, and when it may give up blocks.
 
+use super::ancestors::ancestors_elsewhere;
 use crate::state::State;
 use crate::state::answer::ChunkView;
 use crate::state::cluster::Liveness;
@@ -96,9 +97,12 @@ pub fn may_give_up(
     match awaited {
         Some((other, _)) => Err(format!("CS#{other} may come back, with all blocks of chunk {chunk}")),
         // It left earlier, or because of damage in other blocks. Those that are up are asked for theirs.
-        None => match view.with_role(Role::Stale).find(|cs| live(*cs) == Liveness::Inactive) {
-            Some(donor) => Err(format!("CS#{donor} may come back, with some blocks of chunk {chunk}")),
-            None => Ok(()),
-        },
+        None => {
+            let of_ancestors = ancestors_elsewhere(state, chunk).flat_map(|ancestor| ancestor.servers);
+            match view.with_role(Role::Stale).chain(of_ancestors).find(|cs| live(*cs) == Liveness::Inactive) {
+                Some(donor) => Err(format!("CS#{donor} may come back, with some blocks of chunk {chunk}")),
+                None => Ok(()),
+            }
+        }
     }
 }

@@ -6,7 +6,9 @@
 
 use super::*;
 use crate::state::SalvageOp;
-use crate::state::chunks::{ChunkRecord, CodedRows, Fork, Member, Replicas};
+use crate::state::chunks::{
+    AncestryRows, ChunkRecord, CodedRows, Descent, Fork, IdleFile, Member, Replicas, Retired,
+};
 use crate::state::format::stored::{self, Stored};
 use crate::state::leases::{Answer, SessionRow};
 use crate::state::namespace::Runs;
@@ -640,12 +642,31 @@ fn state_at_level_7() -> State {
     state
 }
 
+/// Also has the records of level 8.
+fn state_at_level_8() -> State {
+    let mut state = state_at_level_7();
+    raise_level(&mut state, FeatureLevel::L8);
+    let descent = Descent { original: ChunkId(33), sequence: Sequence(34) };
+    let retired = Retired { epoch: Epoch(35), servers: vec![CsId(36), CsId(37)] };
+    let rows = [
+        AncestryRows::Descents(vec![(ChunkId(38), descent), (ChunkId(39), descent)]),
+        AncestryRows::Writable(vec![
+            (ChunkId(40), None),
+            (ChunkId(41), Some(IdleFile { file: FileId(44), last_writer: LeaseId(45) })),
+        ]),
+        AncestryRows::Retired(vec![(ChunkId(42), retired.clone()), (ChunkId(43), retired)]),
+    ];
+    covers!(&rows, AncestryRows: Descents | Writable | Retired);
+    load(&mut state, rows.map(|rows| Block::Ancestry(Box::new(rows))));
+    state
+}
+
 #[test]
 #[rustfmt::skip]
 fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
-        state_at_level_7(),
+        state_at_level_7(), state_at_level_8(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -662,6 +683,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Coded
         | Owners
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
+        | Ancestry
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

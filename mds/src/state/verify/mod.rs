@@ -26,8 +26,9 @@ pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
     let mut found = Report::of(Part::Namespace, |report| {
         super::namespace::verify(namespace, cluster.level(), &is_kept, report)
     });
-    found
-        .extend(Report::of(Part::Chunks, |report| super::chunks::verify(chunks, namespace, cluster, report)));
+    found.extend(Report::of(Part::Chunks, |report| {
+        super::chunks::verify(chunks, namespace, snapshots, cluster, report)
+    }));
     found
         .extend(Report::of(Part::Leases, |report| super::leases::verify(leases, namespace, cluster, report)));
     found

@@ -21,9 +21,10 @@ use shards::{BLOCK_BYTES, plural};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use wire::coding::PlacedBase;
 use wire::mds_api::{
-    MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, SalvageRequest, Salvaged, UnreadableChunk, UnreadablePage,
-    WhatIfReply, WhatIfRequest,
+    Ancestor, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, SalvageRequest, Salvaged, UnreadableChunk,
+    UnreadablePage, WhatIfReply, WhatIfRequest,
 };
 use wire::{ChunkId, CsId, Feature, FileId};
 use write::{Copy, Session};
@@ -60,6 +61,16 @@ struct Finding {
 fn ask(link: &mut MdsLink, request: SalvageRequest) -> Outcome<UnreadablePage> {
     match link.ask(&MdsRequest::Salvage(Box::new(request)))? {
         MdsReply::Unreadable(page) => Ok(*page),
+        _ => unexpected_answer(),
+    }
+}
+
+fn ancestors_of(link: &mut MdsLink, chunk: ChunkId) -> Outcome<Vec<(Ancestor, Option<PlacedBase>)>> {
+    if !link.stamp().level.has(Feature::Ancestry) {
+        return Ok(Vec::new());
+    }
+    match link.ask(&MdsRequest::Salvage(Box::new(SalvageRequest::Ancestors { chunk })))? {
+        MdsReply::Ancestors(ancestors) => Ok(ancestors),
         _ => unexpected_answer(),
     }
 }
@@ -140,7 +151,9 @@ fn read_all(
     chunk: &UnreadableChunk,
     take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Outcome,
 ) -> Outcome<Losses> {
-    let (mut reader, blocks) = (Reader::new(link, chunk)?, length_of(chunk).div_ceil(BLOCK) as u32);
+    let ancestors = ancestors_of(link, chunk.chunk)?;
+    let mut reader = Reader::new(link, chunk, &ancestors)?;
+    let blocks = length_of(chunk).div_ceil(BLOCK) as u32;
     let mut losses = Losses::new();
     for first in (0..blocks).step_by(PIECE_BLOCKS as usize) {
         let (data, qualities) = reader.read(link, first..blocks.min(first + PIECE_BLOCKS))?;
@@ -151,6 +164,16 @@ fn read_all(
             }
         }
         take(link, first, &data)?;
+    }
+    // Only the metadata has vouched for these ancestors, and a file may have begun to write to one meanwhile.
+    let vouched_for = |all: &[(Ancestor, Option<PlacedBase>)]| -> BTreeSet<ChunkId> {
+        all.iter()
+            .filter(|(ancestor, _)| ancestor.last_sequence.is_none())
+            .map(|(ancestor, _)| ancestor.chunk)
+            .collect()
+    };
+    if !vouched_for(&ancestors).is_subset(&vouched_for(&ancestors_of(link, chunk.chunk)?)) {
+        return Err("a chunk that it was forked from has changed meanwhile: repeat the command".into());
     }
     Ok(losses)
 }

@@ -1,4 +1,5 @@
-//! Chooses each block of a chunk: from the first replica that can read it, then from the base, or else it is lost.
+//! Chooses each block of a chunk: from the first replica that can read it, then from those of its ancestors, then from
+//! the base, or else it is lost.
 
 use super::base::BaseReader;
 use crate::Outcome;
@@ -6,9 +7,10 @@ use crate::mds_link::MdsLink;
 use shards::{BLOCK_BYTES, Buf};
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::coding::{Base, BlockSet, HEADER_BLOCK, VISIBLE_BLOCK};
+use wire::coding::{Base, BlockSet, HEADER_BLOCK, PlacedBase, VISIBLE_BLOCK};
+use wire::compare::Version;
 use wire::data::first_mismatch;
-use wire::mds_api::{Freshness, SalvageSource, UnreadableChunk};
+use wire::mds_api::{Ancestor, Freshness, UnreadableChunk};
 use wire::{BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, Frame, Head, Kind, Status};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +25,7 @@ pub struct Piece {
     first: u32,
     data: Buf,
     crcs: BlockCrcs,
+    version: Version,
 }
 
 impl Piece {
@@ -43,11 +46,13 @@ impl Piece {
             Status::UnknownChunk => return Ok(None),
             other => return Err(format!("{addr}: {other}")),
         }
-        let crcs = DataMeta::decode(&meta)?.crcs;
+        let meta = DataMeta::decode(&meta)?;
+        let version = Version::told_by(&meta);
+        let crcs = meta.crcs;
         if crcs.len() != blocks.len() || first_mismatch(&data, &crcs).is_some() {
             return Err(format!("{addr}: the data was damaged on its way"));
         }
-        Ok(Some(Piece { first: blocks.start, data, crcs }))
+        Ok(Some(Piece { first: blocks.start, data, crcs, version }))
     }
 
     pub fn block(&self, block: u32) -> (BlockCrc, &[u8]) {
@@ -68,22 +73,28 @@ enum Holes {
     Unknown,
 }
 
-pub struct Reader<'a> {
-    chunk: &'a UnreadableChunk,
-    sources: Vec<(SalvageSource, Holes)>,
-    base: Option<BaseReader<'a>>,
+/// A replica of the chunk or of one of its ancestors.
+struct Source<'a> {
+    addr: SocketAddr,
+    id: (ChunkId, Epoch),
+    ancestor: Option<&'a Ancestor>,
+    quality: Quality,
+    holes: Holes,
 }
 
-fn holes_of(link: &mut MdsLink, chunk: &UnreadableChunk, source: &SalvageSource) -> Outcome<Holes> {
-    if source.freshness == Freshness::Partial {
-        return Ok(Holes::Unknown);
-    }
-    if !chunk.epoch.may_have_base() {
+pub struct Reader<'a> {
+    /// The best first.
+    sources: Vec<Source<'a>>,
+    bases: Vec<BaseReader<'a>>,
+    /// The base that may stand in for an overlay that is lost.
+    own_base: Option<ChunkId>,
+}
+
+fn holes_of(link: &mut MdsLink, addr: SocketAddr, (chunk, epoch): (ChunkId, Epoch)) -> Outcome<Holes> {
+    if !epoch.may_have_base() {
         return Ok(Holes::Zeros);
     }
-    let Some(piece) =
-        Piece::fetch(link, source.addr, (chunk.chunk, chunk.epoch), HEADER_BLOCK..VISIBLE_BLOCK + 1)?
-    else {
+    let Some(piece) = Piece::fetch(link, addr, (chunk, epoch), HEADER_BLOCK..VISIBLE_BLOCK + 1)? else {
         return Ok(Holes::Unknown);
     };
     Ok(match (piece.block(HEADER_BLOCK), piece.block(VISIBLE_BLOCK)) {
@@ -95,29 +106,56 @@ fn holes_of(link: &mut MdsLink, chunk: &UnreadableChunk, source: &SalvageSource)
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(link: &mut MdsLink, chunk: &'a UnreadableChunk) -> Outcome<Reader<'a>> {
-        let with_holes = |source: &SalvageSource| Ok((*source, holes_of(link, chunk, source)?));
-        let sources = chunk.sources.iter().map(with_holes).collect::<Outcome<_>>()?;
-        let base = chunk.base.as_ref().map(|placed| BaseReader::new(link, placed)).transpose()?.flatten();
-        Ok(Reader { chunk, sources, base })
+    pub fn new(
+        link: &mut MdsLink,
+        chunk: &'a UnreadableChunk,
+        ancestors: &'a [(Ancestor, Option<PlacedBase>)],
+    ) -> Outcome<Reader<'a>> {
+        let mut sources = Vec::new();
+        for source in &chunk.sources {
+            let id = (chunk.chunk, chunk.epoch);
+            let quality =
+                if source.freshness == Freshness::Current { Quality::Current } else { Quality::Old };
+            let holes = match source.freshness {
+                Freshness::Partial => Holes::Unknown,
+                Freshness::Current | Freshness::Stale => holes_of(link, source.addr, id)?,
+            };
+            sources.push(Source { addr: source.addr, id, ancestor: None, quality, holes });
+        }
+        for (ancestor, _) in ancestors {
+            for &(_, addr) in &ancestor.replicas {
+                let id = (ancestor.chunk, ancestor.epoch);
+                let holes = holes_of(link, addr, id)?;
+                sources.push(Source { addr, id, ancestor: Some(ancestor), quality: Quality::Old, holes });
+            }
+        }
+        let mut bases: Vec<BaseReader> = Vec::new();
+        for placed in chunk.base.iter().chain(ancestors.iter().flat_map(|(_, base)| base)) {
+            if bases.iter().all(|reader| reader.id() != placed.base.id) {
+                bases.extend(BaseReader::new(link, placed)?);
+            }
+        }
+        let own_base = chunk.base.as_ref().filter(|_| chunk.is_base_own).map(|placed| placed.base.id);
+        Ok(Reader { sources, bases, own_base })
     }
 
     /// The data, with zeros for what is lost, and the quality of each block.
     pub fn read(&mut self, link: &mut MdsLink, blocks: Range<u32>) -> Outcome<(Vec<u8>, Vec<Quality>)> {
         let (mut data, mut qualities) =
             (vec![0; blocks.len() * BLOCK_BYTES], vec![Quality::Lost; blocks.len()]);
-        for (source, holes) in &self.sources {
+        for source in &self.sources {
             if !qualities.contains(&Quality::Lost) {
                 break;
             }
-            let id = (self.chunk.chunk, self.chunk.epoch);
-            let Some(piece) = Piece::fetch(link, source.addr, id, blocks.clone())? else { continue };
-            let found = if source.freshness == Freshness::Current { Quality::Current } else { Quality::Old };
+            let Some(piece) = Piece::fetch(link, source.addr, source.id, blocks.clone())? else { continue };
+            if source.ancestor.is_some_and(|ancestor| !ancestor.predates_fork(piece.version)) {
+                continue;
+            }
             for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
-                let is_found = match (piece.block(block), holes) {
+                let is_found = match (piece.block(block), &source.holes) {
                     ((BlockCrc::GONE, _), _) | ((BlockCrc::HOLE, _), Holes::Unknown) => false,
                     ((BlockCrc::HOLE, _), Holes::Overlay(base, visible)) if visible.contains(block) => {
-                        let reader = self.base.as_mut().filter(|reader| reader.id() == *base);
+                        let reader = self.bases.iter_mut().find(|reader| reader.id() == *base);
                         reader.map_or(Ok(false), |reader| reader.read(link, block, to))?
                     }
                     ((_, bytes), _) => {
@@ -125,10 +163,10 @@ impl<'a> Reader<'a> {
                         true
                     }
                 };
-                *quality = if is_found { found } else { Quality::Lost };
+                *quality = if is_found { source.quality } else { Quality::Lost };
             }
         }
-        if let Some(base) = self.base.as_mut().filter(|_| self.chunk.is_base_own) {
+        if let Some(base) = self.bases.iter_mut().find(|reader| Some(reader.id()) == self.own_base) {
             for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
                 *quality = if base.read(link, block, to)? { Quality::Old } else { Quality::Lost };
             }
