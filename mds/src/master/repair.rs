@@ -441,7 +441,7 @@ impl Repair {
         self.failures(view, cs, now).is_some_and(|(times, ago)| ago < pause(times))
     }
 
-    /// The replica that a chunk which is held up waits for ([`State::may_give_up`]), if it is up. It has to become the
+    /// The replica that a chunk which is held up waits for ([`queries::may_give_up`]), if it is up. It has to become the
     /// learner even if it is slow or leaving, as its catch-up may not need the damaged blocks.
     fn awaited(&self, view: &ChunkView, world: &World<'_>) -> Option<CsId> {
         let is_up = |cs: CsId| world.live(cs) == Liveness::Active;

@@ -184,6 +184,8 @@ fn damage_fork(family: &mut Family, seed: u64) -> Result<(FileId, usize), String
     family.write(0, 2)?;
     family.stage.wait_ms(WRITE_BACK_MS)?;
     (0..3).filter(|server| *server != absent).for_each(|server| rot(&mut family.stage, server, 1));
+    // With a third replica, the fork would get its extents from the original by a backfill.
+    family.set_replicas(family.stage.file, "2:1")?;
     Ok((clone, absent))
 }
 
@@ -192,8 +194,24 @@ pub fn fork_is_repaired_from_its_original(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
     let (_, absent) = damage_fork(&mut family, seed)?;
     family.stage.cluster.start(Cs(absent));
-    family.stage.cluster.become_whole()?;
-    family.verify_on(absent, false)
+    let file = family.stage.file;
+    match read_damaged(&mut family, file)? {
+        Some(1) => Ok(()),
+        other => Err(format!("a block that the original has intact reads as {other:?}")),
+    }
+}
+
+/// The first byte of the second extent, if a repair makes it readable within some seconds.
+fn read_damaged(family: &mut Family, file: FileId) -> Result<Option<u8>, String> {
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    for _ in 0..8 {
+        let read = |done| Call::Read { file, offset: EXTENT_BYTES, len: BLOCK_BYTES, done };
+        if let Ok(data) = family.stage.cluster.admin("read", read) {
+            return Ok(Some(data[0]));
+        }
+        family.stage.wait_ms(1000)?;
+    }
+    Ok(None)
 }
 
 /// The same, but the clone has overwritten the original since: the file may lose its blocks, and never gets the clone's.
@@ -201,25 +219,13 @@ pub fn original_is_rewritten(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
     let (clone, absent) = damage_fork(&mut family, seed)?;
     let file = std::mem::replace(&mut family.stage.file, clone);
-    // The fork wants no third replica, and so meets no damage, until the clone's writes are on that server.
-    family.set_replicas(file, "2:1")?;
     family.stage.open(family.stage.user, LeaseMode::Write)?;
     (0..EXTENTS).try_for_each(|nth| family.write(nth, 9))?;
     family.stage.cluster.start(Cs(absent));
-    family.stage.wait_ms(WRITE_BACK_MS)?;
-    for _ in 0..8 {
-        let read = family.stage.cluster.admin("read", |done| Call::Read {
-            file,
-            offset: EXTENT_BYTES,
-            len: BLOCK_BYTES,
-            done,
-        });
-        if read.is_ok_and(|data| data[0] != 1) {
-            return Err("a file reads what its clone has written".into());
-        }
-        family.stage.wait_ms(1000)?;
+    match read_damaged(&mut family, file)? {
+        None | Some(1) => Ok(()),
+        Some(_) => Err("a file reads what its clone has written".into()),
     }
-    Ok(())
 }
 
 /// The chunks that a writer has used are forked after a clone before it writes again, and no others.

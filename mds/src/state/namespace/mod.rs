@@ -44,7 +44,7 @@ pub const DEFAULT_POLICY: ReplicaPolicy =
     ReplicaPolicy { normal: 1, minimum: 1, tier: 0, domain: FailureDomain::Host };
 /// Messages show only the end of longer paths.
 const LONGEST_PATH_BYTES: usize = 4096;
-/// In `Data::flags`.
+/// In `Namespace::flags`.
 const IMMUTABLE: u8 = 1;
 
 #[derive(Clone, Default)]

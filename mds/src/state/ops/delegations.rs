@@ -2,7 +2,7 @@
 //!
 //! A client that makes many files in a directory may acknowledge them to its programs before they are entered here. It
 //! holds a lease on the directory, as on a file that it writes to, and the master lets no other client look into the
-//! directory until it is given back (`node/delegations.rs`). With the lease the client gets files without names, each
+//! directory until it is given back (`master/delegations.rs`). With the lease the client gets files without names, each
 //! with a lease and a first chunk. If the client vanishes, they are deleted with its session, like files that were
 //! removed while they were open.
 
