@@ -3,6 +3,7 @@
 use super::{DataKey, Secrets};
 use crate::error::{ClientError, Result};
 use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use shards::text::{at, none_if_missing};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -82,18 +83,40 @@ impl Keyring {
         [self.transient.clone(), self.directory.clone()].into_iter()
     }
 
-    /// The first source that exists. The command `keys/command` serves all names.
+    /// The first of [`Keyring::sources_of`].
     pub fn source_of(&self, name: &str) -> Option<Source> {
+        self.sources_of(name).into_iter().next()
+    }
+
+    /// All sources that exist, with at most one command, which is the last. The command `keys/command` serves all names.
+    pub fn sources_of(&self, name: &str) -> Vec<Source> {
         let credential =
             credentials().map(|all| Source::Credential(all.join(format!("{CREDENTIAL_PREFIX}{name}"))));
         let files = self.directories().map(|directory| Source::File(directory.join(format!("{name}.key"))));
         let commands = [format!("{name}.command"), "command".into()]
             .map(|file| Source::Command(self.directory.join(file)));
-        credential.into_iter().chain(files).chain(commands).find(|source| {
+        let exists = |source: &Source| {
             let (Source::Credential(path) | Source::File(path) | Source::Command(path)) = source;
             // One that may not be looked at gives its own error.
             path.try_exists().unwrap_or(true)
-        })
+        };
+        let mut all: Vec<Source> = credential.into_iter().chain(files).filter(exists).collect();
+        all.extend(commands.into_iter().find(exists));
+        all.dedup();
+        all
+    }
+
+    /// Whether a source still has its secrets after a reboot. A credential and a command show what is kept elsewhere.
+    pub fn lasts(&self, source: &Source) -> bool {
+        let Source::File(path) = source else { return true };
+        let Ok(target) = path.canonicalize() else { return false };
+        let is_lent = self.transient != self.directory
+            && (path.parent() == Some(&self.transient)
+                || self.transient.canonicalize().is_ok_and(|lent| target.parent() == Some(&lent)));
+        let is_in_memory =
+            |path: &Path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
+        // A trial cluster that is wholly in memory does not outlast its keys.
+        !is_lent && (!is_in_memory(&target) || self.directory.parent().is_some_and(is_in_memory))
     }
 
     /// The keys that have a source of their own.
@@ -114,17 +137,41 @@ impl Keyring {
         Ok(names)
     }
 
-    /// It may block for as long as a command runs.
+    /// The secrets in the key's credential and files together, so that an old copy hides no newer one. If there are none,
+    /// those of its command: then it may block for as long as that runs.
     pub fn secrets(&self, name: &str) -> std::result::Result<Secrets, String> {
         check_key_name(name)?;
         if let Some(given) = self.given.get(name) {
             return Ok(given.clone());
         }
+        let mut copies = Vec::new();
+        let mut failure = None;
+        for source in self.sources_of(name) {
+            if copies.is_empty() || !matches!(source, Source::Command(_)) {
+                match self.secrets_in(&source, name) {
+                    Ok(secrets) => copies.push(secrets),
+                    Err(why) => failure = failure.or(Some(why)),
+                }
+            }
+        }
         let missing =
             || format!("this host lacks the key '{name}': copy it to {}", self.file_of(name).display());
-        let source = self.source_of(name).ok_or_else(missing)?;
+        Secrets::merged(copies.iter()).ok_or_else(|| failure.unwrap_or_else(missing))
+    }
+
+    /// The data key of a file. The key's command is asked only if no other source has the secret.
+    pub fn data_key(&self, record: &KeyRecord) -> std::result::Result<DataKey, String> {
+        let name = &record.name;
+        self.secrets(name)?.unlock(record).or_else(|why| {
+            let last = if self.given.contains_key(name) { None } else { self.sources_of(name).pop() };
+            last.and_then(|source| self.secrets_in(&source, name).ok()?.unlock(record).ok()).ok_or(why)
+        })
+    }
+
+    /// What one of [`Keyring::sources_of`] holds.
+    pub fn secrets_in(&self, source: &Source, name: &str) -> std::result::Result<Secrets, String> {
         let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0); // Lowering a limit can't fail.
-        let secrets = match &source {
+        let secrets = match source {
             Source::Credential(path) | Source::File(path) => {
                 File::open(path).map_err(|error| shards::text::cause(&error)).and_then(read)
             }
@@ -149,7 +196,7 @@ impl Keyring {
         let ((tell, hear), keyring, is_given) =
             (channel(), self.clone(), self.given.contains_key(&record.name));
         let work = move || {
-            let key = keyring.secrets(&record.name).and_then(|secrets| secrets.unlock(&record));
+            let key = keyring.data_key(&record);
             let _ = tell.send(key.map_err(|why| ClientError::refused(Status::NoKey, why))); // The client has stopped.
         };
         match is_given {

@@ -88,6 +88,17 @@ impl Secrets {
 
     /// Lines of 64 hexadecimal digits. Empty lines, and those that begin with `#`, mean nothing. The error quotes no text.
     pub fn parse(text: &[u8]) -> Result<Secrets, String> {
+        Secrets::parse_lines(text).or_else(|why| Secrets::parse_retyped(text).ok_or(why))
+    }
+
+    /// Digits in groups, in quotes, wrapped, or in UTF-16. This is the second try, because it leaves copies in freed memory.
+    fn parse_retyped(text: &[u8]) -> Option<Secrets> {
+        let all = shards::input::TextFile::from_bytes("", text.to_vec()).ok()?.hex_keys().ok()?;
+        (!all.is_empty())
+            .then(|| Secrets(all.into_iter().map(|bytes| Secret(Zeroizing::new(bytes))).collect()))
+    }
+
+    fn parse_lines(text: &[u8]) -> Result<Secrets, String> {
         let text = Zeroizing::new(String::from_utf8_lossy(text).into_owned());
         let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
         let secret = |(number, line): (u32, &str)| match unhex(&Zeroizing::new(line.to_ascii_lowercase())) {
@@ -116,6 +127,17 @@ impl Secrets {
     /// These and a newer one.
     pub fn rotated(&self) -> Secrets {
         Secrets([Secret::random()].into_iter().chain(self.0.iter().cloned()).collect())
+    }
+
+    /// The secrets of all these copies of a key. The newest is the first that no copy has below another.
+    pub fn merged<'a>(copies: impl Iterator<Item = &'a Secrets> + Clone) -> Option<Secrets> {
+        let older: Vec<_> = copies.clone().flat_map(|copy| &copy.0[1..]).map(Secret::fingerprint).collect();
+        let newest =
+            copies.clone().map(Secrets::newest).find(|secret| !older.contains(&secret.fingerprint()));
+        let mut seen = std::collections::HashSet::new();
+        let all = newest.into_iter().chain(copies.flat_map(Secrets::all));
+        let distinct: Vec<Secret> = all.filter(|secret| seen.insert(secret.fingerprint())).cloned().collect();
+        (!distinct.is_empty()).then_some(Secrets(distinct))
     }
 
     pub fn find(&self, fingerprint: &Fingerprint) -> Option<&Secret> {
@@ -168,6 +190,8 @@ mod tests {
         let text = secrets.to_text();
         let edited = format!("\u{feff}# a note\r\n\r\n {}", text.to_uppercase().replace('\n', " \r\n"));
         assert_eq!(Secrets::parse(edited.as_bytes()).unwrap().to_text(), text);
+        let retyped = format!("{} {}\n{}", &text[..16], &text[16..32], &text[32..]);
+        assert_eq!(Secrets::parse(retyped.as_bytes()).unwrap().to_text(), text);
         let cut = Secrets::parse(&text.as_bytes()[..100]).err().unwrap();
         assert_eq!(cut, "line 2 is not a secret of 64 hexadecimal digits");
         assert!(Secrets::parse(b"# nothing\n").is_err());

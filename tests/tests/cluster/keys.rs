@@ -364,3 +364,33 @@ fn what_a_key_costs() {
     times.sort_by(f64::total_cmp);
     println!("us to encrypt or decrypt a block: {:.2}, from {:.2} to {:.2}", times[7], times[0], times[14]);
 }
+
+#[test]
+fn a_rotation_needs_a_source_that_lasts_and_each_command_acts_on_all_sources() {
+    let c = small("keys-sources");
+    encrypt(&c);
+    write_synced(&c.mnt("t/disk"), b"data");
+    let run =
+        |line: &str| shell(&c, &format!("export PSTORAGE_KEYS=lent; K=etc/clusters/local/keys; {line}"));
+    let opens = |copy: &str| _ = run(&format!("p clone --key t /t/disk /t/{copy}")).ok();
+    run("mkdir lent && mv $K/t.key vault && cp vault lent/t.key").ok();
+    run("p key rotate t").refused(&["until a reboot", "where it is kept"]);
+    run("ln -s $PWD/lent/t.key $K/t.key && p key rotate t").refused(&["until a reboot"]);
+    run("rm $K/t.key && cmp vault lent/t.key && (printf '%064d\\n' 7; cat vault) >lent/t.key").ok();
+    run("p key rotate t").refused(&["nothing was changed", "--kept-elsewhere"]);
+    assert!(
+        run("cp lent/t.key vault && p key rotate t --kept-elsewhere").ok().contains("outside the cluster")
+    );
+
+    // After a reboot the lent copy is the old one again, and must not hide the file or the command.
+    run("cp vault $K/t.key && p key rotate t && cmp lent/t.key $K/t.key && cp vault lent/t.key").ok();
+    opens("by-file");
+    assert!(run("p key list 2>&1").ok().contains("lent/t.key lacks the newest secret"));
+    run("mv $K/t.key new && cp vault $K/t.key").ok();
+    run("printf '#!/bin/sh\\ncat %s/new' $PWD >$K/t.command && chmod +x $K/t.command").ok();
+    opens("by-command");
+
+    let destroyed = run("p key destroy t --yes");
+    assert!(destroyed.code == 1 && destroyed.text.contains("still gets the key"), "{}", destroyed.text);
+    assert!(!key_file(&c).exists() && !c.dir.0.join("lent/t.key").exists());
+}

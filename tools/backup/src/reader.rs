@@ -139,7 +139,7 @@ impl Reader {
 /// What decrypts a file that was encrypted in its cluster.
 pub fn data_cipher(entry: &Entry, keyring: &Keyring) -> Result<Option<Cipher>> {
     let Some(record) = entry.key().filter(|record| record.salt.is_some()) else { return Ok(None) };
-    let key = keyring.secrets(&record.name).and_then(|secrets| secrets.unlock(&record));
+    let key = keyring.data_key(&record);
     key.map(|key| Some(Cipher::new(key)))
         .map_err(|why| Error::Other(format!("the file is encrypted, and {why}")))
 }

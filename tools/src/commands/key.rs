@@ -1,16 +1,16 @@
 //! `key`: the keys of encryption at rest, which only hosts have. The cluster is asked which files use them.
 
+mod copies;
+
 use crate::mds_link::MdsLink;
 use crate::tables::{self, human};
 use crate::{Context, Outcome, confirm, unexpected_answer};
 use clap::Subcommand;
-use client::keys::{Keyring, Secrets, Source};
+use client::keys::{Keyring, Secrets};
 use serde_json::json;
 use shards::text::{at, hex};
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Write};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::io::IsTerminal;
 use wire::encryption::{KeyRecord, check_key_name};
 use wire::mds_api::{KeyRequest, KeyUser, MdsReply, MdsRequest};
 use wire::{Feature, FileId};
@@ -33,8 +33,13 @@ pub enum Action {
     /// cluster, the first run only adds the secret: copy the key to them, and run it again.
     ///
     /// Example: pstorage -c pcs1 key rotate tenant1
-    Rotate { name: String },
-    /// Lists what a key protects, and then erases the key from this host. With its last copy that data is lost for good.
+    Rotate {
+        name: String,
+        /// This host has the new secret only until a reboot, but you have stored it where the key comes from.
+        #[arg(long)]
+        kept_elsewhere: bool,
+    },
+    /// Lists what a key protects, and then erases all its files on this host. With its last copy that data is lost for good.
     ///
     /// Example: pstorage -c pcs1 key destroy tenant1 --yes
     Destroy {
@@ -46,7 +51,7 @@ pub enum Action {
 }
 
 pub fn key(context: &Context, action: Action) -> Outcome {
-    if let Action::Create { name } | Action::Rotate { name } | Action::Destroy { name, .. } = &action {
+    if let Action::Create { name } | Action::Rotate { name, .. } | Action::Destroy { name, .. } = &action {
         check_key_name(name)?;
     }
     let (keyring, mut link) = (context.keyring()?, context.link()?);
@@ -55,7 +60,9 @@ pub fn key(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Create { name } => create(context, &mut link, &keyring, &name),
         Action::List => list(context, &mut link, &keyring),
-        Action::Rotate { name } => rotate(context, &mut link, &keyring, &name),
+        Action::Rotate { name, kept_elsewhere } => {
+            rotate(context, &mut link, &keyring, &name, kept_elsewhere)
+        }
         Action::Destroy { name, yes } => destroy(context, &mut link, &keyring, &name, yes),
     }
 }
@@ -121,15 +128,6 @@ impl Usage {
     }
 }
 
-fn store(path: &Path, name: &str, secrets: &Secrets) -> Outcome {
-    let directory = path.parent().expect("a key is in a directory");
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(at(directory))?;
-    let heading =
-        format!("# pstorage key '{name}'. The first secret is the newest; older backups need the others.\n");
-    shards::ring::replace_secret(path, [heading.as_bytes(), secrets.to_text().as_bytes()].concat().as_slice())
-        .map_err(at(path))
-}
-
 fn create(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) -> Outcome {
     let _lock = context.lock()?;
     // The command for all names may not know this one.
@@ -146,7 +144,7 @@ fn create(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) 
         ));
     }
     let secrets = Secrets::random();
-    store(&path, name, &secrets)?;
+    copies::store(&path, name, &secrets)?;
     context.tell(
         json!({ "name": name, "file": path, "fingerprint": hex(&secrets.newest().fingerprint()) }),
         &format!(
@@ -157,40 +155,53 @@ fn create(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) 
 }
 
 fn list(context: &Context, link: &mut MdsLink, keyring: &Keyring) -> Outcome {
-    let find = |name: &str| (keyring.secrets(name), Usage::default());
+    let find = |name: &str| {
+        let copies = copies::read(keyring, name);
+        (copies::merged(&copies), copies, Usage::default())
+    };
     let mut all: BTreeMap<String, _> =
         keyring.names()?.into_iter().map(|name| (name.clone(), find(&name))).collect();
     scan(link, None, 0, |_, page| {
         for (user, record) in page {
-            let (secrets, usage) = all.entry(record.name.clone()).or_insert_with(|| find(&record.name));
-            usage.add(&user, &record, secrets.as_ref().ok());
+            let (secrets, _, usage) = all.entry(record.name.clone()).or_insert_with(|| find(&record.name));
+            usage.add(&user, &record, secrets.as_ref());
         }
         Ok(())
     })?;
     let mut table =
         tables::table(&["NAME", "STATE", "SECRET", "DIRS", "FILES", "IN SNAPSHOTS", "SIZE", "SOURCE"]);
     let mut facts = Vec::new();
-    for (name, (secrets, usage)) in &all {
-        let source = keyring.source_of(name).map(|source| source.to_string());
+    for (name, (secrets, copies, usage)) in &all {
+        let source = copies.first().map(|copy| copy.source.to_string());
         let state = match secrets {
-            Err(_) if source.is_none() => "missing",
-            Err(_) => "unreadable",
-            Ok(_) if usage.locked > 0 => "wrong",
-            Ok(_) if usage.to_rotate > 0 => "rotating",
-            Ok(_) => "ok",
+            None if source.is_none() => "missing",
+            None => "unreadable",
+            Some(_) if usage.locked > 0 => "wrong",
+            Some(_) if usage.to_rotate > 0 => "rotating",
+            Some(_) => "ok",
         };
-        if let Some(why) = secrets.as_ref().err().filter(|_| source.is_some()) {
-            shards::input::warn(why);
+        let mut sources = Vec::new();
+        for copy in copies {
+            let is_current = secrets.as_ref().is_some_and(|secrets| copy.has(secrets.newest()));
+            match &copy.secrets {
+                Err(why) => shards::input::warn(why),
+                Ok(_) if is_current => {}
+                Ok(_) => shards::input::warn(&format!("{} lacks the newest secret of '{name}'", copy.source)),
+            }
+            sources.push(
+                json!({ "source": copy.source.to_string(), "lasts": copy.lasts, "current": is_current }),
+            );
         }
-        let fingerprint = secrets.as_ref().ok().map(|secrets| hex(&secrets.newest().fingerprint()));
+        let places = if copies.is_empty() { "-".into() } else { copies::listed(copies) };
+        let fingerprint = secrets.as_ref().map(|secrets| hex(&secrets.newest().fingerprint()));
         let shown = fingerprint.as_ref().map_or("-", |all| &all[..8]);
         let counts =
             [usage.directories, usage.files, usage.files_in_snapshots].map(|count| count.to_string());
         let words = [name.clone(), state.into(), shown.into()].into_iter().chain(counts);
-        table.add_row(
-            words.chain([human(usage.size_bytes), source.clone().unwrap_or("-".into())]).collect::<Vec<_>>(),
-        );
-        facts.push(json!({ "name": name, "state": state, "source": source, "fingerprint": fingerprint, "usage": usage }));
+        table.add_row(words.chain([human(usage.size_bytes), places]).collect::<Vec<_>>());
+        facts.push(json!({
+            "name": name, "state": state, "source": source, "sources": sources, "fingerprint": fingerprint, "usage": usage,
+        }));
     }
     let page = if all.is_empty() { "There are no keys.\n".into() } else { format!("{table}\n") };
     context.tell_page(json!({ "keys": facts }), &page)
@@ -203,9 +214,28 @@ fn has_other_hosts(link: &mut MdsLink) -> bool {
         .map_or(true, |stat| stat.clients.iter().any(|client| client.host != own))
 }
 
-fn rotate(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) -> Outcome {
+/// Invariant: no record is wrapped by a secret that a reboot of this host would lose.
+fn rotate(
+    context: &Context,
+    link: &mut MdsLink,
+    keyring: &Keyring,
+    name: &str,
+    is_kept_elsewhere: bool,
+) -> Outcome {
     let _lock = context.lock()?;
-    let mut secrets = keyring.secrets(name)?;
+    let copies = copies::read(keyring, name);
+    // A copy that can't be read may have secrets that no other has, so it must not be replaced.
+    if let Some(why) = copies.iter().find_map(|copy| copy.secrets.as_ref().err()) {
+        return Err(why.clone());
+    }
+    let mut secrets = copies::merged(&copies).map_or_else(|| keyring.secrets(name), Ok)?;
+    let newest_of_each = || copies.iter().flat_map(|copy| &copy.secrets).map(Secrets::newest);
+    if !copies.iter().any(|copy| newest_of_each().all(|secret| copy.has(secret))) {
+        return Err(format!(
+            "it is unclear which secret of '{name}' is the newest: give one of {} the lines of all, the newest first",
+            copies::listed(&copies)
+        ));
+    }
     let usage = Usage::of(link, name, Some(&secrets))?;
     if usage.locked > 0 {
         return Err(format!(
@@ -217,24 +247,31 @@ fn rotate(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) 
         json!({ "name": name, "fingerprint": fingerprint, "rewrapped": rewrapped, "finished": is_finished })
     };
     if usage.to_rotate == 0 {
-        let path = match keyring.source_of(name).expect("it has been read") {
-            Source::File(path) => path.canonicalize().map_err(at(&path))?,
-            other => {
-                return Err(format!(
-                    "the key '{name}' comes from {other}: put a new secret ('openssl rand -hex 32') into its first line \
-                     there, keep the others below it, and run this again"
-                ));
-            }
+        let Some(path) = copies.iter().filter(|copy| copy.lasts).find_map(|copy| copy.file()) else {
+            return Err(format!(
+                "the key '{name}' comes from {}: put a new secret ('openssl rand -hex 32') into its first line where it is \
+                 kept, keep the others below it, and run this again when this host has it",
+                copies::listed(&copies)
+            ));
         };
         secrets = secrets.rotated();
-        store(&path, name, &secrets)?;
+        copies::update(&copies, name, &secrets)?;
         if has_other_hosts(link) && Usage::of(link, name, Some(&secrets))?.to_rotate > 0 {
             let sentence = format!(
-                "{} has a new secret. Copy it to each host that has this key, then run 'key rotate {name}' again.",
+                "{} has a new secret. Copy it to each host that has this key, and renew your copy outside the cluster. \
+                 Then run 'key rotate {name}' again.",
                 path.display()
             );
             return context.tell(facts(&secrets, 0, false), &sentence);
         }
+    } else if is_kept_elsewhere || copies.iter().any(|copy| copy.lasts && copy.has(secrets.newest())) {
+        copies::update(&copies, name, &secrets)?;
+    } else {
+        return Err(format!(
+            "the new secret of '{name}' is only in {}, so nothing was changed: store it where this host gets the key from, \
+             and add --kept-elsewhere",
+            copies::listed(copies.iter().filter(|copy| copy.has(secrets.newest())))
+        ));
     }
     let mut rewrapped = 0;
     // Files that were made or rolled back during a pass may have an old record.
@@ -243,7 +280,7 @@ fn rotate(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str) 
     }
     let sentence = format!(
         "The key '{name}' is rotated: {rewrapped} files and directories have its new secret. Each host that opens them needs \
-         the new key file."
+         the new key file. Renew your copy outside the cluster now: the old one opens neither them nor their next backups."
     );
     context.tell(facts(&secrets, rewrapped, true), &sentence)
 }
@@ -262,8 +299,13 @@ fn rewrap_all(link: &mut MdsLink, name: &str, secrets: &Secrets) -> Outcome<u64>
 }
 
 fn destroy(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str, yes: bool) -> Outcome {
-    let source = keyring.source_of(name).ok_or_else(|| format!("this host has no key '{name}'"))?;
-    let (mut usage, mut paths, secrets) = (Usage::default(), Vec::new(), keyring.secrets(name).ok());
+    let copies = copies::read(keyring, name);
+    if copies.is_empty() {
+        return Err(format!("this host has no key '{name}'"));
+    }
+    let secrets = copies::merged(&copies);
+    let mut usage = Usage::default();
+    let mut paths = Vec::new();
     scan(link, Some(name), MAX_PATHS, |_, page| {
         for (user, record) in page {
             usage.add(&user, &record, secrets.as_ref());
@@ -282,26 +324,33 @@ fn destroy(context: &Context, link: &mut MdsLink, keyring: &Keyring, name: &str,
         context.say(&format!("  and {more} more"));
     }
     let facts = |is_destroyed: bool| json!({ "name": name, "usage": usage, "paths": paths, "destroyed": is_destroyed });
-    let Source::File(path) = &source else {
-        return Err(format!("the key '{name}' comes from {source}: destroy it there"));
-    };
+    if copies.iter().all(|copy| copy.file().is_none()) {
+        return Err(format!("the key '{name}' comes from {}: destroy it there", copies::listed(&copies)));
+    }
     if !yes && !std::io::stdin().is_terminal() {
         return context.tell(facts(false), "Nothing was changed: add --yes to destroy the key.");
     }
     confirm(yes, &format!("Destroy the key '{name}' on this host?"))?;
     let _lock = context.lock()?;
-    erase(path).map_err(at(path))?;
+    let mut left = Vec::new();
+    for copy in &copies {
+        match copy.file().map(|path| copies::erase(path).map_err(at(path))) {
+            Some(Ok(())) if copy.lasts => context.say(&format!("Removed {}", copy.source)),
+            Some(Ok(())) => context
+                .say(&format!("Removed {}, which was lent: destroy it where it comes from", copy.source)),
+            Some(Err(why)) => left.push(why),
+            None => left.push(copy.source.to_string()),
+        }
+    }
+    if !left.is_empty() {
+        return Err(format!(
+            "this host still gets the key '{name}' from {}: destroy it there",
+            left.join(", and from ")
+        ));
+    }
     let sentence = format!(
         "The key '{name}' is erased from this host. Destroy its copies on other hosts too. Files that are open stay readable \
          until they are closed."
     );
     context.tell(facts(true), &sentence)
-}
-
-fn erase(path: &Path) -> std::io::Result<()> {
-    let mut file = std::fs::File::options().write(true).open(path)?;
-    file.write_all(&vec![0; file.metadata()?.len() as usize])?;
-    file.sync_all()?;
-    std::fs::remove_file(path)?;
-    std::fs::File::open(path.parent().expect("a key is in a directory"))?.sync_all()
 }
