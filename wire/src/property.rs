@@ -27,6 +27,10 @@ pub const ENCODING: &str = "encoding";
 pub const BACKUP_MAX_AGE: &str = "backup-max-age";
 /// Unix time of its last backup's snapshot, in seconds. Level 7.
 pub const LAST_BACKUP: &str = "last-backup";
+/// What is wrong with its backups: a list of [`BackupFaults`]. Level 8.
+pub const BACKUP_FAULTS: &str = "backup-faults";
+/// Bytes of a restored file that its backup could not give, and that are zeros. Level 8.
+pub const RESTORE_LOST: &str = "restore-lost";
 
 /// What one types to remove a property. For [`ENCODING`] it is a value, which overrides that of a directory above.
 pub const NONE: &str = "none";
@@ -68,7 +72,9 @@ pub const KNOWN: &[Known] = &[
     },
     Known { restrains: false, ..limit(ENCODING, parse_encoding, str::to_string) },
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_MAX_AGE, parse_seconds, show_seconds) },
-    Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_time, str::to_string) },
+    Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_number, str::to_string) },
+    Known { is_inherited: false, restrains: false, ..limit(BACKUP_FAULTS, parse_faults, str::to_string) },
+    Known { is_inherited: false, restrains: false, ..limit(RESTORE_LOST, parse_number, str::to_string) },
 ];
 
 /// The feature level that added each property. The length makes a missing row a compile error.
@@ -83,6 +89,8 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (ENCODING, FeatureLevel::L5),
     (BACKUP_MAX_AGE, FeatureLevel::L7),
     (LAST_BACKUP, FeatureLevel::L7),
+    (BACKUP_FAULTS, FeatureLevel::L8),
+    (RESTORE_LOST, FeatureLevel::L8),
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -159,8 +167,46 @@ fn parse_seconds(text: &str) -> Result<String, String> {
     input::duration_in(text, input::SECOND, 0..=3650 * 86_400).map(|seconds| seconds.to_string())
 }
 
-fn parse_time(text: &str) -> Result<String, String> {
-    input::number(text).map(|seconds| seconds.to_string())
+fn parse_number(text: &str) -> Result<String, String> {
+    input::number(text).map(|number| number.to_string())
+}
+
+fn parse_faults(text: &str) -> Result<String, String> {
+    let all = BackupFaults::parse_list(text).ok_or("'pstorage backup' sets it, and 'none' removes it")?;
+    Ok(BackupFaults::list_to_text(&all))
+}
+
+/// What is wrong with a path's backups in one repository.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BackupFaults {
+    /// The first bytes of the repository's id.
+    pub repository: u32,
+    /// Backups that need a damaged or missing object.
+    pub damaged: u32,
+    /// Files that the newest backup has left out.
+    pub left_out: u32,
+}
+
+impl BackupFaults {
+    /// `REPOSITORY:DAMAGED:LEFT_OUT`, with commas between several.
+    pub fn parse_list(text: &str) -> Option<Vec<BackupFaults>> {
+        let parse = |text: &str| {
+            let (repository, counts) = text.split_once(':')?;
+            let (damaged, left_out) = counts.split_once(':')?;
+            let repository = u32::from_str_radix(repository, 16).ok()?;
+            Some(BackupFaults {
+                repository,
+                damaged: damaged.parse().ok()?,
+                left_out: left_out.parse().ok()?,
+            })
+        };
+        text.split(',').map(parse).collect()
+    }
+
+    pub fn list_to_text(all: &[BackupFaults]) -> String {
+        let text = |one: &BackupFaults| format!("{:08x}:{}:{}", one.repository, one.damaged, one.left_out);
+        all.iter().map(text).collect::<Vec<_>>().join(",")
+    }
 }
 
 fn show_bytes(stored: &str) -> String {
@@ -211,6 +257,7 @@ mod tests {
             (BANDWIDTH_LIMIT, "1.5 GiB", "1610612736", "1536M"),
             (BANDWIDTH_LIMIT, "0", "0", "0"),
             (QUOTA, "4097", "4097", "4097"),
+            (BACKUP_FAULTS, "A:1:0,b:0:2", "0000000a:1:0,0000000b:0:2", "0000000a:1:0,0000000b:0:2"),
             (TRASH, "1w", "604800", "7d"),
             (TRASH, "1mo", "2592000", "30d"),
             (TRASH, "Off", "0", "0"),

@@ -115,6 +115,12 @@ codes! {
         "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
     DataBackupOverdue "DATA_BACKUP_OVERDUE" Warning
         "run 'pstorage backup create' for it, and see why its timer fails; 'set-attr PATH backup-max-age=off' ends the watch";
+    DataBackupDamaged "DATA_BACKUP_DAMAGED" Warning
+        "see 'pstorage backup list', and check the bucket's lifecycle rules; make a new backup, then prune the damaged ones";
+    DataBackupIncomplete "DATA_BACKUP_INCOMPLETE" Warning
+        "'pstorage backup list' names the files; repair, accept or remove them, and make a new backup";
+    RestoreIncomplete "RESTORE_INCOMPLETE" Warning
+        "check these files, or restore them from another backup; 'set-attr PATH restore-lost=none' accepts one";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     ClockSkew "CLOCK_SKEW" Warning

@@ -403,6 +403,21 @@ impl Rules<'_> {
             );
             self.raise(Code::DataBackupOverdue, &cause);
         }
+        for (code, paths, cause, unit) in [
+            (Code::DataBackupDamaged, &facts.damaged_backups, "objects are damaged or missing", "backup"),
+            (
+                Code::DataBackupIncomplete,
+                &facts.incomplete_backups,
+                "the last backup has left files out",
+                "file",
+            ),
+            (Code::RestoreIncomplete, &facts.incomplete_restores, "zeros stand for lost data", "byte"),
+        ] {
+            if !paths.is_empty() {
+                let counted = |(path, count): &(String, u64)| format!("{path} ({})", plural(*count, unit));
+                self.raise(code, &format!("{cause}: {}", listed(paths.iter().map(counted).collect())));
+            }
+        }
         if !facts.late_mirrors.is_empty() {
             let late = |(path, lag): &(String, Duration)| format!("{path} by {}", rounded(*lag));
             let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));

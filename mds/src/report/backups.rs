@@ -1,14 +1,18 @@
-//! The ages of the backups of files and directories, from their properties.
+//! The ages and faults of the backups of files and directories, from their properties.
 
 use crate::state::State;
 use wire::FileId;
 use wire::mds_api::VolumeBackup;
-use wire::property::{BACKUP_MAX_AGE, LAST_BACKUP};
+use wire::property::{BACKUP_FAULTS, BACKUP_MAX_AGE, BackupFaults, LAST_BACKUP, RESTORE_LOST};
+
+/// A backup that is dated further ahead has no known age. Otherwise it would hide that the later ones fail.
+const MAX_AHEAD_S: u64 = 3600;
 
 /// Of the backups of exactly this file or directory.
 pub fn own(state: &State, file: FileId, now_ms: u64) -> VolumeBackup {
     let number = |name| state.namespace().properties().own(file, name)?.parse::<u64>().ok();
-    let age_s = number(LAST_BACKUP).map(|taken_s| (now_ms / 1000).saturating_sub(taken_s));
+    let taken_s = number(LAST_BACKUP).filter(|taken_s| *taken_s <= now_ms / 1000 + MAX_AHEAD_S);
+    let age_s = taken_s.map(|taken_s| (now_ms / 1000).saturating_sub(taken_s));
     let is_overdue =
         number(BACKUP_MAX_AGE).is_some_and(|max_s| max_s > 0 && age_s.is_none_or(|age_s| age_s > max_s));
     VolumeBackup { age_s, is_overdue }
@@ -27,10 +31,35 @@ pub fn of_volume(state: &State, file: FileId, now_ms: u64) -> VolumeBackup {
 
 /// Each with the age of its last backup, if it has one.
 pub fn overdue(state: &State, now_ms: u64) -> impl Iterator<Item = (FileId, Option<u64>)> {
-    let watched = state.namespace().properties().files_with(BACKUP_MAX_AGE).map(|(file, _)| file);
-    let named = watched.filter(|file| state.attr(*file).is_ok() && state.namespace().link_count(*file) > 0);
-    named
-        .map(move |file| (file, own(state, file, now_ms)))
+    named_with(state, BACKUP_MAX_AGE)
+        .map(move |(file, _)| (file, own(state, file, now_ms)))
         .filter(|(_, backup)| backup.is_overdue)
         .map(|(file, backup)| (file, backup.age_s))
+}
+
+pub fn damaged(state: &State) -> impl Iterator<Item = (FileId, u64)> {
+    faults(state, |faults| faults.damaged)
+}
+
+pub fn incomplete(state: &State) -> impl Iterator<Item = (FileId, u64)> {
+    faults(state, |faults| faults.left_out)
+}
+
+pub fn lost_bytes(state: &State) -> impl Iterator<Item = (FileId, u64)> {
+    let all = named_with(state, RESTORE_LOST).filter_map(|(file, text)| Some((file, text.parse().ok()?)));
+    all.filter(|(_, bytes)| *bytes > 0)
+}
+
+/// The sum over each path's repositories, where it is not 0.
+fn faults(state: &State, count: fn(&BackupFaults) -> u32) -> impl Iterator<Item = (FileId, u64)> {
+    let sum = move |text| BackupFaults::parse_list(text).iter().flatten().map(count).map(u64::from).sum();
+    named_with(state, BACKUP_FAULTS).map(move |(file, text)| (file, sum(text))).filter(|(_, sum)| *sum > 0)
+}
+
+fn named_with<'a>(state: &'a State, property: &'a str) -> impl Iterator<Item = (FileId, &'a str)> {
+    state
+        .namespace()
+        .properties()
+        .files_with(property)
+        .filter(|(file, _)| state.attr(*file).is_ok() && state.namespace().link_count(*file) > 0)
 }

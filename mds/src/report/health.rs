@@ -59,6 +59,9 @@ impl Report<'_, '_> {
                 .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
             overdue_backups: self.overdue_backups(shows_paths),
+            damaged_backups: self.with_paths(shows_paths, super::backups::damaged(self.cx.state)),
+            incomplete_backups: self.with_paths(shows_paths, super::backups::incomplete(self.cx.state)),
+            incomplete_restores: self.with_paths(shows_paths, super::backups::lost_bytes(self.cx.state)),
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
             clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
             recovery_waits: cx.state.recovery().is_some_and(|open| {
@@ -150,15 +153,24 @@ impl Report<'_, '_> {
     }
 
     fn overdue_backups(&self, shows_paths: bool) -> Vec<(String, Option<Duration>)> {
+        let overdue = super::backups::overdue(self.cx.state, self.cx.wall_ms());
+        self.with_paths(shows_paths, overdue.map(|(file, age_s)| (file, age_s.map(Duration::from_secs))))
+    }
+
+    fn with_paths<T>(
+        &self,
+        shows_paths: bool,
+        files: impl Iterator<Item = (wire::FileId, T)>,
+    ) -> Vec<(String, T)> {
         // Finding a path reads the directories on it, and the message names only the first few.
         const MAX_PATHS: usize = 16;
         let state = self.cx.state;
-        let describe = |(nth, (file, age_s)): (usize, (_, Option<u64>))| {
+        let describe = |(nth, (file, fact))| {
             let path =
                 if shows_paths && nth < MAX_PATHS { state.path_of(file) } else { format!("file {file}") };
-            (path, age_s.map(Duration::from_secs))
+            (path, fact)
         };
-        super::backups::overdue(state, self.cx.wall_ms()).enumerate().map(describe).collect()
+        files.enumerate().map(describe).collect()
     }
 
     /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.

@@ -308,9 +308,9 @@ fn backup_and_prune_are_killed_after_each_request_and_every_listed_backup_restor
             let versions = change();
             let is_killed = bucket.is_killed_after(*requests, "create /disk --to R");
             assert!(check(&versions) > 0 || is_killed);
-            // Each try reads the packs of those before it, so without this no try would be the last.
+            // Each try reads the packs and manifests of those before it, so without this no try would be the last.
             if requests % 4 == 0 {
-                bucket.run("prune R --grace 0").ok();
+                bucket.run("prune R --keep-last 1 --grace 0").ok();
             }
             assert!(*requests < 40);
             is_killed

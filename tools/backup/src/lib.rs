@@ -5,34 +5,50 @@
 //! |---|---|
 //! | [`store`] | objects in a bucket or a directory |
 //! | `repository`, `seal` | the names of objects; their compression and encryption |
+//! | `key`, `header` | from a key file to the keys of the objects |
 //! | [`manifest`], `map`, `pack` | the formats |
 //! | `writer`, `uploader` | makes a backup |
+//! | `catalog`, `retention` | the backups of each path in order; which of them expire |
+//! | `inventory`, `verify` | which packs are whole, by the listing and by reading them |
+//! | `parallel` | many requests in flight |
 //! | `reader` | reads the files of one |
 //! | `pins`, `prune` | what is in use; deleting the rest |
 //! | [`to_file`], [`mount`] | backups without a cluster |
 
+mod catalog;
+mod header;
+mod inventory;
+mod key;
 pub mod manifest;
 mod map;
 pub mod mount;
 mod pack;
+mod parallel;
 mod pins;
 mod prune;
 mod reader;
 mod repository;
+mod retention;
 mod seal;
 pub mod store;
 #[cfg(test)]
 mod tests;
 pub mod to_file;
 mod uploader;
+mod verify;
 mod writer;
 
+pub use catalog::{Catalog, Summary};
+pub use inventory::Inventory;
+pub use key::Key;
 pub use manifest::Manifest;
 pub use pins::Pin;
-pub use prune::{Pruned, Retention, prune};
-pub use reader::{Reader, Verified, data_cipher, verify};
+pub use prune::{Pruned, prune};
+pub use reader::{Reader, data_cipher};
 pub use repository::Repository;
-pub use writer::{Source, Writer};
+pub use retention::Retention;
+pub use verify::{Verified, verify};
+pub use writer::{Source, Version, Writer};
 
 /// What is stored, compared and fetched as a whole. The cluster finds changes by the same unit.
 pub const EXTENT_BYTES: u64 = wire::extents::EXTENT_BYTES;
@@ -49,8 +65,29 @@ pub enum Error {
     /// The store has refused a request, or can't be reached.
     #[error("{object}: {why}")]
     Store { object: String, why: String },
+    #[error(
+        "{object} is in an archive class: bring it back with the bucket's tools, such as 'aws s3api restore-object'"
+    )]
+    Archived { object: String },
+    #[error("there is no repository: {header} is missing")]
+    NoRepository { header: String },
+    /// A file that is being backed up can't be read.
+    #[error("{0}")]
+    Source(client::ClientError),
     #[error("{0}")]
     Other(String),
+}
+
+impl Error {
+    /// Whether the store answers, and no longer has these bytes.
+    pub fn is_loss(&self) -> bool {
+        matches!(self, Error::Missing { .. } | Error::Damaged { .. })
+    }
+
+    /// Whether only this object can't be read, while others may be.
+    pub fn is_of_one_object(&self) -> bool {
+        self.is_loss() || matches!(self, Error::Archived { .. })
+    }
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -68,8 +105,9 @@ fn if_present<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Runs every parser on the bytes, for the fuzzer. In a repository only the header reaches one without authentication.
+/// Runs every parser on the bytes, for the fuzzer.
 pub fn parse_anything(bytes: &[u8]) {
-    let _ = (repository::Header::decode(bytes), map::Map::decode(bytes), pack::decode_table(bytes));
+    let _ = (header::Header::decode(bytes), map::Map::decode(bytes), pack::decode_table(bytes));
+    let _ = (Key::parse(bytes), str::from_utf8(bytes).map(manifest::parse_name));
     let _ = (Manifest::decode(bytes), pins::Record::decode(bytes), seal::unpack(bytes, 1 << 20));
 }

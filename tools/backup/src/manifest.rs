@@ -3,12 +3,16 @@
 use crate::WINDOW_BYTES;
 use crate::pack::{Blob, PackId};
 use serde::{Deserialize, Serialize};
+use shards::text::Civil;
 use std::collections::{BTreeSet, HashMap};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 
 const VERSION: u32 = 1;
+/// Release 0.7 must refuse a backup that has left files out: it would take their earlier versions for those of the snapshot.
+const VERSION_WITH_LEFT_OUT: u32 = 2;
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// Release 0.7 writes none of the fields that have a default.
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub version: u32,
     pub name: String,
@@ -24,6 +28,29 @@ pub struct Manifest {
     pub pins: Vec<String>,
     /// The root first, with an empty path, and each directory before what it holds.
     pub entries: Vec<Entry>,
+    /// Its place among the backups of its path, from 1 on.
+    #[serde(default)]
+    pub number: Option<u64>,
+    /// The earlier backups of its path that had no number, or could not be read.
+    #[serde(default)]
+    pub follows: Vec<String>,
+    /// The length of each pack that it needs.
+    #[serde(default)]
+    pub pack_bytes: Vec<(PackId, u64)>,
+    #[serde(default)]
+    pub left_out: Vec<LeftOut>,
+    /// The attributes of `set-attr` that the root has from directories above it.
+    #[serde(default)]
+    pub inherited: Vec<(String, String)>,
+}
+
+/// A file of the snapshot that was marked, or could not be read.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct LeftOut {
+    pub path: String,
+    pub why: String,
+    /// The backup whose version of the file this one has instead. Without one it lacks the file.
+    pub as_in: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -64,12 +91,18 @@ pub struct Contents {
     pub size: u64,
     /// In order. A window without one is zeros.
     pub(crate) windows: Vec<Window>,
+    /// Identifies the chunks that the bytes were read from. A salvage or a recovery changes them even in a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Window {
     pub number: u64,
     pub map: Blob,
+    /// A copy of the map in a pack without data, so that neither damage nor an archive class hides the window.
+    #[serde(default)]
+    pub spare: Option<Blob>,
     pub extents: u16,
     /// The stored bytes of its extents in each pack, so that a prune reads no map.
     pub uses: Vec<(PackId, u32)>,
@@ -77,7 +110,12 @@ pub(crate) struct Window {
 
 impl Window {
     pub fn packs(&self) -> impl Iterator<Item = PackId> {
-        self.uses.iter().map(|(pack, _)| *pack).chain([self.map.pack])
+        self.uses.iter().map(|(pack, _)| *pack).chain(self.maps().map(|map| map.pack))
+    }
+
+    /// The copies of its map. The spare one comes first, because it lies beside those of the next windows.
+    pub fn maps(&self) -> impl Iterator<Item = Blob> + use<> {
+        self.spare.into_iter().chain([self.map])
     }
 }
 
@@ -91,13 +129,17 @@ impl Contents {
             .min(self.size)
     }
 
+    pub(crate) fn window(&self, number: u64) -> Option<&Window> {
+        self.windows.binary_search_by_key(&number, |window| window.number).ok().map(|at| &self.windows[at])
+    }
+
     fn is_valid(&self) -> bool {
         self.size <= i64::MAX as u64
             && self.windows.is_sorted_by(|a, b| a.number < b.number)
-            && self
-                .windows
-                .iter()
-                .all(|window| window.number < self.size.div_ceil(WINDOW_BYTES) && window.map.is_plausible())
+            && self.windows.iter().all(|window| {
+                window.number < self.size.div_ceil(WINDOW_BYTES)
+                    && window.maps().all(|map| map.is_plausible())
+            })
     }
 }
 
@@ -121,21 +163,40 @@ pub fn is_name(name: &str) -> bool {
     wire::mds_api::check_snapshot_name(name).is_ok()
 }
 
+/// A path as far as the name of a backup allows it.
+pub(crate) fn words_of(path: &str) -> String {
+    let words = path.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
+    let words = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
+    match words[words.len().saturating_sub(64)..].trim_start_matches(['-', '.']) {
+        "" => "root".into(),
+        words => words.into(),
+    }
+}
+
+/// The path's words, this host's time, and digits that tell apart two of one second.
+pub fn name_of(path: &str, now_s: u64, snapshot: &[u8; 16]) -> String {
+    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(now_s);
+    let digits = hex::encode(&snapshot[..3]);
+    format!("{}-{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{digits}", words_of(path))
+}
+
+/// The words and the time in a result of [`name_of`].
+pub(crate) fn parse_name(name: &str) -> Option<(&str, u64)> {
+    let [digits, time, day, words] = name.rsplitn(4, '-').collect::<Vec<_>>()[..] else { return None };
+    shards::text::unhex::<[u8; 3]>(digits)?;
+    let time: jiff::Timestamp = format!("{day}T{time}Z").parse().ok()?;
+    Some((words, time.as_second().try_into().ok()?))
+}
+
 impl Manifest {
     /// One without entries.
     pub fn new(name: String, cluster: String, path: String, created_ms: u64, snapshot: [u8; 16]) -> Manifest {
-        let (pins, entries) = Default::default();
-        Manifest {
-            version: VERSION,
-            name,
-            cluster,
-            path,
-            created_ms,
-            snapshot,
-            uploaded_bytes: 0,
-            pins,
-            entries,
-        }
+        Manifest { version: VERSION, name, cluster, path, created_ms, snapshot, ..Manifest::default() }
+    }
+
+    pub fn leave_out(&mut self, file: LeftOut) {
+        self.version = VERSION_WITH_LEFT_OUT;
+        self.left_out.push(file);
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -146,7 +207,7 @@ impl Manifest {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, &'static str> {
         let manifest: Manifest =
             serde_json::from_slice(bytes).map_err(|_| "it is malformed, or of a newer release")?;
-        if manifest.version != VERSION {
+        if !(VERSION..=VERSION_WITH_LEFT_OUT).contains(&manifest.version) {
             return Err("a newer release has written it");
         }
         if manifest.is_tree() { Ok(manifest) } else { Err("its entries are no tree") }
@@ -196,6 +257,12 @@ impl Manifest {
 
     pub(crate) fn packs(&self) -> BTreeSet<PackId> {
         self.windows().flat_map(Window::packs).collect()
+    }
+
+    /// Each pack that it needs, with its length if that is recorded.
+    pub(crate) fn needs(&self) -> Vec<(PackId, Option<u64>)> {
+        let lengths: HashMap<PackId, u64> = self.pack_bytes.iter().copied().collect();
+        self.packs().into_iter().map(|pack| (pack, lengths.get(&pack).copied())).collect()
     }
 
     /// The same backup with only one of its files or directories, as the root.

@@ -1,4 +1,4 @@
-//! A pack: sealed blobs, a sealed table of them, and the table's length. Only a backup that resumes reads the table.
+//! A pack: sealed blobs, a sealed table of them, and the table's length. A restore does not need the table.
 
 use crate::repository::Repository;
 use crate::seal::{Compressor, Digest, ObjectKey};
@@ -7,6 +7,10 @@ use crate::{EXTENT_BYTES, Result};
 use serde::{Deserialize, Serialize};
 
 pub const PACKS: &str = "packs";
+/// The folder of the packs that hold a spare copy of each map, and no data.
+pub const MAPS: &str = "maps";
+/// The place in the ids of those packs.
+pub const SPARE_MAPS: Place = [0xff; 8];
 /// A pack ends with the blob that takes it beyond one of these.
 const FULL_BYTES: usize = 32 << 20;
 const FULL_BLOBS: usize = 8192;
@@ -43,7 +47,7 @@ impl PackId {
     }
 
     pub fn object(&self) -> String {
-        format!("{PACKS}/{}", hex::encode(self.0))
+        format!("{}/{}", if self.place() == SPARE_MAPS { MAPS } else { PACKS }, hex::encode(self.0))
     }
 }
 

@@ -33,7 +33,8 @@ impl Record {
 
 /// The name of a pin begins with its run.
 pub fn run_of(name: &str) -> Option<Run> {
-    shards::text::unhex(name.split_once('-')?.0)
+    let (run, rest) = name.split_once('-')?;
+    shards::text::unhex::<[u8; 8]>(rest).and(shards::text::unhex(run))
 }
 
 /// It is deleted when it is dropped, if the store allows that.

@@ -1,13 +1,13 @@
 //! Reads the files of a backup. Blobs that lie close together in a pack come in one request.
 
-use crate::manifest::{Contents, Entry, Manifest, Window};
+use crate::manifest::{Contents, Entry, Window};
 use crate::map::Map;
-use crate::pack::{Blob, MAX_PACK_BYTES, PackId, open_blob, open_table};
+use crate::pack::{Blob, PackId, open_blob};
 use crate::repository::Repository;
 use crate::store::Part;
 use crate::{EXTENT_BYTES, Error, Result, WINDOW_BYTES};
 use client::keys::{Cipher, Keyring};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
@@ -90,7 +90,7 @@ impl Reader {
         for window in
             contents.windows[first..].iter().take_while(|window| window.number * WINDOW_BYTES < bytes.end)
         {
-            let map = self.map(&window.map)?;
+            let map = self.map(&window.map).or_else(|fault| self.map(&window.spare.ok_or(fault)?))?;
             let offset_of = |extent: u16| window.number * WINDOW_BYTES + u64::from(extent) * EXTENT_BYTES;
             let all = map.0.iter().map(|(extent, blob)| (blob, offset_of(*extent)));
             let mut wanted: Vec<(&Blob, u64)> =
@@ -142,46 +142,4 @@ pub fn data_cipher(entry: &Entry, keyring: &Keyring) -> Result<Option<Cipher>> {
     let key = keyring.data_key(&record);
     key.map(|key| Some(Cipher::new(key)))
         .map_err(|why| Error::Other(format!("the file is encrypted, and {why}")))
-}
-
-/// The packs that were read whole, each with its fault if it has one. Backups that share a pack have it read once.
-#[derive(Default)]
-pub struct Verified {
-    packs: HashMap<PackId, Result<()>>,
-    pub read_bytes: u64,
-}
-
-/// Reads and authenticates every byte of every pack that a backup needs. Returns one fault for each bad pack.
-pub fn verify(
-    repository: &Repository,
-    manifest: &Manifest,
-    verified: &mut Verified,
-    progress: &dyn Fn(u64),
-) -> Result<Vec<Error>> {
-    let mut faults = BTreeMap::new();
-    for pack in manifest.packs() {
-        if !verified.packs.contains_key(&pack) {
-            let checked = verify_pack(repository, pack);
-            let bytes = match &checked {
-                Err(unreachable @ Error::Store { .. }) => return Err(unreachable.clone()),
-                other => *other.as_ref().unwrap_or(&0),
-            };
-            verified.read_bytes += bytes;
-            progress(bytes);
-            verified.packs.insert(pack, checked.map(drop));
-        }
-        faults.extend(verified.packs[&pack].clone().err().map(|fault| (pack, fault)));
-    }
-    Ok(faults.into_values().collect())
-}
-
-/// Returns the pack's length.
-fn verify_pack(repository: &Repository, pack: PackId) -> Result<u64> {
-    let mut bytes = repository.store.get(&pack.object(), Part::Whole { limit: MAX_PACK_BYTES as u64 })?;
-    for blob in open_table(repository, pack, 0, &mut bytes)? {
-        if repository.keys.digest(&open_blob(repository, &blob, 0, &mut bytes)?) != blob.digest {
-            return Err(repository.damaged(&pack.object())("a blob has the wrong digest"));
-        }
-    }
-    Ok(bytes.len() as u64)
 }

@@ -1,50 +1,21 @@
-//! A repository: its header, its key, and the objects that are read and written whole.
+//! A repository: opening it, and the objects that are read and written whole.
 
+use crate::header::{HEADER, HEADER_COPY, Header};
+use crate::key::Key;
 use crate::manifest::{self, Manifest};
-use crate::seal::{Compressor, Digest, Keys};
-use crate::store::{Part, Store};
+use crate::seal::{Compressor, Keys};
+use crate::store::{Listed, Part, Store};
 use crate::{Error, Result, if_present};
 use shards::host::random_bytes;
-use std::io::Read;
-use std::path::Path;
+use shards::input::warn;
 use std::sync::Arc;
-use zeroize::Zeroizing;
 
-const HEADER: &str = "repository";
 pub const MANIFESTS: &str = "manifests";
-const MAGIC: [u8; 8] = *b"PSBACKUP";
-const VERSION: u32 = 1;
 const SALT_BYTES: usize = 16;
 /// Of a manifest or a pin, stored or decompressed. It is enough for two million files.
 pub const MAX_OBJECT_BYTES: usize = 1 << 30;
-const KEY_FILE_BYTES: std::ops::RangeInclusive<usize> = 8..=65_536;
-
-/// The only object that is not encrypted. Manifests repeat its `id`, so they can be read without it.
-pub struct Header {
-    id: [u8; 16],
-    /// Tells a wrong key from damage.
-    key_check: Digest,
-}
-
-impl Header {
-    fn encode(&self) -> Vec<u8> {
-        let fields = [&MAGIC[..], &VERSION.to_le_bytes(), &self.id, &self.key_check].concat();
-        [&fields[..], &wire::crc(&fields).to_le_bytes()].concat()
-    }
-
-    pub fn decode(bytes: &[u8]) -> std::result::Result<Header, &'static str> {
-        let rest = bytes.strip_prefix(&MAGIC).ok_or("it is not the header of a repository")?;
-        let (fields, crc) = bytes.split_last_chunk().expect("it has the magic");
-        if wire::crc(fields) != u32::from_le_bytes(*crc) {
-            return Err("it was changed or cut");
-        }
-        let rest = rest.strip_prefix(&VERSION.to_le_bytes()).ok_or("a newer release has written it")?;
-        match rest.as_chunks() {
-            (&[id, key_check], [_, _, _, _]) => Ok(Header { id, key_check }),
-            _ => Err("it has the wrong length"),
-        }
-    }
-}
+/// Without a header, so many manifests are asked for the id.
+const WITNESSES: usize = 16;
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -54,72 +25,114 @@ pub struct Repository {
     id: [u8; 16],
 }
 
-/// Any bytes are a key. Of a text, the blanks at both ends don't count, because editors change them.
-fn read_key(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
-    let wrong = |why: &str| {
-        Error::Other(format!(
-            "{}: {why}. 'openssl rand -hex 32' prints a key for a new repository",
-            path.display()
-        ))
-    };
-    let (mut bytes, limit) =
-        (Zeroizing::new(Vec::with_capacity(KEY_FILE_BYTES.end() + 64)), *KEY_FILE_BYTES.end() as u64);
-    let read = std::fs::File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes));
-    read.map_err(|error| wrong(&shards::text::cause(&error)))?;
-    let key = str::from_utf8(&bytes)
-        .map_or(&bytes[..], |text| text.trim_start_matches('\u{feff}').trim().as_bytes());
-    match KEY_FILE_BYTES.contains(&key.len()) && KEY_FILE_BYTES.contains(&bytes.len()) {
-        true => Ok(Zeroizing::new(key.to_vec())),
-        false => Err(wrong("a key has 8 bytes to 64 KiB")),
-    }
-}
+/// A repository, its header as it should be, and what is wrong with the stored one.
+type Opened = (Repository, Header, Option<Error>);
 
 impl Repository {
-    pub fn open(store: Arc<dyn Store>, key_file: &Path) -> Result<Repository> {
-        Repository::with_key(store, &read_key(key_file)?, false)
-    }
-
-    pub fn open_or_create(store: Arc<dyn Store>, key_file: &Path) -> Result<Repository> {
-        Repository::with_key(store, &read_key(key_file)?, true)
-    }
-
-    pub(crate) fn with_key(store: Arc<dyn Store>, key: &[u8], may_create: bool) -> Result<Repository> {
-        let (place, read) = (store.place_of(HEADER), || store.get(HEADER, Part::Whole { limit: 4096 }));
-        let bytes = match if_present(read())? {
-            Some(bytes) => bytes,
-            None => match store.list(MANIFESTS)?.first() {
-                Some(any) => return Repository::without_header(store.clone(), key, &any.name),
-                None if may_create => {
-                    let id = random_bytes();
-                    store.put_if_absent(
-                        HEADER,
-                        &Header { id, key_check: Keys::derive(key, &id).digest(&MAGIC) }.encode(),
-                    )?;
-                    read()?
-                }
-                None => return Err(Error::Other(format!("there is no repository: {place} is missing"))),
-            },
-        };
-        let Header { id, key_check } =
-            Header::decode(&bytes).map_err(|why| Error::Damaged { object: place.clone(), why })?;
-        let keys = Keys::derive(key, &id);
-        if keys.digest(&MAGIC) != key_check {
-            return Err(Error::Other(format!("wrong key: the key file is not the one of {place}")));
+    /// It writes nothing.
+    pub fn open(store: Arc<dyn Store>, key: &Key) -> Result<Repository> {
+        let (repository, _, fault) = Repository::find_keys(store, key)?;
+        if let Some(fault) = fault {
+            warn(&format!("{fault}. The key fits the backups all the same, and the next one repairs this"));
         }
-        Ok(Repository { store, keys: Arc::new(keys), id })
+        Ok(repository)
     }
 
-    /// The loss of one small object must not cost all backups.
-    fn without_header(store: Arc<dyn Store>, key: &[u8], manifest: &str) -> Result<Repository> {
-        let missing = Error::Missing { object: store.place_of(HEADER) };
-        let id = store
-            .get(&format!("{MANIFESTS}/{manifest}"), Part::Bytes(0..16))?
-            .try_into()
-            .map_err(|_| missing.clone())?;
-        let repository = Repository { store, keys: Arc::new(Keys::derive(key, &id)), id };
-        repository.manifest(manifest).map_err(|_| missing.clone())?;
-        shards::input::warn(&format!("{missing}, but the key fits the backups"));
+    pub fn open_and_repair(store: Arc<dyn Store>, key: &Key) -> Result<Repository> {
+        let (repository, header, fault) = Repository::find_keys(store, key)?;
+        let put = |name| {
+            repository.store.put(name, &header.encode()).inspect_err(|why| warn(&why.to_string())).is_ok()
+        };
+        if let Some(fault) = fault
+            && put(HEADER)
+        {
+            warn(&format!("{fault}. It has been written anew"));
+        }
+        // Each time, so that a lifecycle rule takes the copy no sooner than the newest backup.
+        if header.needs_copy() {
+            put(HEADER_COPY);
+        }
         Ok(repository)
+    }
+
+    /// If another process creates one at the same time, both get the same.
+    pub fn create(store: Arc<dyn Store>, key: &Key) -> Result<Repository> {
+        let id = random_bytes();
+        store.put_if_absent(HEADER, &Header::of_first_key(id, &Keys::derive(key.to_set(), &id)).encode())?;
+        Repository::open(store, key)
+    }
+
+    /// The old key works until the new one is stored and read back.
+    pub fn change_key(&self, new: &Key) -> Result<()> {
+        let header = Header::of_later_key(self.id, &self.keys, new);
+        assert!(header.unlock(new).is_some(), "a header that its own key does not open");
+        for name in [HEADER_COPY, HEADER] {
+            self.store.put(name, &header.encode())?;
+            if Header::read(&*self.store, name)? != header {
+                return Err(self.damaged(name)("it is not what was just written"));
+            }
+        }
+        Ok(())
+    }
+
+    fn find_keys(store: Arc<dyn Store>, key: &Key) -> Result<Opened> {
+        let mut first_fault = None;
+        for name in [HEADER, HEADER_COPY] {
+            match Header::read(&*store, name) {
+                Ok(header) => {
+                    let wrong = || {
+                        Error::Other(format!(
+                            "wrong key: the key file is not the one of {}",
+                            store.place_of(name)
+                        ))
+                    };
+                    let keys = Arc::new(header.unlock(key).ok_or_else(wrong)?);
+                    return Ok((Repository { store, keys, id: header.id }, header, first_fault));
+                }
+                Err(fault) if fault.is_of_one_object() => first_fault = first_fault.or(Some(fault)),
+                Err(other) => return Err(other),
+            }
+        }
+        Repository::without_header(store, key, first_fault.expect("both have failed"))
+    }
+
+    fn without_header(store: Arc<dyn Store>, key: &Key, fault: Error) -> Result<Opened> {
+        let mut listed = store.list(MANIFESTS)?;
+        listed.retain(|object| manifest::parse_name(&object.name).is_some());
+        if listed.is_empty() {
+            return Err(match fault {
+                Error::Missing { object } => Error::NoRepository { header: object },
+                other => Error::Other(format!(
+                    "{other}. There is no backup beside it: move it away, or choose another place"
+                )),
+            });
+        }
+        listed.sort_by_key(|object| std::cmp::Reverse(object.written_s));
+        let mut witnesses: Vec<([u8; 16], &str)> = Vec::new();
+        for Listed { name, .. } in listed.iter().take(WITNESSES) {
+            match store.get(&format!("{MANIFESTS}/{name}"), Part::Bytes(0..16)) {
+                Err(fault) if fault.is_of_one_object() => {}
+                read => witnesses.extend(read?.try_into().ok().map(|id| (id, &**name))),
+            }
+        }
+        // Some may be damaged too, or be strays from another repository.
+        witnesses.sort_unstable();
+        let mut groups: Vec<_> = witnesses.chunk_by(|a, b| a.0 == b.0).collect();
+        groups.sort_by_key(|group| std::cmp::Reverse(group.len()));
+        for (group, reading) in
+            groups.iter().flat_map(|group| key.readings().map(move |reading| (group, reading)))
+        {
+            let id = group[0].0;
+            let repository =
+                Repository { store: store.clone(), keys: Arc::new(Keys::derive(reading, &id)), id };
+            if group.iter().any(|(_, name)| repository.manifest(name).is_ok()) {
+                let header = Header::of_first_key(id, &repository.keys);
+                return Ok((repository, header, Some(fault)));
+            }
+        }
+        Err(Error::Other(format!(
+            "{fault}, and this key opens no backup. Use the key that the repository was created with"
+        )))
     }
 
     pub fn id(&self) -> [u8; 16] {
@@ -156,12 +169,39 @@ impl Repository {
         self.keys.of_object(name, salt).open(head.len(), sealed, MAX_OBJECT_BYTES).map_err(self.damaged(name))
     }
 
+    /// A short text that identifies the bytes, and tells nothing about them without the key.
+    pub fn fingerprint(&self, bytes: &[u8]) -> String {
+        hex::encode(self.keys.digest(bytes))
+    }
+
+    /// In the order of their names, and without what other programs leave in a folder, such as `Thumbs.db`.
+    pub(crate) fn list_manifests(&self) -> Result<Vec<Listed>> {
+        let mut all = Vec::new();
+        for object in self.store.list(MANIFESTS)? {
+            let name = &object.name;
+            // A manifest that somebody has renamed must still keep a prune from deleting its data.
+            if manifest::is_name(name)
+                && !name.starts_with('.')
+                && (manifest::parse_name(name).is_some() || self.has_manifest(name)?)
+            {
+                all.push(object);
+            }
+        }
+        all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// Whether such an object begins like a manifest of this repository.
+    pub(crate) fn has_manifest(&self, name: &str) -> Result<bool> {
+        match self.store.get(&format!("{MANIFESTS}/{name}"), Part::Bytes(0..16)) {
+            Err(fault) if fault.is_of_one_object() => Ok(false),
+            read => read.map(|id| id == self.id),
+        }
+    }
+
     /// The names of all backups, in order.
     pub fn names(&self) -> Result<Vec<String>> {
-        let mut names: Vec<String> =
-            self.store.list(MANIFESTS)?.into_iter().map(|object| object.name).collect();
-        names.sort_unstable();
-        Ok(names)
+        Ok(self.list_manifests()?.into_iter().map(|object| object.name).collect())
     }
 
     pub fn manifest(&self, name: &str) -> Result<Manifest> {

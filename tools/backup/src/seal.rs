@@ -15,6 +15,8 @@ const ZSTD_LEVEL: i32 = 3;
 pub type Digest = [u8; 16];
 
 pub struct Keys {
+    /// What all others are derived from.
+    pub secret: Zeroizing<[u8; 32]>,
     root: hkdf::Prk,
     of_digests: hmac::Key,
 }
@@ -26,9 +28,13 @@ impl Keys {
             (Zeroizing::new([0; 32]), argon2::Params::new(19 << 10, 2, 1, None).expect("in range"));
         let argon = argon2::Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
         argon.hash_password_into(secret, repository, &mut *key).expect("the lengths are in range");
-        let root = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &*key);
+        Keys::of(key)
+    }
+
+    pub fn of(secret: Zeroizing<[u8; 32]>) -> Keys {
+        let root = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &*secret);
         let of_digests = root.expand(&[b"digests"], hmac::HMAC_SHA256).expect("it is short").into();
-        Keys { root, of_digests }
+        Keys { secret, root, of_digests }
     }
 
     pub fn digest(&self, bytes: &[u8]) -> Digest {

@@ -7,7 +7,7 @@ use client::changes::Change;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock};
 
 const EXTENT: usize = EXTENT_BYTES as usize;
@@ -17,6 +17,9 @@ struct Memory {
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
     /// Requests that are still answered. Negative: all.
     left: AtomicI64,
+    /// The store's clock, and its reading when each object was written.
+    now_s: AtomicU64,
+    written_s: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Memory {
@@ -38,7 +41,10 @@ impl Store for Memory {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        assert!(self.objects()?.insert(name.into(), bytes.into()).is_none(), "{name} is overwritten");
+        let is_new = self.objects()?.insert(name.into(), bytes.into()).is_none();
+        let is_final = ["packs/", "maps/", "manifests/"].iter().any(|folder| name.starts_with(folder));
+        assert!(is_new || !is_final, "{name} is overwritten");
+        self.written_s.lock().unwrap().insert(name.into(), self.now_s.load(SeqCst));
         Ok(())
     }
 
@@ -59,7 +65,8 @@ impl Store for Memory {
             Some(Listed {
                 name: name.strip_prefix(folder)?[1..].into(),
                 bytes: object.len() as u64,
-                written_s: 1,
+                written_s: self.written_s.lock().unwrap()[name],
+                is_archived: false,
             })
         };
         Ok(self.objects()?.iter().filter_map(listed).collect())
@@ -93,7 +100,13 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
+fn key(text: &str) -> Key {
+    Key::parse(text.as_bytes()).unwrap()
+}
+
 struct Bench {
+    /// The clocks of the cluster and of the host.
+    now_s: [u64; 2],
     store: Arc<Memory>,
     repository: Repository,
     file: Vec<u8>,
@@ -107,14 +120,14 @@ impl Bench {
         static FIRST: OnceLock<(Repository, Vec<u8>)> = OnceLock::new();
         let new_store = || Arc::new(Memory { left: (-1).into(), ..Memory::default() });
         let (first, header) = FIRST.get_or_init(|| {
-            let repository = Repository::with_key(new_store(), b"a key of tests", true).unwrap();
+            let repository = Repository::create(new_store(), &key("a key of tests")).unwrap();
             let header = repository.store.get("repository", Part::Whole { limit: 100 }).unwrap();
             (repository, header)
         });
         let (store, mut repository) = (new_store(), first.clone());
         store.put("repository", header).unwrap();
         repository.store = store.clone();
-        Bench { store, repository, file: noise(0, extents * EXTENT), made: Vec::new() }
+        Bench { now_s: [0; 2], store, repository, file: noise(0, extents * EXTENT), made: Vec::new() }
     }
 
     fn overwrite(&mut self, extent: usize, seed: u64) {
@@ -123,8 +136,10 @@ impl Bench {
 
     /// All but the manifest.
     fn begin(&self) -> Result<(Writer, Manifest)> {
-        let (base, mut old) =
-            self.made.last().map_or((None, Vec::new()), |(base, old)| (Some(base), old.clone()));
+        let catalog = Catalog::read(&self.repository, Some("/f"))?;
+        let last =
+            self.made.last().filter(|(base, _)| catalog.all().iter().any(|listed| listed.name == base.name));
+        let (base, mut old) = last.map_or((None, Vec::new()), |(base, old)| (Some(base), old.clone()));
         old.resize(self.file.len(), 0);
         let pairs = self.file.chunks(EXTENT).zip(old.chunks(EXTENT)).zip((0..).step_by(EXTENT));
         let change = |((new, _), at): ((&[u8], _), u64)| Change {
@@ -135,26 +150,18 @@ impl Bench {
         let start = base.map(|base| base.entries[0].contents().unwrap().clone()).unwrap_or_default();
         let mut writer =
             Writer::begin(&self.repository, base, "", changes.len() as u64 * EXTENT_BYTES, None)?;
-        let contents = writer.file(
-            &entry("", Node::Directory),
-            self.file.len() as u64,
-            &start,
-            &changes,
-            &mut Bytes(&self.file),
-        )?;
-        let head = Manifest::new(
-            shards::host::random_hex::<8>(),
-            "c".into(),
-            "/f".into(),
-            base.map_or(0, |base| base.created_ms + 1),
-            [0; 16],
-        );
+        let version =
+            Version { size: self.file.len() as u64, start: &start, changes: &changes, similar: None };
+        let contents = writer.file(&entry("", Node::Directory), version, &mut Bytes(&self.file))?;
+        let name = manifest::name_of("/f", self.now_s[1], &shards::host::random_bytes());
+        let mut head = Manifest::new(name, "c".into(), "/f".into(), self.now_s[0] * 1000, [0; 16]);
+        catalog.number(&mut head);
         Ok((writer, Manifest { entries: vec![entry("", Node::File(contents))], ..head }))
     }
 
     /// Returns the bytes that were uploaded.
     fn back_up(&mut self) -> Result<u64> {
-        let manifest = self.begin().and_then(|(writer, manifest)| writer.finish(manifest))?;
+        let (manifest, _) = self.begin().and_then(|(writer, manifest)| writer.finish(manifest))?;
         self.made.push((manifest, self.file.clone()));
         Ok(self.made.last().unwrap().0.uploaded_bytes)
     }
@@ -167,11 +174,16 @@ impl Bench {
         Reader::new(&self.repository).extents(file, 0..u64::MAX, &mut take).map(|()| bytes)
     }
 
+    fn faults(&self, manifest: Manifest) -> Result<Vec<Error>> {
+        let backup = Summary::of(manifest, 0);
+        Ok(verify(&self.repository, &[&backup], 100, &|_, _| ())?.inventory.faults(&backup).collect())
+    }
+
     fn check_all(&self) {
         for name in self.repository.names().unwrap() {
             let (manifest, bytes) = self.made.iter().find(|(manifest, _)| manifest.name == name).unwrap();
             assert!(self.restore(&name).unwrap() == *bytes, "{name} has other bytes");
-            assert_eq!(verify(&self.repository, manifest, &mut Verified::default(), &drop), Ok(Vec::new()));
+            assert_eq!(self.faults(manifest.clone()), Ok(Vec::new()));
         }
     }
 
@@ -188,11 +200,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn every_listed_backup_restores_whatever_fails(steps in prop::collection::vec((0..6u8, 0..12 * EXTENT, 0..12i64), 1..30)) {
+    fn every_listed_backup_restores_whatever_fails(steps in prop::collection::vec((0..6u8, 0..12 * EXTENT, 0..32i64), 1..30)) {
         let mut bench = Bench::new(8);
         for (seed, (step, at, requests)) in (1..).zip(steps) {
             let len = bench.file.len();
-            bench.store.left.store(if requests < 9 { requests } else { -1 }, SeqCst);
+            bench.store.left.store(if requests < 24 { requests } else { -1 }, SeqCst);
             match step {
                 0 => bench.file.resize(at, 0),
                 1 => bench.file[at.min(len)..(at + 2 * EXTENT).min(len)].fill(0),
@@ -225,8 +237,7 @@ fn each_changed_or_missing_byte_is_noticed_and_its_object_named() {
             for damaged in [flipped, object[..at].to_vec()] {
                 bench.store.objects.lock().unwrap().insert(name.clone(), damaged);
                 let read = bench.repository.manifest(&manifest.name);
-                let faults =
-                    read.and_then(|read| verify(&bench.repository, &read, &mut Verified::default(), &drop));
+                let faults = read.and_then(|read| bench.faults(read));
                 let fault = faults.map_or_else(Some, |faults| faults.into_iter().next());
                 assert!(
                     matches!(&fault, Some(Error::Damaged { object, .. }) if object == name),
@@ -247,7 +258,7 @@ fn a_prune_spares_what_a_running_backup_needs() {
     let (writer, manifest) = bench.begin().unwrap();
     let all = Retention { names: bench.repository.names().unwrap(), grace_s: 60, ..Retention::default() };
     assert_eq!(prune(&bench.repository, &all, false).unwrap().freed_bytes, 0);
-    bench.made.push((writer.finish(manifest).unwrap(), bench.file.clone()));
+    bench.made.push((writer.finish(manifest).unwrap().0, bench.file.clone()));
     bench.check_all();
 
     let (writer, manifest) = bench.begin().unwrap();
@@ -289,9 +300,9 @@ fn the_next_backup_replaces_a_missing_pack_and_a_missing_header_costs_nothing() 
     bench.back_up().unwrap();
     bench.store.objects.lock().unwrap().retain(|name, _| name.starts_with("manifests"));
     bench.back_up().unwrap();
-    let open = |key: &[u8]| Repository::with_key(bench.store.clone(), key, true);
-    assert!(open(b"another key").is_err());
-    bench.repository = open(b"a key of tests").unwrap();
+    let open = |text| Repository::open(bench.store.clone(), &key(text));
+    assert!(open("another key").is_err());
+    bench.repository = open("a key of tests").unwrap();
     assert!(bench.restore(&bench.made[1].0.name).unwrap() == bench.file);
 }
 

@@ -3,11 +3,13 @@
 //! An extent is uploaded unless its earlier version, or a pack of an interrupted try, has the same digest. It is also uploaded
 //! if its pack is missing or damaged, or is mostly dead: the latter lets a prune free that pack one day.
 //!
-//! Invariant: the manifest is written only after all its packs, and while its pin holds.
+//! Invariant: the manifest is written only after a listing has shown all its packs whole, and while its pin holds.
 
+use crate::inventory::Inventory;
 use crate::manifest::{Contents, Entry, Manifest, Window};
 use crate::map::Map;
-use crate::pack::{Blob, PACKS, PackId, Place, Run, read_table};
+use crate::pack::{Blob, PackId, Place, SPARE_MAPS, read_table};
+use crate::parallel::in_order;
 use crate::pins::{PINS, Pin, run_of};
 use crate::repository::{MANIFESTS, Repository};
 use crate::seal::Digest;
@@ -26,14 +28,26 @@ pub trait Source {
     fn read(&mut self, ranges: &[Range<u64>], take: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()>;
 }
 
+/// What a file is made from.
+#[derive(Clone, Copy)]
+pub struct Version<'a> {
+    pub size: u64,
+    /// Outside `changes` the file equals this, which counts as zeros behind its size.
+    pub start: &'a Contents,
+    /// In order.
+    pub changes: &'a [Change],
+    /// An earlier version of which nothing is known. It only saves the upload of extents that turn out to be the same.
+    pub similar: Option<&'a Contents>,
+}
+
 pub struct Writer {
     repository: Repository,
     uploader: Uploader,
+    spare_maps: Uploader,
     pin: Pin,
     earlier_pins: Vec<String>,
-    /// The packs that were there at the start, with their lengths.
-    present: HashMap<PackId, u64>,
-    run: Run,
+    /// As of the start, with what this backup has found since.
+    inventory: Inventory,
     /// Packs of interrupted tries whose tables are not read yet, and the last tables that were.
     unread: HashMap<Place, Vec<PackId>>,
     tables: VecDeque<HashMap<Digest, Blob>>,
@@ -58,9 +72,15 @@ impl Writer {
         let earlier_pins: Vec<String> = pins.filter(|name| run_of(name) == Some(run)).collect();
         let mut pin = Pin::put(repository, run, base)?;
         pin.outlives_process = true; // The next try needs the packs of this one.
-        let listed = repository.store.list(PACKS)?.into_iter();
-        let present: HashMap<PackId, u64> =
-            listed.filter_map(|pack| Some((PackId::parse(&pack.name)?, pack.bytes))).collect();
+        let mut inventory = Inventory::read(repository)?;
+        if let Some(base) = base {
+            check_packs(repository, base, &mut inventory)?;
+        }
+        let whole = inventory
+            .packs
+            .iter()
+            .filter(|(id, _)| id.place() != SPARE_MAPS && !inventory.aside.contains(id));
+        let present: HashMap<PackId, u64> = whole.map(|(id, pack)| (*id, pack.bytes)).collect();
         let mut unread: HashMap<Place, Vec<PackId>> = HashMap::new();
         // Without a pin, a prune may be deleting them.
         for pack in present.keys().filter(|pack| pack.run() == run && !earlier_pins.is_empty()) {
@@ -69,14 +89,15 @@ impl Writer {
         let (sparse, move_budget) =
             base.map(|base| packs_to_empty(base, &present, changed_bytes)).unwrap_or_default();
         let (uploader, tables) = (Uploader::new(repository, run, limit), VecDeque::new());
+        let spare_maps = Uploader::new(repository, run, None);
         let repository = repository.clone();
         Ok(Writer {
             repository,
             uploader,
             pin,
             earlier_pins,
-            present,
-            run,
+            spare_maps,
+            inventory,
             unread,
             tables,
             sparse,
@@ -84,16 +105,9 @@ impl Writer {
         })
     }
 
-    /// The contents of the file of `entry`, which has `size` bytes. Outside `changes` it equals `start`, which counts as
-    /// zeros behind its size. The changes are in order.
-    pub fn file(
-        &mut self,
-        entry: &Entry,
-        size: u64,
-        start: &Contents,
-        changes: &[Change],
-        source: &mut dyn Source,
-    ) -> Result<Contents> {
+    /// The contents of the file of `entry`. After [`Error::Source`] the backup can go on with other files.
+    pub fn file(&mut self, entry: &Entry, version: Version, source: &mut dyn Source) -> Result<Contents> {
+        let Version { size, start, changes, similar } = version;
         let end = entry.stored_end(size);
         let mut numbers: BTreeSet<u64> = start.windows.iter().map(|window| window.number).collect();
         for change in changes.iter().filter(|change| !change.is_hole) {
@@ -102,31 +116,47 @@ impl Writer {
         let mut windows = Vec::new();
         for number in numbers.into_iter().take_while(|number| number * WINDOW_BYTES < end) {
             let bytes = number * WINDOW_BYTES..end.min((number + 1) * WINDOW_BYTES);
-            let old = start
-                .windows
-                .binary_search_by_key(&number, |window| window.number)
-                .ok()
-                .map(|at| &start.windows[at]);
+            let old = start.window(number);
+            let similar = similar.and_then(|similar| similar.window(number));
             let first = changes.partition_point(|change| change.range.end <= bytes.start);
             let changes =
                 &changes[first..changes.partition_point(|change| change.range.start < bytes.end).max(first)];
             let is_cut = size < start.size && bytes.end == end;
             let place = self.repository.keys.digest(format!("place {number} {}", entry.path).as_bytes());
-            let job =
-                Job { bytes, old, changes, is_cut, place: *place.first_chunk().expect("a digest is longer") };
+            let job = Job {
+                bytes,
+                old,
+                similar,
+                changes,
+                is_cut,
+                place: *place.first_chunk().expect("a digest is longer"),
+            };
             windows.extend(self.window(job, entry.key().is_none(), source)?);
         }
-        Ok(Contents { size, windows })
+        Ok(Contents { size, windows, source: None })
     }
 
-    fn is_missing(&self, pack: &PackId) -> bool {
-        pack.run() != self.run && !self.present.contains_key(pack)
+    /// Reads again what a finished file has in packs whose damage a later window or file has shown.
+    pub fn mend(&mut self, entry: &Entry, contents: &mut Contents, source: &mut dyn Source) -> Result<()> {
+        while contents.windows.iter().flat_map(Window::packs).any(|pack| !self.is_whole(pack)) {
+            let version = Version { size: contents.size, start: contents, changes: &[], similar: None };
+            *contents = self.file(entry, version, source)?;
+        }
+        Ok(())
+    }
+
+    fn is_whole(&self, pack: PackId) -> bool {
+        self.written_bytes(pack).is_some() || self.inventory.fault(pack, None).is_none()
+    }
+
+    fn written_bytes(&self, pack: PackId) -> Option<u64> {
+        self.uploader.packs.get(&pack).or(self.spare_maps.packs.get(&pack)).copied()
     }
 
     fn window(&mut self, job: Job, compresses: bool, source: &mut dyn Source) -> Result<Option<Window>> {
-        let Job { bytes, old, changes, is_cut, place } = job;
+        let Job { bytes, old, similar, changes, is_cut, place } = job;
         let is_unwanted =
-            |pack: PackId| self.is_missing(&pack) || self.move_budget > 0 && self.sparse.contains(&pack);
+            |pack: PackId| !self.is_whole(pack) || self.move_budget > 0 && self.sparse.contains(&pack);
         if changes.is_empty() && !is_cut && !old.is_some_and(|old| old.packs().any(is_unwanted)) {
             return Ok(old.cloned());
         }
@@ -139,11 +169,13 @@ impl Writer {
             let start = bytes.start + u64::from(extent) * EXTENT_BYTES;
             start..bytes.end.min(start + EXTENT_BYTES)
         };
-        let (mut map, mut wanted) = match old.map(|old| self.read_map(&old.map)).transpose() {
-            Ok(map) => (map.unwrap_or_default(), BTreeSet::new()),
-            Err(Error::Missing { .. } | Error::Damaged { .. }) => (Map::default(), extents(&bytes).collect()),
-            Err(other) => return Err(other),
+        let mut similar =
+            similar.map(|similar| self.read_map(similar)).transpose()?.flatten().unwrap_or_default();
+        let (mut map, mut wanted) = match old.map(|old| self.read_map(old)).transpose()? {
+            Some(None) => (Map::default(), extents(&bytes).collect()),
+            map => (map.flatten().unwrap_or_default(), BTreeSet::new()),
         };
+        similar.0.retain(|_, blob| self.is_whole(blob.pack));
         let before = map.clone();
         map.0.retain(|extent, _| extents(&bytes).contains(extent));
         // Its blob may hold bytes that lie behind the end now, and would return if the file grows.
@@ -161,7 +193,7 @@ impl Writer {
             if is_moved {
                 self.move_budget = self.move_budget.saturating_sub(blob.stored_bytes.into());
             }
-            let stays = !is_moved && !self.is_missing(&blob.pack);
+            let stays = !is_moved && self.is_whole(blob.pack);
             wanted.extend((!stays).then_some(*extent));
             stays
         });
@@ -171,7 +203,12 @@ impl Writer {
         if !ranges.is_empty() {
             source.read(&ranges, &mut |data| {
                 let extent = *next.next().expect("a source gives what was asked for");
-                match self.store_extent(place, data, map.0.get(&extent), compresses)? {
+                match self.store_extent(
+                    place,
+                    data,
+                    [map.0.get(&extent), similar.0.get(&extent)],
+                    compresses,
+                )? {
                     Some(blob) => _ = map.0.insert(extent, blob),
                     None => _ = map.0.remove(&extent),
                 }
@@ -182,7 +219,10 @@ impl Writer {
         if map.0.is_empty() {
             return Ok(None);
         }
-        if let Some(old) = old.filter(|old| map == before && !self.sparse.contains(&old.map.pack)) {
+        let has_its_maps = |old: &Window| old.maps().all(|map| self.is_whole(map.pack));
+        if let Some(old) =
+            old.filter(|old| map == before && has_its_maps(old) && !self.sparse.contains(&old.map.pack))
+        {
             return Ok(Some(old.clone()));
         }
         let encoded = map.encode();
@@ -190,34 +230,46 @@ impl Writer {
         Ok(Some(Window {
             number: bytes.start / WINDOW_BYTES,
             map: blob,
+            spare: Some(self.spare_maps.add(SPARE_MAPS, &encoded, blob.digest, true)?),
             extents: map.0.len() as u16,
             uses: map.uses(),
         }))
     }
 
-    fn read_map(&mut self, blob: &Blob) -> Result<Map> {
-        Map::of_blob(&self.repository, blob, &self.uploader.read(blob)?)
+    /// `None` if no copy can be read.
+    fn read_map(&mut self, window: &Window) -> Result<Option<Map>> {
+        for blob in window.maps() {
+            let uploader =
+                if blob.pack.place() == SPARE_MAPS { &mut self.spare_maps } else { &mut self.uploader };
+            match uploader.read(&blob).and_then(|bytes| Map::of_blob(&self.repository, &blob, &bytes)) {
+                Err(fault) if fault.is_of_one_object() => self.inventory.record(blob.pack, &fault),
+                read => return read.map(Some),
+            }
+        }
+        Ok(None)
     }
 
     fn store_extent(
         &mut self,
         place: Place,
         data: &[u8],
-        old: Option<&Blob>,
+        earlier: [Option<&Blob>; 2],
         compresses: bool,
     ) -> Result<Option<Blob>> {
         if shards::is_zero(data) {
             return Ok(None);
         }
         let digest = self.repository.keys.digest(data);
-        match old.filter(|old| old.digest == digest) {
+        match earlier.into_iter().flatten().find(|blob| blob.digest == digest) {
             Some(same) => Ok(Some(*same)),
             None => self.store(place, data, digest, compresses).map(Some),
         }
     }
 
     fn store(&mut self, place: Place, plain: &[u8], digest: Digest, compresses: bool) -> Result<Blob> {
-        if let Some(blob) = self.tables.iter().find_map(|table| table.get(&digest)) {
+        if let Some(blob) =
+            self.tables.iter().find_map(|table| table.get(&digest).filter(|blob| self.is_whole(blob.pack)))
+        {
             return Ok(*blob);
         }
         self.uploader.add(place, plain, digest, compresses)
@@ -225,11 +277,12 @@ impl Writer {
 
     fn read_tables(&mut self, place: Place) -> Result<()> {
         for pack in self.unread.remove(&place).into_iter().flatten().take(MAX_TABLES) {
-            match read_table(&self.repository, pack, self.present[&pack]) {
+            let Some(listed) = self.inventory.packs.get(&pack) else { continue };
+            match read_table(&self.repository, pack, listed.bytes) {
                 Ok(blobs) => {
                     self.tables.push_front(blobs.into_iter().map(|blob| (blob.digest, blob)).collect())
                 }
-                Err(Error::Missing { .. } | Error::Damaged { .. }) => {}
+                Err(fault) if fault.is_of_one_object() => {}
                 Err(other) => return Err(other),
             }
             self.tables.truncate(MAX_TABLES);
@@ -237,25 +290,59 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the manifest as it is stored.
-    pub fn finish(mut self, mut manifest: Manifest) -> Result<Manifest> {
+    /// Returns the manifest as it is stored, and the packs as they are now.
+    pub fn finish(mut self, mut manifest: Manifest) -> Result<(Manifest, Inventory)> {
         assert!(manifest.is_tree(), "a backup that could not be restored");
         self.uploader.flush()?;
+        self.spare_maps.flush()?;
+        let now = Inventory::read(&self.repository)?;
         if !self.pin.holds()? {
             return Err(Error::Other("a prune has taken this backup for abandoned: run it again".into()));
         }
+        for pack in manifest.packs() {
+            let bytes =
+                self.written_bytes(pack).or(self.inventory.packs.get(&pack).map(|listed| listed.bytes));
+            // A pack that was known to be bad is needed only by the earlier version of a file that is left out.
+            if let Some(fault) =
+                now.fault(pack, bytes).filter(|_| self.is_whole(pack) || manifest.left_out.is_empty())
+            {
+                return Err(Error::Other(format!(
+                    "{fault}. That has shown during this backup: run it again"
+                )));
+            }
+            manifest.pack_bytes.extend(bytes.filter(|_| self.is_whole(pack)).map(|bytes| (pack, bytes)));
+        }
         manifest.pins = self.earlier_pins.iter().chain([&self.pin.name]).cloned().collect();
-        manifest.uploaded_bytes = self.uploader.uploaded_bytes;
+        manifest.uploaded_bytes = self.uploader.packs.values().chain(self.spare_maps.packs.values()).sum();
         self.repository.put_sealed(&format!("{MANIFESTS}/{}", manifest.name), &manifest.encode())?;
         self.pin.outlives_process = false;
-        Ok(manifest)
+        Ok((manifest, now))
     }
+}
+
+/// Sets aside the packs of the base that were cut. Where it has no length, as from release 0.7, the table shows that.
+fn check_packs(repository: &Repository, base: &Manifest, inventory: &mut Inventory) -> Result<()> {
+    let mut jobs = Vec::new();
+    for (pack, bytes) in base.needs() {
+        if let Some(fault) = inventory.fault(pack, bytes) {
+            inventory.record(pack, &fault);
+        } else if bytes.is_none() {
+            let repository = repository.clone();
+            let bytes = inventory.packs[&pack].bytes;
+            jobs.push((0, move || (pack, read_table(&repository, pack, bytes).map(drop))));
+        }
+    }
+    in_order(jobs.into_iter()).try_for_each(|(pack, checked)| match checked {
+        Err(fault) if fault.is_of_one_object() => Ok(inventory.record(pack, &fault)),
+        other => other,
+    })
 }
 
 /// One window of a file.
 struct Job<'a> {
     bytes: Range<u64>,
     old: Option<&'a Window>,
+    similar: Option<&'a Window>,
     changes: &'a [Change],
     /// The file ends here, and was longer.
     is_cut: bool,

@@ -33,6 +33,8 @@ impl Directory {
     fn write(&self, name: &str, bytes: &[u8], publish: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
         let path = self.0.join(name);
         let folder = path.parent().expect("it has a name");
+        // A file system that is unmounted meanwhile must not leave the rest of a backup on the disk below it.
+        fs::metadata(&self.0)?;
         make_directory(folder)?;
         let aside = folder.join(format!("{UNFINISHED}{}", shards::host::random_hex::<8>()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&aside)?;
@@ -58,7 +60,7 @@ impl Store for Directory {
             Err(_) if !to.try_exists()? => fs::rename(from, to),
             _ => Ok(()),
         };
-        self.write(name, bytes, publish).map_err(self.failed(name))
+        make_directory(&self.0).and_then(|()| self.write(name, bytes, publish)).map_err(self.failed(name))
     }
 
     fn get(&self, name: &str, part: Part) -> Result<Vec<u8>> {
@@ -78,7 +80,13 @@ impl Store for Directory {
         let read = file
             .seek(SeekFrom::Start(range.start))
             .and_then(|_| file.take(range.end - range.start).read_to_end(&mut bytes));
-        read.map(|_| bytes).map_err(self.failed(name))
+        read.map(|_| bytes).map_err(|error| match error.raw_os_error() {
+            // A bad sector, or a checksum of the file system.
+            Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN) => {
+                Error::Damaged { object: self.place_of(name), why: "its disk can't read it" }
+            }
+            _ => self.failed(name)(error),
+        })
     }
 
     fn list(&self, folder: &str) -> Result<Vec<Listed>> {
@@ -88,12 +96,17 @@ impl Store for Directory {
         {
             let entry = entry.map_err(&failed)?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(found) = none_if_missing(entry.metadata()).map_err(&failed)? else { continue };
+            let Some(found) = none_if_missing(fs::metadata(entry.path())).map_err(&failed)? else { continue };
             let age = found.modified().ok().and_then(|at| at.elapsed().ok());
             if name.starts_with(UNFINISHED) && age.is_some_and(|age| age > ABANDONED_AFTER) {
                 let _ = fs::remove_file(entry.path()); // The directory may be read-only.
-            } else if !name.starts_with('.') {
-                all.push(Listed { name, bytes: found.len(), written_s: found.mtime().max(0) as u64 });
+            } else if !name.starts_with('.') && found.is_file() {
+                all.push(Listed {
+                    name,
+                    bytes: found.len(),
+                    written_s: found.mtime().max(0) as u64,
+                    is_archived: false,
+                });
             }
         }
         Ok(all)

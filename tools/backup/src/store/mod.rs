@@ -8,12 +8,15 @@ mod s3;
 use crate::{Error, Result};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub struct Listed {
     pub name: String,
     pub bytes: u64,
     /// Unix time by the store's clock.
     pub written_s: u64,
+    /// Its storage class lets nobody read it at once.
+    pub is_archived: bool,
 }
 
 pub enum Part {
@@ -44,17 +47,36 @@ pub trait Store: Send + Sync {
     fn delete(&self, name: &str) -> Result<()>;
 }
 
-/// `s3://BUCKET/PREFIX`, or the path of a directory.
-pub fn open(location: &str) -> Result<Arc<dyn Store>> {
+/// `s3://BUCKET/PREFIX`, or the path of a directory. `patience`: how long a request is repeated during an outage of a bucket.
+pub fn open(location: &str, patience: Duration) -> Result<Arc<dyn Store>> {
     match location.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
-            Ok(Arc::new(s3::S3::from_environment(rest)?))
+            Ok(Arc::new(s3::S3::from_environment(rest, patience)?))
+        }
+        None if looks_remote(location) && !std::path::Path::new(location).is_dir() => {
+            Err(Error::Other(format!(
+                "'{location}' is no repository: write s3://BUCKET/PREFIX, or the whole path of a directory of this host"
+            )))
+        }
+        None if looks_remote(location) => {
+            shards::input::warn(&format!(
+                "the repository '{location}' is a directory of this host, below the current one"
+            ));
+            Ok(Arc::new(directory::Directory(location.into())))
         }
         None if !location.is_empty() => Ok(Arc::new(directory::Directory(location.into()))),
         _ => Err(Error::Other(format!(
             "'{location}' is no repository: name a directory or s3://BUCKET/PREFIX, and a server in AWS_ENDPOINT_URL"
         ))),
     }
+}
+
+/// What other programs or a shell take for another place: `s3:bucket`, `s3//bucket`, `nas:/export`, `\\nas\share`, `~/x`.
+fn looks_remote(location: &str) -> bool {
+    let (first, rest) = location.split_once('/').unwrap_or((location, ""));
+    first.contains([':', '\\'])
+        || first.starts_with(|c| "~$".contains(c) || shards::input::is_quote(c) || shards::input::is_blank(c))
+        || first.eq_ignore_ascii_case("s3") && rest.starts_with('/')
 }
 
 fn too_long(store: &dyn Store, name: &str) -> Error {

@@ -30,6 +30,7 @@ pub struct S3 {
     prefix: String,
     /// For messages.
     endpoint: String,
+    patience: Duration,
 }
 
 fn variable(names: &[&str]) -> Option<String> {
@@ -97,7 +98,7 @@ impl Answer {
 
 impl S3 {
     /// `place`: `BUCKET/PREFIX`.
-    pub fn from_environment(place: &str) -> Result<S3> {
+    pub fn from_environment(place: &str, patience: Duration) -> Result<S3> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         let names: Vec<&str> = prefix.split('/').filter(|name| !name.is_empty()).collect();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -142,7 +143,7 @@ impl S3 {
             config
         };
         let prefix = names.iter().map(|name| format!("{name}/")).collect();
-        Ok(S3 { agent: config.build().new_agent(), bucket, credentials, prefix, endpoint })
+        Ok(S3 { agent: config.build().new_agent(), bucket, credentials, prefix, endpoint, patience })
     }
 
     /// Repeats a request until its answer has come whole. It reads one byte more than `limit`.
@@ -161,7 +162,8 @@ impl S3 {
             response.into_body().into_reader().take(limit).read_to_end(&mut answer.body)?;
             Ok::<_, ureq::Error>(answer)
         };
-        let mut pauses = PAUSES_MS.into_iter();
+        let mut pauses =
+            PAUSES_MS.into_iter().chain(std::iter::repeat_n(15_000, self.patience.as_secs() as usize / 15));
         loop {
             let (why, may_pass) = match once() {
                 Ok(answer) if answer.is_passing() => (answer.describe(), true),
@@ -268,6 +270,7 @@ impl Store for S3 {
                     name,
                     bytes,
                     written_s: written.as_second().max(0) as u64,
+                    is_archived: false,
                 }));
             }
             match page.next_continuation_token {

@@ -1,25 +1,33 @@
 //! `backup`: backups of files and directories in a bucket or a directory. The crate [`backup`] has the repository.
 
 mod create;
+mod health;
+mod inspect;
 mod restore;
+mod upload;
 
-use crate::tables::{self, human};
-use crate::transfer::progress_bar;
+use crate::tables::human;
+use crate::transfer::tree::join;
 use crate::{Context, Outcome, Paths, confirm};
-use backup::{Manifest, Repository, Retention, Verified};
+use backup::manifest::LeftOut;
+use backup::{Catalog, Inventory, Key, Repository, Retention};
 use clap::{Args, Subcommand};
 use client::keys::Keyring;
-use serde_json::{Value, json};
+use serde_json::json;
 use shards::input::{seconds, warn};
 use shards::plural;
 use std::path::PathBuf;
+use std::time::Duration;
 
 const CENTURY_S: u64 = 100 * 365 * 86_400;
+/// How long an outage of the bucket may last while somebody waits for the answer, and during a long job.
+const SHORT_OUTAGE: Duration = Duration::from_secs(30);
+const LONG_OUTAGE: Duration = Duration::from_secs(600);
 
 #[derive(Subcommand)]
 pub enum Action {
     /// Backs up a snapshot of a file or directory. It uploads only what has changed, and continues an interrupted run.
-    /// The first backup creates the repository.
+    /// A path's first backup creates the repository. A file that can't be read is left out, and the exit status is then 1.
     ///
     /// Example: pstorage -c pcs1 backup create /vms --to s3://backups/pcs1 --key-file /root/backup.key
     Create(create::Arguments),
@@ -27,7 +35,8 @@ pub enum Action {
     ///
     /// Example: pstorage backup list s3://backups/pcs1 --key-file /root/backup.key
     List(Place),
-    /// Reads and authenticates all data of some or all backups. It needs no cluster.
+    /// Reads and authenticates the data of some or all backups, and sets damaged packs aside. It needs no cluster; one
+    /// that is named shows the result in its health.
     ///
     /// Example: pstorage backup verify s3://backups/pcs1 --key-file /root/backup.key
     Verify {
@@ -35,6 +44,9 @@ pub enum Action {
         place: Place,
         /// The backups. [default: all]
         names: Vec<String>,
+        /// Read only this share of the packs, such as 5%. Each run goes on where the last one has ended.
+        #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = inspect::parse_percent)]
+        part: u8,
     },
     /// Deletes backups, and the data that no other one needs. Without names and rules it deletes only such data.
     ///
@@ -89,6 +101,9 @@ pub struct Prune {
     /// Keep what a backup or restore without a sign of life needs for this long. Use 0 only while none runs.
     #[arg(long = "grace", value_name = "TIME", default_value = "2d", value_parser = seconds(0..=CENTURY_S))]
     grace_s: u64,
+    /// Also delete the damaged packs that no backup needs.
+    #[arg(long)]
+    delete_damaged: bool,
     /// Only show what would be deleted.
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -98,8 +113,11 @@ pub struct Prune {
 }
 
 impl Place {
-    fn open(&self) -> Outcome<Repository> {
-        Ok(Repository::open(backup::store::open(&self.repository)?, &self.key.key_file)?)
+    fn open(&self, patience: Duration) -> Outcome<Repository> {
+        Ok(Repository::open(
+            backup::store::open(&self.repository, patience)?,
+            &Key::read(&self.key.key_file)?,
+        )?)
     }
 }
 
@@ -120,8 +138,10 @@ impl Action {
 pub fn backup(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Create(arguments) => create::create(context, &arguments),
-        Action::List(place) => list(context, &place.open()?),
-        Action::Verify { place, names } => verify(context, &place.open()?, names),
+        Action::List(place) => inspect::list(context, &place.open(SHORT_OUTAGE)?),
+        Action::Verify { place, names, part } => {
+            inspect::verify(context, &place.open(LONG_OUTAGE)?, &names, part)
+        }
         Action::Prune(arguments) => prune(context, arguments),
         Action::Restore(arguments) => restore::restore(context, &arguments),
         Action::Mount { place, dir, allow_other } => {
@@ -129,7 +149,7 @@ pub fn backup(context: &Context, action: Action) -> Outcome {
             let on_mounted =
                 || context.announce(json!({ "dir": dir, "repository": place.repository }), &sentence);
             Ok(backup::mount::serve(
-                &place.open()?,
+                &place.open(SHORT_OUTAGE)?,
                 (&dir, allow_other),
                 move |cluster| keyring(&keys, cluster),
                 on_mounted,
@@ -144,106 +164,17 @@ fn keyring(context: &Context, backed_up: &str) -> Keyring {
     Keyring::on_host(&context.etc, context.cluster().ok().or(own).unwrap_or_default())
 }
 
-/// What `list` shows of a backup.
-#[derive(serde::Serialize)]
-struct Summary {
-    name: String,
-    cluster: String,
-    path: String,
-    created_ms: u64,
-    files: usize,
-    size_bytes: u64,
-    data_bytes: u64,
-    uploaded_bytes: u64,
-}
-
-impl Summary {
-    fn of(manifest: &Manifest) -> Summary {
-        let Manifest { name, cluster, path, created_ms, uploaded_bytes, .. } = manifest;
-        Summary {
-            name: name.clone(),
-            cluster: cluster.clone(),
-            path: path.clone(),
-            created_ms: *created_ms,
-            files: manifest.files().count(),
-            size_bytes: manifest.size_bytes(),
-            data_bytes: manifest.data_bytes(),
-            uploaded_bytes: *uploaded_bytes,
-        }
-    }
-}
-
-/// The oldest first, and the faults of those that can't be read.
-fn summaries(repository: &Repository) -> Outcome<(Vec<Summary>, Vec<String>)> {
-    let (mut all, mut faults) = (Vec::new(), Vec::new());
-    for name in repository.names()? {
-        match repository.find(&name) {
-            Ok(manifest) => all.extend(manifest.as_ref().map(Summary::of)),
-            Err(damaged @ backup::Error::Damaged { .. }) => faults.push(damaged.to_string()),
-            Err(other) => return Err(other.into()),
-        }
-    }
-    all.sort_by_key(|summary| summary.created_ms);
-    Ok((all, faults))
-}
-
-fn list(context: &Context, repository: &Repository) -> Outcome {
-    let (all, faults) = summaries(repository)?;
-    let mut table = tables::table(&["NAME", "TAKEN", "CLUSTER", "PATH", "FILES", "SIZE", "DATA", "UPLOADED"]);
-    for backup in &all {
-        let texts = [
-            backup.name.clone(),
-            tables::time(backup.created_ms),
-            backup.cluster.clone(),
-            backup.path.clone(),
-        ];
-        let sizes = [backup.size_bytes, backup.data_bytes, backup.uploaded_bytes].map(human);
-        table.add_row(texts.into_iter().chain([backup.files.to_string()]).chain(sizes));
-    }
-    let page = if all.is_empty() { "There are no backups.\n".into() } else { format!("{table}\n") };
-    context.tell_page(json!({ "backups": all, "faults": faults }), &page)?;
-    if faults.is_empty() { Ok(()) } else { Err(faults.join("; ")) }
-}
-
-fn verify(context: &Context, repository: &Repository, names: Vec<String>) -> Outcome {
-    let names = if names.is_empty() { repository.names()? } else { names };
-    let (mut verified, mut results, bar) = (Verified::default(), Vec::<Value>::new(), progress_bar(0));
-    let mut bad: Vec<String> = Vec::new();
-    for name in &names {
-        let faults = match repository.manifest(name) {
-            Ok(manifest) => {
-                bar.inc_length(manifest.uploaded_bytes);
-                backup::verify(repository, &manifest, &mut verified, &|bytes| bar.inc(bytes))?
-            }
-            Err(unreachable @ backup::Error::Store { .. }) => return Err(unreachable.into()),
-            Err(fault) => vec![fault],
-        };
-        let faults: Vec<String> = faults.into_iter().map(String::from).collect();
-        bar.suspend(|| {
-            context.say(&format!("{name}: {}", if faults.is_empty() { "ok" } else { "DAMAGED" }));
-            faults.iter().for_each(|fault| context.say(&format!("  {fault}")));
-        });
-        bad.extend(faults.first().cloned());
-        results.push(json!({ "name": name, "ok": faults.is_empty(), "faults": faults }));
-    }
-    let sentence =
-        format!("{} verified, {} read.", plural(names.len() as u64, "backup"), human(verified.read_bytes));
-    context.tell(json!({ "backups": results, "read_bytes": verified.read_bytes }), &sentence)?;
-    match bad.first() {
-        None => Ok(()),
-        Some(first) => Err(format!(
-            "{} can't be restored whole: {first}. Delete a damaged pack, and the next backup uploads its data again",
-            plural(bad.len() as u64, "backup")
-        )),
-    }
+fn describe_left_out(top: &str, LeftOut { path, why, as_in }: &LeftOut) -> String {
+    let instead = as_in.as_ref().map_or("is missing".into(), |name| format!("is as in backup {name}"));
+    format!("{} was left out, and {instead}: {why}", join(top.trim_end_matches('/'), path))
 }
 
 fn prune(
     context: &Context,
-    Prune { place, names, keep_last, keep_within_s, grace_s, dry_run, yes }: Prune,
+    Prune { place, names, keep_last, keep_within_s, grace_s, delete_damaged, dry_run, yes }: Prune,
 ) -> Outcome {
-    let (repository, keep_last) = (place.open()?, keep_last.map(|count| count as usize));
-    let retention = Retention { keep_last, keep_within_s, names, grace_s };
+    let (repository, keep_last) = (place.open(LONG_OUTAGE)?, keep_last.map(|count| count as usize));
+    let retention = Retention { keep_last, keep_within_s, names, grace_s, deletes_damaged: delete_damaged };
     if !dry_run && !yes && std::io::IsTerminal::is_terminal(&std::io::stdin()) {
         let planned = backup::prune(&repository, &retention, true)?;
         confirm(
@@ -251,10 +182,25 @@ fn prune(
             &format!("Delete {}, and keep {}?", planned.deleted.join(", "), planned.kept.len()),
         )?;
     }
-    let backup::Pruned { deleted, kept, packs, freed_bytes, pinned_bytes } =
+    let backup::Pruned { deleted, kept, packs, freed_bytes, pinned_bytes, damaged_bytes, spared } =
         backup::prune(&repository, &retention, dry_run)?;
     let verb = if dry_run { "Would delete" } else { "Deleted" };
     deleted.iter().for_each(|name| context.say(&format!("{verb} {name}")));
+    spared.iter().for_each(|(name, why)| context.say(&format!("Kept {name}: {why}. Name it to delete it")));
+    if damaged_bytes > 0 {
+        context.say(&format!(
+            "Kept {} of damaged packs that no backup needs: see --delete-damaged",
+            human(damaged_bytes)
+        ));
+    }
+    if context.cluster.is_some() && !dry_run && !deleted.is_empty() {
+        health::report(
+            context,
+            &repository,
+            &Catalog::read(&repository, None)?,
+            &Inventory::read(&repository)?,
+        );
+    }
     if pinned_bytes > 0 {
         warn(&format!(
             "{} stay for a backup or restore that is running or was interrupted: see --grace",
@@ -269,7 +215,7 @@ fn prune(
     );
     let facts = json!({
         "deleted": deleted, "kept": kept, "packs": packs, "freed_bytes": freed_bytes, "pinned_bytes": pinned_bytes,
-        "dry_run": dry_run,
+        "dry_run": dry_run, "damaged_bytes": damaged_bytes,
     });
     context.tell(facts, &sentence)
 }

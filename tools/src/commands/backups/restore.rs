@@ -1,6 +1,6 @@
 //! `backup restore`. In a cluster the tree is made in a staging directory, so its path appears only when it is whole.
 
-use super::{Place, keyring, summaries};
+use super::{Place, keyring};
 use crate::operations::split;
 use crate::tables::human;
 use crate::transfer::apply::{Applier, Destination};
@@ -11,7 +11,7 @@ use crate::transfer::stream::{self, Attributes, Record};
 use crate::transfer::tree::join;
 use crate::{Context, Outcome, Paths};
 use backup::manifest::{Entry, Node};
-use backup::{Manifest, Pin, Reader, Repository};
+use backup::{Catalog, Manifest, Pin, Reader, Repository};
 use clap::Args;
 use shards::Buf;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ pub struct Arguments {
 }
 
 pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
-    let repository = arguments.place.open()?;
+    let repository = arguments.place.open(TIMEOUT)?;
     let mut manifest = choose(&repository, arguments.name.as_deref())?;
     if let Some(only) = &arguments.only {
         let (whole, inner) = (plain_path(only)?, format!("{}/", manifest.path.trim_end_matches('/')));
@@ -88,16 +88,27 @@ fn choose(repository: &Repository, name: Option<&str>) -> Outcome<Manifest> {
         }
         path => path.map(plain_path).transpose()?,
     };
-    let (mut all, faults) = summaries(repository)?;
-    if let Some(fault) = faults.first() {
-        return Err(format!("{fault}. It may be the newest backup: name the one to restore"));
-    }
+    let catalog = Catalog::read(repository, path.as_deref())?;
+    let mut all = catalog.all();
     all.retain(|backup| path.as_ref().is_none_or(|path| backup.path == *path));
-    let newest = all.last().ok_or("there is no such backup: see 'backup list'")?;
+    let newest = all.last().ok_or("there is no such backup that can be read: see 'backup list'")?;
+    if let Some(fault) = catalog.doubt_about(newest) {
+        return Err(format!(
+            "{fault}. It may be the newest backup: name the one to restore, such as {}",
+            newest.name
+        ));
+    }
     if all.iter().any(|other| (&other.cluster, &other.path) != (&newest.cluster, &newest.path)) {
         return Err(
             "the repository has backups of several paths or clusters: name one from 'backup list'".into()
         );
+    }
+    let is_ahead = newest.created_ms > shards::host::unix_ms() + 3_600_000;
+    if newest.number.is_none() && is_ahead {
+        shards::input::warn(&format!(
+            "{} is dated in the future and has no number: it may not be the newest",
+            newest.name
+        ));
     }
     Ok(repository.manifest(&newest.name)?)
 }

@@ -1,0 +1,92 @@
+//! Tells a cluster about its backups. The master can't see a repository, so `health` reads these properties.
+
+use crate::transfer::site::{Site, about, if_found, unexpected};
+use crate::{Context, Outcome};
+use backup::{Catalog, Inventory, Repository};
+use std::time::Duration;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::property::{BACKUP_FAULTS, BackupFaults, LAST_BACKUP, Property, PropertyRequest};
+use wire::{Feature, FileId, Status};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+pub fn properties(site: &Site, file: FileId) -> client::Result<Vec<Property>> {
+    match site.cluster.mds(MdsRequest::Properties(Box::new(PropertyRequest::Get { file })))? {
+        MdsReply::Properties(all) => Ok(all),
+        other => unexpected(other),
+    }
+}
+
+pub fn set_property(
+    site: &Site,
+    file: FileId,
+    name: &str,
+    value: Option<impl ToString>,
+) -> client::Result<()> {
+    let value = value.map(|value| value.to_string());
+    let set = PropertyRequest::Set { file, name: name.into(), value, recursive: false };
+    match site.cluster.mds(MdsRequest::Properties(Box::new(set))) {
+        // A tenant's own backup does not count for the administrator's.
+        Err(error)
+            if [LAST_BACKUP, BACKUP_FAULTS].contains(&name) && error.status() == Some(Status::Denied) =>
+        {
+            Ok(())
+        }
+        set => set.map(drop),
+    }
+}
+
+pub fn faults(
+    repository: &Repository,
+    catalog: &Catalog,
+    inventory: &Inventory,
+    cluster: &str,
+    path: &str,
+) -> BackupFaults {
+    let series = catalog.of_path(cluster, path);
+    let damaged = series.iter().filter(|backup| inventory.faults(backup).next().is_some()).count();
+    BackupFaults {
+        repository: u32::from_be_bytes(repository.id().as_chunks().0[0]),
+        damaged: (damaged + catalog.unreadable_of(path).count()) as u32,
+        left_out: series.last().map_or(0, |newest| newest.left_out.len() as u32),
+    }
+}
+
+/// What is recorded about the path's other repositories stays.
+pub fn record(site: &Site, file: FileId, faults: BackupFaults) -> client::Result<()> {
+    if !site.level().has(Feature::BackupFaults) {
+        return Ok(());
+    }
+    let old = properties(site, file)?.into_iter().find(|property| property.name == BACKUP_FAULTS);
+    let old = old.and_then(|property| BackupFaults::parse_list(&property.value)).unwrap_or_default();
+    let mut all = old.clone();
+    all.retain(|other| other.repository != faults.repository);
+    if faults.damaged > 0 || faults.left_out > 0 {
+        all.push(faults);
+    }
+    if all == old {
+        return Ok(());
+    }
+    set_property(site, file, BACKUP_FAULTS, (!all.is_empty()).then(|| BackupFaults::list_to_text(&all)))
+}
+
+/// For the commands that need no cluster: if one is named, it learns the state of all its backups.
+pub fn report(context: &Context, repository: &Repository, catalog: &Catalog, inventory: &Inventory) {
+    let own: Vec<_> =
+        catalog.series.keys().filter(|(cluster, _)| context.cluster.as_ref() == Some(cluster)).collect();
+    let tell = || -> Outcome {
+        let site = Site::connect(context, "backup", TIMEOUT)?;
+        for (cluster, path) in &own {
+            if let Some(top) = if_found(site.resolve(path)).map_err(about(path))? {
+                record(&site, top.file, faults(repository, catalog, inventory, cluster, path))
+                    .map_err(about(path))?;
+            }
+        }
+        Ok(())
+    };
+    if !own.is_empty()
+        && let Err(why) = tell()
+    {
+        shards::input::warn(&format!("'health' learns the result only with the next backup: {why}"));
+    }
+}
