@@ -10,12 +10,13 @@
 //! | `writer`, `uploader` | makes a backup |
 //! | `catalog`, `retention` | the backups of each path in order; which of them expire |
 //! | `inventory`, `verify` | which packs are whole, by the listing and by reading them |
-//! | `parallel` | many requests in flight |
-//! | `reader` | reads the files of one |
+//! | `parallel`, `fetch` | many requests in flight |
+//! | [`restore`], `reader` | reads all of a backup; reads parts of its files |
 //! | `pins`, `prune` | what is in use; deleting the rest |
 //! | [`to_file`], [`mount`] | backups without a cluster |
 
 mod catalog;
+mod fetch;
 mod header;
 mod inventory;
 mod key;
@@ -28,6 +29,7 @@ mod pins;
 mod prune;
 mod reader;
 mod repository;
+pub mod restore;
 mod retention;
 mod seal;
 pub mod store;
@@ -71,6 +73,10 @@ pub enum Error {
     Archived { object: String },
     #[error("there is no repository: {header} is missing")]
     NoRepository { header: String },
+    #[error(
+        "{why}. What is restored stays in {staging}: the same command goes on from there, and with --discard removes it"
+    )]
+    Interrupted { why: String, staging: String },
     /// A file that is being backed up can't be read.
     #[error("{0}")]
     Source(client::ClientError),
@@ -109,5 +115,6 @@ fn if_present<T>(result: Result<T>) -> Result<Option<T>> {
 pub fn parse_anything(bytes: &[u8]) {
     let _ = (header::Header::decode(bytes), map::Map::decode(bytes), pack::decode_table(bytes));
     let _ = (Key::parse(bytes), str::from_utf8(bytes).map(manifest::parse_name));
+    let _ = restore::Checkpoint::decode(bytes, &Manifest::default());
     let _ = (Manifest::decode(bytes), pins::Record::decode(bytes), seal::unpack(bytes, 1 << 20));
 }

@@ -265,7 +265,8 @@ impl Manifest {
         self.packs().into_iter().map(|pack| (pack, lengths.get(&pack).copied())).collect()
     }
 
-    /// The same backup with only one of its files or directories, as the root.
+    /// The same backup with only one of its files or directories, as the root. That gets all that it has inherited
+    /// from the directories above: the key of new files, the placement, and the other attributes of `set-attr`.
     pub fn subtree(&self, top: &str) -> Option<Manifest> {
         let below = |path: &str| match path.strip_prefix(top)? {
             rest if rest.is_empty() || top.is_empty() => Some(rest.to_string()),
@@ -287,9 +288,29 @@ impl Manifest {
                 _ => Entry { path, ..entry.clone() },
             });
         }
+        let root = entries.first_mut()?;
+        let mut inherited: Vec<(String, String)> = Vec::new();
+        let parent = |path: &&str| (!path.is_empty()).then(|| &top[..path.rfind('/').unwrap_or(0)]);
+        let above: Vec<&Entry> =
+            std::iter::successors(parent(&top), parent).map(|path| by_path[path]).collect();
+        if root.node == Node::Directory && root.key().is_none() {
+            root.xattrs.extend(
+                above.iter().flat_map(|above| &above.xattrs).find(|xattr| xattr.0 == KEY_XATTR).cloned(),
+            );
+        }
+        for setting in above.iter().flat_map(|above| &above.settings).chain(&self.inherited) {
+            match wire::property::known(&setting.0) {
+                _ if root.settings.iter().chain(&inherited).any(|nearer| nearer.0 == setting.0) => {}
+                None => root.settings.push(setting.clone()),
+                Some(known) if known.is_inherited => inherited.push(setting.clone()),
+                Some(_) => {}
+            }
+        }
+        let within = |file: &LeftOut| Some(LeftOut { path: below(&file.path)?, ..file.clone() });
+        let left_out = self.left_out.iter().filter_map(within).collect();
         let path = format!("{}/{top}", self.path.trim_end_matches('/'));
         let head =
             Manifest::new(self.name.clone(), self.cluster.clone(), path, self.created_ms, self.snapshot);
-        Some(Manifest { entries, ..head }).filter(Manifest::is_tree)
+        Some(Manifest { entries, inherited, left_out, ..head }).filter(Manifest::is_tree)
     }
 }

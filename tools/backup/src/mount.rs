@@ -40,7 +40,13 @@ struct Tree {
 }
 
 impl Tree {
-    fn of(Manifest { cluster, path, mut entries, .. }: Manifest) -> Tree {
+    fn of(Manifest { name, cluster, path, mut entries, left_out, .. }: Manifest) -> Tree {
+        for file in left_out {
+            shards::input::warn(&format!(
+                "{name} has left out {}, and has at most an earlier version",
+                file.path
+            ));
+        }
         if entries[0].node != Node::Directory {
             let directory =
                 Entry { node: Node::Directory, mode: 0o755, xattrs: Vec::new(), ..entries[0].clone() };
@@ -261,25 +267,25 @@ impl Mounted {
         for start in
             (offset / PIECE_BYTES * PIECE_BYTES..end).step_by(PIECE_BYTES as usize).filter(|_| offset < end)
         {
-            let fetch = || {
+            let fetch = |range| {
                 let mut piece = vec![0; PIECE_BYTES as usize];
                 let mut take = |at: u64, data: &[u8]| {
                     Ok(piece[(at - start) as usize..][..data.len()].copy_from_slice(data))
                 };
-                self.reader.plain_extents(
-                    (entry, contents),
-                    cipher.as_deref(),
-                    start..start + PIECE_BYTES,
-                    &mut take,
-                )?;
+                self.reader.plain_extents((entry, contents), cipher.as_deref(), range, &mut take)?;
                 Ok(piece)
             };
             let piece = self.piece(ino, start);
-            let piece =
-                piece.get_or_init(fetch).as_ref().map_err(|error| logged(libc::EIO)(error.clone()))?;
-            bytes.extend_from_slice(
-                &piece[offset.saturating_sub(start) as usize..(end - start).min(PIECE_BYTES) as usize],
-            );
+            let wanted = offset.max(start)..end.min(start + PIECE_BYTES);
+            let within = (wanted.start - start) as usize..(wanted.end - start) as usize;
+            match piece.get_or_init(|| fetch(start..start + PIECE_BYTES)) {
+                Ok(piece) => bytes.extend_from_slice(&piece[within]),
+                // The damage may be in another extent of the piece.
+                Err(fault) if fault.is_of_one_object() => {
+                    bytes.extend_from_slice(&fetch(wanted).map_err(logged(libc::EIO))?[within])
+                }
+                Err(other) => return Err(logged(libc::EIO)(other.clone())),
+            }
         }
         Ok(bytes)
     }

@@ -46,7 +46,10 @@ pub struct Pin {
 
 impl Pin {
     pub(crate) fn put(repository: &Repository, run: Run, manifest: Option<&Manifest>) -> Result<Pin> {
-        let name = format!("{}-{}", hex::encode(run), shards::host::random_hex::<8>());
+        Pin::put_as(repository, format!("{}-{}", hex::encode(run), shards::host::random_hex::<8>()), manifest)
+    }
+
+    fn put_as(repository: &Repository, name: String, manifest: Option<&Manifest>) -> Result<Pin> {
         let packs: Vec<u8> =
             manifest.map(Manifest::packs).into_iter().flatten().flat_map(|pack| pack.0).collect();
         repository.put_sealed(&format!("{PINS}/{name}"), &packs)?;
@@ -60,8 +63,12 @@ impl Pin {
     }
 
     /// For a restore. `None` if the repository can't be written to: then a prune may make the restore fail.
-    pub fn for_reading(repository: &Repository, manifest: &Manifest) -> Option<Pin> {
-        Pin::put(repository, shards::host::random_bytes(), Some(manifest)).ok()
+    /// It replaces the pin of an interrupted restore from this host to the same `place`.
+    pub fn for_reading(repository: &Repository, manifest: &Manifest, place: &str) -> Option<Pin> {
+        let mut name =
+            repository.fingerprint(format!("restore {} {place}", shards::host::host_name()).as_bytes());
+        name.insert(2 * size_of::<Run>(), '-');
+        Pin::put_as(repository, name, Some(manifest)).ok()
     }
 
     /// False once a prune has taken it for abandoned.

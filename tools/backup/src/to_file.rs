@@ -1,19 +1,26 @@
 //! Restores a backup into a sparse file or a directory of this host. Its name appears only when all of it is durable.
 
-use crate::manifest::{Entry, Manifest, Node};
-use crate::reader::{Reader, data_cipher};
-use crate::repository::Repository;
+use crate::manifest::{Entry, Node};
+use crate::reader::data_cipher;
+use crate::restore::{Checkpoint, Losses, Restore, STAGING_PREFIX, Target, staging_name};
 use crate::{Error, Result};
-use client::keys::Keyring;
+use client::keys::{Cipher, Keyring};
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
+use shards::input::warn;
+use shards::text::none_if_missing;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{
+    DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink,
+};
 use std::path::{Path, PathBuf};
+
+const TREE: &str = "tree";
+const CHECKPOINT: &str = "checkpoint";
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| Error::Other(shards::text::at(path)(error))
@@ -24,65 +31,188 @@ fn below(root: &Path, path: &str) -> PathBuf {
         .fold(root.into(), |above, name| above.join(OsStr::from_bytes(&wire::name::to_bytes(name))))
 }
 
-/// `replaces`: a file may replace one that exists. `progress` gets the bytes of each extent.
+fn remove(path: &Path) -> io::Result<()> {
+    match none_if_missing(path.symlink_metadata())? {
+        Some(found) if found.is_dir() => fs::remove_dir_all(path),
+        Some(_) => fs::remove_file(path),
+        None => Ok(()),
+    }
+}
+
+/// `replaces`: a file may replace one that exists. Returns where the tree is: a file that has lost data replaces none.
 pub fn restore(
-    repository: &Repository,
-    manifest: &Manifest,
+    restore: &Restore,
     keyring: &Keyring,
-    (out, replaces): (&Path, bool),
-    progress: &dyn Fn(u64),
-) -> Result<()> {
-    let is_file = manifest.entries[0].contents().is_some();
-    let check_free = || match out.symlink_metadata() {
+    out: &Path,
+    replaces: bool,
+) -> Result<(PathBuf, Losses)> {
+    let is_file = restore.manifest.entries[0].contents().is_some();
+    let is_taken = || match out.symlink_metadata() {
         Ok(found) if !(is_file && found.is_file()) => {
             Err(Error::Other(format!("{} exists: choose a new name", out.display())))
         }
         Ok(_) if !replaces => {
             Err(Error::Other(format!("{} exists: add --force to replace it", out.display())))
         }
-        _ => Ok(()),
+        found => Ok(found.is_ok()),
     };
-    check_free()?;
+    is_taken()?;
+    for (entry, _) in restore.manifest.files() {
+        data_cipher(entry, keyring)
+            .map_err(|why| Error::Other(format!("{}: {why}", below(out, &entry.path).display())))?;
+    }
+    let (staging, lock) = open_staging(out)?;
+    let saved = staging.join(CHECKPOINT);
+    let root = staging.join(TREE);
+    let checkpoint = fs::read(&saved)
+        .ok()
+        .filter(|_| root.exists())
+        .and_then(|bytes| Checkpoint::decode(&bytes, restore.manifest));
+    if checkpoint.is_none() {
+        remove(&saved).and_then(|()| lock.sync_all()).map_err(failed(&saved))?;
+    }
+    let mut tree = Tree { out, staging: &staging, keyring, open: None };
+    let published = restore.run(&mut tree, checkpoint).and_then(|losses| {
+        nix::unistd::syncfs(&lock).map_err(|errno| failed(out)(errno.into()))?;
+        let mut name = out.as_os_str().to_owned();
+        if is_taken()? && !losses.is_empty() {
+            name.push(format!(".damaged-{}", shards::host::random_hex::<4>()));
+        }
+        fs::rename(&root, &name)
+            .and_then(|()| File::open(staging.join(".."))?.sync_all())
+            .map_err(failed(out))?;
+        Ok((name.into(), losses))
+    });
+    match published {
+        Err(why) if saved.exists() => {
+            Err(Error::Interrupted { why: why.into(), staging: staging.display().to_string() })
+        }
+        ended => {
+            remove(&staging).unwrap_or_else(|error| warn(&failed(&staging)(error).to_string()));
+            ended
+        }
+    }
+}
+
+/// Removes what an interrupted restore to `out` has left.
+pub fn discard(out: &Path) -> Result<()> {
+    let (staging, _lock) = open_staging(out)?;
+    remove(&staging).map_err(failed(&staging))
+}
+
+/// Returns its path, and its lock.
+fn open_staging(out: &Path) -> Result<(PathBuf, File)> {
     let out = std::path::absolute(out).map_err(failed(out))?;
-    let above = out.parent().ok_or_else(|| Error::Other("name the file or directory to create".into()))?;
-    // Removed with all in it after an error. Nobody else can enter it and put a link in the way.
-    let aside = tempfile::Builder::new()
-        .prefix(".restore-")
-        .permissions(PermissionsExt::from_mode(0o700))
-        .tempdir_in(above);
-    let aside = aside.map_err(failed(above))?;
-    let (root, reader) = (aside.path().join("tree"), Reader::new(repository));
-    for entry in &manifest.entries {
-        let (path, shown) = (below(&root, &entry.path), below(&out, &entry.path));
-        let Node::File(contents) = &entry.node else {
-            make(&root, &path, &entry.node).map_err(failed(&shown))?;
-            continue;
+    let (above, name) = out
+        .parent()
+        .zip(out.file_name())
+        .ok_or_else(|| Error::Other("name the file or directory to create".into()))?;
+    let staging = above.join(staging_name(name.as_bytes()));
+    match fs::DirBuilder::new().mode(0o700).create(&staging) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            // Whoever else can enter it could put a link in the way.
+            let found = staging.symlink_metadata().map_err(failed(&staging))?;
+            if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() || found.mode() & 0o022 != 0
+            {
+                return Err(Error::Other(format!(
+                    "{} is not this user's alone: remove it",
+                    staging.display()
+                )));
+            }
+        }
+        made => made.map_err(failed(above))?,
+    }
+    let lock = File::open(&staging).map_err(failed(&staging))?;
+    // Some file systems have no locks.
+    if let Err(fs::TryLockError::WouldBlock) = lock.try_lock() {
+        return Err(Error::Other(format!("another restore to {} is running", out.display())));
+    }
+    for other in fs::read_dir(above).into_iter().flatten().flatten() {
+        if other.file_name().as_bytes().starts_with(STAGING_PREFIX.as_bytes()) && other.path() != staging {
+            warn(&format!(
+                "{} holds another restore, which is running or was interrupted",
+                other.path().display()
+            ));
+        }
+    }
+    Ok((staging, lock))
+}
+
+struct Tree<'a> {
+    out: &'a Path,
+    staging: &'a Path,
+    keyring: &'a Keyring,
+    open: Option<OpenFile>,
+}
+
+struct OpenFile {
+    file: File,
+    size: u64,
+    cipher: Option<Cipher>,
+    /// For messages.
+    shown: PathBuf,
+}
+
+impl Tree<'_> {
+    fn at<T>(&self, entry: &Entry, act: impl FnOnce(&Path) -> io::Result<T>) -> Result<T> {
+        act(&below(&self.staging.join(TREE), &entry.path)).map_err(failed(&below(self.out, &entry.path)))
+    }
+}
+
+impl Target for Tree<'_> {
+    fn can_clone(&self) -> bool {
+        false
+    }
+
+    fn make(&mut self, entry: &Entry, _: Option<&Entry>) -> Result<()> {
+        self.at(entry, |path| remove(path).and_then(|()| make(&self.staging.join(TREE), path, &entry.node)))?;
+        self.reopen(entry)
+    }
+
+    fn reopen(&mut self, entry: &Entry) -> Result<()> {
+        if let Some(contents) = entry.contents() {
+            let file = self.at(entry, |path| File::options().write(true).open(path))?;
+            let cipher = data_cipher(entry, self.keyring)?;
+            self.open =
+                Some(OpenFile { file, size: contents.size, cipher, shown: below(self.out, &entry.path) });
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, at: u64, data: &[u8]) -> Result<()> {
+        let OpenFile { file, size, cipher, shown } = self.open.as_ref().expect("data follows its file");
+        let written = match cipher {
+            Some(cipher) => {
+                file.write_all_at(&cipher.decrypt(at, data)[..data.len().min((size - at) as usize)], at)
+            }
+            None => file.write_all_at(data, at),
         };
-        let cipher =
-            data_cipher(entry, keyring).map_err(|why| Error::Other(format!("{}: {why}", shown.display())))?;
-        let file =
-            File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failed(&shown))?;
-        file.set_len(contents.size).map_err(failed(&shown))?;
-        reader.read_ahead(contents)?;
-        reader.plain_extents((entry, contents), cipher.as_ref(), 0..u64::MAX, &mut |at, data| {
-            progress(data.len() as u64);
-            file.write_all_at(data, at).map_err(failed(&shown))
-        })?;
+        written.map_err(failed(shown))
     }
-    // A directory's times change with its entries, and its mode may close it.
-    for entry in manifest.entries.iter().rev().filter(|entry| !matches!(entry.node, Node::Link(_))) {
-        set_attributes(&below(&root, &entry.path), entry).map_err(failed(&below(&out, &entry.path)))?;
+
+    fn zero(&mut self, _: std::ops::Range<u64>) -> Result<()> {
+        unreachable!("only a clone begins with data")
     }
-    let sync = || Ok(nix::unistd::syncfs(File::open(above)?)?);
-    sync().map_err(failed(&out))?;
-    check_free()?;
-    fs::rename(&root, &out).and_then(|()| File::open(above)?.sync_all()).map_err(failed(&out))
+
+    fn set_attributes(&mut self, entry: &Entry) -> Result<()> {
+        self.at(entry, |path| set_attributes(path, entry))
+    }
+
+    fn save(&mut self, checkpoint: &[u8]) -> Result<()> {
+        let save = || {
+            nix::unistd::syncfs(File::open(self.staging)?)?;
+            shards::ring::replace_secret(&self.staging.join(CHECKPOINT), checkpoint)
+        };
+        save().map_err(failed(self.out))
+    }
 }
 
 fn make(root: &Path, path: &Path, node: &Node) -> io::Result<()> {
     let special = |kind, device: u32| Ok(mknod(path, kind, Mode::S_IRUSR, device.into())?);
     match node {
-        Node::File(_) => unreachable!("a file is made with its data"),
+        Node::File(contents) => {
+            File::options().write(true).create_new(true).mode(0o600).open(path)?.set_len(contents.size)
+        }
         Node::Directory => fs::DirBuilder::new().mode(0o700).create(path),
         Node::Symlink(target) => symlink(OsStr::from_bytes(&wire::name::to_bytes(target)), path),
         Node::Link(to) => fs::hard_link(below(root, to), path),

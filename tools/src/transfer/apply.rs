@@ -98,16 +98,22 @@ impl<'a> Applier<'a> {
             start.map(|start| site.roll_back(root, start)).transpose()?;
             policies.set_below(site, top, root)?;
         }
-        Ok(Applier {
+        Ok(Applier { base, ..Applier::of_tree(destination, staging, name) })
+    }
+
+    /// For a tree that an earlier attempt has begun, or that the first record makes.
+    pub fn of_tree(destination: Destination<'a>, staging: FileId, name: String) -> Applier<'a> {
+        let site = destination.site;
+        Applier {
             site,
             destination,
             staging,
             name,
-            base,
+            base: None,
             directory: None,
             current: Current::None,
             path: String::new(),
-        })
+        }
     }
 
     pub fn name(&self) -> &str {

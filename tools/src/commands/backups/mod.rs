@@ -3,6 +3,7 @@
 mod create;
 mod health;
 mod inspect;
+mod into_cluster;
 mod restore;
 mod upload;
 
@@ -52,7 +53,8 @@ pub enum Action {
     ///
     /// Example: pstorage backup prune s3://backups/pcs1 --key-file /root/backup.key --keep-last 7 --keep-within 30d
     Prune(Prune),
-    /// Restores a backup to a new path of a cluster, or without a cluster to a file or directory of this host.
+    /// Restores a backup to a new path of a cluster, or without a cluster to a file or directory of this host. It
+    /// continues an interrupted run. Of a damaged backup it restores all that is left, lists the rest, and exits with 1.
     ///
     /// Example: pstorage -c pcs1 backup restore s3://backups/pcs1 --key-file /root/backup.key --to /vms-restored
     Restore(restore::Arguments),

@@ -1,26 +1,22 @@
-//! `backup restore`. In a cluster the tree is made in a staging directory, so its path appears only when it is whole.
+//! `backup restore`: chooses the backup and its part, and tells what has come back and what has not.
 
-use super::{Place, keyring};
-use crate::operations::split;
+use super::{Place, describe_left_out, into_cluster, keyring};
 use crate::tables::human;
-use crate::transfer::apply::{Applier, Destination};
-use crate::transfer::policy::Policies;
 use crate::transfer::progress_bar;
-use crate::transfer::site::{Site, about, if_found, plain_path};
-use crate::transfer::stream::{self, Attributes, Record};
+use crate::transfer::site::{Site, plain_path};
 use crate::transfer::tree::join;
 use crate::{Context, Outcome, Paths};
-use backup::manifest::{Entry, Node};
-use backup::{Catalog, Manifest, Pin, Reader, Repository};
+use backup::restore::{Losses, Restore};
+use backup::{Catalog, Manifest, Pin, Repository};
 use clap::Args;
-use shards::Buf;
+use serde_json::json;
+use shards::input::{seconds, warn};
+use shards::plural;
 use std::path::PathBuf;
 use std::time::Duration;
-use wire::mds_api::{MdsRequest, Special};
-use wire::property::{self, PropertyRequest};
 
-/// How long a request waits during an outage of the cluster.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// The least time for which a request waits during an outage of the cluster.
+const CLUSTER_OUTAGE: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 pub struct Arguments {
@@ -45,39 +41,100 @@ pub struct Arguments {
     /// With --to-file: replace a file that exists.
     #[arg(long, requires = "to_file")]
     force: bool,
+    /// Wait this long during an outage of the bucket.
+    #[arg(long = "timeout", value_name = "TIME", default_value = "1h", value_parser = seconds(1..=604_800))]
+    timeout_s: u64,
+    /// Treat packs that the store refuses, or has archived, as lost.
+    #[arg(long)]
+    skip_unreadable: bool,
+    /// Restore nothing, and remove what an interrupted run of this command has left.
+    #[arg(long)]
+    discard: bool,
 }
 
 pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
-    let repository = arguments.place.open(TIMEOUT)?;
+    let timeout = Duration::from_secs(arguments.timeout_s);
+    let repository = arguments.place.open(timeout)?;
     let mut manifest = choose(&repository, arguments.name.as_deref())?;
     if let Some(only) = &arguments.only {
-        let (whole, inner) = (plain_path(only)?, format!("{}/", manifest.path.trim_end_matches('/')));
-        let part = manifest.subtree(&whole[1..]).or_else(|| manifest.subtree(whole.strip_prefix(&inner)?));
-        manifest =
-            part.ok_or_else(|| format!("backup {} has no file or directory '{only}'", manifest.name))?;
+        manifest = part_of(&manifest, only)?;
     }
-    let (_pin, bar) = (Pin::for_reading(&repository, &manifest), progress_bar(manifest.data_bytes()));
-    let progress = |bytes| bar.inc(bytes);
     let place = match &arguments.to_file {
-        Some(out) => {
-            let keyring = keyring(context, &manifest.cluster);
-            backup::to_file::restore(&repository, &manifest, &keyring, (out, arguments.force), &progress)?;
-            out.display().to_string()
-        }
-        None => {
-            let path = plain_path(arguments.to.as_deref().unwrap_or(&manifest.path))?;
-            let site = Site::connect(context, "backup restore", TIMEOUT)?;
-            into_cluster(&site, &repository, &manifest, &path, &progress)?;
-            apply_settings(&site, &manifest, &path, arguments.placement);
-            path
-        }
+        Some(out) => std::path::absolute(out).map_err(shards::text::at(out))?.display().to_string(),
+        None => plain_path(arguments.to.as_deref().unwrap_or(&manifest.path))?,
     };
-    let facts =
-        serde_json::json!({ "name": manifest.name, "path": place, "data_bytes": manifest.data_bytes() });
-    context.tell(
-        facts,
-        &format!("{place} holds backup {}: {} restored.", manifest.name, human(manifest.data_bytes())),
-    )
+    let _pin = Pin::for_reading(&repository, &manifest, &place);
+    let connect = || Site::connect(context, "backup restore", timeout.max(CLUSTER_OUTAGE));
+    if arguments.discard {
+        match &arguments.to_file {
+            Some(out) => backup::to_file::discard(out)?,
+            None => into_cluster::discard(&connect()?, &place)?,
+        }
+        return context.tell(
+            json!({ "path": place, "discarded": true }),
+            &format!("No unfinished restore to {place} is left."),
+        );
+    }
+    let bar = progress_bar(manifest.data_bytes());
+    let restore = Restore {
+        repository: &repository,
+        manifest: &manifest,
+        skips_unreadable: arguments.skip_unreadable,
+        progress: &|bytes| bar.inc(bytes),
+    };
+    let (place, losses) = match &arguments.to_file {
+        Some(out) => {
+            backup::to_file::restore(&restore, &keyring(context, &manifest.cluster), out, arguments.force)
+                .map(|(out, losses)| (out.display().to_string(), losses))?
+        }
+        None => into_cluster::restore(&connect()?, &restore, &place, arguments.placement)
+            .map(|losses| (place, losses))?,
+    };
+    bar.finish_and_clear();
+    tell(context, &manifest, &place, &losses)
+}
+
+/// `only` begins at the root of the backup, or at that of its cluster.
+fn part_of(manifest: &Manifest, only: &str) -> Outcome<Manifest> {
+    let whole = plain_path(only)?;
+    let inner = format!("{}/", manifest.path.trim_end_matches('/'));
+    let readings = || [&whole[1..]].into_iter().chain(whole.strip_prefix(&inner));
+    readings().find_map(|top| manifest.subtree(top)).ok_or_else(|| {
+        match manifest.left_out.iter().find(|file| readings().any(|top| top == file.path)) {
+            Some(file) => format!("backup {}: {}", manifest.name, describe_left_out(&manifest.path, file)),
+            None => format!("backup {} has no file or directory '{only}'", manifest.name),
+        }
+    })
+}
+
+fn tell(context: &Context, manifest: &Manifest, place: &str, losses: &Losses) -> Outcome {
+    let Manifest { name, left_out, .. } = manifest;
+    let mut lost = Vec::new();
+    for (entry, loss) in losses {
+        let path = join(place, &manifest.entries[*entry].path);
+        let ranges: Vec<[u64; 2]> = loss.ranges.iter().map(|range| [range.start, range.end]).collect();
+        ranges.iter().for_each(|[start, end]| {
+            context.say(&format!("{path}: bytes {start} to {end} are lost (zeros)"))
+        });
+        lost.push(json!({ "path": path, "ranges": ranges, "faults": loss.faults }));
+    }
+    left_out.iter().for_each(|file| warn(&describe_left_out(place, file)));
+    let lost_bytes: u64 = losses.values().map(|loss| loss.bytes()).sum();
+    let facts = json!({ "name": name, "path": place, "data_bytes": manifest.data_bytes(), "lost": lost, "left_out": left_out });
+    let restored = human(manifest.data_bytes().saturating_sub(lost_bytes));
+    context.tell(facts, &format!("{place} holds backup {name}: {restored} restored."))?;
+    match losses.values().find_map(|loss| loss.faults.first()) {
+        Some(fault) => Err(format!(
+            "{} of {} could not be restored: {fault}",
+            human(lost_bytes),
+            plural(losses.len(), "file")
+        )),
+        None if left_out.is_empty() => Ok(()),
+        None => Err(format!(
+            "the backup has left out {}; all others are restored",
+            plural(left_out.len(), "file")
+        )),
+    }
 }
 
 fn choose(repository: &Repository, name: Option<&str>) -> Outcome<Manifest> {
@@ -105,97 +162,7 @@ fn choose(repository: &Repository, name: Option<&str>) -> Outcome<Manifest> {
     }
     let is_ahead = newest.created_ms > shards::host::unix_ms() + 3_600_000;
     if newest.number.is_none() && is_ahead {
-        shards::input::warn(&format!(
-            "{} is dated in the future and has no number: it may not be the newest",
-            newest.name
-        ));
+        warn(&format!("{} is dated in the future and has no number: it may not be the newest", newest.name));
     }
     Ok(repository.manifest(&newest.name)?)
-}
-
-fn into_cluster(
-    site: &Site,
-    repository: &Repository,
-    manifest: &Manifest,
-    path: &str,
-    progress: &dyn Fn(u64),
-) -> Outcome {
-    let exists = || format!("{path} exists: restore to a new path with --to");
-    let (above, name) = split(path).map_err(|_| exists())?;
-    let directory = site.resolve(above).map_err(about(above))?;
-    if if_found(site.lookup(directory.file, name)).map_err(about(path))?.is_some() {
-        return Err(exists());
-    }
-    let root = &manifest.entries[0];
-    site.check_takes(directory.file, root.key().is_some()).map_err(|why| format!("{path}: {why}"))?;
-    let staging_name = format!(".restore-{}", shards::host::random_hex::<8>());
-    let staging = site.stage(directory.file, &staging_name, directory.file, false).map_err(about(path))?;
-    let policies = Policies::of(vec![(String::new(), directory.clone())]);
-    let (destination, is_directory) =
-        (Destination { site, policies: &policies, top: "" }, root.node == Node::Directory);
-    let mut applier = Applier::new(destination, staging, is_directory, None, None).map_err(about(path))?;
-    let mut apply = |record| {
-        let applied = applier.apply(record);
-        applied.map_err(|error| backup::Error::Other(about(&join(path, applier.path()))(error)))
-    };
-    let reader = Reader::new(repository);
-    for entry in &manifest.entries[usize::from(is_directory)..] {
-        apply(Record::Make { path: entry.path.clone(), node: node_of(entry) })?;
-        if let Some(contents) = entry.contents() {
-            reader.read_ahead(contents)?;
-            reader.extents((entry, contents), 0..u64::MAX, &mut |offset, data| {
-                progress(data.len() as u64);
-                apply(Record::Data { offset, data: Buf::from_slice(data) })
-            })?;
-        }
-    }
-    // The times of directories change with their entries.
-    for entry in manifest.entries.iter().rev().filter(|entry| !matches!(entry.node, Node::Link(_))) {
-        let Entry { mode, uid, gid, atime_ns, mtime_ns, .. } = *entry;
-        let xattrs = entry.xattrs.iter().map(|xattr| (xattr.0.clone(), xattr.1.clone())).collect();
-        apply(Record::Attributes {
-            path: entry.path.clone(),
-            attributes: Attributes { mode, uid, gid, atime_ns, mtime_ns, xattrs },
-        })?;
-    }
-    applier.finish().and_then(|_| applier.rename_to(directory.file, name)).map_err(about(path))
-}
-
-fn node_of(entry: &Entry) -> stream::Node {
-    match (&entry.node, entry.key()) {
-        (Node::File(contents), Some(key)) => stream::Node::Encrypted { size: contents.size, key },
-        (Node::File(contents), None) => stream::Node::File { size: contents.size, from: None },
-        (Node::Directory, _) => stream::Node::Directory,
-        (Node::Symlink(target), _) => stream::Node::Symlink { target: target.clone() },
-        (Node::Link(to), _) => stream::Node::Link { to: to.clone() },
-        (Node::Fifo, _) => stream::Node::Special(Special::Fifo),
-        (Node::Socket, _) => stream::Node::Special(Special::Socket),
-        (&Node::CharacterDevice(device), _) => stream::Node::Special(Special::CharacterDevice { device }),
-        (&Node::BlockDevice(device), _) => stream::Node::Special(Special::BlockDevice { device }),
-    }
-}
-
-/// This cluster may have too few servers for a setting, or not allow it to this node. The data is there all the same.
-fn apply_settings(site: &Site, manifest: &Manifest, top: &str, with_placement: bool) {
-    for entry in &manifest.entries {
-        let path = join(top, &entry.path);
-        for (name, value) in &entry.settings {
-            let set = match property::known(name) {
-                Some(_) => site.resolve(&path).and_then(|attr| {
-                    let set = PropertyRequest::Set {
-                        file: attr.file,
-                        name: name.clone(),
-                        value: Some(value.clone()),
-                        recursive: false,
-                    };
-                    site.cluster.mds(MdsRequest::Properties(Box::new(set))).map(drop)
-                }),
-                None if with_placement => site.cluster.set_policy(&path, name, value, true),
-                None => Ok(()),
-            };
-            set.unwrap_or_else(|why| {
-                shards::input::warn(&format!("{path} has not got {name}={value}: {why}"))
-            });
-        }
-    }
 }

@@ -1,0 +1,254 @@
+//! Restores into a cluster. The tree grows in a staging directory that outlasts an interruption, and gets its path at the end.
+//!
+//! The write lease of the file `checkpoint` there keeps a second restore out. An extended attribute of it has the checkpoint.
+
+use super::health::{properties, set_property};
+use crate::Outcome;
+use crate::operations::split;
+use crate::transfer::apply::{Applier, Destination};
+use crate::transfer::policy::Policies;
+use crate::transfer::site::{Site, about, if_found};
+use crate::transfer::stream::{self, Attributes, Record};
+use crate::transfer::tree::join;
+use backup::Manifest;
+use backup::manifest::{Entry, Node};
+use backup::restore::{Checkpoint, Losses, Restore, STAGING_PREFIX, Target, staging_name};
+use shards::Buf;
+use shards::input::warn;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+use wire::encryption::KEY_XATTR;
+use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, Special};
+use wire::property::{self, RESTORE_LOST};
+use wire::{Feature, FileId, Status};
+
+const TREE: &str = "tree";
+const CHECKPOINT: &str = "checkpoint";
+const CHECKPOINT_XATTR: &str = "user.checkpoint";
+/// How long to wait for the leases of a restore that was killed.
+const LEASE_WAIT: Duration = Duration::from_secs(600);
+
+struct Staging<'a> {
+    site: &'a Site,
+    parent: FileId,
+    name: String,
+    directory: FileId,
+    lock: client::File,
+}
+
+impl<'a> Staging<'a> {
+    fn open(site: &'a Site, parent: FileId, target: &str) -> client::Result<Staging<'a>> {
+        let name = staging_name(target.as_bytes());
+        for other in site
+            .entries(parent)?
+            .iter()
+            .filter(|other| other.name.starts_with(STAGING_PREFIX) && other.name != name)
+        {
+            warn(&format!(
+                "{} beside {target} holds another restore, which is running or was interrupted",
+                other.name
+            ));
+        }
+        let directory = site.stage(parent, &name, parent, true)?;
+        let file = match if_found(site.lookup(directory, CHECKPOINT))? {
+            Some(found) => found.file,
+            None => site.create(directory, CHECKPOINT, FileKind::File, "")?.file,
+        };
+        let began = Instant::now();
+        loop {
+            match site.cluster.open_id(file, LeaseMode::Write) {
+                Err(error) if error.status() == Some(Status::HolderAway) && began.elapsed() < LEASE_WAIT => {
+                    warn("waiting until the leases of the interrupted restore have ended");
+                    std::thread::sleep(Duration::from_millis(500));
+                }
+                Err(error) if error.status() == Some(Status::FileBusy) => {
+                    let detail = format!("another restore to it is running ({error})");
+                    return Err(client::ClientError::Refused { status: Status::FileBusy, detail });
+                }
+                lock => return Ok(Staging { site, parent, name, directory, lock: lock? }),
+            }
+        }
+    }
+
+    /// One of another backup is erased, before its tree is.
+    fn checkpoint(&self, manifest: &Manifest) -> client::Result<Option<Checkpoint>> {
+        let has_tree = if_found(self.site.lookup(self.directory, TREE))?.is_some();
+        let get = MdsRequest::GetXattr { file: self.lock.handle().file, name: CHECKPOINT_XATTR.into() };
+        let found = match self.site.cluster.mds(get) {
+            Ok(MdsReply::Xattr { value }) if has_tree => Checkpoint::decode(&value, manifest),
+            Err(error) if error.status() != Some(Status::NoAttribute) => return Err(error),
+            _ => None,
+        };
+        if found.is_none() {
+            self.save(&[])?;
+        }
+        Ok(found)
+    }
+
+    fn save(&self, checkpoint: &[u8]) -> client::Result<()> {
+        self.site.set_xattr(self.lock.handle().file, CHECKPOINT_XATTR.into(), checkpoint.into())
+    }
+
+    fn remove(&self) -> client::Result<()> {
+        self.site.discard(self.parent, &self.name)
+    }
+}
+
+/// Removes what an interrupted restore to the path has left.
+pub fn discard(site: &Site, path: &str) -> Outcome {
+    let (above, name) = split(path).map_err(|_| "name the path of the restore with --to")?;
+    site.resolve(above)
+        .and_then(|parent| Staging::open(site, parent.file, name)?.remove())
+        .map_err(about(path))
+}
+
+pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool) -> Outcome<Losses> {
+    let exists = || format!("{path} exists: restore to a new path with --to");
+    let at = about(path);
+    let (above, name) = split(path).map_err(|_| exists())?;
+    let directory = if_found(site.resolve(above)).map_err(about(above))?;
+    let directory =
+        directory.ok_or_else(|| format!("{above} does not exist: create or restore it, or use --to"))?;
+    if if_found(site.lookup(directory.file, name)).map_err(at)?.is_some() {
+        return Err(exists());
+    }
+    let manifest = restore.manifest;
+    let root = &manifest.entries[0];
+    let key_there = site
+        .key_of(directory.file)
+        .map_err(at)?
+        .filter(|key| root.key().is_some_and(|own| own.name == key.name));
+    let is_directory = root.node == Node::Directory;
+    site.check_takes(directory.file, key_there.is_some() || is_directory && root.key().is_some())
+        .map_err(|why| format!("{path}: {why}"))?;
+
+    let staging = Staging::open(site, directory.file, name).map_err(at)?;
+    let checkpoint = staging.checkpoint(manifest).map_err(at)?;
+    let policies = Policies::of(vec![(String::new(), directory.clone())]);
+    let applier =
+        Applier::of_tree(Destination { site, policies: &policies, top: "" }, staging.directory, TREE.into());
+    let mut tree = Tree { applier, staging: &staging, path, has_checkpoint: checkpoint.is_some() };
+    let published = restore.run(&mut tree, checkpoint).map_err(String::from).and_then(|losses| {
+        let top = tree.applier.finish().map_err(at)?;
+        // The key may have been rotated since the backup, and new files must not get a retired secret.
+        if let Some(key) = key_there.filter(|_| is_directory) {
+            site.set_xattr(top, KEY_XATTR.into(), key.encode()).map_err(at)?;
+        }
+        for (entry, loss) in losses.iter().filter(|_| site.level().has(Feature::BackupFaults)) {
+            let file = site.walk(top, &manifest.entries[*entry].path).map_err(at)?;
+            set_property(site, file, RESTORE_LOST, Some(loss.bytes())).map_err(at)?;
+        }
+        tree.applier.rename_to(directory.file, name).map(|()| losses).map_err(at)
+    });
+    let shown = format!("{}/{}", above.trim_end_matches('/'), staging.name);
+    match published {
+        Err(why) if tree.has_checkpoint => Err(backup::Error::Interrupted { why, staging: shown }.into()),
+        ended => {
+            staging.remove().unwrap_or_else(|why| warn(&format!("{shown} stays: {why}")));
+            ended.inspect(|_| apply_settings(site, manifest, path, with_placement))
+        }
+    }
+}
+
+struct Tree<'a> {
+    applier: Applier<'a>,
+    staging: &'a Staging<'a>,
+    path: &'a str,
+    has_checkpoint: bool,
+}
+
+impl Tree<'_> {
+    fn failed(&self, error: client::ClientError) -> backup::Error {
+        backup::Error::Other(about(&join(self.path, self.applier.path()))(error))
+    }
+
+    fn apply(&mut self, record: Record) -> backup::Result<()> {
+        self.applier.apply(record).map_err(|error| self.failed(error))
+    }
+}
+
+impl Target for Tree<'_> {
+    fn can_clone(&self) -> bool {
+        true
+    }
+
+    fn make(&mut self, entry: &Entry, original: Option<&Entry>) -> backup::Result<()> {
+        let node = match entry.contents().zip(original) {
+            Some((contents, original)) => {
+                stream::Node::Clone { size: contents.size, of: original.path.clone() }
+            }
+            None => node_of(entry),
+        };
+        self.apply(Record::Make { path: entry.path.clone(), node })
+    }
+
+    fn reopen(&mut self, entry: &Entry) -> backup::Result<()> {
+        self.applier
+            .close_file()
+            .and_then(|()| self.applier.resume_file(&entry.path))
+            .map_err(|error| self.failed(error))
+    }
+
+    fn write(&mut self, offset: u64, data: &[u8]) -> backup::Result<()> {
+        self.apply(Record::Data { offset, data: Buf::from_slice(data) })
+    }
+
+    fn zero(&mut self, range: Range<u64>) -> backup::Result<()> {
+        self.apply(Record::Hole { range })
+    }
+
+    fn set_attributes(&mut self, entry: &Entry) -> backup::Result<()> {
+        let Entry { mode, uid, gid, atime_ns, mtime_ns, .. } = *entry;
+        let xattrs = entry.xattrs.iter().map(|xattr| (xattr.0.clone(), xattr.1.clone())).collect();
+        let attributes = Attributes { mode, uid, gid, atime_ns, mtime_ns, xattrs };
+        self.apply(Record::Attributes { path: entry.path.clone(), attributes })
+    }
+
+    fn save(&mut self, checkpoint: &[u8]) -> backup::Result<()> {
+        self.applier
+            .drain()
+            .and_then(|()| self.staging.save(checkpoint))
+            .map_err(|error| self.failed(error))?;
+        self.has_checkpoint = true;
+        Ok(())
+    }
+}
+
+fn node_of(entry: &Entry) -> stream::Node {
+    match (&entry.node, entry.key()) {
+        (Node::File(contents), Some(key)) => stream::Node::Encrypted { size: contents.size, key },
+        (Node::File(contents), None) => stream::Node::File { size: contents.size, from: None },
+        (Node::Directory, _) => stream::Node::Directory,
+        (Node::Symlink(target), _) => stream::Node::Symlink { target: target.clone() },
+        (Node::Link(to), _) => stream::Node::Link { to: to.clone() },
+        (Node::Fifo, _) => stream::Node::Special(Special::Fifo),
+        (Node::Socket, _) => stream::Node::Special(Special::Socket),
+        (&Node::CharacterDevice(device), _) => stream::Node::Special(Special::CharacterDevice { device }),
+        (&Node::BlockDevice(device), _) => stream::Node::Special(Special::BlockDevice { device }),
+    }
+}
+
+/// This cluster may have too few servers for a setting, or not allow it to this node. The data is there all the same.
+fn apply_settings(site: &Site, manifest: &Manifest, top: &str, with_placement: bool) {
+    let there = site.resolve(top).and_then(|attr| properties(site, attr.file)).unwrap_or_default();
+    // What the new place hands down goes before what the old one did.
+    let is_wanted = |(name, _): &&(String, String)| {
+        there.iter().all(|property| property.name != *name)
+            && property::known(name)
+                .is_some_and(|known| !known.directories_only || manifest.entries[0].node == Node::Directory)
+    };
+    let inherited = manifest.inherited.iter().filter(is_wanted).map(|setting| ("", setting));
+    let own = manifest
+        .entries
+        .iter()
+        .flat_map(|entry| entry.settings.iter().map(|setting| (&*entry.path, setting)));
+    for (path, (name, value)) in inherited.chain(own) {
+        let path = join(top, path);
+        let set = match property::known(name) {
+            Some(_) => site.resolve(&path).and_then(|attr| set_property(site, attr.file, name, Some(value))),
+            None if with_placement => site.cluster.set_policy(&path, name, value, true),
+            None => Ok(()),
+        };
+        set.unwrap_or_else(|why| warn(&format!("{path} has not got {name}={value}: {why}")));
+    }
+}
