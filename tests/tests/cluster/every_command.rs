@@ -43,6 +43,7 @@ const WHILE_RUNNING: &str = "
     pstorage backup verify NAME.repository --key-file etc/clusters/pcs1/keys/tenant.key
     pstorage backup restore NAME.repository --to /NAME.restored --key-file etc/clusters/pcs1/keys/tenant.key
     pstorage backup mount NAME.repository ssd --key-file etc/clusters/pcs1/keys/tenant.key &
+    pstorage backup change-key NAME.repository --key-file etc/clusters/pcs1/keys/tenant.key --new-key-file etc/clusters/pcs1/keys/tenant.key
     pstorage backup prune NAME.repository --keep-last 1 --key-file etc/clusters/pcs1/keys/tenant.key
     pstorage key destroy tenant --yes
     pstorage snapshot list /NAME

@@ -116,5 +116,6 @@ pub fn parse_anything(bytes: &[u8]) {
     let _ = (header::Header::decode(bytes), map::Map::decode(bytes), pack::decode_table(bytes));
     let _ = (Key::parse(bytes), str::from_utf8(bytes).map(manifest::parse_name));
     let _ = restore::Checkpoint::decode(bytes, &Manifest::default());
+    store::s3::parse_anything(bytes);
     let _ = (Manifest::decode(bytes), pins::Record::decode(bytes), seal::unpack(bytes, 1 << 20));
 }

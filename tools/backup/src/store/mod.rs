@@ -3,7 +3,7 @@
 //! Invariant: an object appears whole and durable, or not at all, and a listing shows all that have appeared.
 
 mod directory;
-mod s3;
+pub(crate) mod s3;
 
 use crate::{Error, Result};
 use std::ops::Range;

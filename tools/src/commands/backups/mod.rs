@@ -58,6 +58,16 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 backup restore s3://backups/pcs1 --key-file /root/backup.key --to /vms-restored
     Restore(restore::Arguments),
+    /// Gives a repository a new key file. No data is rewritten, so after a theft of the old key use a new repository instead.
+    ///
+    /// Example: pstorage backup change-key s3://backups/pcs1 --key-file /root/backup.key --new-key-file /root/new.key
+    ChangeKey {
+        #[command(flatten)]
+        place: Place,
+        /// The new key. Store a copy outside the cluster first.
+        #[arg(long, value_name = "FILE")]
+        new_key_file: PathBuf,
+    },
     /// Shows all backups read-only in a directory, and fetches what is read. It needs no cluster, and runs until the
     /// directory is unmounted.
     ///
@@ -146,6 +156,16 @@ pub fn backup(context: &Context, action: Action) -> Outcome {
         }
         Action::Prune(arguments) => prune(context, arguments),
         Action::Restore(arguments) => restore::restore(context, &arguments),
+        Action::ChangeKey { place, new_key_file } => {
+            let new = Key::read(&new_key_file)?;
+            place.open(SHORT_OUTAGE)?.change_key(&new)?;
+            let sentence = format!(
+                "{} now opens with {}. Give that key to each job, and renew your copy outside the cluster.",
+                place.repository,
+                new_key_file.display()
+            );
+            context.tell(json!({ "repository": place.repository, "key_file": new_key_file }), &sentence)
+        }
         Action::Mount { place, dir, allow_other } => {
             let (keys, sentence) = (context.clone(), format!("The backups are in {}.", dir.display()));
             let on_mounted =
