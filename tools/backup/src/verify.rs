@@ -1,12 +1,12 @@
 //! Reads and authenticates packs, and sets aside those that are damaged.
 
-use crate::Result;
 use crate::catalog::Summary;
 use crate::inventory::{Inventory, note_of};
 use crate::pack::{MAX_PACK_BYTES, PackId, open_blob, open_table};
 use crate::parallel::in_order;
 use crate::repository::Repository;
 use crate::store::Part;
+use crate::{Error, Result};
 use shards::input::warn;
 use std::collections::BTreeMap;
 
@@ -47,9 +47,11 @@ pub fn verify(
     });
     let mut read_bytes = 0;
     for (pack, bytes, checked) in in_order(jobs) {
+        if matches!(checked, Ok(()) | Err(Error::Damaged { .. })) {
+            read_bytes += bytes;
+        }
         match checked {
             Ok(()) => {
-                read_bytes += bytes;
                 inventory.packs.entry(pack).and_modify(|listed| listed.is_archived = false);
                 // Somebody has put a good copy back.
                 if inventory.aside.remove(&pack)

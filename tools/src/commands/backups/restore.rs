@@ -53,6 +53,7 @@ pub struct Arguments {
 }
 
 pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
+    explain_at_termination();
     let timeout = Duration::from_secs(arguments.timeout_s);
     let repository = arguments.place.open(timeout)?;
     let mut manifest = choose(&repository, arguments.name.as_deref())?;
@@ -92,6 +93,18 @@ pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
     };
     bar.finish_and_clear();
     tell(context, &manifest, &place, &losses)
+}
+
+/// The staging directory is hidden, so whoever stops a restore must learn of it. Call this before any thread starts.
+fn explain_at_termination() {
+    shards::host::block_termination_signals();
+    std::thread::spawn(|| {
+        shards::host::wait_for_termination();
+        warn(
+            "what is restored stays in .restore-… beside the target: the same command goes on, and with --discard removes it",
+        );
+        std::process::exit(130); // As a shell reports Ctrl-C.
+    });
 }
 
 /// `only` begins at the root of the backup, or at that of its cluster.
