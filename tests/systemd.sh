@@ -175,6 +175,28 @@ metrics() {
     say "metrics: of a line in the unit"
 }
 
+backups() { # as described in object-backups.md
+    local job=pstorage-backup-job@nightly key='--key-file /root/backup.key'
+    must 1 'mkdir -p /mnt/pcs1/machines /etc/pstorage/backups && head -c 32 /dev/urandom > backup.key
+        dd if=/dev/urandom of=/mnt/pcs1/machines/disk bs=1M count=4 conv=fsync'
+    must 1 "printf '%s\n' 'CREATE=-c pcs1 /machines' REPOSITORY=/srv/nas/pcs1 PSTORAGE_BACKUP_KEY_FILE=/root/backup.key \
+        'PRUNE=--keep-last 2' > /etc/pstorage/backups/nightly.conf"
+    # The first night begins in a second.
+    must 1 "mkdir /run/systemd/system/$job.timer.d && printf '[Timer]\nOnActiveSec=1\nAccuracySec=1\nRandomizedDelaySec=0\n' > /run/systemd/system/$job.timer.d/soon.conf &&
+        systemctl daemon-reload && systemctl enable --now $job.timer"
+    soon 60 1 "journalctl -u $job | grep Finished && pstorage backup list /srv/nas/pcs1 $key | grep machines-"
+    # There are two packs, and each night verifies one.
+    must 1 'for pack in /srv/nas/pcs1/packs/*; do echo rot | dd of=$pack bs=1 seek=1000 conv=notrunc; done'
+    must 1 "systemctl start $job && { [ -d /srv/nas/pcs1/damaged ] || systemctl start $job; }"
+    soon 20 1 'pstorage -c pcs1 health | grep DATA_BACKUP_DAMAGED'
+    must 1 "pstorage backup restore /srv/nas/pcs1 $key --to-file /srv/restored && cmp /srv/restored/disk /mnt/pcs1/machines/disk"
+    must 1 "systemctl start $job && systemctl reset-failed $job && systemctl start $job"
+    soon 20 1 '! pstorage -c pcs1 health | grep DATA_BACKUP'
+    never 1 "mv /srv/nas /srv/unmounted; systemctl start $job || [ -e /srv/nas ]"
+    must 1 "systemctl reset-failed $job && systemctl disable --now $job.timer"
+    say "backups: the timer backs up, finds and replaces damage, prunes, and makes no second repository"
+}
+
 absent_disk() {
     must 2 "systemctl stop '$cs2' && systemctl stop srv-disk2.mount && mv /srv/disk2.img /srv/disk2.away"
     never 2 "systemctl start '$cs2'"
@@ -309,6 +331,7 @@ life() {
     mounts
     iscsi
     metrics
+    backups
     watchdog
     absent_disk
     reboots

@@ -1,5 +1,8 @@
 //! `backup`, into a directory and into a real S3 server.
 
+mod bad_days;
+mod buckets;
+
 use crate::common::*;
 use crate::keys::{encrypt, key_file};
 use crate::transfer::{becomes, described, shell, small, write_at};
@@ -149,10 +152,10 @@ fn bad_keys_and_objects_are_named_and_an_old_backup_is_overdue() {
             ended.text
         );
     }
-    assert!(!c.dir.0.join("out").exists() && !c.mnt("out").exists());
-    fs::remove_file(&pack).unwrap();
-    let name =
-        json_of(&backup(&c, "create /disk --to repository --json"))["name"].as_str().unwrap().to_string();
+    let name = json_of(&backup(&c, "create /disk --to repository --json 2>warnings"))["name"]
+        .as_str()
+        .unwrap()
+        .to_string();
     backup(&c, &format!("verify repository {name}")).ok();
 
     fs::copy(&manifest, c.dir.path("repository/manifests/foreign")).unwrap();
@@ -212,17 +215,25 @@ impl Relay {
     }
 }
 
+/// Returns its port too. It speaks HTTPS if the cluster's directory has `certs`.
+fn start_minio(c: &Cluster, programs: &std::path::Path) -> (Running, u16) {
+    let port = free_ports();
+    let mut minio = Command::new(programs.join("minio"));
+    minio.args(["server", &c.dir.path("minio"), "--quiet", "--address", &format!("127.0.0.1:{port}")]);
+    minio.args(["--certs-dir", &c.dir.path("certs")]);
+    minio.env_clear().env("HOME", &c.dir.0).envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+    minio.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", "a-test-password")]);
+    let server = Running(minio.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    wait_until("MinIO listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    (server, port)
+}
+
 impl<'a> Bucket<'a> {
     fn start(c: &'a Cluster) -> Option<Bucket<'a>> {
         let programs = pstorage_tests::conda::install("minio-server").inspect_err(|why| skipped(why)).ok()?;
         fs::create_dir_all(c.dir.path("minio/bucket")).unwrap();
         fs::write(c.dir.path("key"), noise(32)).unwrap();
-        let (inner, mut minio) = (free_ports(), Command::new(programs.join("minio")));
-        minio.args(["server", &c.dir.path("minio"), "--quiet", "--address", &format!("127.0.0.1:{inner}")]);
-        minio.env_clear().env("HOME", &c.dir.0).envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
-        minio.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", "a-test-password")]);
-        let server = Running(minio.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-        wait_until("MinIO listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", inner)).is_ok());
+        let (server, inner) = start_minio(c, &programs);
         let (listener, relay) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::<Relay>::default());
         let bucket =
             Bucket { c, _server: server, port: listener.local_addr().unwrap().port(), relay: relay.clone() };

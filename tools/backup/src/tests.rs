@@ -1,5 +1,7 @@
 //! Backups of a model file in a store in memory, which can fail from any request on.
 
+mod bad_days;
+
 use crate::manifest::{Contents, Entry, Node};
 use crate::store::{Listed, Part, Store};
 use crate::*;
@@ -220,8 +222,8 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_upset_a_parser(bytes in prop::collection::vec(any::<u8>(), 0..200), head in 0..3usize) {
-        parse_anything(&[[&b""[..], b"PSBACKUP", b"\x01\x28\xb5\x2f\xfd"][head], &bytes].concat());
+    fn no_bytes_upset_a_parser(bytes in prop::collection::vec(any::<u8>(), 0..200), head in 0..5usize) {
+        parse_anything(&[[&b""[..], b"PSBACKUP", b"<ListBucketResult><Contents>", b"-----BEGIN ", b"\x01\x28\xb5\x2f\xfd"][head], &bytes].concat());
     }
 }
 
