@@ -78,7 +78,7 @@ impl Mock {
         } else if head.starts_with("DELETE") {
             objects.remove(key);
         } else if head.contains("list-type") {
-            reply.extend(b"<ListBucketResult xmlns='http://doc.s3.amazonaws.com/2006-03-01'>");
+            reply.extend(b"<ListBucketResult xmlns='http://s3.amazonaws.com/doc/2006-03-01/'>");
             for (name, bytes) in objects.iter().filter(|(name, _)| name.starts_with(key)) {
                 let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
                 write!(
