@@ -186,7 +186,7 @@ backups() { # as described in object-backups.md
         systemctl daemon-reload && systemctl enable --now $job.timer"
     soon 60 1 "journalctl -u $job | grep Finished && pstorage backup list /srv/nas/pcs1 $key | grep machines-"
     # There are two packs, and each night verifies one.
-    must 1 'for pack in /srv/nas/pcs1/packs/*; do echo rot | dd of=$pack bs=1 seek=1000 conv=notrunc; done'
+    must 1 "for pack in /srv/nas/pcs1/packs/*; do echo rot | dd of=\$pack bs=1 seek=1000 conv=notrunc; done"
     must 1 "systemctl start $job && { [ -d /srv/nas/pcs1/damaged ] || systemctl start $job; }"
     soon 20 1 'pstorage -c pcs1 health | grep DATA_BACKUP_DAMAGED'
     must 1 "pstorage backup restore /srv/nas/pcs1 $key --to-file /srv/restored && cmp /srv/restored/disk /mnt/pcs1/machines/disk"
