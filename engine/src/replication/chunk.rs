@@ -264,10 +264,10 @@ impl Chunks {
             Chunk::Secondary(secondary) => secondary.set.confirm(told),
         };
         learn_addresses(record, cx, &told.grant, true);
-        if let Chunk::Primary(primary) = record
-            && begins_anew
-        {
-            primary.activate(cx);
+        match record {
+            Chunk::Primary(primary) if begins_anew => primary.activate(cx),
+            Chunk::Primary(primary) => primary.mark_if_prepared(cx),
+            Chunk::Secondary(_) => {}
         }
     }
 

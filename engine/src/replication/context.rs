@@ -50,8 +50,8 @@ pub(super) struct Agenda {
     pub busy: RowSet,
     /// At the next tick: their secondaries were not sent the new watermark.
     pub watermarks: Vec<ChunkHandle>,
-    /// After each event: their activation may wait for the store to fall quiet.
-    pub preparing: SortedSet<ChunkId>,
+    /// After each event: their activation has all its answers, and may wait for the store to fall quiet.
+    pub prepared: SortedSet<ChunkId>,
     /// After each event: their backfill waits for the pace.
     pub paced: SortedSet<ChunkId>,
 }

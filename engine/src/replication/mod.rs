@@ -718,8 +718,8 @@ impl Replication {
     /// repairs wait for other events. Most requests meet none of them.
     #[inline]
     fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
-        let Agenda { paced, preparing, .. } = &self.agenda;
-        let waiting = self.follower.len() + paced.len() + preparing.len();
+        let Agenda { paced, prepared, .. } = &self.agenda;
+        let waiting = self.follower.len() + paced.len() + prepared.len();
         if waiting > 0 || !self.forks.is_empty() || self.verify.is_repairing() {
             self.resume_waiting(store, io);
         }
@@ -751,10 +751,9 @@ impl Replication {
 }
 
 fn resume_activations(cx: &mut Context, chunks: &mut Chunks) {
-    for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
-        match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
-            Some(primary) => primary.try_to_reconcile(cx),
-            None => _ = cx.agenda.preparing.remove(&chunk),
+    for chunk in std::mem::take(&mut cx.agenda.prepared) {
+        if let Some(primary) = chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
+            primary.try_to_reconcile(cx);
         }
     }
 }

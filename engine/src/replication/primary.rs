@@ -237,6 +237,13 @@ impl Primary {
         cx.agenda.busy.insert(self.set.handle.row);
     }
 
+    /// Has the activation looked at after this event, unless it still waits for an answer.
+    pub fn mark_if_prepared(&self, cx: &mut Context) {
+        if matches!(&self.phase, Phase::Preparing(preparation) if !preparation.waits()) {
+            cx.agenda.prepared.insert(self.set.chunk);
+        }
+    }
+
     /// Otherwise frees the memory that only work needs: a server leads many chunks, most of them quiet.
     pub fn stays_busy(&mut self) -> bool {
         let is_busy = self.is_busy();
@@ -249,6 +256,7 @@ impl Primary {
 
     /// Answers requests that have waited too long, and activates the chunk again if it has work and nobody is down.
     pub fn on_tick(&mut self, cx: &mut Context, now: Timestamp) {
+        self.mark_if_prepared(cx); // What is known of its learners may have changed.
         let overdue =
             self.queue.iter().take_while(|request| now.since(request.since) > QUEUE_TIMEOUT).count();
         if overdue > 0 && self.set.lacks_minimum() {
@@ -294,7 +302,6 @@ impl Primary {
             return self.pump(cx);
         }
         self.enter(Phase::Preparing(Box::new(Preparation::start(cx, &self.set, &self.flights))));
-        cx.agenda.preparing.insert(chunk);
     }
 
     /// Like [`Primary::activate`], and never takes the chunk for new: it creates an empty replica first.
@@ -335,7 +342,7 @@ impl Primary {
             _ => preparation.fetched(cx, &self.set, &self.flights, from, frame),
         };
         match taken {
-            Ok(()) => {}
+            Ok(()) => self.mark_if_prepared(cx),
             Err(Status::OldEpoch) => cx.out.ask_set(self.set.chunk),
             Err(status) => self.lost_member(cx, from, status.text()),
         }
@@ -345,10 +352,10 @@ impl Primary {
     pub fn try_to_reconcile(&mut self, cx: &mut Context) {
         let Phase::Preparing(preparation) = &mut self.phase else { unreachable!("the caller has looked") };
         let (set, chunk) = (&self.set, self.set.chunk);
-        if preparation.waits()
-            || !cx.store.is_quiet(chunk)
-            || !preparation.knows_learners(cx, set, &self.backfill)
-        {
+        if preparation.waits() || !cx.store.is_quiet(chunk) {
+            return self.mark_if_prepared(cx);
+        }
+        if !preparation.knows_learners(cx, set, &self.backfill) {
             return;
         }
         let verdict = preparation.judge(cx, set, self.standing, &self.joined);
@@ -750,6 +757,7 @@ impl Primary {
                 if let Phase::Preparing(preparation) = &mut self.phase {
                     preparation.stored();
                 }
+                self.mark_if_prepared(cx);
             }
             (PrimaryStep::StoreNewer, Err(StoreError::NoSpace)) => {
                 self.suspect(cx, cx.rules.me, "it has no space for the later writes of another replica")
