@@ -815,6 +815,8 @@ impl CsShard {
             CsRequest::Deleted { chunks } => self.session.deleted.extend(chunks),
             // The next master asks again, or can't read it.
             CsRequest::DataEnd { .. } => self.send_mds(io, 0, &request),
+            CsRequest::ForksMade(_) if self.session.registered => self.send_mds(io, 0, &request),
+            CsRequest::ForksMade(_) => {} // The master asks again.
             _ => self.ask_mds(io, request),
         }
     }

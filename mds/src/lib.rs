@@ -10,6 +10,7 @@
 pub mod archive;
 pub mod control;
 pub mod daemon;
+pub mod entry;
 mod master;
 mod net;
 pub mod node;

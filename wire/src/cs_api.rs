@@ -95,6 +95,8 @@ pub enum CsRequest {
     StillLost { chunk: ChunkId, epoch: Epoch, lost: Vec<(u32, u32)> },
     /// Level 7. From the first shard, after each registration and when they change. Answered by Done.
     Drives(Box<crate::drive::ServerDrives>),
+    /// Level 8. Several reports like [`CsRequest::Forked`]. Not answered: the master asks again for the forks that it lacks.
+    ForksMade(Vec<(ChunkId, Option<Sequence>)>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -375,4 +377,27 @@ pub enum CsCommand {
         chunk: ChunkId,
         ancestors: Vec<crate::mds_api::Ancestor>,
     },
+    /// Level 8.
+    NewChunks(Box<NewChunks>),
+}
+
+/// All that some log entries mean for one shard's forks and new chunks.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct NewChunks {
+    /// As in [`CsCommand::Bindings`].
+    pub bindings: Vec<Binding>,
+    /// The sets of complete forks that the shard leads, each as in [`CsCommand::Repair`].
+    pub led: Vec<ChunkSet>,
+    /// The forks to make, each as in [`CsCommand::Fork`].
+    pub forks: Vec<(ChunkSet, ChunkId)>,
+}
+
+impl NewChunks {
+    /// The commands that it stands for.
+    pub fn into_commands(self) -> impl Iterator<Item = CsCommand> {
+        let bindings = (!self.bindings.is_empty()).then_some(CsCommand::Bindings(self.bindings));
+        let led = self.led.into_iter().map(|set| CsCommand::Repair { set });
+        let forks = self.forks.into_iter().map(|(set, to)| CsCommand::Fork { set, to });
+        bindings.into_iter().chain(led).chain(forks)
+    }
 }

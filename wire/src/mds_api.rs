@@ -468,6 +468,13 @@ pub enum MdsRequest {
         client: ClientId,
         files: Vec<FileId>,
     },
+    /// Makes holes of chunks, each with its index, that the writer has allocated and never written to. Answered by Done.
+    ReturnChunks {
+        client: ClientId,
+        file: FileId,
+        lease: LeaseId,
+        chunks: Vec<(u32, ChunkId)>,
+    },
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);

@@ -295,14 +295,7 @@ impl CsShard {
                         early.push((conn, frame))
                     }
                     _ => {
-                        if let CsCommand::Repair { set } = &command {
-                            self.expect_learners(io, set);
-                        }
-                        if let Some((command, store)) =
-                            self.command_coding(io, command).zip(self.store.as_mut())
-                        {
-                            self.replication.on_command(command, store, io);
-                        }
+                        self.obey(io, command);
                         self.act(io);
                     }
                 },
@@ -316,6 +309,20 @@ impl CsShard {
                 Err(why) => tracing::error!(%why, "unreadable stamp of the metadata server"),
             },
             _ => {}
+        }
+    }
+
+    /// Carries out a command that is about chunks.
+    fn obey(&mut self, io: &mut dyn Io, command: CsCommand) {
+        if let CsCommand::NewChunks(mut new) = command {
+            self.ledger.add_bindings(&std::mem::take(&mut new.bindings));
+            return new.into_commands().for_each(|command| self.obey(io, command));
+        }
+        if let CsCommand::Repair { set } = &command {
+            self.expect_learners(io, set);
+        }
+        if let Some((command, store)) = self.command_coding(io, command).zip(self.store.as_mut()) {
+            self.replication.on_command(command, store, io);
         }
     }
 

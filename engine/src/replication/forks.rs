@@ -11,7 +11,7 @@ use super::outbox::Purpose;
 use crate::store::{ChunkInfo, StoreError};
 use shards::sorted::SortedMap;
 use wire::cs_api::CsRequest;
-use wire::{ChunkId, Epoch, Sequence};
+use wire::{ChunkId, Epoch, Feature, Sequence};
 
 /// A fork that was requested but does not exist yet.
 struct Fork {
@@ -51,8 +51,11 @@ impl Forks {
     /// Starts the forks whose originals have no writes that may be missing on other replicas.
     pub fn start(&mut self, cx: &mut Context, chunks: &Chunks) {
         self.0.retain(|&to, fork| {
+            if fork.stage != Stage::Waiting {
+                return true;
+            }
             let original = cx.store.chunk(fork.from);
-            if fork.stage != Stage::Waiting || !original.is_none_or(ChunkInfo::is_reconciled) {
+            if !original.is_none_or(ChunkInfo::is_reconciled) {
                 return true;
             }
             if chunks.epoch(fork.from, cx.store) > fork.epoch {
@@ -61,7 +64,7 @@ impl Forks {
             }
             if original.is_none() {
                 // The original was never written, so the fork is empty.
-                cx.out.tell_mds(CsRequest::Forked { to, sequence: Some(Sequence(0)) });
+                tell_mds(cx, to, Some(Sequence(0)));
                 return false;
             }
             fork.stage = Stage::Creating;
@@ -112,5 +115,13 @@ impl Forks {
 /// deleted: it may be in use by now.
 fn report(cx: &mut Context, to: ChunkId, is_created: bool) {
     let created = cx.store.chunk(to).filter(|info| is_created && info.is_reconciled());
-    cx.out.tell_mds(CsRequest::Forked { to, sequence: created.map(|info| info.committed) });
+    let sequence = created.map(|info| info.committed);
+    tell_mds(cx, to, sequence);
+}
+
+fn tell_mds(cx: &mut Context, to: ChunkId, sequence: Option<Sequence>) {
+    match cx.rules.level.has(Feature::ChunkBatches) {
+        true => cx.out.report_fork(to, sequence),
+        false => cx.out.tell_mds(CsRequest::Forked { to, sequence }),
+    }
 }

@@ -10,7 +10,7 @@ use wire::cs_api::{ChunkReport, CsRequest};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, Frame, Head, Kind, Sequence, Status};
 
-/// Maximum number of chunks in one complaint about a replica. The others follow in the next one.
+/// Maximum number of chunks in one complaint about a replica, or one report of forks. The others follow in the next one.
 pub(super) const MAX_REPORTED: usize = 1000;
 
 /// A ticket is this plus the key of its purpose. Lower ones are free for other users of the store.
@@ -129,6 +129,8 @@ pub(super) enum PrimaryStep {
 
 pub(super) struct Outbox {
     actions: Vec<Action>,
+    /// Where the last report of forks is in `actions`, unless those were taken since.
+    forks_at: usize,
     purposes: Records<Purpose>,
     last_activation: u64,
     last_forward: u64,
@@ -138,7 +140,7 @@ impl Outbox {
     /// Forwards are numbered from `first_forward` on.
     pub fn new(first_forward: u64) -> Outbox {
         let (actions, purposes) = Default::default();
-        Outbox { actions, purposes, last_activation: 1, last_forward: first_forward }
+        Outbox { actions, forks_at: 0, purposes, last_activation: 1, last_forward: first_forward }
     }
 
     pub fn len(&self) -> usize {
@@ -192,6 +194,18 @@ impl Outbox {
 
     pub fn tell_mds(&mut self, request: CsRequest) {
         self.actions.push(Action::ToMds(Box::new(request)));
+    }
+
+    /// Adds a fork to the report that has not been sent yet, so that those of one journal write cause a single one.
+    pub fn report_fork(&mut self, to: ChunkId, sequence: Option<Sequence>) {
+        if let Some(Action::ToMds(request)) = self.actions.get_mut(self.forks_at)
+            && let CsRequest::ForksMade(forks) = &mut **request
+            && forks.len() < MAX_REPORTED
+        {
+            return forks.push((to, sequence));
+        }
+        self.forks_at = self.actions.len();
+        self.tell_mds(CsRequest::ForksMade(vec![(to, sequence)]));
     }
 
     pub fn ask_set(&mut self, chunk: ChunkId) {

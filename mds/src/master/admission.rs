@@ -209,7 +209,7 @@ impl Master {
                 cx.state.namespace().leases_of_file(file).iter().any(|lease| lease.client == client);
             if is_next || has_lease || cx.state.leases().reserved_by(file) == Some(client) {
                 if queues {
-                    self.turns.granted(client, file, cx.consensus.last_index() + 1);
+                    self.turns.granted(client, file, cx.next_index());
                 }
                 return Ok(());
             }

@@ -1,6 +1,7 @@
 //! Requests and reports of chunk servers' shards.
 
 use super::complaints::Complaints;
+use super::forks::Report;
 use super::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
 use super::{Master, heartbeats, upgrade};
@@ -81,14 +82,12 @@ impl Master {
             CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
-                let original =
-                    cx.state.chunks().forks().progress(to).and_then(|(from, _)| cx.state.chunk(from));
-                let is_full =
-                    self.topology.pool().servers().get(&cs).is_some_and(|view| view.room_bytes() == 0);
-                if let Some(original) = original.filter(|_| sequence.is_none() && is_full) {
-                    self.make_room(&original, cx);
+                self.fork_reported(to, Report { asker, wants_answer: true, cs, sequence }, cx)
+            }
+            CsRequest::ForksMade(forks) => {
+                for (to, sequence) in forks {
+                    self.fork_reported(to, Report { asker, wants_answer: false, cs, sequence }, cx);
                 }
-                self.forks.reported(to, super::forks::Report { asker, cs, sequence }, cx);
             }
             CsRequest::Gone { chunk, first_block, blocks } => {
                 tracing::error!(cs = cs.0, chunk = chunk.0, first_block, blocks, "blocks_gone");
@@ -113,6 +112,17 @@ impl Master {
                 cx.propose_for_cs(asker, Internal::Event { system: "CS".into(), severity, message });
             }
         }
+    }
+
+    fn fork_reported(&mut self, to: ChunkId, report: Report, cx: &mut Context<'_>) {
+        if report.sequence.is_none()
+            && self.topology.pool().servers().get(&report.cs).is_some_and(|view| view.room_bytes() == 0)
+            && let Some(original) =
+                cx.state.chunks().forks().progress(to).and_then(|(from, _)| cx.state.chunk(from))
+        {
+            self.make_room(&original, cx);
+        }
+        self.forks.reported(to, report, cx);
     }
 
     fn complaints(&mut self) -> Complaints<'_> {

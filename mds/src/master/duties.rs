@@ -3,7 +3,7 @@
 
 use super::repair::{Action, World};
 use super::scheduler::{Limits, Scheduler};
-use super::{Master, access, forks, nodes, quorum, removal, upgrade};
+use super::{Master, access, nodes, quorum, removal, upgrade};
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, SetAction, config};
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Master {
         self.quorum.tell_lagging(cx);
         quorum::reconcile_members(cx);
         self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
-        forks::repeat_forks(&self.registry, cx);
+        cx.state.chunks().forks().ids().for_each(|to| self.announcements.ask_for_fork(to));
         self.lossy.tick(&self.registry, cx);
         self.volumes.tick(cx);
         if !self.registry.in_grace(cx.now()) {

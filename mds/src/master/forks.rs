@@ -10,7 +10,7 @@ use crate::state::{ChunkView, Internal, Reply, queries};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
-use wire::cs_api::CsCommand;
+use wire::cs_api::{ChunkSet, CsCommand};
 use wire::{ChunkId, CsId, Role, Sequence};
 
 /// After this time the writer gets the map of the shared chunk, and asks again. The reports that have come are proposed:
@@ -26,25 +26,35 @@ struct Begun {
     /// The answer to the writer's Allocate, as of the beginning.
     shared: ChunkView,
     reports: Vec<Report>,
+    /// The reports that decide the fork were proposed.
+    is_reported: bool,
     until: Timestamp,
 }
 
 pub struct Report {
     pub asker: Asker,
+    pub wants_answer: bool,
     pub cs: CsId,
     pub sequence: Option<Sequence>,
 }
 
 impl Report {
     fn propose(self, to: ChunkId, cx: &mut Context<'_>) {
-        cx.propose_for_cs(self.asker, Internal::Forked { cs: self.cs, to, sequence: self.sequence });
+        let op = Internal::Forked { cs: self.cs, to, sequence: self.sequence };
+        match self.wants_answer {
+            true => cx.propose_for_cs(self.asker, op),
+            false => cx.propose_own(op),
+        }
     }
 }
 
 impl Forks {
     /// The Allocate of `writer` has begun a fork of this chunk.
     pub fn hold_answer(&mut self, to: ChunkId, writer: Asker, shared: ChunkView, now: Timestamp) {
-        self.0.insert(to, Begun { writer, shared, reports: Vec::new(), until: now.after(HOLD) });
+        self.0.insert(
+            to,
+            Begun { writer, shared, reports: Vec::new(), is_reported: false, until: now.after(HOLD) },
+        );
     }
 
     /// A chunk server has made its part of a fork, or can't.
@@ -56,8 +66,14 @@ impl Forks {
         let has_failed = report.sequence.is_none();
         begun.reports.push(report);
         if has_failed || missing.iter().all(|cs| begun.reports.iter().any(|report| report.cs == *cs)) {
+            begun.is_reported = true;
             begun.reports.drain(..).for_each(|report| report.propose(to, cx));
         }
+    }
+
+    /// Whether chunk servers are about to report a fork.
+    pub fn awaits_reports(&self) -> bool {
+        self.0.values().any(|begun| !begun.is_reported)
     }
 
     /// Releases what is held for a fork that is complete or late, or that a server has to delete. Other chunks are
@@ -83,29 +99,24 @@ impl Forks {
     pub fn redirect(self, cx: &mut Context<'_>) {
         for begun in self.0.values() {
             cx.not_master(begun.writer);
-            begun.reports.iter().for_each(|report| cx.not_master(report.asker));
+            begun
+                .reports
+                .iter()
+                .filter(|report| report.wants_answer)
+                .for_each(|report| cx.not_master(report.asker));
         }
     }
 }
 
-/// Repeats requests for unfinished forks: servers may have been away, or connected to another master.
-pub fn repeat_forks(registry: &CsRegistry, cx: &mut Context<'_>) {
-    let forks: Vec<ChunkId> = cx.state.chunks().forks().ids().collect();
-    forks.into_iter().for_each(|to| ask_for_fork(to, registry, cx));
-}
-
-/// Sends a fork to the servers that have not made it yet, and to the primary of the original, which they wait for.
-pub fn ask_for_fork(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    if registry.is_old_copy() {
-        return;
-    }
-    let Some((from, missing)) = cx.state.chunks().forks().progress(to) else { return };
-    let Some(view) = cx.state.chunk(from) else { return };
-    let command = CsCommand::Fork { set: registry.chunk_set(&view, cx.state), to };
+/// Goes on with an unfinished fork. Returns the set of its original, and whom to ask: the servers that have not made it
+/// yet, and the primary of the original, which they wait for.
+pub fn pursue(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) -> Option<(ChunkSet, Vec<ConnId>)> {
+    let (from, missing) = cx.state.chunks().forks().progress(to).filter(|_| !registry.is_old_copy())?;
+    let view = cx.state.chunk(from)?;
     let asked = missing.iter().copied().chain(view.primary().filter(|cs| !missing.contains(cs)));
-    let conns: Vec<ConnId> = asked.filter_map(|cs| registry.conn_for(cs, from)).collect();
-    conns.into_iter().for_each(|conn| cx.command_cs(conn, &command));
+    let conns = asked.filter_map(|cs| registry.conn_for(cs, from)).collect();
     leave_out_who_is_gone(&view, &missing, registry, cx);
+    Some((registry.chunk_set(&view, cx.state), conns))
 }
 
 /// Follows a Repair: tells the primary from which chunks its learner may take extents.

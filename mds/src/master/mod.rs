@@ -41,6 +41,7 @@ mod locks;
 mod lossy;
 mod maintenance;
 mod marks;
+mod new_chunks;
 pub mod nodes;
 mod outcomes;
 mod owners;
@@ -115,6 +116,7 @@ pub struct Master {
     truncations: truncations::Truncations,
     delegations: Delegations,
     forks: forks::Forks,
+    announcements: new_chunks::Announcements,
     lossy: lossy::LossyChunks,
     freezes: freezes::Freezes,
     schedules: schedules::Schedules,

@@ -12,11 +12,13 @@ use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
 use wire::{ChunkId, ClientId, CsId, FileId, Kind, Status};
 
 impl Master {
-    /// Proposes queued changes of sets, and asks the quorum to confirm the reads that wait.
+    /// Announces new chunks, proposes the commands that are queued, and asks the quorum to confirm the reads that wait.
     pub fn launch(&mut self, cx: &mut Context<'_>) {
+        self.announcements.send(&self.registry, cx);
         if !self.ready {
             return;
         }
+        cx.launch_batch(|| self.forks.awaits_reports());
         if let Some(number) = self.reads.launch(cx.now()) {
             cx.consensus.read_index(number);
         }
@@ -174,9 +176,9 @@ impl Master {
                 self.coding.base_changed(base);
                 self.counting.chunk_changed();
             }
-            Effect::ForkBegun { to } => forks::ask_for_fork(to, &self.registry, cx),
+            Effect::ForkBegun { to } => self.announcements.ask_for_fork(to),
             Effect::ChunkBound { chunk } => {
-                super::recovery::tell_binding(chunk, &self.registry, cx);
+                self.announcements.bound(chunk);
                 self.forks.release(chunk, &self.registry, cx);
                 self.repair.forked(chunk, cx.state);
             }
@@ -235,9 +237,12 @@ impl Master {
         let conn = view.primary().and_then(|p| self.registry.conn_for(p, view.chunk));
         if let Some(conn) = conn {
             self.repair.told(view, cx.state, &self.registry, conn, cx.now());
+            if self.announcements.take_set(view) {
+                return;
+            }
             let command = CsCommand::Repair { set: self.registry.chunk_set(view, cx.state) };
             cx.command_cs(conn, &command);
-            super::forks::tell_relatives(view, conn, cx);
+            forks::tell_relatives(view, conn, cx);
         }
     }
 

@@ -184,17 +184,19 @@ pub fn may_serve(cx: &Context<'_>) -> Result<(), Refusal> {
     }
 }
 
-/// Has chunk servers record which file a new chunk belongs to.
-pub fn tell_binding(chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    let Some(view) = cx.state.chunk(chunk).filter(|_| cx.state.level().has(Feature::Recovery)) else {
-        return;
-    };
-    let witnesses = recovery::witnesses(&view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
+/// The records of which file a new chunk belongs to, and the shards that are to keep them.
+pub fn bindings_for(
+    view: &ChunkView,
+    registry: &CsRegistry,
+    cx: &Context<'_>,
+) -> (Vec<Binding>, Vec<ConnId>) {
+    let chunk = view.chunk;
+    let witnesses = recovery::witnesses(view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
     // The chunk that a file is created with is recorded with its second one: small files would flush the ledgers.
     let mut first_two = cx.state.chunks_of(view.file, 0).take(2);
     let first = first_two.next().filter(|first| first.index == 0 && !first.is_shared);
     let first = first.filter(|_| first_two.next().is_some_and(|second| second.chunk == chunk));
     let binding = |of: &ChunkView| Binding { chunk: of.chunk, file: view.file, index: of.index };
-    let command = CsCommand::Bindings(first.iter().chain([&view]).map(binding).collect());
-    cx.command_all(&mut witnesses.into_iter().filter_map(|cs| registry.conn_for(cs, chunk)), &command);
+    let conns = witnesses.into_iter().filter_map(|cs| registry.conn_for(cs, chunk));
+    (first.iter().chain([view]).map(binding).collect(), conns.collect())
 }

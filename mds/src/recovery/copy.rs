@@ -96,14 +96,19 @@ impl MetadataCopy {
         if entry.is_empty() {
             return Ok(0);
         }
-        let command = Command::decode(entry).map_err(|why| format!("log entry {}: {why}", self.index))?;
-        for effect in self.state.apply(self.index, &command).effects {
-            if let Effect::MdsChanged { id, removed: true } = effect {
-                self.removed.push(id);
+        let commands =
+            crate::entry::decode(entry).map_err(|why| format!("log entry {}: {why}", self.index))?;
+        let mut latest_ms = 0;
+        for command in commands {
+            for effect in self.state.apply(self.index, &command).effects {
+                if let Effect::MdsChanged { id, removed: true } = effect {
+                    self.removed.push(id);
+                }
             }
+            let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
+            latest_ms = latest_ms.max(time_ms);
         }
-        let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
-        Ok(time_ms)
+        Ok(latest_ms)
     }
 
     fn commit(&mut self) {

@@ -1,5 +1,6 @@
 //! What a server lends to its master for one call: the state to read, raft to propose to, the network to answer on.
 
+use super::batch::{self, Due};
 use super::clocks::Clocks;
 use super::members;
 use super::proposals::{Proposals, Waiter};
@@ -88,6 +89,14 @@ impl Context<'_> {
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
     pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
         assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
+        if batch::takes(command, self.state) {
+            self.proposals.open.add(command, waiter);
+            if self.proposals.open.is_full() {
+                self.propose_batch();
+            }
+            return Ok(());
+        }
+        self.propose_batch();
         let corrected = crate::master::trash::with_safe_time(command, self);
         match self.consensus.propose(corrected.as_ref().unwrap_or(command).encode()) {
             Some(at) => {
@@ -95,6 +104,31 @@ impl Context<'_> {
                 Ok(())
             }
             None => Err(waiter),
+        }
+    }
+
+    /// The log index that a command would get now, unless it is one for a batch.
+    pub fn next_index(&self) -> u64 {
+        self.consensus.last_index() + 1 + u64::from(!self.proposals.open.is_empty())
+    }
+
+    /// Proposes the open batch if it is due. It grows while the previous one is in flight, so a lone command does not wait.
+    pub fn launch_batch(&mut self, expects_more: impl FnOnce() -> bool) {
+        if self.proposals.open.is_empty() || self.proposals.has_batch_in_flight() {
+            return;
+        }
+        match self.proposals.open.due(expects_more(), self.io.now()) {
+            Due::Now => self.propose_batch(),
+            Due::At(time) => self.io.set_timer(time, super::BATCH_TIMER),
+            Due::Later => {}
+        }
+    }
+
+    fn propose_batch(&mut self) {
+        let Some((entry, waiters)) = self.proposals.open.take() else { return };
+        match self.consensus.propose(entry) {
+            Some(at) => self.proposals.insert_batch(at, waiters),
+            None => waiters.into_iter().for_each(|waiter| self.refuse_waiter(waiter)),
         }
     }
 

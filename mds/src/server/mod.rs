@@ -3,6 +3,7 @@
 //! After every event [`Server::pump`] runs until raft has nothing more to do. A mutation is answered when its entry is
 //! applied; by then the entry is durable on a majority.
 
+mod batch;
 mod clocks;
 mod context;
 pub mod fence;
@@ -35,6 +36,7 @@ use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
 use crate::state::{Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
 use health::ClockOwner;
+use shards::sabotage::{Sabotage, on};
 use shards::service::REMOVED;
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
@@ -44,6 +46,8 @@ use wire::mds_api::MdsLoad;
 use wire::{Frame, Head, Kind, MdsId, Status};
 
 const TICK_TIMER: TimerId = TimerId(0x04 << 56 | 1);
+/// Only wakes the server, so that the master proposes its batch.
+const BATCH_TIMER: TimerId = TimerId(0x04 << 56 | 2);
 
 /// Snapshots are spaced by at least one log entry per this many files and chunks: a large state takes long to write.
 const ROWS_PER_ENTRY: u64 = 4;
@@ -557,9 +561,19 @@ impl Server {
         if entry.get_data().is_empty() {
             return Ok(()); // raft's own: the first entry of a term
         }
-        let command =
-            Command::decode(entry.get_data()).map_err(|why| format!("log entry {}: {why}", entry.index))?;
-        let outcome = self.state.apply(entry.index, &command);
+        let mut commands = crate::entry::decode(entry.get_data())
+            .map_err(|why| format!("log entry {}: {why}", entry.index))?;
+        if on(Sabotage::FollowersCutBatches) && self.master.is_none() {
+            commands.truncate(1);
+        }
+        for command in &commands {
+            self.apply_command(&entry, command, io);
+        }
+        Ok(())
+    }
+
+    fn apply_command(&mut self, entry: &Entry, command: &Command, io: &mut dyn Io) {
+        let outcome = self.state.apply(entry.index, command);
         self.note_members(&outcome, io);
         if command.is_for_recovered_quorum() && command.level() > self.state.level() {
             self.last_above_level = entry.index;
@@ -568,14 +582,13 @@ impl Server {
             command,
             Command::Client { op: Op::TakeOut { .. }, .. }
                 | Command::Internal { op: Internal::RaiseLevel { .. }, .. }
-        ) || matches!(&command, Command::Client { op: Op::Rights(op), .. } if matches!(**op, RightsOp::Change(_)))
+        ) || matches!(command, Command::Client { op: Op::Rights(op), .. } if matches!(**op, RightsOp::Change(_)))
         {
             self.watch_rules(io); // Now, not with the next tick.
         }
         if let (Some(master), mut cx) = self.lend(io) {
             master.applied(entry.index, entry.term, outcome, &mut cx);
         }
-        Ok(())
     }
 
     /// Handles the effects that concern every server, not only the master.

@@ -1,9 +1,11 @@
 //! Proposals in flight, and who waits for each. There are some only while this server is the master.
 
 use super::Asker;
+use super::batch::OpenBatch;
 use crate::master::registry::Registration;
 use crate::raft::consensus::LogPosition;
 use shards::sorted::SortedMap;
+use std::collections::VecDeque;
 
 /// Who is answered when a proposal has been applied.
 pub enum Waiter {
@@ -18,32 +20,51 @@ pub enum Waiter {
     Sets,
 }
 
-/// By log index, each with the term in which it was proposed.
 #[derive(Default)]
-pub struct Proposals(SortedMap<u64, (u64, Waiter)>);
+pub struct Proposals {
+    /// By log index: the term in which the entry was proposed, and who waits for each command that is not applied yet.
+    entries: SortedMap<u64, (u64, VecDeque<Waiter>)>,
+    pub(super) open: OpenBatch,
+    /// The log index of the newest batch.
+    last_batch: u64,
+}
 
 impl Proposals {
     pub fn insert(&mut self, at: LogPosition, waiter: Waiter) {
-        self.0.insert(at.index, (at.term, waiter));
+        self.entries.insert(at.index, (at.term, [waiter].into()));
+    }
+
+    pub fn insert_batch(&mut self, at: LogPosition, waiters: VecDeque<Waiter>) {
+        self.entries.insert(at.index, (at.term, waiters));
+        self.last_batch = at.index;
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries.is_empty() && self.open.is_empty()
     }
 
     pub fn contains(&self, index: u64) -> bool {
-        self.0.contains_key(&index)
+        self.entries.contains_key(&index)
     }
 
-    /// Who waits for an applied entry: nobody, if the entry of another term has taken its place.
+    pub fn has_batch_in_flight(&self) -> bool {
+        self.contains(self.last_batch)
+    }
+
+    /// Who waits for the next command of an applied entry: nobody, if the entry of another term has taken its place.
     pub fn take(&mut self, index: u64, term: u64) -> Waiter {
-        self.0
-            .remove(&index)
-            .filter(|(proposed_in, _)| *proposed_in == term)
-            .map_or(Waiter::Nobody, |(_, w)| w)
+        let entry = self.entries.remove(&index).filter(|(proposed_in, _)| *proposed_in == term);
+        let Some((_, mut waiters)) = entry else { return Waiter::Nobody };
+        let waiter = waiters.pop_front().expect("an entry is listed until its last command");
+        if !waiters.is_empty() {
+            self.entries.insert(index, (term, waiters));
+        }
+        waiter
     }
 
     pub fn drain(&mut self) -> impl Iterator<Item = Waiter> + use<> {
-        std::mem::take(&mut self.0).into_values().map(|(_, waiter)| waiter)
+        let Proposals { entries, mut open, .. } = std::mem::take(self);
+        let unproposed = open.take().map(|(_, waiters)| waiters);
+        entries.into_values().map(|(_, waiters)| waiters).chain(unproposed).flatten()
     }
 }

@@ -214,6 +214,9 @@ impl State {
                 effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
                 return Ok(Reply::Maps(views));
             }
+            Op::ReturnChunks { file, lease, chunks: returned } => ops::return_chunks(
+                namespace, chunks, leases, snapshots, cluster, client, *file, *lease, returned, effects,
+            ),
 
             Op::SetProperty(set) => ops::set_property(namespace, set, effects),
             Op::SetPolicy { file, name, value, recursive } => ops::set_policy(

@@ -221,6 +221,12 @@ pub enum Op {
     Admin(Box<Internal>),
     /// New key records, after a rotation.
     Rewrap(Vec<(FileId, Vec<u8>)>),
+    /// The writer gives back chunks that it has never written to, each with its index.
+    ReturnChunks {
+        file: FileId,
+        lease: LeaseId,
+        chunks: Vec<(u32, ChunkId)>,
+    },
 }
 
 /// Servers for one new chunk.
@@ -465,6 +471,9 @@ impl Op {
                 (nobody, Op::OpenSession { host, mount_point, nonce })
             }
             R::CloseSession { client } => (client, Op::CloseSession),
+            R::ReturnChunks { client, file, lease, chunks } => {
+                (client, Op::ReturnChunks { file, lease, chunks })
+            }
             R::SetAttr { client, file, change } => (client, Op::SetAttr { file, change }),
             R::Create { client, parent, name, kind, mode, uid, gid, symlink_target, exclusive, open } => {
                 let first = Vec::new();

@@ -33,6 +33,12 @@ pub enum Sabotage {
     LeadOfSharedMoves,
     /// A client ignores the maps that the master sends when leads have moved.
     IgnoreMovedLeads,
+    /// Only the master applies the commands of a log entry that follow the first.
+    FollowersCutBatches,
+    /// A client writes to a spare chunk while it gives that back.
+    WriteToReturnedChunk,
+    /// A discard in a pending fork does not wait although the original has data there.
+    DiscardOverOriginal,
     /// A discard takes all blocks of a shared chunk for holes.
     DiscardSkipsShared,
     /// A client decrypts the holes of an encrypted file.

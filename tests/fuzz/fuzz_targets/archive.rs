@@ -7,6 +7,9 @@ use wire::archive::GenerationHead;
 use wire::auth::Credentials;
 
 fuzz_target!(|bytes: &[u8]| {
+    // As one of the log entries in it.
+    let _ = mds::entry::decode(bytes);
+
     // As a head block with a valid checksum, or the fuzzer would never pass that.
     let mut block = [&b"PSARCHV1\0\0\0\0"[..], bytes].concat();
     block.resize(wire::BLOCK_BYTES, 0);

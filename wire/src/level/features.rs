@@ -72,8 +72,11 @@ features! {
     L7 WriterGenerations "a writer generation or a handover";
     L8 Ancestry "using the ancestors of a fork";
     L8 BackupFaults "reporting damaged backups and incomplete restores";
+    L8 ChunkBatches "making several forks and new chunks with one log entry";
     L8 CommitNotes "sending the watermarks of several chunks together";
     L8 LeadFollowsWriter "moving the lead of a chunk to the host of its writer";
+    L8 PendingDiscards "a discard in a fork that no checkpoint has yet";
+    L8 SpareChunks "giving back chunks that were allocated ahead";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

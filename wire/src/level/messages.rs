@@ -65,7 +65,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
-        L8: Writing;
+        L8: Writing, ReturnChunks;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -95,6 +95,7 @@ crate::variant_levels! {
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
+        L8: ForksMade;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -108,7 +109,7 @@ crate::variant_levels! {
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
-        L8: Ancestors;
+        L8: Ancestors, NewChunks;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,

@@ -127,7 +127,7 @@ impl MdsRequest {
             R::Open { client, file, mode: LeaseMode::Write, .. } | R::SetAttr { client, file, .. }
             | R::Create { client, parent: file, .. } | R::Unlink { client, parent: file, .. }
             | R::SetXattr { client, file, .. } | R::RemoveXattr { client, file, .. }
-            | R::Extend { client, file, .. } | R::Allocate { client, file, .. }
+            | R::Extend { client, file, .. } | R::Allocate { client, file, .. } | R::ReturnChunks { client, file, .. }
             | R::Delegate { client, directory: file, .. }
             | R::Enter { client, directory: file, .. } => Demand::writes(file).by(client),
             R::Settle { client, lease } => Demand::writes(&mut lease.file).by(client),

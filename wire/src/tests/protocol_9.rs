@@ -1,7 +1,7 @@
 //! Golden samples of what protocol 9 (feature level 8) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
-use crate::cs_api::CsCommand;
+use crate::cs_api::{CsCommand, CsRequest, NewChunks};
 use crate::mds_api::*;
 use crate::*;
 
@@ -14,11 +14,16 @@ pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
         vec![sample("ClusterStamp at level 8", stamp)],
-        variants!(MdsRequest: Writing { client, files }),
         variants!(SalvageRequest: Ancestors { chunk }),
         variants!(MdsReply: Ancestors(_)),
-        variants!(CsCommand: Ancestors { chunk, ancestors }),
+        variants!(CsCommand: Ancestors { chunk, ancestors }, NewChunks(_)),
+        variants!(MdsRequest: Writing { client, files }, ReturnChunks { client, file, lease, chunks }),
         variants!(ClientNote: LeadsMoved { file, maps }),
+        variants!(CsRequest: ForksMade(_)),
     ];
     lists.concat()
+}
+
+filled_structs! {
+    NewChunks { bindings, led, forks }
 }

@@ -41,6 +41,7 @@ wire::variant_levels! {
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
         L7: Owner(inner), Tenant(inner), Admin(inner), Rewrap;
+        L8: ReturnChunks;
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,

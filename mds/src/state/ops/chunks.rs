@@ -12,6 +12,7 @@ use crate::state::namespace::{Body, Namespace};
 use crate::state::queries::{chunk_map, is_written, missing_chunks};
 use crate::state::snapshots::Snapshots;
 use shards::sorted::SortedMap;
+use wire::mds_api::MdsReply;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
 
 pub(in crate::state) fn allocate(
@@ -151,4 +152,37 @@ pub(in crate::state) fn delete_strays(
 ) {
     let strays = ids.iter().copied().filter(|id| chunks.is_stray(cs, *id)).collect();
     must_delete(chunks, cluster, cs, strays, effects);
+}
+
+/// Makes holes of those of the chunks that the file still has at these indexes. Its writer has never written to them.
+pub(in crate::state) fn return_chunks(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    leases: &Leases,
+    snapshots: &Snapshots,
+    cluster: &Cluster,
+    client: ClientId,
+    file: FileId,
+    lease: LeaseId,
+    returned: &[(u32, ChunkId)],
+    effects: &mut Vec<Effect>,
+) -> Result<MdsReply, Refusal> {
+    if !leases.holds(namespace, client, file, lease) || !leases.writes(namespace, client, file) {
+        return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
+    }
+    if returned.len() > 1024 {
+        return refuse(Status::InvalidArgument, "at most 1,024 chunks at once");
+    }
+    let Body::File { chunks: runs, .. } = &mut namespace.inode_mut(file)?.body else {
+        return refuse(Status::IsDirectory, format!("file {file} has no chunks"));
+    };
+    let mut dropped = Vec::new();
+    for &(index, chunk) in returned {
+        if runs.get(index) == Some(chunk) {
+            runs.remove(index);
+            dropped.push(chunk);
+        }
+    }
+    give_up_chunks(namespace, chunks, snapshots, cluster, file, &dropped, effects);
+    Ok(MdsReply::Done)
 }

@@ -39,7 +39,7 @@ mod tenants;
 mod trash;
 
 pub(super) use attributes::{remove_xattr, set_attr, set_xattr};
-pub(super) use chunks::{allocate, delete_strays};
+pub(super) use chunks::{allocate, delete_strays, return_chunks};
 pub(super) use clones::clone_file;
 pub(super) use coding::coding_op;
 pub use coding::{ChunkStep, CodingOp, FragmentStep};

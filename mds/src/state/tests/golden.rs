@@ -187,6 +187,7 @@ fn ops() -> Vec<Op> {
     ops.extend(super::owners::samples());
     ops.push(Op::Rewrap(vec![(FileId(4), vec![5, 6]); 2]));
     ops.push(Op::Admin(Box::new(Internal::DrainCs { cs: CsId(4), draining: true })));
+    ops.push(Op::ReturnChunks { file, lease: LeaseId(5), chunks: vec![(6, ChunkId(7)); 2] });
     ops
 }
 
@@ -342,6 +343,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Tenant
         | Admin
         | Rewrap
+        | ReturnChunks
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt

@@ -1,0 +1,69 @@
+//! The bytes of a log entry: one command, or from feature level 8 on a *batch* of several (docs/formats.md).
+//!
+//! The commands of a batch are applied in their order, each with the index of the entry, and mean what they would mean
+//! in entries of their own. So the state knows nothing of batches.
+
+use crate::state::Command;
+
+/// The first byte of a batch. That of a command is its feature level.
+const BATCH: u8 = 0x88;
+
+/// Joins encoded commands.
+pub fn encode(mut commands: Vec<Vec<u8>>) -> Vec<u8> {
+    assert!(!commands.is_empty(), "an entry has a command");
+    if commands.len() == 1 {
+        return commands.remove(0);
+    }
+    let mut bytes = vec![BATCH];
+    for command in commands {
+        bytes.extend_from_slice(&(command.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(&command);
+    }
+    bytes
+}
+
+/// Returns at least one command.
+pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, String> {
+    let Some(mut rest) = bytes.strip_prefix(&[BATCH]) else { return Ok(vec![Command::decode(bytes)?]) };
+    let mut commands = Vec::new();
+    while commands.is_empty() || !rest.is_empty() {
+        let (command, behind) = rest
+            .split_first_chunk()
+            .and_then(|(len, body)| body.split_at_checked(u32::from_le_bytes(*len) as usize))
+            .ok_or_else(|| format!("command {} of the batch is cut off", commands.len() + 1))?;
+        commands.push(Command::decode(command)?);
+        rest = behind;
+    }
+    Ok(commands)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Internal;
+    use shards::sim::Rng;
+    use wire::{ChunkId, CsId};
+
+    #[test]
+    fn a_batch_keeps_its_bytes() {
+        assert_eq!(encode(vec![vec![1, 2], vec![3]]), [0x88, 2, 0, 0, 0, 1, 2, 1, 0, 0, 0, 3]);
+        assert_eq!(encode(vec![vec![1, 2]]), [1, 2]);
+        assert!(decode(&[BATCH]).is_err());
+    }
+
+    #[test]
+    fn commands_come_back_in_order_and_damage_is_no_panic() {
+        for seed in 0..500 {
+            let mut rng = Rng::new(seed);
+            let report = |n| Internal::Forked { cs: CsId(1), to: ChunkId(n), sequence: None };
+            let commands: Vec<_> =
+                (0..rng.between(2, 9)).map(|n| Command::internal(seed, report(n))).collect();
+            let mut bytes = encode(commands.iter().map(Command::encode).collect());
+            assert_eq!(decode(&bytes).as_ref(), Ok(&commands));
+            let at = rng.below(bytes.len() as u64) as usize;
+            assert!(commands[..commands.len() - 1].starts_with(&decode(&bytes[..at]).unwrap_or_default()));
+            bytes[at] ^= 1 << rng.below(8);
+            assert!(decode(&bytes).unwrap_or_default().len() <= commands.len());
+        }
+    }
+}
