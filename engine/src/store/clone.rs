@@ -16,6 +16,8 @@ use shards::journal::Position;
 use wire::extents::Listing;
 use wire::{ChunkId, Epoch};
 
+const ODD_PAGES: u128 = u128::from_le_bytes([0b1010_1010; 16]);
+
 /// A request that waits for its checkpoint, or for the end of it.
 pub(super) struct Cloning {
     pub ticket: Ticket,
@@ -118,4 +120,7 @@ fn copy_pages(chunks: &mut Chunks, from: ChunkId, to: ChunkId) {
     let (clone, _) = chunks.change(to);
     assert_eq!(clone.exists, 0, "clone {to} has map pages of its own");
     (clone.exists, clone.dirty, clone.pages, clone.index_dirty) = (exists, exists, pages, true);
+    // Each page goes to its other place. The second place of an even page and the first one of the next are neighbours, so
+    // one request writes both.
+    clone.places = exists & ODD_PAGES;
 }

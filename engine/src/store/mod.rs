@@ -736,7 +736,12 @@ impl Store {
                 punch::punch_next(io, &mut self.disk, &mut self.space.extents, spare);
             }
             CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
-            CLONE_TIMER if !self.chunks.pending.is_empty() => self.start_checkpoint(io),
+            CLONE_TIMER => {
+                self.writeback.on_clone_timer();
+                if !self.chunks.pending.is_empty() {
+                    self.start_checkpoint(io);
+                }
+            }
             MIGRATION_TIMER => self.migrate(io),
             COPY_FILL_TIMER => self.copy_fill.step(parts!(self, io)),
             DEFRAG_TIMER => {
@@ -1036,7 +1041,8 @@ impl Store {
         if matches!(request, Request::Write(..)) {
             self.admission.refresh(io);
         }
-        if !self.chunks.pending.is_empty() && pending::holds_up(&*parts!(self, io), &self.admission, &request)
+        if !self.chunks.pending.is_empty()
+            && pending::holds_up(&*parts!(self, io), &self.admission, self.level, &request)
         {
             self.suspended.wait_for_clones(parts!(self, io), request);
             return self.start_checkpoint(io);
@@ -1162,9 +1168,13 @@ impl Store {
             && let Some(stamp) = pending::stamp_of_clone(&*parts!(self, io), &self.admission, from, epoch)
         {
             if self.chunks.pending.is_empty() {
-                io.set_timer(io.now().after(MAP_CLONES_AFTER), CLONE_TIMER);
+                self.writeback.set_clone_timer(io);
             }
-            return self.writes.start_clone(parts!(self, io), ticket, from, to, stamp);
+            self.writes.start_clone(parts!(self, io), ticket, from, to, stamp);
+            if self.chunks.pending.is_half_full() {
+                self.start_checkpoint(io);
+            }
+            return;
         }
         self.await_checkpoint(
             io,
@@ -1437,8 +1447,12 @@ impl Store {
         if !self.is_ready() {
             return;
         }
+        if !self.chunks.pending.is_empty() {
+            self.writeback.set_clone_timer(io);
+        }
         if self.writeback.clones_wait()
-            || !self.chunks.pending.before(|_| self.writes.applied_before()).is_empty()
+            || self.chunks.pending.is_half_full()
+                && !self.chunks.pending.before(|_| self.writes.applied_before()).is_empty()
         {
             self.start_checkpoint(io);
         } else if self.writeback.is_behind() && !self.writeback.is_running() {

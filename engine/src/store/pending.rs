@@ -4,8 +4,8 @@
 //!
 //! Invariants:
 //! - the journal has the record exactly if the committed checkpoint lacks the clone;
-//! - no record behind that one changes a block of the original, or a map page of the clone. So a replay counts no
-//!   references to extents for the clone.
+//! - no record behind that one changes a block of the original, or an extent that the clone gets from it, except
+//!   through the overlay. So a replay counts no references to extents for the clone.
 
 use super::chunks::Chunks;
 use super::chunks::overlay::Held;
@@ -13,10 +13,10 @@ use super::read::Want;
 use super::request::{Lock, Request};
 use super::space::admission::Admission;
 use super::{Parts, Stamp};
-use wire::{BlockCrc, ChunkId, Epoch};
+use crate::ranges::overlaps;
+use shards::sabotage::{Sabotage, on};
+use wire::{BlockCrc, ChunkId, Epoch, Feature, FeatureLevel};
 
-/// Each keeps the map pages of its original in memory, and its checkpoint copies them.
-const MAX_PENDING: usize = 256;
 /// All records of a write must fit into the journal together, so it may fill at most this part of it.
 const JOURNAL_PARTS: u64 = 8;
 
@@ -33,7 +33,7 @@ pub(super) fn stamp_of_clone(
     let is_committed = info.is_reconciled() && info.committed >= info.complete;
     let may_be_recorded = original.born
         && is_committed
-        && parts.chunks.pending.len() < MAX_PENDING
+        && !parts.chunks.pending.is_full()
         && admission.has_plenty(0, parts.space, parts.chunks)
         && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2);
     may_be_recorded.then(|| Stamp {
@@ -46,7 +46,7 @@ pub(super) fn stamp_of_clone(
 }
 
 /// Whether a request has to wait for the checkpoint of a pending clone.
-pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) -> bool {
+pub(super) fn holds_up(parts: &Parts, admission: &Admission, level: FeatureLevel, request: &Request) -> bool {
     let (chunks, (id, lock)) = (&*parts.chunks, request.lock());
     let (is_clone, is_original) = (chunks.pending.contains(id), chunks.pending.is_original(id));
     match request {
@@ -64,6 +64,12 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) 
             .pending
             .source_of(id)
             .is_some_and(|source| *want != Want::Data || !can_read_through(chunks, id, source, &lock)),
+        // Where the original has nothing, a discard only drops what the clone has written itself.
+        Request::Discard(..) if is_clone && level.has(Feature::PendingDiscards) => {
+            let original = chunks.pending.original_of(id).expect("the clone is pending");
+            chunks[original].allocated_ranges().iter().any(|blocks| overlaps(blocks, &lock.blocks))
+                && !on(Sabotage::DiscardOverOriginal)
+        }
         Request::Clone { .. } => is_clone,
         Request::Write(..) | Request::Discard(..) | Request::Delete(..) => is_clone || is_original,
     }

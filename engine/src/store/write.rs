@@ -233,7 +233,8 @@ impl Writes {
         stamp: Stamp,
     ) {
         parts.chunks.create(to);
-        parts.chunks.pending.add(from, to);
+        let map_pages = parts.chunks[from].exists.count_ones();
+        parts.chunks.pending.add(from, to, map_pages);
         self.start_bare(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, Change::Clone { from });
     }
 

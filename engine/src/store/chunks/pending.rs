@@ -3,8 +3,14 @@
 //! Invariant: the original of a pending clone exists, is not pending itself, and has all its map pages in memory.
 
 use shards::journal::Position;
-use shards::sorted::{SortedMap, SortedSet};
+use shards::sorted::SortedMap;
 use wire::ChunkId;
+
+/// A pending clone keeps the map pages of its original in memory, and its checkpoint copies them. So it weighs their
+/// number, within bounds that allow 256 clones of full chunks and 4,096 of nearly empty ones.
+const MIN_WEIGHT: u32 = 2;
+const MAX_WEIGHT: u32 = 32;
+const MAX_TOTAL_WEIGHT: u32 = 8192;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Stage {
@@ -19,7 +25,9 @@ enum Stage {
 pub struct PendingClones {
     /// With their originals.
     clones: SortedMap<ChunkId, (ChunkId, Stage)>,
-    by_original: SortedSet<(ChunkId, ChunkId)>,
+    /// The weight of each, by its original and itself.
+    by_original: SortedMap<(ChunkId, ChunkId), u32>,
+    weight: u32,
 }
 
 impl PendingClones {
@@ -28,8 +36,12 @@ impl PendingClones {
         self.clones.is_empty()
     }
 
-    pub fn len(&self) -> usize {
-        self.clones.len()
+    pub fn is_full(&self) -> bool {
+        self.weight >= MAX_TOTAL_WEIGHT
+    }
+
+    pub fn is_half_full(&self) -> bool {
+        self.weight >= MAX_TOTAL_WEIGHT / 2
     }
 
     #[inline]
@@ -38,7 +50,11 @@ impl PendingClones {
     }
 
     pub fn is_original(&self, id: ChunkId) -> bool {
-        self.by_original.range((id, ChunkId(0))..).next().is_some_and(|(original, _)| *original == id)
+        self.by_original.range((id, ChunkId(0))..).next().is_some_and(|((original, _), _)| *original == id)
+    }
+
+    pub fn original_of(&self, id: ChunkId) -> Option<ChunkId> {
+        self.clones.get(&id).map(|(original, _)| *original)
     }
 
     /// The original of a clone that has no map pages yet. It holds all blocks that are not in the clone's overlay.
@@ -53,10 +69,12 @@ impl PendingClones {
         self.clones.iter().filter(|(id, (_, stage))| is_trimmed(**id, *stage)).map(|(id, _)| *id).collect()
     }
 
-    pub fn add(&mut self, original: ChunkId, id: ChunkId) {
+    pub fn add(&mut self, original: ChunkId, id: ChunkId, map_pages: u32) {
         assert!(!self.contains(original) && !self.contains(id), "chunk {original} or {id} is pending");
         self.clones.insert(id, (original, Stage::Recording));
-        self.by_original.insert((original, id));
+        let weight = map_pages.clamp(MIN_WEIGHT, MAX_WEIGHT);
+        self.by_original.insert((original, id), weight);
+        self.weight += weight;
     }
 
     pub fn recorded(&mut self, id: ChunkId, at: Position) {
@@ -71,7 +89,7 @@ impl PendingClones {
     pub fn committed(&mut self, id: ChunkId) {
         let (original, stage) = self.clones.remove(&id).expect("only a checkpoint removes a pending clone");
         assert_eq!(stage, Stage::Mapped, "the record of clone {id} was trimmed");
-        self.by_original.remove(&(original, id));
+        self.weight -= self.by_original.remove(&(original, id)).expect("both tables have each clone");
     }
 
     fn advance(&mut self, id: ChunkId, next: Stage) -> ChunkId {

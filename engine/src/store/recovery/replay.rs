@@ -279,6 +279,14 @@ fn suits_pending_clones(chunks: &Chunks, record: &Record) -> bool {
         }
         Kind::Epoch => true,
         Kind::Write { .. } => !pending.is_original(id),
+        Kind::Discard => match pending.original_of(id) {
+            // A map page of the original may have been lost since.
+            Some(original) => record
+                .blocks
+                .clone()
+                .all(|block| [BlockCrc::HOLE, crate::store::LOST].contains(&chunks[original].crc(block))),
+            None => !pending.is_original(id),
+        },
         _ => !pending.is_original(id) && !pending.contains(id),
     }
 }
@@ -290,7 +298,8 @@ fn add_clone(
     record: &Record,
     position: Position,
 ) {
-    chunks.pending.add(from, record.chunk);
+    let map_pages = chunks[from].exists.count_ones();
+    chunks.pending.add(from, record.chunk, map_pages);
     chunks.pending.recorded(record.chunk, position);
     chunks.note_committed(from, record.stamp.committed);
     let damage = findings.damaged.iter().filter(|(of, _)| *of == from);

@@ -108,7 +108,8 @@ fn records_that_contradict_a_pending_clone_are_refused() {
     for (chunk, kind) in [(1, Delete), (2, Discard), (2, from(1)), (3, from(2)), (3, from(3))] {
         let (mut b, original) = with_original(FeatureLevel::L6);
         clone_and_write(&mut b, &original);
-        b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), 0..0, kind));
+        let blocks = 0..u32::from(kind == Discard);
+        b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), blocks, kind));
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("a pending clone rules out")));
     }
 }
@@ -195,4 +196,71 @@ fn the_scrub_does_not_skip_a_clone() {
     let (mut b, original) = with_original(FeatureLevel::L6);
     clone_and_write(&mut b, &original);
     assert_eq!(b.store.allocated_from(ChunkId(2), 0), Some(0..PAGE_BLOCKS));
+}
+
+#[test]
+fn a_discard_waits_for_a_checkpoint_only_where_the_original_has_data() {
+    for (level, first, waits) in
+        [(FeatureLevel::L8, 544, false), (FeatureLevel::L8, 540, true), (FeatureLevel::L7, 544, true)]
+    {
+        let (mut b, original) = with_original(level);
+        let mut clone = clone_and_write(&mut b, &original);
+        let checkpoint = b.store.writeback.last();
+        let ticket = b.discard(2, first, 20, 6);
+        b.ok(ticket);
+        assert_eq!(b.store.writeback.last() > checkpoint, waits, "{level:?}, block {first}");
+        clone[first as usize..][..20].fill(0);
+        assert_eq!(b.read(2, 0, BLOCKS).unwrap(), clone);
+        assert_eq!(b.crash(1).read(2, 0, BLOCKS).unwrap(), clone);
+    }
+}
+
+#[test]
+fn a_discard_at_each_step_of_the_checkpoint_survives_a_crash_at_each_later_one() {
+    for steps in 0.. {
+        let (mut b, original) = with_original(FeatureLevel::L8);
+        let mut clone = clone_and_write(&mut b, &original);
+        b.pass(MAP_CLONES_AFTER);
+        if !(0..steps).all(|_| b.step(true)) {
+            return assert!(steps > 5);
+        }
+        let ticket = b.discard(2, 544, 20, 6);
+        b.settle_journal();
+        b.ok_now(ticket);
+        clone[544..564].fill(0);
+        // This write takes the discarded extent if that is free while the checkpoint still writes to it.
+        let other = b.write(3, 0, &[7; 16], 1);
+        for seed in 0.. {
+            let disk = b.io.crash_copy(CrashKind::Power, seed);
+            let mut recovered = Bench::open(TestIo::with_disk(disk, seed), &b.config);
+            assert_eq!(recovered.read(2, 0, BLOCKS).unwrap(), clone, "steps {steps} and {seed}");
+            recovered.check_extents(seed);
+            if !b.step(true) {
+                break;
+            }
+        }
+        b.ok_now(other);
+        b.apply();
+        assert_eq!(b.read(2, 0, BLOCKS).unwrap(), clone);
+        assert_eq!(b.read(3, 0, 16).unwrap(), [7; 16]);
+        b.check_extents(steps);
+    }
+}
+
+#[test]
+fn clones_that_come_during_a_checkpoint_share_a_later_one() {
+    let (mut b, original) = with_original(FeatureLevel::L8);
+    clone_and_write(&mut b, &original);
+    b.pass(MAP_CLONES_AFTER);
+    let running = b.store.writeback.last();
+    for id in 3..20 {
+        let ticket = b.clone_chunk(1, id);
+        b.settle();
+        b.ok_now(ticket);
+    }
+    assert_eq!(b.store.writeback.last(), running);
+    b.pass(MAP_CLONES_AFTER);
+    b.settle();
+    assert!(b.store.chunks.pending.is_empty());
+    assert_eq!(b.store.chunks[ChunkId(3)].places, 0b01, "its two map pages are neighbours");
 }

@@ -23,7 +23,10 @@ use super::pages::cache::{PageId, Waiter};
 use super::pages::checksums::Witness;
 use super::pages::root::Root;
 use super::pages::{CheckpointId, PAIR_BYTES, PageKind};
-use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, EXTENT_BYTES, Parts, StoreError, bits};
+use super::{
+    CHECKPOINT_AFTER, CHECKPOINT_TIMER, CLONE_TIMER, DISK_FULL_TIMER, EXTENT_BYTES, MAP_CLONES_AFTER, Parts,
+    StoreError, bits,
+};
 use gather::{Gather, Gatherer};
 use metadata::Encoder;
 #[cfg(test)]
@@ -156,6 +159,7 @@ pub(super) struct Writeback {
     /// Something has changed since the last checkpoint began.
     is_dirty: bool,
     is_timer_set: bool,
+    is_clone_timer_set: bool,
     /// Clones that wait for a checkpoint.
     clones: Vec<Cloning>,
     /// The cut of the committed checkpoint, and whether that has left older records for the next one.
@@ -231,6 +235,17 @@ impl Writeback {
     pub fn on_timer(&mut self) -> bool {
         self.is_timer_set = false;
         self.is_dirty
+    }
+
+    /// Makes the checkpoint of the pending clones start within [`MAP_CLONES_AFTER`].
+    pub fn set_clone_timer(&mut self, io: &mut dyn Io) {
+        if !std::mem::replace(&mut self.is_clone_timer_set, true) {
+            io.set_timer(io.now().after(MAP_CLONES_AFTER), CLONE_TIMER);
+        }
+    }
+
+    pub fn on_clone_timer(&mut self) {
+        self.is_clone_timer_set = false;
     }
 
     /// Whether the committed checkpoint contains everything that had changed at the first call.
@@ -622,8 +637,10 @@ impl Checkpoint {
         if !self.pending.is_empty() {
             self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending, &self.scope)?);
         }
-        // The extents of pending clones and their originals need no pin: no request can free them.
-        parts.space.pin_only(plan.extents());
+        // The extents that pending clones share with their originals need no pin: no request can free them.
+        let mut pinned = plan.extents();
+        pinned.extend(self.reserved.iter().flat_map(Reserved::values));
+        parts.space.pin_only(pinned);
         Ok(self.first_step_of(plan))
     }
 
@@ -638,6 +655,7 @@ impl Checkpoint {
         let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts, plan) };
         self.failed.extend(plan.take_effect(parts, |_, _| {})?);
         self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
+        plan::release_unneeded(parts.chunks, parts.space, &reserved);
         let (mut planner, all) =
             (Planner::new(parts.chunks, parts.space, self.options.may_split), Scope::all(self.scope.cut));
         self.pending.iter().try_for_each(|id| planner.add_chunk((*id).into(), &all, Some(&reserved)))?;

@@ -88,6 +88,15 @@ pub fn reserve(
     Ok(reserved)
 }
 
+/// Frees the reserved extents whose blocks were all discarded meanwhile.
+pub fn release_unneeded(chunks: &Chunks, space: &mut Space, reserved: &Reserved) {
+    for (&(id, nth), &extent) in reserved {
+        if !chunks[id].overlay.has_any(nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS) {
+            space.extents.release(extent);
+        }
+    }
+}
+
 /// Collects the blocks and moves of a [`Plan`].
 pub struct Planner<'a> {
     chunks: &'a mut Chunks,
