@@ -28,6 +28,7 @@ pub enum Action {
     ReleaseLingering,
     WriteClosedFiles,
     ForkAhead(FileId),
+    ReviewSpares(FileId),
     GiveUpPause {
         file: FileId,
         request: RequestId,

@@ -7,7 +7,7 @@ use super::requests::{self, Ready, spawn};
 use super::requests::{
     acquire, cache, delegate, flock, fork, lanes, limits, lock, loss, maps, measure, metadata,
 };
-use super::requests::{open, quiesce, release, survey, sync, walk, write};
+use super::requests::{open, quiesce, release, spares, survey, sync, walk, write};
 use super::session::SessionEvent;
 use super::transfers;
 use crate::call::Call;
@@ -87,6 +87,7 @@ fn act(cx: &mut Context, action: Action) {
         Action::ReleaseLingering => release::lingering(cx),
         Action::WriteClosedFiles => write::write_closed_files(cx),
         Action::ForkAhead(file) => fork::fork_ahead(cx, file),
+        Action::ReviewSpares(file) => spares::review(cx, file),
         Action::GiveUpPause { file, request } => quiesce::give_up(cx, file, request),
         Action::SettleFlocks(file) => flock::end_telling(cx, file),
         Action::SettleLocks { file, ends_pause } => {

@@ -3,8 +3,10 @@
 //!
 //! Invariants:
 //! - one request per chunk is in flight at a time, and the parts that need its answer wait in the chunk's slot;
-//! - an answer is dropped if maps were forgotten since its request was made.
+//! - an answer is dropped if maps were forgotten since its request was made;
+//! - nothing was ever sent for a spare chunk, and no lane has its map. For all but a write it is a hole.
 
+use super::spares::Spares;
 use crate::core::transfers::Job;
 use crate::data::bases::{Written, WrittenChunks};
 use shards::sabotage::{Sabotage, on};
@@ -12,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use wire::mds_api::ChunkMap;
-use wire::{CsId, Epoch, FileId};
+use wire::{ChunkId, CsId, Epoch, FileId};
 
 /// What a part needs of its chunk.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -117,6 +119,9 @@ pub struct Maps {
     slots: BTreeMap<u32, Slot>,
     version: u64,
     written: WrittenChunks,
+    /// The spare chunks. Their slots say that they are holes.
+    spare_maps: BTreeMap<u32, ChunkMap>,
+    pub spares: Spares,
     /// The holes that were last claimed for a writer, one after the other.
     run: Range<u32>,
     /// Parts that wait until the file has a lease again.
@@ -166,6 +171,12 @@ impl Maps {
     /// `may_fork`: the file has a write lease.
     pub fn route(&mut self, file: FileId, index: u32, part: u64, access: Access, may_fork: bool) -> Route {
         let slot = self.slots.entry(index).or_default();
+        if access == Access::Write
+            && !slot.is_busy()
+            && let Some(map) = self.spare_maps.remove(&index)
+        {
+            slot.known = Known::Chunk(Arc::new(map));
+        }
         let may_be_shared =
             access == Access::Read || access == Access::Fork && !may_fork || on(Sabotage::WriteToShared);
         let route = match &slot.known {
@@ -208,7 +219,10 @@ impl Maps {
         for index in first..first.saturating_add(count) {
             let slot = self.slots.entry(index).or_default();
             let lacks = |file| slot.map().is_none_or(|map| !map.belongs_to(file) && index == first);
-            if slot.is_busy() || slot.is_known() && !writer.is_some_and(lacks) {
+            if slot.is_busy()
+                || self.spare_maps.contains_key(&index)
+                || slot.is_known() && !writer.is_some_and(lacks)
+            {
                 break;
             }
             slot.in_flight =
@@ -219,6 +233,44 @@ impl Maps {
             self.run = first - self.run_before(first)..first + claim.count;
         }
         (claim.count > 0).then_some(claim)
+    }
+
+    pub fn spare_count(&self) -> usize {
+        self.spare_maps.len()
+    }
+
+    /// Marks the first run of holes in the window as asked for, as far as there are fewer spares than it has chunks.
+    pub fn claim_spares(&mut self, window: Range<u32>) -> Option<Claim> {
+        let is_wanted =
+            |index: &u32| self.is_hole(*index) && self.lacks(*index) && !self.spare_maps.contains_key(index);
+        let first = window.clone().find(is_wanted)?;
+        let most = window.len().saturating_sub(self.spare_count());
+        let claim = self.peek(first, (first..window.end).take_while(is_wanted).take(most).count() as u32);
+        self.slots.range_mut(claim.indexes()).for_each(|(_, slot)| slot.in_flight = InFlight::Request);
+        (claim.count > 0).then_some(claim)
+    }
+
+    pub fn learn_spares(&mut self, claim: Claim, maps: Vec<ChunkMap>) {
+        self.spares.note_answer(claim.count, maps.len());
+        if self.is_current(claim) {
+            let claimed = maps.into_iter().filter(|map| claim.indexes().contains(&map.index));
+            self.spare_maps.extend(claimed.map(|map| (map.index, map)));
+        }
+    }
+
+    /// Takes all spares, to give them back. Parts wait in their slots until [`Maps::free`].
+    pub fn take_spares(&mut self) -> Vec<(u32, ChunkId)> {
+        let mut spares = std::mem::take(&mut self.spare_maps);
+        // A late answer from before the file was last opened may have filled the slot, and a lane may have its map.
+        spares.retain(|index, _| self.is_hole(*index) && self.lacks(*index));
+        for (index, map) in &spares {
+            let slot = self.slots.get_mut(index).expect("a spare keeps its slot");
+            match on(Sabotage::WriteToReturnedChunk) {
+                true => slot.known = Known::Chunk(Arc::new(map.clone())),
+                false => slot.in_flight = InFlight::Request,
+            }
+        }
+        spares.into_iter().map(|(index, map)| (index, map.chunk)).collect()
     }
 
     /// How many new chunks a writer has asked for in a row that ends before `index`.
@@ -345,12 +397,17 @@ impl Maps {
 
     /// Forgets which of these chunks are holes, to save memory.
     pub fn forget_holes(&mut self, indexes: RangeInclusive<u32>) {
-        self.slots.extract_if(indexes, |_, slot| slot.map().is_none() && !slot.is_needed()).for_each(drop);
+        self.slots
+            .extract_if(indexes, |index, slot| {
+                slot.map().is_none() && !slot.is_needed() && !self.spare_maps.contains_key(index)
+            })
+            .for_each(drop);
     }
 
     /// Only [`super::File::forget_maps`] calls this, because lanes have copies.
     pub(super) fn forget_from(&mut self, first: u32) {
         self.version += 1;
+        self.spare_maps.retain(|index, _| *index < first);
         self.slots.range_mut(first..).for_each(|(_, slot)| slot.known = Known::Nothing);
         self.slots.retain(|index, slot| *index < first || slot.is_needed());
     }

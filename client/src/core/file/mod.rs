@@ -29,6 +29,7 @@ mod maps;
 mod name;
 mod record;
 mod size;
+mod spares;
 mod table;
 mod usage;
 mod users;
@@ -46,6 +47,7 @@ pub use maps::{Access, Claim, Route};
 pub use name::Name;
 pub(crate) use record::leased_files;
 pub use record::lost_in_crash;
+pub use spares::RUN_TIMEOUT;
 pub use table::{Files, NOT_OPEN, OnLeaseLost};
 pub use users::Opener;
 
@@ -166,7 +168,8 @@ impl File {
     /// Whether nothing is in progress that needs a write lease.
     pub fn is_quiet(&self) -> bool {
         let is_told = self.name.is_entered() && self.users.openers().is_empty() && !self.changes.is_paused();
-        self.is_written() && is_told && !self.lease.is_changing() && !self.size.is_committing()
+        let is_asking = self.lease.is_changing() || self.size.is_committing() || self.maps.spares.is_asking;
+        self.is_written() && is_told && !is_asking
     }
 
     /// Whether the file would have its name, and at least this size, if this client died now.

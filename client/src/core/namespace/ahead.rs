@@ -128,6 +128,7 @@ impl Ahead {
             | R::RemoveXattr { file, .. }
             | R::Open { file, .. }
             | R::Extend { file, .. }
+            | R::ReturnChunks { file, .. }
             | R::Allocate { file, .. } => drop(self.files.insert(*file, now)),
             R::Release { leases, .. } => self.files.extend(leases.iter().map(|lease| (lease.file, now))),
             R::Enter { directory, changes, .. } => {

@@ -237,6 +237,10 @@ impl Kind for StopWriting {
         if wait == StopWait::Size || !f.is_quiet() || f.flocks.is_telling() {
             return self.start(cx, task);
         }
+        if f.maps.spare_count() > 0 {
+            super::spares::give_back(cx, file);
+            return self.start(cx, task);
+        }
         if f.size.commit_mtime_with_size(cx.io.now()) {
             return sync::commit_size(cx, task, file, StopWait::Size);
         }

@@ -420,6 +420,7 @@ impl Kind for Offer {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let file = self.file;
         write::write_gathered(cx, file);
+        super::spares::give_back(cx, file);
         let f = &cx.files[file];
         // A write that has failed is for its program to learn, and the other host would not find it.
         if !f.lease().is_write()

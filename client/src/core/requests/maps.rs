@@ -227,6 +227,9 @@ impl Kind for Allocate {
         match maps_in(ended) {
             Ok(maps) => {
                 let is_still_shared = maps.iter().any(|map| map.index == first && !map.belongs_to(file));
+                if let Some(f) = cx.files.get_mut(file) {
+                    f.maps.spares.note_answer(claim.count, maps.len());
+                }
                 learn(cx, file, claim, maps, false);
                 match is_still_shared {
                     true => self.ask_again_soon(cx),

@@ -42,6 +42,7 @@ pub mod quiesce;
 pub mod read;
 pub mod release;
 pub mod seek;
+pub mod spares;
 pub mod survey;
 pub mod sync;
 mod table;
@@ -149,6 +150,8 @@ kinds! {
     lock::Unlock "unlock" file,
     loss::ReturnRevoked "return-lease" file,
     maps::Allocate "allocate" file,
+    spares::AllocateSpares "allocate-spares" file,
+    spares::ReturnSpares "return-spares" file,
     maps::AskForMaps "ask-for-maps" file,
     maps::ConfirmMap "confirm-map" file,
     maps::FetchMaps "fetch-maps" file,

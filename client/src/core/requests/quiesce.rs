@@ -10,7 +10,7 @@
 //!   the session; or earlier, if a change in progress does not end.
 
 use super::{Ended, Kind, RequestId, Step, Task, done, waits_if};
-use super::{acquire, release, walk, write};
+use super::{acquire, release, spares, walk, write};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use shards::sabotage::{Sabotage, on};
@@ -23,6 +23,8 @@ use wire::mds_api::{LeaseMode, MdsRequest};
 const STAND_STILL: Duration = Duration::from_millis(300);
 /// Longest wait for the changes in progress, one of which may hang: later changes wait as well.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// Between looks at a request for spare chunks, which must not get into the clone.
+const AWAIT_SPARES: Duration = Duration::from_millis(2);
 
 pub struct Quiesce {
     pub file: FileId,
@@ -60,8 +62,12 @@ impl Kind for Quiesce {
             return done(());
         };
         match (wait, f.lease().id()) {
+            (Wait::Changes, Some(_)) if f.maps.spares.is_asking => {
+                task.sleep(cx, AWAIT_SPARES, Wait::Changes)
+            }
             (Wait::Changes, Some(lease)) => {
                 let request = MdsRequest::Settle { client: Default::default(), lease: f.handed_in(lease) };
+                spares::give_back(cx, self.file);
                 task.ask(cx, request, Wait::Answer)
             }
             (Wait::Answer, _) if ended.is_ok() => task.sleep(cx, STAND_STILL, Wait::Clone),

@@ -4,7 +4,7 @@
 //! opened again. If it is closed again within that moment, the lease is given back at once: a program that keeps opening a
 //! file must not keep other hosts from it.
 
-use super::{Answer, delegate, metadata, open};
+use super::{Answer, delegate, metadata, open, spares};
 use super::{Ended, Kind, Step, Task, done, spawn};
 use crate::core::actions::Action;
 use crate::core::context::Context;
@@ -29,6 +29,9 @@ pub fn when_unused(cx: &mut Context, file: FileId) {
 }
 
 pub fn if_unused(cx: &mut Context, file: FileId) {
+    if cx.files.is(file, |f| f.is_unused()) && spares::give_back(cx, file) {
+        return;
+    }
     let is_lingering = cx.files.lingering().contains(&file);
     let Some(f) = cx.files.get_mut(file).filter(|f| f.is_unused()) else { return };
     if !f.lease().excludes_writers() {

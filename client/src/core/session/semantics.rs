@@ -74,6 +74,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         | R::Extend { client, .. }
         | R::Settle { client, .. }
         | R::Share { client, .. }
+        | R::ReturnChunks { client, .. }
         | R::Allocate { client, .. } => Some(client),
         R::Snapshot(request) => request.client_mut(),
         R::Locks(request) => Some(request.client()),

@@ -1,7 +1,7 @@
 //! When the MDS hears of sizes and times; truncation.
 
 use super::*;
-use crate::core::requests::{release, sync};
+use crate::core::requests::{release, spares, sync};
 use LeaseMode::Write;
 
 fn told_sizes(rig: &Rig) -> Vec<u64> {
@@ -213,6 +213,24 @@ fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
         rig.answer(Ok(MdsReply::Attr(FileAttr { size_bytes, ..unknown() })));
         assert_eq!(rig.asked_names(), [its_request]);
     }
+}
+
+#[test]
+fn a_spare_chunk_whose_return_was_not_answered_is_not_used_any_more() {
+    let mut rig = Rig::with_open_file(Write, opened(1));
+    rig.set_size(4096, true);
+    let maps = &mut rig.file().maps;
+    maps.learn_unknown(maps.peek(0, 1), &[]);
+    let claim = maps.claim_spares(0..1).unwrap();
+    maps.learn_spares(claim, vec![first_chunk()]);
+    maps.free(0);
+    assert!(rig.with(|cx| spares::give_back(cx, FILE)));
+    assert_eq!(rig.asked_names(), ["return_chunks"]);
+    rig.time_out();
+    rig.with(|cx| crate::core::transfers::start(cx, RequestId(0), FILE, 0..4096, Job::Write(block())));
+    assert_eq!(rig.asked_names(), ["extend"]);
+    rig.answer(Ok(MdsReply::Attr(FileAttr { size_bytes: 4096, ..unknown() })));
+    assert_eq!(rig.asked_names(), ["allocate"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use self::part::{Part, PartWait};
 use super::actions::Action;
 use super::context::Context;
 use super::file::{Access, NOT_OPEN, Route};
-use super::requests::{RequestId, fork, loss, maps, spawn};
+use super::requests::{RequestId, fork, loss, maps, spares, spawn};
 use crate::data::attempt::{Attempt, End, Loss, Owner, Report};
 use crate::error::{ClientError, Result};
 use crate::wait;
@@ -134,8 +134,10 @@ pub fn run(cx: &mut Context, id: u64) {
         return f.maps.await_lease(id);
     };
     part.wait = PartWait::Map;
+    let known = f.maps.get(index);
+    let may_be_first = known.is_none() && matches!(part.job, Job::Write(_));
     // Guests trim their free space again and again, most of which is a hole in their template too.
-    let is_shared = f.maps.get(index).is_some_and(|map| !map.belongs_to(file));
+    let is_shared = known.is_some_and(|map| !map.belongs_to(file));
     let probes = matches!(part.job, Job::Zero) && is_shared && !part.needs_fork;
     let access = if probes { Access::Read } else { (&part.job).into() };
     match f.maps.route(file, index, id, access, grant.mode == LeaseMode::Write) {
@@ -173,6 +175,9 @@ pub fn run(cx: &mut Context, id: u64) {
                 maps::allocate_ahead(cx, file, index, end_in_chunk);
             }
         }
+    }
+    if may_be_first {
+        spares::after_first_write(cx, file, index);
     }
 }
 
