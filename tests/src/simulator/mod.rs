@@ -20,6 +20,7 @@ pub mod coding;
 mod consistency;
 mod disasters;
 mod filler;
+mod first_writes;
 mod guests;
 mod hard_disks;
 mod heartbeats;

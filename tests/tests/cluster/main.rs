@@ -28,6 +28,7 @@ mod every_command;
 mod explain;
 mod failure_domains;
 mod first_start;
+mod first_writes;
 mod gateways;
 mod health;
 mod host_services;

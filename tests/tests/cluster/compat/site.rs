@@ -80,7 +80,7 @@ impl Site {
         site
     }
 
-    fn shrink_journal(&self, mds: &str) {
+    pub fn shrink_journal(&self, mds: &str) {
         let path = self.dir.0.join(mds).join("control.json");
         let mut control: Value =
             serde_json::from_slice(&fs::read(&path).expect("it is there")).expect("JSON");
