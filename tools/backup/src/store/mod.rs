@@ -3,6 +3,7 @@
 //! Invariant: an object appears whole and durable, or not at all, and a listing shows all that have appeared.
 
 mod directory;
+mod outages;
 pub(crate) mod s3;
 
 use crate::{Error, Result};
@@ -19,6 +20,7 @@ pub struct Listed {
     pub is_archived: bool,
 }
 
+#[derive(Clone)]
 pub enum Part {
     /// It is an error if the object is longer.
     Whole {
@@ -47,7 +49,7 @@ pub trait Store: Send + Sync {
     fn delete(&self, name: &str) -> Result<()>;
 }
 
-/// `s3://BUCKET/PREFIX`, or the path of a directory. `patience`: how long a request is repeated during an outage of a bucket.
+/// `s3://BUCKET/PREFIX`, or the path of a directory. `patience`: how long a request is repeated during an outage.
 pub fn open(location: &str, patience: Duration) -> Result<Arc<dyn Store>> {
     match location.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
@@ -62,9 +64,11 @@ pub fn open(location: &str, patience: Duration) -> Result<Arc<dyn Store>> {
             shards::input::warn(&format!(
                 "the repository '{location}' is a directory of this host, below the current one"
             ));
-            Ok(Arc::new(directory::Directory(location.into())))
+            Ok(Arc::new(outages::PatientDirectory::new(location.into(), patience)))
         }
-        None if !location.is_empty() => Ok(Arc::new(directory::Directory(location.into()))),
+        None if !location.is_empty() => {
+            Ok(Arc::new(outages::PatientDirectory::new(location.into(), patience)))
+        }
         _ => Err(Error::Other(format!(
             "'{location}' is no repository: name a directory or s3://BUCKET/PREFIX, and a server in AWS_ENDPOINT_URL"
         ))),
