@@ -30,7 +30,7 @@ impl Key for ConnId {
 }
 
 impl Key for SocketAddr {
-    /// Hosts have addresses in a row, and their shards have ports in a row.
+    /// Hosts differ in the last byte of their addresses, and the shards of one host in their ports.
     fn low_byte(&self) -> u8 {
         let host = match self {
             SocketAddr::V4(addr) => addr.ip().octets()[3],
