@@ -173,7 +173,6 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::BACKUP_MAX_AGE => ("TIME", "'health' warns if the last backup is older"),
         property::LAST_BACKUP => ("SECONDS", "Unix time of it; 'backup create' sets this"),
         property::BACKUP_FAULTS => ("LIST", "Damage to its backups; 'backup' sets this"),
-        property::RESTORE_LOST => ("BYTES", "Zeros for lost data; 'backup restore' sets this"),
         ENCRYPTION_KEY => ("NAME", "Encrypts new files below a directory with this key"),
         _ => return None,
     })

@@ -29,8 +29,6 @@ pub const BACKUP_MAX_AGE: &str = "backup-max-age";
 pub const LAST_BACKUP: &str = "last-backup";
 /// What is wrong with its backups: a list of [`BackupFaults`]. Level 8.
 pub const BACKUP_FAULTS: &str = "backup-faults";
-/// Bytes of a restored file that its backup could not give, and that are zeros. Level 8.
-pub const RESTORE_LOST: &str = "restore-lost";
 
 /// What one types to remove a property. For [`ENCODING`] it is a value, which overrides that of a directory above.
 pub const NONE: &str = "none";
@@ -74,7 +72,6 @@ pub const KNOWN: &[Known] = &[
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_MAX_AGE, parse_seconds, show_seconds) },
     Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_number, str::to_string) },
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_FAULTS, parse_faults, str::to_string) },
-    Known { is_inherited: false, restrains: false, ..limit(RESTORE_LOST, parse_number, str::to_string) },
 ];
 
 /// The feature level that added each property. The length makes a missing row a compile error.
@@ -90,7 +87,6 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (BACKUP_MAX_AGE, FeatureLevel::L7),
     (LAST_BACKUP, FeatureLevel::L7),
     (BACKUP_FAULTS, FeatureLevel::L8),
-    (RESTORE_LOST, FeatureLevel::L8),
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {

@@ -119,8 +119,6 @@ codes! {
         "see 'pstorage backup list', and check the bucket's lifecycle rules; make a new backup, then prune the damaged ones";
     DataBackupIncomplete "DATA_BACKUP_INCOMPLETE" Warning
         "'pstorage backup list' names the files; repair, accept or remove them, and make a new backup";
-    RestoreIncomplete "RESTORE_INCOMPLETE" Warning
-        "check these files, or restore them from another backup; 'set-attr PATH restore-lost=none' accepts one";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     ClockSkew "CLOCK_SKEW" Warning

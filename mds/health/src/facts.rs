@@ -63,8 +63,6 @@ pub struct Facts {
     pub damaged_backups: Vec<(String, u64)>,
     /// Paths, each with the number of files that its last backup has left out.
     pub incomplete_backups: Vec<(String, u64)>,
-    /// Restored files, each with the number of bytes that were lost.
-    pub incomplete_restores: Vec<(String, u64)>,
     /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.
     pub skewed_clocks: Vec<(ClockOwner, i64)>,
     /// The master's clock was set forward by this much, and the trash keeps what has expired by the new time.

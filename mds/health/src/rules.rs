@@ -411,7 +411,6 @@ impl Rules<'_> {
                 "the last backup has left files out",
                 "file",
             ),
-            (Code::RestoreIncomplete, &facts.incomplete_restores, "zeros stand for lost data", "byte"),
         ] {
             if !paths.is_empty() {
                 let counted = |(path, count): &(String, u64)| format!("{path} ({})", plural(*count, unit));

@@ -1,14 +1,27 @@
-//! Lists marks, and removes those that somebody accepts.
+//! Lists marks, sets those of restored files, and removes those that somebody accepts.
 
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, MARK_XATTR, Op, Refusal, State, queries};
 use shards::plural;
-use wire::mds_api::{MARKS_PER_PAGE, MarkRequest, MdsReply, Severity};
+use wire::mds_api::{MARKS_PER_PAGE, MarkRequest, MdsReply, Severity, doubt};
 use wire::{ClientId, FileId, Status};
 
 pub fn list(request: &MarkRequest, state: &State) -> MdsReply {
-    let &MarkRequest::List { top, after } = request else { unreachable!("the other request is no query") };
+    let &MarkRequest::List { top, after } = request else {
+        unreachable!("the other requests are no queries")
+    };
     queries::list_marks(state, top, after).map_or_else(MdsReply::from, MdsReply::Marks)
+}
+
+/// A file that has a mark keeps it.
+pub fn set_salvaged(asker: Asker, file: FileId, cx: &mut Context<'_>) {
+    if cx.state.namespace().marks().contains(file) {
+        return cx.reply(asker, &MdsReply::Done);
+    }
+    let value = vec![doubt::SALVAGED];
+    let op = Op::SetXattr { file, name: MARK_XATTR.into(), value, create_only: false, replace_only: false };
+    let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
+    cx.propose_for(&command, Waiter::Client(asker));
 }
 
 /// Uses log entries of level 1, because a recovery marks files at any level.

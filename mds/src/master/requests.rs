@@ -136,6 +136,7 @@ impl Master {
             }
             MdsRequest::Marks(marks) => match &*marks {
                 MarkRequest::Accept { files } => super::marks::accept(asker, files, cx),
+                MarkRequest::SetSalvaged { file } => super::marks::set_salvaged(asker, *file, cx),
                 MarkRequest::List { .. } => {
                     self.read(asker, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
                 }

@@ -3,7 +3,7 @@
 use crate::state::State;
 use wire::FileId;
 use wire::mds_api::VolumeBackup;
-use wire::property::{BACKUP_FAULTS, BACKUP_MAX_AGE, BackupFaults, LAST_BACKUP, RESTORE_LOST};
+use wire::property::{BACKUP_FAULTS, BACKUP_MAX_AGE, BackupFaults, LAST_BACKUP};
 
 /// A backup that is dated further ahead has no known age. Otherwise it would hide that the later ones fail.
 const MAX_AHEAD_S: u64 = 3600;
@@ -43,11 +43,6 @@ pub fn damaged(state: &State) -> impl Iterator<Item = (FileId, u64)> {
 
 pub fn incomplete(state: &State) -> impl Iterator<Item = (FileId, u64)> {
     faults(state, |faults| faults.left_out)
-}
-
-pub fn lost_bytes(state: &State) -> impl Iterator<Item = (FileId, u64)> {
-    let all = named_with(state, RESTORE_LOST).filter_map(|(file, text)| Some((file, text.parse().ok()?)));
-    all.filter(|(_, bytes)| *bytes > 0)
 }
 
 /// The sum over each path's repositories, where it is not 0.

@@ -61,7 +61,6 @@ impl Report<'_, '_> {
             overdue_backups: self.overdue_backups(shows_paths),
             damaged_backups: self.with_paths(shows_paths, super::backups::damaged(self.cx.state)),
             incomplete_backups: self.with_paths(shows_paths, super::backups::incomplete(self.cx.state)),
-            incomplete_restores: self.with_paths(shows_paths, super::backups::lost_bytes(self.cx.state)),
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
             clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
             recovery_waits: cx.state.recovery().is_some_and(|open| {

@@ -71,7 +71,7 @@ features! {
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";
     L8 Ancestry "using the ancestors of a fork";
-    L8 BackupFaults "reporting damaged backups and incomplete restores";
+    L8 BackupFaults "reporting damaged backups and marking what is restored from them";
     L8 ChunkBatches "making several forks and new chunks with one log entry";
     L8 CommitNotes "sending the watermarks of several chunks together";
     L8 LeadFollowsWriter "moving the lead of a chunk to the host of its writer";

@@ -152,7 +152,7 @@ crate::variant_levels! {
     LockRequest { L4: Set { holding }, Drop, Test; }
     MaintenanceRequest { L3: List, Check, Start, Stop; }
     KeyRequest { L7: Get, Users, Rewrap; }
-    MarkRequest { L7: List, Accept; }
+    MarkRequest { L7: List, Accept; L8: SetSalvaged; }
     MirrorRequest { L4: List, Set, Stage, Discard; L7: Hold; }
     MirrorRole { L4: Primary, Demoted, Copy; }
     NameChange { L1: Add, Remove; }

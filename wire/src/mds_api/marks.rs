@@ -40,7 +40,11 @@ pub mod doubt {
             "incomplete",
             "files that were created later may be missing here, and exist in its mirror",
         ),
-        (SALVAGED, "salvaged", "'salvage' has put old data or zeros in the place of lost data"),
+        (
+            SALVAGED,
+            "salvaged",
+            "'salvage' or 'backup restore' has put old data or zeros in the place of lost data",
+        ),
     ];
 
     pub fn words(doubts: u8) -> Vec<&'static str> {
@@ -48,7 +52,7 @@ pub mod doubt {
     }
 }
 
-/// A master that speaks protocol 8 answers these at any feature level: a recovery marks files at any level too.
+/// A master that speaks protocol 8 answers the first two at any feature level: a recovery marks files at any level too.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum MarkRequest {
     /// The marked files at or below `top` and in their snapshots, with ids above `after`. Answered by Marks, with fewer
@@ -56,6 +60,8 @@ pub enum MarkRequest {
     List { top: FileId, after: FileId },
     /// Removes the marks of at most [`MARKS_PER_PAGE`] files. Answered by Done.
     Accept { files: Vec<FileId> },
+    /// Level 8. Marks a file that was restored from a damaged backup. Answered by Done.
+    SetSalvaged { file: FileId },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

@@ -209,6 +209,8 @@ impl MdsRequest {
 
             R::Marks(request) => match &mut **request {
                 MarkRequest::List { top, .. } => Demand::reads(top),
+                // With a mark, a tenant could keep its files out of the administrator's backups and mirrors.
+                MarkRequest::SetSalvaged { .. } => Demand::of(ADMIN),
                 MarkRequest::Accept { files } => Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
             },
 

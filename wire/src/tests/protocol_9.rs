@@ -14,6 +14,7 @@ pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
         vec![sample("ClusterStamp at level 8", stamp)],
+        variants!(MarkRequest: SetSalvaged { file }),
         variants!(SalvageRequest: Ancestors { chunk }),
         variants!(MdsReply: Ancestors(_)),
         variants!(CsCommand: Ancestors { chunk, ancestors }, NewChunks(_)),

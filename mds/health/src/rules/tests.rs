@@ -212,9 +212,6 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (DataBackupIncomplete, "degraded", "/vms (1 file)", |_, f| {
             f.incomplete_backups = vec![("/vms".into(), 1)]
         }),
-        (RestoreIncomplete, "degraded", "/a (9 bytes)", |_, f| {
-            f.incomplete_restores = vec![("/a".into(), 9)]
-        }),
         (DataBackupOverdue, "degraded", "/vms (2 hours ago)", |_, f| {
             f.overdue_backups = vec![("/vms".into(), Some(2 * HOUR)), ("/new".into(), None)]
         }),

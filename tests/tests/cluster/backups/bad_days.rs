@@ -53,9 +53,10 @@ fn one_flipped_bit_costs_one_extent_and_its_pack_is_set_aside() {
     let mut mark = [0; 12];
     rustix::fs::getxattr(c.mnt("out/b"), "user.restore-lost", &mut mark).unwrap();
     assert_eq!(&mark, b"65536-131072");
-    await_health(&c, "RESTORE_INCOMPLETE", true);
-    c.admin(&["set-attr", "/out/b", "restore-lost=none"]);
-    await_health(&c, "RESTORE_INCOMPLETE", false);
+    await_health(&c, "FILES_MARKED", true);
+    c.try_admin(&["clone", "/out/b", "/spread"]).refused(&["marked as doubtful (salvaged)"]);
+    c.admin(&["accept", "/out/b"]);
+    await_health(&c, "FILES_MARKED", false);
     backup(&c, "restore r --only b --to-file out/a --force").refused(&["out/a.damaged-"]);
     shell(&c, "cmp mnt/vms/a out/a").ok();
 

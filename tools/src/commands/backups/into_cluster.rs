@@ -18,8 +18,8 @@ use shards::input::warn;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use wire::encryption::KEY_XATTR;
-use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, Special};
-use wire::property::{self, RESTORE_LOST};
+use wire::mds_api::{FileKind, LeaseMode, MarkRequest, MdsReply, MdsRequest, Special};
+use wire::property;
 use wire::{Feature, FileId, Status};
 
 const TREE: &str = "tree";
@@ -134,9 +134,9 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
         if let Some(key) = key_there.filter(|_| is_directory) {
             site.set_xattr(top, KEY_XATTR.into(), key.encode()).map_err(at)?;
         }
-        for (entry, loss) in losses.iter().filter(|_| site.level().has(Feature::BackupFaults)) {
+        for entry in losses.keys().filter(|_| site.level().has(Feature::BackupFaults)) {
             let file = site.walk(top, &manifest.entries[*entry].path).map_err(at)?;
-            set_property(site, file, RESTORE_LOST, Some(loss.bytes())).map_err(at)?;
+            mark(site, file).map_err(at)?;
         }
         tree.applier.rename_to(directory.file, name).map(|()| losses).map_err(at)
     });
@@ -147,6 +147,14 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
             staging.remove().unwrap_or_else(|why| warn(&format!("{shown} stays: {why}")));
             ended.inspect(|_| apply_settings(site, manifest, path, with_placement))
         }
+    }
+}
+
+/// Keeps a file that has lost data from replacing a good copy in a mirror or a backup. Only an administrator may do that.
+fn mark(site: &Site, file: FileId) -> client::Result<()> {
+    match site.cluster.mds(MdsRequest::Marks(Box::new(MarkRequest::SetSalvaged { file }))) {
+        Err(error) if error.status() != Some(Status::Denied) => Err(error),
+        _ => Ok(()),
     }
 }
 

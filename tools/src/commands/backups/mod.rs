@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const CENTURY_S: u64 = 100 * 365 * 86_400;
-/// How long an outage of the bucket may last while somebody waits for the answer, and during a long job.
+/// How long an outage of the repository may last while somebody waits for the answer, and during a long job.
 const SHORT_OUTAGE: Duration = Duration::from_secs(30);
 const LONG_OUTAGE: Duration = Duration::from_secs(600);
 

@@ -41,7 +41,7 @@ pub struct Arguments {
     /// With --to-file: replace a file that exists.
     #[arg(long, requires = "to_file")]
     force: bool,
-    /// Wait this long during an outage of the bucket.
+    /// Wait this long during an outage of the repository.
     #[arg(long = "timeout", value_name = "TIME", default_value = "1h", value_parser = seconds(1..=604_800))]
     timeout_s: u64,
     /// Treat packs that the store refuses, or has archived, as lost.
