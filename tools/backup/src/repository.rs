@@ -81,8 +81,16 @@ impl Repository {
             match Header::read(&*store, name) {
                 Ok(header) => {
                     let wrong = || {
+                        let fits_copy =
+                            Header::read(&*store, HEADER_COPY).is_ok_and(|copy| copy.unlock(key).is_some());
+                        let advice = match fits_copy {
+                            true => format!(
+                                ", but that of {HEADER_COPY}. If an old version was put back, replace it by the copy"
+                            ),
+                            false => String::new(),
+                        };
                         Error::Other(format!(
-                            "wrong key: the key file is not the one of {}",
+                            "wrong key: the key file is not the one of {}{advice}",
                             store.place_of(name)
                         ))
                     };

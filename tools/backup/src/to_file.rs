@@ -2,7 +2,7 @@
 
 use crate::manifest::{Entry, Node};
 use crate::reader::data_cipher;
-use crate::restore::{Checkpoint, Losses, Restore, STAGING_PREFIX, Target, staging_name};
+use crate::restore::{Checkpoint, Found, Losses, Restore, STAGING_PREFIX, Target, staging_name};
 use crate::{Error, Result};
 use client::keys::{Cipher, Keyring};
 use nix::fcntl::AT_FDCWD;
@@ -162,6 +162,14 @@ impl Tree<'_> {
 impl Target for Tree<'_> {
     fn can_clone(&self) -> bool {
         false
+    }
+
+    fn find(&self, entry: &Entry) -> Result<Option<Found>> {
+        let found = self.at(entry, |path| none_if_missing(path.symlink_metadata()))?;
+        Ok(found.map(|found| Found {
+            size: found.len(),
+            mtime_ns: found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec()),
+        }))
     }
 
     fn make(&mut self, entry: &Entry, _: Option<&Entry>) -> Result<()> {

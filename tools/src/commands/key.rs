@@ -278,10 +278,15 @@ fn rotate(
     while let changed @ 1.. = rewrap_all(link, name, &secrets)? {
         rewrapped += changed;
     }
-    let sentence = format!(
+    let mut sentence = format!(
         "The key '{name}' is rotated: {rewrapped} files and directories have its new secret. Each host that opens them needs \
          the new key file. Renew your copy outside the cluster now: the old one opens neither them nor their next backups."
     );
+    if usage.to_rotate > 0 {
+        sentence.push_str(
+            " This run has finished an earlier rotation, and added no secret: run it again for a new one.",
+        );
+    }
     context.tell(facts(&secrets, rewrapped, true), &sentence)
 }
 

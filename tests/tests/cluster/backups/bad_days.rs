@@ -223,3 +223,23 @@ fn a_backup_reads_everything_again_after_a_recovery() {
     c.admin(&["accept", "/", "--snapshots"]);
     assert_eq!(night(&c), [16, 0]);
 }
+
+#[test]
+fn a_vanished_backup_is_noticed_and_a_restored_tree_keeps_its_repository() {
+    let c = with_disks("backups-vanished", &["a"]);
+    night(&c);
+    shell(
+        &c,
+        "mkdir mnt/vms/.restore-0123456789abcdef && cp mnt/vms/a mnt/vms/.restore-0123456789abcdef/tree",
+    )
+    .ok();
+    let made = json_of(&backup(&c, "create /vms --to r --json"));
+    assert_eq!(made["files"], 1);
+    fs::remove_file(c.dir.path(&format!("r/manifests/{}", made["name"].as_str().unwrap()))).unwrap();
+    assert!(backup(&c, "verify r").text.contains("is gone from the repository"));
+    await_health(&c, "DATA_BACKUP_DAMAGED", true);
+
+    fs::rename(c.mnt("vms"), c.mnt("old")).unwrap();
+    backup(&c, "restore r").ok();
+    backup(&c, "create /vms --to unmounted/r").refused(&["--new-repository"]);
+}

@@ -210,6 +210,9 @@ fn a_restore_has_many_requests_in_flight_waits_resumes_and_cleans_up() {
         mock.behave(move |head| {
             head.contains(&last).then(|| refusal("503 Down", &count.fetch_add(1, SeqCst).to_string()))
         });
+        mock.run(&c, &format!("restore R {to}-touched --timeout 1")).refused(&["the same command goes on"]);
+        let touch = "rm 0 && truncate -s 9 1 && echo x | dd of=2 conv=notrunc,fsync";
+        shell(&c, &format!("cd $(dirname {out})/.restore-*/tree && {touch}")).ok();
         mock.run(&c, &format!("restore R {to}-given-up --timeout 1")).refused(&["503", "--discard"]);
         mock.run(&c, &format!("restore R {to}-given-up --discard")).ok();
         mock.run(&c, &format!("restore R {to} --timeout 1")).refused(&["the same command goes on"]);
@@ -225,6 +228,8 @@ fn a_restore_has_many_requests_in_flight_waits_resumes_and_cleans_up() {
         mock.sent_bytes.store(0, SeqCst);
         mock.run(&c, &format!("restore R {to}")).ok();
         assert!(mock.sent_bytes.load(SeqCst) < MIB + EXTENT);
+        mock.run(&c, &format!("restore R {to}-touched")).ok();
+        shell(&c, &format!("diff -r mnt/vms {out}-touched")).ok();
         shell(&c, &format!("diff -r mnt/vms {out} && ! ls -a {out}/.. | grep restore-")).ok();
     }
     assert!(mock.objects.lock().unwrap().keys().all(|name| !name.starts_with("pins")));

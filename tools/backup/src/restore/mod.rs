@@ -28,9 +28,17 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// What an extended attribute holds. A longer checkpoint is not stored, and the last one stays valid.
 const MAX_CHECKPOINT_BYTES: usize = 60_000;
 
-/// A tree that nobody else uses. Data goes to the file that was made or reopened last.
+/// What has the path of an entry in a [`Target`].
+pub struct Found {
+    pub size: u64,
+    pub mtime_ns: i64,
+}
+
+/// A tree that nobody else uses during a run. Data goes to the file that was made or reopened last.
 pub trait Target {
     fn can_clone(&self) -> bool;
+
+    fn find(&self, entry: &Entry) -> Result<Option<Found>>;
 
     /// Replaces what has the entry's path. A file gets its size, and the contents of `original` or zeros.
     fn make(&mut self, entry: &Entry, original: Option<&Entry>) -> Result<()>;
@@ -54,8 +62,9 @@ pub struct Checkpoint {
     path: String,
     /// All entries before this one are complete, except for `damaged`.
     reached: Task,
-    /// These are restored anew, since the repository may have been repaired.
+    /// These are restored anew, since the repository may have been repaired, or somebody has changed them.
     damaged: BTreeSet<usize>,
+    saved_ms: u64,
 }
 
 impl Checkpoint {
@@ -112,6 +121,10 @@ pub fn staging_name(name: &[u8]) -> String {
     )
 }
 
+pub fn is_staging_name(name: &str) -> bool {
+    name.strip_prefix(STAGING_PREFIX).is_some_and(|id| hex::decode(id).is_ok_and(|bytes| bytes.len() == 8))
+}
+
 pub struct Restore<'a> {
     pub repository: &'a Repository,
     pub manifest: &'a Manifest,
@@ -125,11 +138,12 @@ impl Restore<'_> {
     /// Without a checkpoint the target is empty.
     pub fn run(&self, target: &mut dyn Target, checkpoint: Option<Checkpoint>) -> Result<Losses> {
         let Manifest { name, path, entries, .. } = self.manifest;
-        let checkpoint = checkpoint.unwrap_or(Checkpoint {
+        let mut checkpoint = checkpoint.unwrap_or(Checkpoint {
             backup: name.clone(),
             path: path.clone(),
             ..Checkpoint::default()
         });
+        self.note_changed(&mut checkpoint, target)?;
         let mut tasks = self.tasks(&checkpoint, target.can_clone());
         let mut filling = Filling {
             restore: self,
@@ -156,6 +170,25 @@ impl Restore<'_> {
             target.set_attributes(&entry)?;
         }
         Ok(losses)
+    }
+
+    /// Between two runs, somebody may have moved an urgent disk out of the tree, or started a guest on it.
+    fn note_changed(&self, checkpoint: &mut Checkpoint, target: &dyn Target) -> Result<()> {
+        let Checkpoint { reached, damaged, saved_ms, .. } = checkpoint;
+        let made = self.manifest.entries.iter().take(reached.entry + usize::from(reached.done.is_some()));
+        for (nth, entry) in made.enumerate().filter(|(_, entry)| !is_link(entry)) {
+            let is_unchanged = target.find(entry)?.is_some_and(|Found { size, mtime_ns }| {
+                // The restore itself has gone on writing to the last file, and in the end gives each its own time.
+                let is_own_time = mtime_ns / 1_000_000 <= *saved_ms as i64
+                    || nth == reached.entry
+                    || mtime_ns == entry.mtime_ns;
+                entry.contents().is_none_or(|contents| contents.size == size && is_own_time)
+            });
+            if !is_unchanged {
+                damaged.insert(nth);
+            }
+        }
+        Ok(())
     }
 
     fn tasks(&self, Checkpoint { reached, damaged, .. }: &Checkpoint, can_clone: bool) -> Vec<Task> {
@@ -297,6 +330,7 @@ impl Filling<'_> {
 
     fn save(&mut self) -> Result<()> {
         let began = Instant::now();
+        self.checkpoint.saved_ms = shards::host::unix_ms();
         let bytes = serde_json::to_vec(&self.checkpoint).expect("it has no map");
         if bytes.len() <= MAX_CHECKPOINT_BYTES {
             self.target.save(&bytes)?;

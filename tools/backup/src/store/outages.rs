@@ -1,7 +1,6 @@
 //! Waits while the file system of a directory is away, as when a NAS restarts or is unmounted.
 //!
-//! Invariant: an object counts as missing or damaged only if the rest of its repository is there. Otherwise a restore would
-//! put zeros in the place of intact data.
+//! Invariant: an object counts as missing or damaged only if the rest of its repository is there.
 
 use super::directory::Directory;
 use super::{Listed, Part, Store};

@@ -3,7 +3,7 @@
 use super::*;
 use crate::map::Map;
 use crate::pack::{Blob, read_blob};
-use crate::restore::{Checkpoint, Losses, Restore, Target};
+use crate::restore::{Checkpoint, Found, Losses, Restore, Target};
 use proptest::test_runner::RngSeed;
 
 const DAY_S: u64 = 86_400;
@@ -20,6 +20,10 @@ struct Files {
 impl Target for Files {
     fn can_clone(&self) -> bool {
         true
+    }
+
+    fn find(&self, entry: &Entry) -> Result<Option<Found>> {
+        Ok(self.all.get(&entry.path).map(|bytes| Found { size: bytes.len() as u64, mtime_ns: 0 }))
     }
 
     fn make(&mut self, entry: &Entry, original: Option<&Entry>) -> Result<()> {

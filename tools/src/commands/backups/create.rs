@@ -109,7 +109,8 @@ fn back_up(context: &Context, site: &Site, key: &Outcome<Key>, arguments: &Argum
         earlier.iter().any(is_of_a_backup) || properties.iter().any(|one| one.name == LAST_BACKUP);
     let repository = open(context, arguments, key.as_ref()?, has_backups)?;
     let mut catalog = Catalog::read(&repository, Some(&path))?;
-    let prefix = format!("backup-{}-", hex(&repository.id()[..4]));
+    health::warn_of_vanished(site, top.file, &repository, &catalog).map_err(at)?;
+    let prefix = health::snapshot_prefix(&repository);
     earlier.retain(|old| old.name.starts_with(&prefix));
     let base = find_base(&repository, &earlier, &prefix)?;
     let base_held = base.as_ref().map(|(snapshot, _)| site.hold(snapshot)).transpose().map_err(at)?;

@@ -2,9 +2,9 @@
 
 use crate::transfer::site::{Site, about, if_found, unexpected};
 use crate::{Context, Outcome};
-use backup::{Catalog, Inventory, Repository};
+use backup::{Catalog, Inventory, Manifest, Repository};
 use std::time::Duration;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::{MdsReply, MdsRequest, SnapshotInfo};
 use wire::property::{BACKUP_FAULTS, BackupFaults, LAST_BACKUP, Property, PropertyRequest};
 use wire::{Feature, FileId, Status};
 
@@ -34,6 +34,45 @@ pub fn set_property(
         }
         set => set.map(drop),
     }
+}
+
+/// A tree that is back in its place has a backup, so the next one must not take a missing repository for a new one.
+pub fn note_restored(site: &Site, manifest: &Manifest) -> client::Result<()> {
+    if !site.level().has(Feature::BackupAges) {
+        return Ok(());
+    }
+    set_property(site, site.resolve(&manifest.path)?.file, LAST_BACKUP, Some(manifest.created_ms / 1000))
+}
+
+/// The names of a repository's snapshots begin with this, and go on with the name of the backup.
+pub fn snapshot_prefix(repository: &Repository) -> String {
+    format!("backup-{}-", shards::text::hex(&repository.id()[..4]))
+}
+
+/// Warns if the last backup that has succeeded went to this repository, and is not there. Returns whether that is so.
+pub fn warn_of_vanished(
+    site: &Site,
+    file: FileId,
+    repository: &Repository,
+    catalog: &Catalog,
+) -> client::Result<bool> {
+    let last = properties(site, file)?.into_iter().find(|property| property.name == LAST_BACKUP);
+    let last_s = last.and_then(|property| property.value.parse().ok());
+    let snapshots = site.snapshots(file)?;
+    let prefix = snapshot_prefix(repository);
+    let of_last = snapshots.iter().filter(|snapshot| Some(snapshot.created_ms / 1000) == last_s);
+    let Some(name) = of_last.filter_map(|SnapshotInfo { name, .. }| name.strip_prefix(&prefix)).next() else {
+        return Ok(false);
+    };
+    // A backup that has just ended is not in the catalog.
+    let is_gone =
+        catalog.all().iter().all(|backup| backup.name != name) && matches!(repository.find(name), Ok(None));
+    if is_gone {
+        shards::input::warn(&format!(
+            "the last backup, {name}, is gone from the repository: unless you have pruned it, look for a lifecycle rule"
+        ));
+    }
+    Ok(is_gone)
 }
 
 pub fn faults(
@@ -71,15 +110,26 @@ pub fn record(site: &Site, file: FileId, faults: BackupFaults) -> client::Result
 }
 
 /// For the commands that need no cluster: if one is named, it learns the state of all its backups.
-pub fn report(context: &Context, repository: &Repository, catalog: &Catalog, inventory: &Inventory) {
+/// `has_pruned`: backups were just deleted on purpose.
+pub fn report(
+    context: &Context,
+    repository: &Repository,
+    catalog: &Catalog,
+    inventory: &Inventory,
+    has_pruned: bool,
+) {
     let own: Vec<_> =
         catalog.series.keys().filter(|(cluster, _)| context.cluster.as_ref() == Some(cluster)).collect();
     let tell = || -> Outcome {
         let site = Site::connect(context, "backup", TIMEOUT)?;
         for (cluster, path) in &own {
             if let Some(top) = if_found(site.resolve(path)).map_err(about(path))? {
-                record(&site, top.file, faults(repository, catalog, inventory, cluster, path))
-                    .map_err(about(path))?;
+                let mut found = faults(repository, catalog, inventory, cluster, path);
+                found.damaged += u32::from(
+                    !has_pruned
+                        && warn_of_vanished(&site, top.file, repository, catalog).map_err(about(path))?,
+                );
+                record(&site, top.file, found).map_err(about(path))?;
             }
         }
         Ok(())

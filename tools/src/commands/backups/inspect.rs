@@ -70,7 +70,12 @@ pub fn verify(context: &Context, repository: &Repository, names: &[String], perc
         bar.set_position(done);
     })?;
     drop(bar);
-    health::report(context, repository, &catalog, &inventory);
+    health::report(context, repository, &catalog, &inventory, false);
+    if catalog.series.is_empty() && catalog.unreadable.is_empty() {
+        shards::input::warn(
+            "the repository holds no backup: unless it is new or you have pruned all, look for a lifecycle rule",
+        );
+    }
 
     let mut results: Vec<Finding> = backups.iter().map(|backup| Finding::of(backup, &inventory)).collect();
     let unreadable = catalog.unreadable.iter().filter(|(name, _)| is_wanted(name));
@@ -93,8 +98,8 @@ pub fn verify(context: &Context, repository: &Repository, names: &[String], perc
     let bad: Vec<&String> = results.iter().filter_map(|result| result.faults.first()).collect();
     match bad.first() {
         Some(first) => Err(format!(
-            "{} may not restore whole: {first}. Leave the packs in place: a restore gives back what is intact, and the next \
-             backup uploads the data again",
+            "{} may not restore whole: {first}. Leave the packs in place: a restore gives back what is intact if the \
+             backup's manifest is, and the next backup uploads the data again",
             plural(bad.len(), "backup")
         )),
         None if percent == 100 && results.iter().any(|result| !result.ok) => {

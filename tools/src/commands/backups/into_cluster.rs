@@ -12,7 +12,7 @@ use crate::transfer::stream::{self, Attributes, Record};
 use crate::transfer::tree::join;
 use backup::Manifest;
 use backup::manifest::{Entry, Node};
-use backup::restore::{Checkpoint, Losses, Restore, STAGING_PREFIX, Target, staging_name};
+use backup::restore::{Checkpoint, Found, Losses, Restore, STAGING_PREFIX, Target, staging_name};
 use shards::Buf;
 use shards::input::warn;
 use std::ops::Range;
@@ -103,7 +103,7 @@ pub fn discard(site: &Site, path: &str) -> Outcome {
 }
 
 pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool) -> Outcome<Losses> {
-    let exists = || format!("{path} exists: restore to a new path with --to");
+    let exists = || format!("{path} exists: restore to a new path with --to, or move it away");
     let at = about(path);
     let (above, name) = split(path).map_err(|_| exists())?;
     let directory = if_found(site.resolve(above)).map_err(about(above))?;
@@ -178,6 +178,15 @@ impl Tree<'_> {
 impl Target for Tree<'_> {
     fn can_clone(&self) -> bool {
         true
+    }
+
+    fn find(&self, entry: &Entry) -> backup::Result<Option<Found>> {
+        let Staging { site, directory, .. } = *self.staging;
+        let attr = site
+            .walk(directory, &join(TREE, &entry.path))
+            .and_then(|file| site.attr(MdsRequest::GetAttr { file }));
+        let attr = if_found(attr).map_err(|error| self.failed(error))?;
+        Ok(attr.map(|attr| Found { size: attr.size_bytes, mtime_ns: attr.mtime_ns }))
     }
 
     fn make(&mut self, entry: &Entry, original: Option<&Entry>) -> backup::Result<()> {

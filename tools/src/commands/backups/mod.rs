@@ -158,7 +158,9 @@ pub fn backup(context: &Context, action: Action) -> Outcome {
         Action::Restore(arguments) => restore::restore(context, &arguments),
         Action::ChangeKey { place, new_key_file } => {
             let new = Key::read(&new_key_file)?;
-            place.open(SHORT_OUTAGE)?.change_key(&new)?;
+            // The command may be repeated after it has succeeded.
+            let with_new = || Repository::open(backup::store::open(&place.repository, SHORT_OUTAGE)?, &new);
+            place.open(SHORT_OUTAGE).or_else(|why| with_new().map_err(|_| why))?.change_key(&new)?;
             let sentence = format!(
                 "{} now opens with {}. Give that key to each job, and renew your copy outside the cluster.",
                 place.repository,
@@ -221,6 +223,7 @@ fn prune(
             &repository,
             &Catalog::read(&repository, None)?,
             &Inventory::read(&repository)?,
+            true,
         );
     }
     if pinned_bytes > 0 {

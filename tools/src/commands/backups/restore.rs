@@ -88,8 +88,16 @@ pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
             backup::to_file::restore(&restore, &keyring(context, &manifest.cluster), out, arguments.force)
                 .map(|(out, losses)| (out.display().to_string(), losses))?
         }
-        None => into_cluster::restore(&connect()?, &restore, &place, arguments.placement)
-            .map(|losses| (place, losses))?,
+        None => {
+            let site = connect()?;
+            let losses = into_cluster::restore(&site, &restore, &place, arguments.placement)?;
+            if arguments.only.is_none() && place == manifest.path {
+                super::health::note_restored(&site, &manifest).unwrap_or_else(|why| {
+                    warn(&format!("{place} has not got the time of its backup: {why}"))
+                });
+            }
+            (place, losses)
+        }
     };
     bar.finish_and_clear();
     tell(context, &manifest, &place, &losses)

@@ -86,9 +86,11 @@ pub fn upload(
         let chunks: String = chunks.map(|chunk| format!(" {}:{}", chunk.index, chunk.chunk.0)).collect();
         repository.fingerprint(format!("source {identity} {}{chunks}", file.attr.size_bytes).as_bytes())
     };
-    let new = list(site, snapshot.root)?;
+    let new = without_restores(list(site, snapshot.root)?);
     let base = match last {
-        Some((snapshot, manifest)) => Base::new(&list(site, snapshot.root)?, manifest, source_of),
+        Some((snapshot, manifest)) => {
+            Base::new(&without_restores(list(site, snapshot.root)?), manifest, source_of)
+        }
         None => Base::default(),
     };
     let last = last.map(|(_, manifest)| manifest);
@@ -140,6 +142,18 @@ pub fn upload(
     site.cluster.snapshot_origins(&read).map_err(|why| format!("{top}: run the backup again: {why}"))?;
     let (manifest, inventory) = writer.finish(manifest)?;
     Ok(Uploaded { manifest, inventory, read_bytes: bar.position() })
+}
+
+/// Leaves out the directories of restores that are running or were interrupted.
+fn without_restores(tree: Tree) -> Tree {
+    let is_staged = |entry: &tree::Entry| {
+        let directories = if entry.is_directory() { &*entry.path } else { parent_of(&entry.path) };
+        directories.split('/').any(backup::restore::is_staging_name)
+    };
+    if !tree.entries().iter().any(is_staged) {
+        return tree;
+    }
+    Tree::of(tree.entries().iter().filter(|entry| !is_staged(entry)).cloned().collect())
 }
 
 /// The master's own words about a mark advise to accept the snapshot, which the next backup deletes anyway.
