@@ -278,6 +278,9 @@ pub fn main(args: Args) -> Result<(), String> {
         longest.as_secs_f64() * 1e3
     );
     assert_eq!(state.chunks().count(), args.chunks);
+    let began = Instant::now();
+    assert_eq!(state.verify(), []);
+    println!("check it                          {:8.1} s", began.elapsed().as_secs_f64());
     if start > args.most_start_s {
         broken.push(format!("a start of {start:.1} s"));
     }
