@@ -6,7 +6,7 @@
 use super::space::allocatable_bytes;
 use crate::master::placement::{Availability, CsView, Deviation, Pool};
 use crate::master::servers::{Margin, Servers};
-use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config};
+use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::{
@@ -23,10 +23,12 @@ pub fn answer(request: &WhatIfRequest, servers: Servers<'_>) -> Result<MdsReply,
     let reply = match request {
         WhatIfRequest::Plan(plan) => WhatIfReply::Page(Planner::new(plan, servers)?.page(plan.after)),
         WhatIfRequest::Paths(files) => {
-            let paths = files
-                .iter()
-                .take(MAX_WHAT_IF_PATHS)
-                .map(|file| servers.state.namespace().unmasked_path_of(*file));
+            let paths = files.iter().take(MAX_WHAT_IF_PATHS).map(|file| {
+                match queries::path_in_trash(servers.state, *file) {
+                    Some(path) => format!("{path} (in the trash)"),
+                    None => servers.state.namespace().unmasked_path_of(*file),
+                }
+            });
             WhatIfReply::Paths(paths.collect())
         }
     };

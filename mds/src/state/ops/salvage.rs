@@ -129,7 +129,11 @@ fn replace_chunk(
     let mut deletions = Vec::new();
     delete_chunks(chunks, cluster, &[chunk], &mut deletions);
     keepers.iter().for_each(|cs| chunks.end_deletions(*cs, &[chunk]));
-    deletions.retain(|effect| !matches!(effect, Effect::DeleteChunks { cs, chunks: ids } if keepers.contains(cs) && ids[..] == [chunk]));
+    let is_of_keeper = |effect: &Effect| match effect {
+        Effect::DeleteChunks { cs, chunks: ids } => keepers.contains(cs) && ids[..] == [chunk],
+        _ => false,
+    };
+    deletions.retain(|effect| !is_of_keeper(effect));
     effects.extend(deletions);
     // The epoch of a waiting chunk is not known. Its replicas stay until the recovery ends, and that finds them.
     if !keepers.is_empty() && old.primary().is_some() {

@@ -68,5 +68,6 @@ pub use snapshots::{
 };
 pub(super) use tenants::{RATES, Restraints, is_tighter, marker, restraints_of};
 pub use tenants::{administrators_property, attribute_against_move};
+pub use trash::path_in_trash;
 pub use views::has_view;
 pub(super) use views::shown_in;

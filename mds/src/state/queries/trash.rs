@@ -53,6 +53,12 @@ pub(super) fn trash_query(state: &State, request: &TrashRequest) -> Result<MdsRe
     Ok(MdsReply::Trash(Box::new(page)))
 }
 
+/// The path that an entry of the trash was removed from.
+pub fn path_in_trash(state: &State, file: FileId) -> Option<String> {
+    state.namespace().trash().get(file)?;
+    trash_path(state, file, ROOT, &mut ByNumber::from_iter([(ROOT, Some(String::new()))]))
+}
+
 /// The path from `root` of a directory that may be in the trash; `None` if it lies elsewhere. `known` has the results
 /// so far, since finding a name takes a search of its directory.
 fn trash_path(

@@ -4,6 +4,7 @@ use crate::state::State;
 use crate::state::namespace::Namespace;
 use crate::state::queries::footprint;
 use crate::state::snapshots::Snapshots;
+use roaring::RoaringTreemap;
 use smol_str::SmolStr;
 use wire::FileId;
 
@@ -100,12 +101,19 @@ pub struct TreeSize {
     tree: Tree,
     walk: Walk,
     bytes: u64,
+    /// The files with hard links that were counted.
+    linked: RoaringTreemap,
 }
 
 impl TreeSize {
     pub fn new(tree: Tree) -> TreeSize {
         let (Tree::Moved(top) | Tree::Contents(top) | Tree::Files(top)) = tree;
-        TreeSize { tree, walk: Walk { files: vec![top], listings: Vec::new() }, bytes: 0 }
+        TreeSize {
+            tree,
+            walk: Walk { files: vec![top], listings: Vec::new() },
+            bytes: 0,
+            linked: RoaringTreemap::new(),
+        }
     }
 
     pub fn tree(&self) -> Tree {
@@ -120,6 +128,9 @@ impl TreeSize {
                 return Some(self.bytes);
             };
             *budget -= 1;
+            if state.namespace().is_linked(file) && !self.linked.insert(file.0) {
+                continue;
+            }
             let total = state.quotas().accounts.total(file).filter(|_| is_moved).map(|sums| sums.all);
             if total.is_none() {
                 self.walk.descend(file);

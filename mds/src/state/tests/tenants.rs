@@ -395,3 +395,16 @@ fn a_quota_on_a_large_tree_is_counted_in_the_background_also_if_it_comes_and_goe
     }
     assert_eq!((size.advance(&b.state, &mut 1), tries), (Some(50_001 * BLOCK), 6));
 }
+
+#[test]
+fn a_file_with_hard_links_counts_once_in_the_size_of_a_tree() {
+    let mut b = Bench::at_newest_level();
+    b.make_directory("/d");
+    b.put_file("/d/a", 4096);
+    let link = wire::mds_api::PosixChange::Link { file: b.at("/d/a"), parent: b.at("/d"), name: "b".into() };
+    b.ask(ME, Op::Posix(Box::new(link)));
+    b.take("/d", "s");
+    for tree in [Tree::Moved(b.at("/d")), Tree::Contents(b.at("/d@s")), Tree::Files(b.at("/d@s"))] {
+        assert_eq!(TreeSize::new(tree).advance(&b.state, &mut 100), Some(4096), "{tree:?}");
+    }
+}

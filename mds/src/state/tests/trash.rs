@@ -121,3 +121,16 @@ fn a_large_trash_is_listed_and_expired_in_steps() {
     });
     assert_eq!(left, [52, 0]);
 }
+
+#[test]
+fn an_entry_is_named_by_its_former_path() {
+    let mut b = Bench::at_newest_level();
+    b.make_directory("/d");
+    b.set_at("/d", "trash", "60");
+    b.put_file("/d/f", 1);
+    let file = b.at("/d/f");
+    assert_eq!(queries::path_in_trash(&b.state, file), None);
+    b.remove_path("/d/f");
+    b.remove_path("/d");
+    assert_eq!(queries::path_in_trash(&b.state, file).as_deref(), Some("/d/f"));
+}

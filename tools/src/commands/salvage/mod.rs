@@ -328,6 +328,11 @@ fn report(
             "Salvaged: {}. Files that have lost data stay marked until 'pstorage accept PATH'.",
             plural(salvaged, "chunk")
         );
+        if !down.is_empty() {
+            println!(
+                "Other chunks may still wait for the lost servers: drop each with 'pstorage rm-cs -f N'."
+            );
+        }
     }
     Ok(())
 }
