@@ -1,11 +1,12 @@
 //! What forks and new chunks cost, counted on real processes. `PROGRAMS=DIR` counts those of another release.
 
-use crate::common::{pattern, programs};
+use crate::common::{pattern, programs, wait_until};
 use crate::compat::site::{Site, isolated};
 use crate::metrics::{scrape, sum};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const CHUNK_BYTES: u64 = 64 << 20;
 const GUESTS: u64 = 16;
@@ -72,7 +73,12 @@ fn chunk_count(site: &Site) -> u64 {
 /// Returns the log entries for each chunk that the work has added.
 fn count(site: &Site, what: &str, work: impl FnOnce()) -> f64 {
     let counters = || {
-        let samples = scrape(Site::metrics_address("mds1").parse().unwrap());
+        let sample = || scrape(Site::metrics_address("mds1").parse().unwrap());
+        // A server repeats its last metrics for a while, and those may be from before the work.
+        let uptime = || sum(&sample(), "pstorage_mds_uptime_seconds", "");
+        let stale = uptime();
+        wait_until("new metrics", Duration::from_secs(30), || uptime() > stale);
+        let samples = sample();
         ["pstorage_mds_raft_last_index", "pstorage_mds_requests_total"].map(|name| sum(&samples, name, ""))
     };
     let chunks = chunk_count(site) + GUESTS * CHUNKS;
@@ -81,6 +87,7 @@ fn count(site: &Site, what: &str, work: impl FnOnce()) -> f64 {
     let after = counters();
     assert_eq!(chunk_count(site), chunks);
     let [entries, requests] = [0, 1].map(|n| (after[n] - before[n]) / (GUESTS * CHUNKS) as f64);
+    assert!(entries > 0.0, "{what}: the counters have not moved");
     println!("{what}: {entries:.2} log entries, {requests:.2} requests to the master");
     entries
 }
