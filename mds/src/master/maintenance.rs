@@ -171,8 +171,7 @@ impl Evacuations {
             }
             MaintenanceRequest::Stop { host, force } => {
                 let Maintenance { host, cs, until_ms, .. } = find_in_maintenance(host, servers)?;
-                let is_expected =
-                    |cs: CsId| servers.state.cluster().cs(cs).is_some_and(|record| !record.dropped);
+                let is_expected = |cs: CsId| servers.state.cluster().is_member(cs);
                 let down =
                     cs.iter().find(|cs| is_expected(**cs) && servers.liveness(**cs) != Liveness::Active);
                 if let Some(cs) = down.filter(|_| !force) {

@@ -147,7 +147,7 @@ fn keepers(view: &ChunkView, servers: Servers<'_>) -> Vec<CsId> {
     let is_current =
         |cs: &CsId| view.primary().is_none() || freshness(view, *cs, servers) == Freshness::Current;
     let is_down = |cs: &CsId| servers.registry.conn_for(*cs, view.chunk).is_none();
-    let exists = |cs: &CsId| servers.state.cluster().cs(*cs).is_some_and(|record| !record.dropped);
+    let exists = |cs: &CsId| servers.state.cluster().is_member(*cs);
     view.replicas.iter().map(|(cs, _)| *cs).filter(is_current).filter(is_down).filter(exists).collect()
 }
 
@@ -234,7 +234,7 @@ pub fn fence(conn: ConnId, cs: CsId, registry: &CsRegistry, cx: &mut Context<'_>
 /// Puts abandoned chunks into `/lost+found` when a server is back, and forgets them when none is left.
 pub fn reclaim(registry: &CsRegistry, cx: &mut Context<'_>) {
     let (state, now) = (cx.state, cx.now());
-    let is_dropped = |cs: &CsId| state.cluster().cs(*cs).is_none_or(|record| record.dropped);
+    let is_dropped = |cs: &CsId| !state.cluster().is_member(*cs);
     let due = state.chunks().abandoned_chunks().filter_map(|(chunk, abandoned)| {
         let back = abandoned.servers.iter().copied().find(|cs| registry.is_there(*cs, chunk, now));
         (back.is_some() && queries::may_add_lost_files(state.namespace(), state.snapshots())

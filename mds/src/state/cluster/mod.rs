@@ -170,7 +170,7 @@ impl Cluster {
         self.cs.get(&cs)
     }
 
-    pub(in crate::state) fn is_member(&self, cs: CsId) -> bool {
+    pub fn is_member(&self, cs: CsId) -> bool {
         self.cs(cs).is_some_and(|record| !record.dropped)
     }
 
@@ -184,7 +184,7 @@ impl Cluster {
 
     pub fn has_server(&self, server: ServerId) -> bool {
         match server {
-            ServerId::Cs(cs) => self.cs(cs).is_some_and(|record| !record.dropped),
+            ServerId::Cs(cs) => self.is_member(cs),
             ServerId::Mds(mds) => self.mds.contains_key(&mds),
         }
     }
@@ -234,7 +234,7 @@ impl Cluster {
         self.license.as_ref()
     }
 
-    /// The newest certificate of the node with this key. `None` if there is no such node, or if it was taken out.
+    /// The newest certificate of the node with this key. `None` if there is no such node, or if it was revoked.
     pub fn certificate_of(&self, node: NodeId, public_key: &[u8; 32]) -> Option<Certificate> {
         self.nodes.certificate_of(node, public_key, self.rights.rights_of(node))
     }

@@ -210,7 +210,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the node's name, unless it was taken out already.
+    /// Returns the node's name, unless it was revoked already.
     pub fn take_out(&mut self, node: NodeId) -> Result<Option<String>, Refusal> {
         let Some(record) = self.nodes.get(&node) else {
             return refuse(Status::NotFound, format!("there is no node {node}: list-nodes lists the nodes"));

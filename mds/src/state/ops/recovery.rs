@@ -316,7 +316,7 @@ fn resolve_chunk(
         return;
     };
     let members = |servers: &[CsId], role| -> Vec<(CsId, Role)> {
-        let exists = |cs: &&CsId| cluster.cs(**cs).is_some_and(|record| !record.dropped);
+        let exists = |cs: &&CsId| cluster.is_member(**cs);
         servers.iter().filter(exists).map(|cs| (*cs, role)).collect()
     };
     let mut set = members(&resolution.in_sync, Role::InSync);

@@ -216,7 +216,7 @@ fn reclaim_abandoned(
     let Some(AbandonedChunk { epoch, mut servers, file }) = chunks.abandoned_chunk(chunk).cloned() else {
         return;
     };
-    servers.retain(|cs| cluster.cs(*cs).is_some_and(|record| !record.dropped));
+    servers.retain(|cs| cluster.is_member(*cs));
     if servers.is_empty() {
         chunks.forget_abandoned(chunk);
     }
