@@ -49,11 +49,11 @@ pub trait Store: Send + Sync {
     fn delete(&self, name: &str) -> Result<()>;
 }
 
-/// `s3://BUCKET/PREFIX`, or the path of a directory. `patience`: how long a request is repeated during an outage.
-pub fn open(location: &str, patience: Duration) -> Result<Arc<dyn Store>> {
+/// `s3://BUCKET/PREFIX`, or the path of a directory. `timeout`: how long a request is repeated during an outage.
+pub fn open(location: &str, timeout: Duration) -> Result<Arc<dyn Store>> {
     match location.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
-            Ok(Arc::new(s3::S3::from_environment(rest, patience)?))
+            Ok(Arc::new(s3::S3::from_environment(rest, timeout)?))
         }
         None if looks_remote(location) && !std::path::Path::new(location).is_dir() => {
             Err(Error::Other(format!(
@@ -64,10 +64,10 @@ pub fn open(location: &str, patience: Duration) -> Result<Arc<dyn Store>> {
             shards::input::warn(&format!(
                 "the repository '{location}' is a directory of this host, below the current one"
             ));
-            Ok(Arc::new(outages::PatientDirectory::new(location.into(), patience)))
+            Ok(Arc::new(outages::RetryingDirectory::new(location.into(), timeout)))
         }
         None if !location.is_empty() => {
-            Ok(Arc::new(outages::PatientDirectory::new(location.into(), patience)))
+            Ok(Arc::new(outages::RetryingDirectory::new(location.into(), timeout)))
         }
         _ => Err(Error::Other(format!(
             "'{location}' is no repository: name a directory or s3://BUCKET/PREFIX, and a server in AWS_ENDPOINT_URL"

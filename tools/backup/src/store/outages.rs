@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-pub struct PatientDirectory {
+pub struct RetryingDirectory {
     directory: Directory,
-    patience: Duration,
+    timeout: Duration,
     /// A directory that has never had anything is new or misspelled, and is not waited for.
     was_there: AtomicBool,
 }
 
-impl PatientDirectory {
-    pub fn new(path: PathBuf, patience: Duration) -> PatientDirectory {
-        PatientDirectory { directory: Directory(path), patience, was_there: AtomicBool::new(false) }
+impl RetryingDirectory {
+    pub fn new(path: PathBuf, timeout: Duration) -> RetryingDirectory {
+        RetryingDirectory { directory: Directory(path), timeout, was_there: AtomicBool::new(false) }
     }
 
     /// An empty directory is the mount point of a file system that is gone.
@@ -40,7 +40,7 @@ impl PatientDirectory {
                 if !self.is_away() && (result.is_ok() || std::mem::replace(&mut has_failed, true)) {
                     return result;
                 }
-            } else if began.elapsed() < self.patience {
+            } else if began.elapsed() < self.timeout {
                 shards::input::warn(&format!(
                     "waiting for {}, which is gone: mount it again",
                     self.directory.0.display()
@@ -54,7 +54,7 @@ impl PatientDirectory {
     }
 }
 
-impl Store for PatientDirectory {
+impl Store for RetryingDirectory {
     fn place_of(&self, name: &str) -> String {
         self.directory.place_of(name)
     }
@@ -90,8 +90,8 @@ mod tests {
         let top = std::env::temp_dir().join(format!("pstorage-outage-{}", shards::host::random_hex::<8>()));
         let mount_point = top.join("nas");
         let [hasty, patient] =
-            [0, 600].map(|seconds| PatientDirectory::new(mount_point.clone(), Duration::from_secs(seconds)));
-        let get = |store: &PatientDirectory, name| store.get(name, Part::Bytes(0..9));
+            [0, 600].map(|seconds| RetryingDirectory::new(mount_point.clone(), Duration::from_secs(seconds)));
+        let get = |store: &RetryingDirectory, name| store.get(name, Part::Bytes(0..9));
         hasty.put_if_absent("packs/a", b"data").unwrap();
         assert!(get(&patient, "packs/b").unwrap_err().is_loss());
 

@@ -125,9 +125,9 @@ pub struct Prune {
 }
 
 impl Place {
-    fn open(&self, patience: Duration) -> Outcome<Repository> {
+    fn open(&self, timeout: Duration) -> Outcome<Repository> {
         Ok(Repository::open(
-            backup::store::open(&self.repository, patience)?,
+            backup::store::open(&self.repository, timeout)?,
             &Key::read(&self.key.key_file)?,
         )?)
     }

@@ -31,7 +31,7 @@ pub fn parse_anything(bytes: &[u8]) {
 
 impl S3 {
     /// `place`: `BUCKET/PREFIX`.
-    pub fn from_environment(place: &str, patience: Duration) -> Result<S3> {
+    pub fn from_environment(place: &str, timeout: Duration) -> Result<S3> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         let names: Vec<&str> = prefix.split('/').filter(|name| !name.is_empty()).collect();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -46,7 +46,7 @@ impl S3 {
                 "s3://{place} needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment"
             ))
         };
-        let session = Session::new(name, settings::credentials().ok_or_else(missing)?, patience)?;
+        let session = Session::new(name, settings::credentials().ok_or_else(missing)?, timeout)?;
         Ok(S3 { session, prefix: names.iter().map(|name| format!("{name}/")).collect() })
     }
 

@@ -56,7 +56,7 @@ struct Learned {
     /// The server's time minus this host's.
     skew: SignedDuration,
     has_answered: bool,
-    /// A request has used up the patience. Others get one try until one succeeds, so that the command can end.
+    /// A request has reached the timeout. Others get one try until one succeeds, so that the command can end.
     has_given_up: bool,
 }
 
@@ -73,12 +73,12 @@ impl Learned {
 pub struct Session {
     pub bucket: String,
     credentials: Credentials,
-    patience: Duration,
+    timeout: Duration,
     learned: Mutex<Learned>,
 }
 
 impl Session {
-    pub fn new(bucket: &str, credentials: Credentials, patience: Duration) -> crate::Result<Session> {
+    pub fn new(bucket: &str, credentials: Credentials, timeout: Duration) -> crate::Result<Session> {
         let route = Route::to_bucket(bucket, None)?;
         let learned = Learned {
             route,
@@ -87,7 +87,7 @@ impl Session {
             has_answered: false,
             has_given_up: false,
         };
-        Ok(Session { bucket: bucket.into(), credentials, patience, learned: learned.into() })
+        Ok(Session { bucket: bucket.into(), credentials, timeout, learned: learned.into() })
     }
 
     fn learned(&self) -> MutexGuard<'_, Learned> {
@@ -116,9 +116,8 @@ impl Session {
             let mut learned = self.learned();
             learned.detour = None;
             corrections = 0;
-            let patience =
-                if learned.has_answered { self.patience } else { self.patience.min(FIRST_CONTACT) };
-            let left = patience.saturating_sub(failing_since.get_or_insert_with(Instant::now).elapsed());
+            let timeout = if learned.has_answered { self.timeout } else { self.timeout.min(FIRST_CONTACT) };
+            let left = timeout.saturating_sub(failing_since.get_or_insert_with(Instant::now).elapsed());
             learned.has_given_up |= left.is_zero();
             if learned.has_given_up {
                 return Err(why);
@@ -128,7 +127,7 @@ impl Session {
             let spread = pause.mul_f32(0.5 + f32::from(shards::host::random_bytes::<1>()[0]) / 512.0);
             let wait = spread.max(asked_for.unwrap_or_default());
             if wait >= LONGEST_PAUSE / 4 {
-                warn(&format!("{why}. Trying again for up to {} s", patience.as_secs()));
+                warn(&format!("{why}. Trying again for up to {} s", timeout.as_secs()));
             }
             std::thread::sleep(wait.min(left));
             pause = LONGEST_PAUSE.min(2 * pause);
