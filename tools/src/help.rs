@@ -58,6 +58,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("set-config", "Changes the cluster's settings"),
             ("maintenance", "Takes a host out of service without a rebuild"),
             ("may-stop", "Checks whether the cluster can spare this host's servers"),
+            ("host", "Fences a host, so that its guests can start elsewhere"),
             ("upgrade", "Shows all versions, and finalizes an upgrade"),
         ],
     ),

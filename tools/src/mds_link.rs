@@ -93,6 +93,8 @@ struct Line {
     conn: BlockingConn,
     since: Instant,
     agreed: Agreed,
+    /// The master knows from which host it comes.
+    is_declared: bool,
 }
 
 pub struct MdsLink {
@@ -478,7 +480,7 @@ impl MdsLink {
             None => {
                 let (conn, member, agreed) = self.connect(addr, Server::Mds)?;
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
-                let mut line = Line { addr, conn, since: Instant::now(), agreed };
+                let mut line = Line { addr, conn, since: Instant::now(), agreed, is_declared: false };
                 if let Some(token) = self.token.clone().filter(|token| token != request) {
                     match self.exchange(&mut line, &token, request_number())? {
                         MdsReply::Rights(_) => {}
@@ -494,6 +496,17 @@ impl MdsLink {
             self.master = Some(line);
             let probed = self.ask_one(addr, &MdsRequest::GetConfig)?;
             return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
+        }
+        // A command has no session, by which the master would know that its host is fenced.
+        if !line.is_declared
+            && line.agreed.stamp.level.has(wire::Feature::HostFences)
+            && request.clone().demand().writes
+        {
+            let declare = wire::mds_api::FenceRequest::Declare { host: shards::host::host_name() };
+            match self.exchange(&mut line, &declare.into(), request_number())? {
+                MdsReply::Done => line.is_declared = true,
+                refused => return Ok(refused),
+            }
         }
         let reply = self.exchange(&mut line, request, number)?;
         self.master = Some(line);

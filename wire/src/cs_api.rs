@@ -97,6 +97,8 @@ pub enum CsRequest {
     Drives(Box<crate::drive::ServerDrives>),
     /// Level 8. Several reports like [`CsRequest::Forked`]. Not answered: the master asks again for the forks that it lacks.
     ForksMade(Vec<(ChunkId, Option<Sequence>)>),
+    /// Level 8. The answer to [`CsCommand::RevokeFenced`]. Not answered.
+    FenceKnown { fence: u64 },
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -379,6 +381,12 @@ pub enum CsCommand {
     },
     /// Level 8.
     NewChunks(Box<NewChunks>),
+    /// Level 8. Leases of fenced hosts, which no later revocations displace. With these, the shard has the leases of all
+    /// fences up to the number `fence`.
+    RevokeFenced {
+        leases: Vec<LeaseId>,
+        fence: u64,
+    },
 }
 
 /// All that some log entries mean for one shard's forks and new chunks.

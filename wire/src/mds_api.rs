@@ -5,6 +5,7 @@
 //! fail-over gets its first answer again.
 
 mod explain;
+mod fences;
 mod file;
 mod health;
 mod hosts;
@@ -26,6 +27,7 @@ mod volumes;
 mod what_if;
 
 pub use explain::*;
+pub use fences::*;
 pub use file::*;
 pub use health::*;
 pub use hosts::*;
@@ -475,6 +477,7 @@ pub enum MdsRequest {
         lease: LeaseId,
         chunks: Vec<(u32, ChunkId)>,
     },
+    Fences(Box<FenceRequest>),
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
@@ -706,6 +709,7 @@ pub enum MdsReply {
     KeyUsers(Box<KeyUsers>),
     /// Each with its base, if it is coded.
     Ancestors(Vec<(Ancestor, Option<crate::coding::PlacedBase>)>),
+    KnownHosts(Vec<KnownHost>),
 }
 
 /// A directory delegated to a client, and new files to use in it.
@@ -792,6 +796,8 @@ pub enum ClientNote {
         file: FileId,
         maps: Vec<ChunkMap>,
     },
+    /// The client's host is fenced, which ends its session.
+    HostFenced,
 }
 
 /// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has

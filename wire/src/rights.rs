@@ -26,10 +26,19 @@ impl Roles {
     pub const MDS: Roles = Roles(2);
     pub const CS: Roles = Roles(4);
     pub const CLIENT: Roles = Roles(8);
+    /// May fence and unfence hosts. It needs feature level 8.
+    pub const FENCE: Roles = Roles(16);
     pub const SERVER: Roles = Roles::MDS.with(Roles::CS);
+    /// The roles that store or use data.
     pub const ANY: Roles = Roles::SERVER.with(Roles::CLIENT);
-    const NAMES: [(Roles, &str); 4] =
-        [(Roles::ADMIN, "admin"), (Roles::MDS, "mds"), (Roles::CS, "cs"), (Roles::CLIENT, "client")];
+    pub const EVERY: Roles = Roles::ANY.with(Roles::FENCE);
+    const NAMES: [(Roles, &str); 5] = [
+        (Roles::ADMIN, "admin"),
+        (Roles::MDS, "mds"),
+        (Roles::CS, "cs"),
+        (Roles::CLIENT, "client"),
+        (Roles::FENCE, "fence"),
+    ];
 
     pub const fn with(self, other: Roles) -> Roles {
         Roles(self.0 | other.0)
@@ -89,14 +98,14 @@ impl Rights {
             Peer::Client { .. } => Roles::CLIENT.with(Roles::CS),
             Peer::CsShard { .. } => Roles::CS,
             Peer::Mds { .. } => Roles::MDS,
-            Peer::Tool => Roles::ANY,
+            Peer::Tool => Roles::EVERY,
         })
     }
 
     /// Refuses rights that would promise a limit and not keep it.
     pub fn check(&self) -> Result<(), &'static str> {
-        if self.roles == Roles::NONE || self.roles.0 & !Roles::ANY.with(Roles::ADMIN).0 != 0 {
-            return Err("the roles are admin, mds, cs and client");
+        if self.roles == Roles::NONE || self.roles.0 & !Roles::EVERY.with(Roles::ADMIN).0 != 0 {
+            return Err("the roles are admin, mds, cs, client and fence");
         }
         if self.is_admin() && self.roles != Roles::ADMIN {
             return Err("the role admin includes all others: give it alone");
@@ -154,7 +163,7 @@ mod tests {
     fn rights_are_read_only_from_their_own_text() {
         let tenant = Rights { roles: Roles::CLIENT, root: FileId(57), read_only: true };
         assert_eq!(tenant.to_text(), "client 57 ro");
-        for rights in [tenant, Rights::ALL, Rights::of(Roles::ANY)] {
+        for rights in [tenant, Rights::ALL, Rights::of(Roles::EVERY)] {
             assert_eq!(Rights::from_text(&rights.to_text()), Some(rights));
         }
         let bad =

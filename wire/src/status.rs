@@ -77,6 +77,8 @@ statuses! {
     CrossDevice = 57, "the two directories have different attributes";
     /// The client says this itself.
     NoKey = 58, "the file is encrypted, and this host lacks its key";
+    /// The sender's host may change nothing until `host unfence`.
+    HostFenced = 59, "this host is fenced";
 }
 
 impl std::fmt::Display for Status {

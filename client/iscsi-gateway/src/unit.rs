@@ -185,7 +185,7 @@ fn failure(error: &ClientError) -> Failure {
         ClientError::LeaseLost { .. } | ClientError::Closed(_) => Failure::Lost,
         ClientError::MdsUnreachable { .. } | ClientError::Io { .. } => Failure::Away,
         _ => match error.status() {
-            Some(Status::LeaseLost) => Failure::Lost,
+            Some(Status::LeaseLost | Status::HostFenced) => Failure::Lost,
             Some(Status::NoSpace | Status::QuotaExceeded) => Failure::NoSpace,
             Some(Status::TooFewServers) => Failure::Away,
             _ => Failure::Broken,

@@ -16,6 +16,9 @@ pub fn route(cx: &mut Context, call: Call) {
     if cx.is_stopping && !matches!(call, Call::Close { .. } | Call::Lane(_) | Call::Pending { .. }) {
         return refuse(call, STOPPING);
     }
+    if let Some(why) = cx.session.fence().filter(|_| moves_data(&call)) {
+        return refuse(call, why.clone());
+    }
     let Some(call) = handover::admit(cx, call) else { return };
     cx.counters.stats.fsyncs += u64::from(matches!(call, Call::Sync { .. } | Call::SyncNames { .. }));
     match call {
@@ -111,6 +114,18 @@ pub fn route(cx: &mut Context, call: Call) {
             cx.session.record().forget_first_answers();
             cx.appends.forget_inherited();
         }
+    }
+}
+
+fn moves_data(call: &Call) -> bool {
+    match call {
+        Call::Through { call, .. } => moves_data(call),
+        Call::Read { .. }
+        | Call::Write { .. }
+        | Call::Append { .. }
+        | Call::Zero { .. }
+        | Call::Sync { .. } => true,
+        _ => false,
     }
 }
 

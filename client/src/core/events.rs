@@ -68,7 +68,8 @@ pub fn run_ready(cx: &mut Context) {
         } else if let Some(event) = cx.session.next_event() {
             on_session_event(cx, event);
         } else if !lanes::take_from_own_lane(cx) {
-            return;
+            let (session, mut env) = cx.session_with_env();
+            return session.probe_fence(&mut env);
         }
     }
 }
@@ -132,6 +133,7 @@ fn on_session_event(cx: &mut Context, event: SessionEvent) {
             cx.session.send_unsent(cx.io);
         }
         SessionEvent::Lost => loss::session_lost(cx),
+        SessionEvent::Fenced => loss::host_fenced(cx),
         SessionEvent::Note(note) => on_note(cx, note),
         SessionEvent::Answered { number, call, result } => metadata::answered(cx, number, call, result),
         SessionEvent::Wake(id, result) => cx.requests.wake(id, result),
@@ -162,7 +164,9 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::Evacuated { cs } => {
             cx.files.iter_mut().filter(|(_, f)| f.maps.names_server(cs)).for_each(|(_, f)| f.forget_maps(0));
         }
-        ClientNote::LeaseTimeout { .. } => unreachable!("the session takes this note"),
+        ClientNote::LeaseTimeout { .. } | ClientNote::HostFenced => {
+            unreachable!("the session takes this note")
+        }
     }
 }
 

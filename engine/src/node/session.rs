@@ -285,6 +285,10 @@ impl CsShard {
                     self.replication.revoke_below(first_lease);
                     self.session.inventory_for = Some(conn);
                 }
+                Ok(CsCommand::RevokeFenced { leases, fence }) => {
+                    self.replication.revoke_fenced(&leases);
+                    self.send_mds(io, 0, &CsRequest::FenceKnown { fence });
+                }
                 Ok(CsCommand::Rights(roster)) => {
                     self.access.offered = roster;
                     self.follow_roster(io);

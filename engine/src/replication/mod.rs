@@ -209,6 +209,10 @@ impl Replication {
         self.leases.revoke(leases);
     }
 
+    pub fn revoke_fenced(&mut self, leases: &[LeaseId]) {
+        self.leases.revoke_fenced(leases);
+    }
+
     pub fn revoke_below(&mut self, first: LeaseId) {
         self.leases.revoke_below(first);
     }

@@ -125,6 +125,8 @@ codes! {
         "run a time service with several sources on these hosts; 'pstorage doctor' checks it";
     MixedVersions "MIXED_VERSIONS" Warning
         "finish the upgrade, one host after the other; 'pstorage upgrade' lists all programs";
+    HostFenced "HOST_FENCED" Warning
+        "when the host's old guests have ended, run 'pstorage host unfence HOST'; Pacemaker does that when the host rejoins";
     HostInMaintenance "HOST_IN_MAINTENANCE" Warning
         "when the work is done, run 'pstorage maintenance stop HOST'";
 }

@@ -75,6 +75,7 @@ pub struct Facts {
     pub versions: Option<Versions>,
     /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
     pub unserved: Vec<(String, Export)>,
+    pub fenced_hosts: Vec<String>,
     /// Names of the hosts in maintenance, and the clients that run on each.
     pub maintenance: Vec<String>,
     pub services_in_maintenance: Vec<Vec<HostService>>,

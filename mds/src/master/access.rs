@@ -270,6 +270,22 @@ pub(super) fn reply_permits(
     cx.reply_cs(asker, &CsReply::Permits { permits: views.into_iter().map(permit).collect() });
 }
 
+/// Programs of an older release can't read a certificate with the role `fence`.
+pub(super) fn check_roles(request: &RightsRequest, state: &State) -> Result<(), Refusal> {
+    use RightsChange::{MakeToken, SetNode, SetPassword};
+    match request {
+        RightsRequest::Change(MakeToken { rights, .. } | SetNode { rights, .. } | SetPassword { rights })
+            if rights.has(Roles::FENCE) && !rights.is_admin() =>
+        {
+            state
+                .level()
+                .require(Feature::HostFences)
+                .or_else(|missing| refuse(Status::NotSupported, missing.into()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The answer to [`RightsRequest::Own`] and [`RightsRequest::List`].
 pub(super) fn list(asker: Asker, request: &RightsRequest, cx: &Context<'_>) -> MdsReply {
     let state = cx.state;

@@ -73,6 +73,7 @@ impl Master {
         // Rights precede all that looks at a file, so that no refusal tells of files outside the sender's subtree.
         upgrade::check_level(request, cx)?;
         sender.admit(state, request)?;
+        self.fence_requests.admit(asker.conn, request, state)?;
 
         // What the files forbid precedes all waits, so that such a request disturbs no other client.
         queries::check_frozen(state, request)?;
@@ -143,6 +144,7 @@ impl Master {
             MdsRequest::Properties(request) => properties::check(request, self.registry.servers(cx)),
             MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
             MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
+            MdsRequest::Rights(request) => super::access::check_roles(request, cx.state),
             MdsRequest::TakeOut { node } => nodes::may_take_out(asker.conn, *node, cx),
             MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
             MdsRequest::RemoveMds { id } => quorum::may_remove(*id, cx),

@@ -99,6 +99,7 @@ impl Master {
                     false => cx.reply_cs(asker, &CsReply::Done),
                 }
             }
+            CsRequest::FenceKnown { fence } => self.fencing.confirm(asker.conn, fence),
             CsRequest::Drives(report) => super::drives::on_report(asker, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
                 self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
@@ -208,6 +209,7 @@ impl Master {
             self.drop_shard(old, "replaced by a newer session", cx);
         }
         tracing::info!(cs = r.cs.0, shard = r.shard.0, addr = %r.addr, "cs_shard_registered");
+        super::hosts::send_fences(&[asker.conn], cx);
         let revoked = cx.state.leases().revoked();
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });

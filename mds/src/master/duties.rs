@@ -16,9 +16,11 @@ const SLOW_TICK: Duration = Duration::from_millis(500);
 
 impl Master {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
+        self.reads.notice_pause(cx.now());
         if !self.ready {
             return;
         }
+        self.fencing.tick(&self.registry, cx);
         self.topology.tick(self.registry.servers(cx));
         self.keep_silence_timeout(cx);
         self.retry_parked(cx);

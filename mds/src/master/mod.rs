@@ -128,6 +128,8 @@ pub struct Master {
     coding: coding::Coding,
     evacuations: Evacuations,
     stop_grants: hosts::StopGrants,
+    fencing: hosts::Fencing,
+    fence_requests: hosts::FenceRequests,
     removals: removal::Removals,
     quorum: Quorum,
     license: LicenseWatch,
@@ -190,6 +192,7 @@ impl Master {
         self.ready = true;
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
         self.sessions = Sessions::new(clients, now, cx.state.cluster().believed_timeout());
+        self.fencing = hosts::Fencing::new(cx.state, now);
         self.registry = CsRegistry::new(now);
         self.topology.invalidate();
         let shards =
@@ -252,7 +255,10 @@ impl Master {
     }
 
     fn dispatch(&mut self, asker: Asker, request: Request, cx: &mut Context<'_>) {
+        self.reads.notice_pause(cx.now());
         match request {
+            // An answer lets a shard accept writes, although another master may have revoked their leases.
+            Request::Cs(_) if self.reads.is_in_doubt() => self.waiting.keep_early(asker, request),
             Request::Mds(request) => {
                 cx.times.of_clients += 1;
                 self.on_mds_request(asker, request, Deadline::Fresh, cx);
@@ -271,8 +277,10 @@ impl Master {
         self.waiting.disconnected(conn);
         self.forks.disconnected(conn);
         self.freezes.disconnected(conn);
+        self.fence_requests.disconnected(conn);
         if let Peer::CsShard { cs, .. } = peer {
             self.archive.disconnected(cs, conn, cx.now());
+            self.fencing.shard_left(conn, cx.state, cx.now());
         }
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())

@@ -35,6 +35,9 @@ impl Master {
 
     /// Answers the reads that the quorum has confirmed.
     pub fn serve_reads(&mut self, applied: u64, cx: &mut Context<'_>) {
+        if self.reads.end_doubt() {
+            self.dispatch_early(cx);
+        }
         for mut read in self.reads.take_ready(applied) {
             // The rollback has begun while the read waited for the quorum.
             if let Request::Mds(request) = &mut read.request
@@ -136,6 +139,7 @@ impl Master {
             MdsRequest::Salvage(request) => {
                 super::salvage::answer(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
             }
+            MdsRequest::Fences(_) => MdsReply::KnownHosts(super::hosts::known_hosts(cx.state)),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
             MdsRequest::UseToken { id, proof } => access::use_token(read.asker, *id, *proof, cx),

@@ -3,13 +3,18 @@
 //! One request to the quorum (ReadIndex) is in flight at a time and covers all reads that came before it; those that
 //! arrive meanwhile form the next batch. So the cost per read falls as the load grows, and a deposed master never
 //! answers with old data.
+//!
+//! A master that was suspended is *in doubt*: it asks the quorum even without a read.
 
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// A request without an answer for this long is repeated.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// Within a longer pause of this process, another master may have been elected and begun to serve.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 struct Flying<T> {
     number: u64,
@@ -23,11 +28,24 @@ pub struct Reads<T> {
     /// Confirmed; answered once the state has applied the index.
     proved: VecDeque<(u64, Vec<T>)>,
     next_number: u64,
+    last_proved: u64,
+    /// When this process was last seen running.
+    ran_at: Option<Timestamp>,
+    /// The number of the first request after a pause, until that or a later one is answered.
+    doubt: Option<u64>,
 }
 
 impl<T> Default for Reads<T> {
     fn default() -> Reads<T> {
-        Reads { queued: Vec::new(), flying: None, proved: VecDeque::new(), next_number: 1 }
+        Reads {
+            queued: Vec::new(),
+            flying: None,
+            proved: VecDeque::new(),
+            next_number: 1,
+            last_proved: 0,
+            ran_at: None,
+            doubt: None,
+        }
     }
 }
 
@@ -36,13 +54,29 @@ impl<T> Reads<T> {
         self.queued.push(read);
     }
 
+    pub fn notice_pause(&mut self, now: Timestamp) {
+        let has_paused = self.ran_at.replace(now).is_some_and(|at| now.since(at) > LONGEST_PAUSE);
+        if has_paused && !on(Sabotage::PausedMasterAnswersServers) {
+            self.doubt = Some(self.next_number);
+        }
+    }
+
+    pub fn is_in_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    /// True once after each doubt, when the quorum has confirmed this master.
+    pub fn end_doubt(&mut self) -> bool {
+        self.doubt.take_if(|first| *first <= self.last_proved).is_some()
+    }
+
     /// The number of the request to send now, if any.
     pub fn launch(&mut self, now: Timestamp) -> Option<u64> {
         if let Some(flying) = self.flying.take_if(|f| now.since(f.asked_at) > ASK_AGAIN) {
             let later = std::mem::replace(&mut self.queued, flying.reads);
             self.queued.extend(later);
         }
-        if self.flying.is_some() || self.queued.is_empty() {
+        if self.flying.is_some() || self.queued.is_empty() && !self.is_in_doubt() {
             return None;
         }
         let number = self.next_number;
@@ -54,6 +88,7 @@ impl<T> Reads<T> {
     /// The quorum answered: everything up to `index` was committed before the request.
     pub fn proved(&mut self, number: u64, index: u64) {
         if let Some(flying) = self.flying.take_if(|f| f.number == number) {
+            self.last_proved = number;
             self.proved.push_back((index, flying.reads));
         }
     }

@@ -13,7 +13,7 @@ use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
-use wire::mds_api::{FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{FenceRequest, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest};
 use wire::mds_api::{MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
@@ -106,6 +106,9 @@ impl Master {
                 }
             }
             MdsRequest::Hosts(request) => self.on_host_request(asker, request, deadline, cx),
+            MdsRequest::Fences(request) if *request != FenceRequest::List => {
+                self.fence_requests.on_request(asker, *request, cx)
+            }
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
             MdsRequest::NewAuthority => {
                 let begin = KeyStep::Begin(Box::new(Authority::new(cx.io.nonce())));

@@ -77,6 +77,7 @@ impl Report<'_, '_> {
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             unserved: self.unserved(&services, shows_paths),
+            fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: cx.state.cluster().maintenance().iter().map(|m| m.host.clone()).collect(),
             services_in_maintenance: (cx.state.cluster().maintenance().iter())
                 .map(|host| services.on(host, false, servers, cx))

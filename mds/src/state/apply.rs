@@ -119,10 +119,11 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
         let now = nanoseconds(now_ms);
+        leases.check_not_fenced(client)?;
         ops::check_allowed(namespace, leases, client, op)?;
         let reply = match op {
             Op::OpenSession { host, mount_point, nonce } => {
-                Ok(ops::session_reply(cluster, leases.open_session(host, mount_point, *nonce)))
+                Ok(ops::session_reply(cluster, leases.open_session(host, mount_point, *nonce)?))
             }
             Op::CloseSession => {
                 ops::end_session(namespace, chunks, leases, snapshots, cluster, client, false, effects);
@@ -298,6 +299,9 @@ impl State {
 
             Internal::EndRevoked { leases: ids } => {
                 ops::end_revoked(namespace, chunks, leases, snapshots, cluster, ids, effects)
+            }
+            Internal::Fence(op) => {
+                ops::fence_op(namespace, chunks, leases, snapshots, cluster, now, op, effects)?
             }
             Internal::ExpireClients { clients } => {
                 for client in clients {

@@ -367,6 +367,9 @@ pub enum Internal {
         started: Vec<FileId>,
         stopped: Vec<FileId>,
     },
+
+    // Level 8.
+    Fence(Box<super::FenceOp>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

@@ -55,11 +55,12 @@ pub use cluster::{
 };
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use format::{ReadError, StateReader, StateWriter};
-pub use leases::{Leases, Obstacle};
+pub use leases::{Fence, Fences, Leases, Obstacle};
 pub use namespace::{DEFAULT_POLICY, Footprint, LeaseRecord, MARK_XATTR, Namespace};
 pub use ops::{
-    ChunkStep, CodingOp, Finding, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, Rebirth, RecoveryStep,
-    Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, TenantOp, TrashOp,
+    ChunkStep, CodingOp, FenceOp, Finding, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, Rebirth,
+    RecoveryStep, Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, TenantOp,
+    TrashOp,
 };
 pub use queries::{AncestorView, NameWalk, RepairStep, Wish, changed_by, set_export};
 pub use quotas::{Quota, Quotas, Tree, TreeSize};

@@ -231,6 +231,12 @@ pub enum Sabotage {
     RebuildInMaintenance,
     /// The master lets a host stop without regard to the hosts that it has let stop already.
     ForgetStopGrants,
+    /// A fence is complete although a chunk server that is cut off still accepts writes.
+    FenceIgnoresSilentServers,
+    /// A fenced host gets new sessions.
+    FencedHostOpensSessions,
+    /// A master that was suspended answers chunk servers before the quorum has confirmed it.
+    PausedMasterAnswersServers,
     /// A file keeps its writer generation when another writer opens it.
     WriterKeepsGeneration,
     /// A file keeps its writer generation when it is rolled back.

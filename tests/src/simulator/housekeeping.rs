@@ -253,7 +253,7 @@ impl Cluster {
         Ok(health.conditions.iter().any(|condition| condition.code == code))
     }
 
-    fn master(&self) -> Option<usize> {
+    pub(super) fn master(&self) -> Option<usize> {
         self.mds
             .iter()
             .position(|host| self.world.node::<mds::MdsNode>(*host).is_some_and(mds::MdsNode::is_master))

@@ -19,6 +19,7 @@ mod cluster;
 pub mod coding;
 mod consistency;
 mod disasters;
+mod fences;
 mod filler;
 mod first_writes;
 mod guests;

@@ -1,7 +1,7 @@
 //! The scenarios by name. A scenario is a short run that arranges one interleaving, where a plan leaves that to chance.
 
 use super::campaign::catch_panic;
-use super::{disasters, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
+use super::{disasters, fences, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
 use shards::sabotage::{Sabotage, choose};
 
 pub type Scenario = fn(u64) -> Result<(), String>;
@@ -27,6 +27,9 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("backfill-is-reported-late", late_writes::backfill_is_reported_late),
     ("power-fails-amid-journal-writes", late_writes::power_fails_amid_journal_writes),
     ("writer-is-heard-late", late_writes::writer_is_heard_late),
+    ("fenced-with-its-primary", fences::fenced_with_its_primary),
+    ("deposed-master-wakes-up", fences::deposed_master_wakes_up),
+    ("fenced-host-returns", fences::fenced_host_returns),
     ("reader-outlives-its-lease", late_writes::reader_outlives_its_lease),
     ("client-dies-after-a-sync", late_writes::client_dies_after_a_sync),
     ("client-dies-after-a-sync-of-names", late_writes::client_dies_after_a_sync_of_names),

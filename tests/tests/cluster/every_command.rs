@@ -145,6 +145,10 @@ const WHILE_RUNNING: &str = "
     pstorage maintenance list
     pstorage may-stop --or-unused
     pstorage maintenance stop 127.0.0.1 --force
+    pstorage host fence gone --force
+    pstorage host status gone
+    pstorage host list
+    pstorage host unfence gone
     pstorage backup-metadata NAME.backup
     pstorage check-metadata NAME.backup
 ";

@@ -290,7 +290,7 @@ fn roles_are_given_by_tokens_changed_by_the_administrator_and_kept_by_new_keys()
     write_synced(&all.join("secret"), &pattern(2, 1));
     site.on("", &["make-token", "--role", "cs", "--path", "/a"]).refused(&["role client alone"]);
     site.on("", &["make-token", "--role", "client", "--path", "/secret"]).refused(&["not a directory"]);
-    site.on("", &["make-token", "--role", "root"]).refused(&["admin, mds, cs or client"]);
+    site.on("", &["make-token", "--role", "root"]).refused(&["admin, mds, cs, client or fence"]);
 
     // A token comes from standard input, and admits nobody once it is revoked.
     let token = site.token(&["--role", "client", "--read-only"]);
@@ -415,4 +415,16 @@ fn a_tenant_keeps_what_the_administrator_has_set_and_is_not_told_that_the_master
     wait_until("the snapshot to count", SOON, || {
         site.on("", &["get-attr", "/a"]).ok().contains("quota-used=2097152")
     });
+}
+
+#[test]
+fn fencing_is_a_role_of_its_own() {
+    let site = Site::new("rights-fence");
+    site.join("panel", &["--role", "fence"]);
+    site.join("member", &["--role", "mds,cs,client"]);
+    for command in [&["host", "fence", "gone", "--force"][..], &["host", "unfence", "gone"]] {
+        site.on("member", command).refused(&["permission denied", "'fence'"]);
+        site.on("panel", command).ok();
+    }
+    site.on("panel", &["volume", "list"]).refused(&["permission denied"]);
 }

@@ -24,6 +24,7 @@ pub mod encode;
 pub mod explain;
 mod explain_volume;
 pub mod health;
+pub mod host;
 pub mod key;
 pub mod license;
 pub mod local;

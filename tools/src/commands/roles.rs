@@ -16,7 +16,7 @@ const MAX_LIFETIME_S: u64 = 10 * 366 * 86_400;
 
 #[derive(clap::Args)]
 pub struct Granted {
-    /// admin, mds, cs or client; several with commas between them, such as cs,client.
+    /// admin, mds, cs, client or fence; several with commas between them, such as cs,client.
     #[arg(long, value_name = "ROLE", value_parser = parse_roles)]
     role: Roles,
     /// For the role client: the directory that the node sees as the root (on a mount, or its path inside the cluster).
@@ -78,7 +78,8 @@ fn parse_target(text: &str) -> Outcome<Target> {
 fn parse_roles(text: &str) -> Outcome<Roles> {
     let text = input::keyword(text).replace(' ', "").replace(['-', '_'], "");
     let roles = Roles::parse(&text.replace("metadataserver", "mds").replace("chunkserver", "cs"));
-    roles.ok_or_else(|| "expected admin, mds, cs or client, or several with commas between them".into())
+    roles
+        .ok_or_else(|| "expected admin, mds, cs, client or fence, or several with commas between them".into())
 }
 
 fn parse_lifetime(text: &str) -> Outcome<u64> {

@@ -254,6 +254,11 @@ enum Command {
     ///
     /// Example: pstorage may-stop /pstorage/pcs1-cs --wait 5m
     MayStop(crate::commands::may_stop::Arguments),
+    /// Fences and unfences hosts, so that the guests of a failed one can be started elsewhere.
+    ///
+    /// Example: pstorage -c pcs1 host fence node3
+    #[command(subcommand)]
+    Host(crate::commands::host::Action),
     /// Shows what the loss of hosts, racks or chunk servers would do, or the addition of disks. It changes nothing.
     ///
     /// Examples: pstorage -c pcs1 what-if --lose node3; pstorage -c pcs1 what-if --lose CS#7 --add 4x8T
@@ -742,6 +747,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MayStop(arguments) => crate::commands::may_stop::may_stop(context, &arguments),
+        Command::Host(action) => crate::commands::host::host(context, action),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),

@@ -74,6 +74,7 @@ features! {
     L8 BackupFaults "reporting damaged backups and marking what is restored from them";
     L8 ChunkBatches "making several forks and new chunks with one log entry";
     L8 CommitNotes "sending the watermarks of several chunks together";
+    L8 HostFences "fencing a host";
     L8 LeadFollowsWriter "moving the lead of a chunk to the host of its writer";
     L8 PendingDiscards "a discard in a fork that no checkpoint has yet";
     L8 SpareChunks "giving back chunks that were allocated ahead";

@@ -65,7 +65,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
-        L8: Writing, ReturnChunks;
+        L8: Writing, ReturnChunks, Fences(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -77,7 +77,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
             VolumePage, KeyUsers;
-        L8: Ancestors;
+        L8: Ancestors, KnownHosts;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -87,7 +87,7 @@ crate::variant_levels! {
         L3: Evacuated;
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
-        L8: LeadsMoved;
+        L8: LeadsMoved, HostFenced;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -95,7 +95,7 @@ crate::variant_levels! {
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
-        L8: ForksMade;
+        L8: ForksMade, FenceKnown;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -109,7 +109,7 @@ crate::variant_levels! {
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
-        L8: Ancestors, NewChunks;
+        L8: Ancestors, NewChunks, RevokeFenced;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -119,6 +119,7 @@ crate::variant_levels! {
         L3: Denied, Superseded;
         L4: NotPermitted, TooManyLinks, QuotaExceeded;
         L7: CrossDevice, NoKey;
+        L8: HostFenced;
     }
 
     // Parts of messages.
@@ -137,6 +138,7 @@ crate::variant_levels! {
     Explanation { L1: File, Chunk, Cs; }
     FailureDomain { L1: Disk, Host, Rack, Row, Room; }
     Fate { L7: WritesWait, WritesStall, Unavailable, Lost; }
+    FenceRequest { L8: Fence, Unfence, List, Declare; }
     FileKind { L1: File, Directory, Symlink, Special(inner); }
     FragmentState { L5: Ok, Writing, Damaged, Down, Lost; }
     Freshness { L7: Current, Stale, Partial; }

@@ -8,6 +8,7 @@
 
 use super::Roles;
 use crate::coding::CodingRequest;
+use crate::mds_api::FenceRequest;
 use crate::mds_api::HostRequest;
 use crate::mds_api::KeyRequest;
 use crate::mds_api::MarkRequest;
@@ -28,7 +29,7 @@ impl Kind {
         use Kind::*;
         match self {
             // Each MdsRequest has its own rule.
-            Ping | Pong | Identify | Refused | MdsRequest => Roles::ANY,
+            Ping | Pong | Identify | Refused | MdsRequest => Roles::EVERY,
             // A confined client also needs a permit for the chunk. A chunk server relays these for clients.
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
@@ -207,6 +208,12 @@ impl MdsRequest {
                 HostRequest::Unserved { file } => Demand::reads(file),
             },
 
+            R::Fences(request) => Demand::of(match **request {
+                FenceRequest::Fence { .. } | FenceRequest::Unfence { .. } => Roles::FENCE,
+                FenceRequest::List => STATUS.with(Roles::FENCE),
+                FenceRequest::Declare { .. } => Roles::EVERY,
+            }),
+
             R::Marks(request) => match &mut **request {
                 MarkRequest::List { top, .. } => Demand::reads(top),
                 // With a mark, a tenant could keep its files out of the administrator's backups and mirrors.
@@ -237,11 +244,11 @@ impl MdsRequest {
                 CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Demand::of(ADMIN),
             },
 
-            R::Renew => Demand::of(Roles::ANY),
+            R::Renew => Demand::of(Roles::EVERY),
             // So a token never adds a right.
             R::UseToken { .. } => Demand::of(ADMIN),
             R::Rights(request) => Demand::of(match **request {
-                RightsRequest::Own => Roles::ANY,
+                RightsRequest::Own => Roles::EVERY,
                 RightsRequest::List | RightsRequest::Change(_) => ADMIN,
             }),
             R::NewCs { .. } => Demand::of(Roles::CS),

@@ -7,6 +7,8 @@ use crate::*;
 
 filled_structs! {
     Ancestor { chunk, epoch, last_sequence, replicas }
+    KnownHost { host, cs, clients, fence }
+    FenceInfo { since_ms, by, is_complete }
 }
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -14,13 +16,15 @@ pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
         vec![sample("ClusterStamp at level 8", stamp)],
+        variants!(FenceRequest: Fence { host, by, force }, Unfence { host, by }, List, Declare { host }),
+        vec![sample("MdsRequest::Fences", MdsRequest::from(FenceRequest::List))],
         variants!(MarkRequest: SetSalvaged { file }),
         variants!(SalvageRequest: Ancestors { chunk }),
-        variants!(MdsReply: Ancestors(_)),
-        variants!(CsCommand: Ancestors { chunk, ancestors }, NewChunks(_)),
+        variants!(MdsReply: Ancestors(_), KnownHosts(_)),
+        variants!(CsCommand: Ancestors { chunk, ancestors }, NewChunks(_), RevokeFenced { leases, fence }),
         variants!(MdsRequest: Writing { client, files }, ReturnChunks { client, file, lease, chunks }),
-        variants!(ClientNote: LeadsMoved { file, maps }),
-        variants!(CsRequest: ForksMade(_)),
+        variants!(ClientNote: LeadsMoved { file, maps }, HostFenced),
+        variants!(CsRequest: ForksMade(_), FenceKnown { fence }),
     ];
     lists.concat()
 }

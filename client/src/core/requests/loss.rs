@@ -105,6 +105,19 @@ pub fn session_renewed(cx: &mut Context) {
     }
 }
 
+/// All open files are lost, whether or not another host takes them.
+pub fn host_fenced(cx: &mut Context) {
+    delegate::session_lost(cx);
+    for file in cx.files.ids(|_| true) {
+        lose(cx, file, wire::Status::HostFenced.text());
+        if cx.files.get(file).is_some() {
+            open::serve_openers(cx, file);
+        }
+    }
+    // Also the parts that wait for a chunk server, which this host may not reach.
+    transfers::fail_all(cx, &ClientError::refused(wire::Status::HostFenced, ""));
+}
+
 /// No metadata server has answered for too long: fails those who wait until the MDS knows of a file, or of changes in a
 /// directory. The MDS is still told as soon as it answers.
 pub fn stalled(cx: &mut Context, file: FileId, why: &ClientError) {

@@ -14,7 +14,8 @@
 //! Invariants:
 //! - a request is answered, refused for good, or ended at its deadline; which server holds the session is invisible
 //!   outside this module;
-//! - after a session was lost, its leases are requested again before older requests are sent in the new session.
+//! - after a session was lost, its leases are requested again before older requests are sent in the new session;
+//! - on a fenced host, a request fails as soon as a later probe is refused, or there is no server to probe.
 
 mod calls;
 mod record;
@@ -43,7 +44,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
-use wire::mds_api::{ClientNote, MdsReply, MdsRequest, mds_to_try};
+use wire::mds_api::{ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
 use wire::rights::Subtree;
 use wire::{ClientId, ClusterStamp, FeatureLevel, FileId, Frame, Head, Kind, LeaseId, Status, encode};
 
@@ -51,6 +52,10 @@ use wire::{ClientId, ClusterStamp, FeatureLevel, FileId, Frame, Head, Kind, Leas
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// If the wall clock gains more than this between two ticks, the host has slept, or the clock was set.
 const SLEPT_MS: u64 = 1000;
+/// How often an idle client of a fenced host asks for a session.
+const PROBE_FENCE_EVERY: Duration = Duration::from_millis(500);
+/// A caller that would wait longer for a session, as a mount at boot does, also waits for the end of a fence.
+const OUTWAITS_FENCE: Duration = Duration::from_secs(30);
 
 /// What the session borrows to handle an event.
 pub struct SessionEnv<'a> {
@@ -68,6 +73,8 @@ pub enum SessionEvent {
         revoked: Vec<LeaseId>,
     },
     Lost,
+    /// The host is fenced. If there was a session, `Lost` has come before.
+    Fenced,
     Note(ClientNote),
     Answered {
         number: u64,
@@ -109,6 +116,8 @@ pub struct Session {
     /// When to retry storing this node's renewed certificate.
     renew_at: Timestamp,
     is_closed: bool,
+    /// The error of all requests, from the refusal of this host until the next session.
+    fence: Option<ClientError>,
     events: VecDeque<SessionEvent>,
 }
 
@@ -176,6 +185,7 @@ impl Session {
             was_sure: false,
             renew_at: Timestamp(0),
             is_closed: false,
+            fence: None,
             events: VecDeque::new(),
         }
     }
@@ -198,6 +208,10 @@ impl Session {
 
     pub fn client(&self) -> Option<ClientId> {
         self.state.client()
+    }
+
+    pub fn fence(&self) -> Option<&ClientError> {
+        self.fence.as_ref()
     }
 
     pub fn stamp(&self) -> ClusterStamp {
@@ -259,7 +273,7 @@ impl Session {
     }
 
     pub fn unreachable(&self) -> ClientError {
-        ClientError::MdsUnreachable { detail: self.tried() }
+        self.fence.clone().unwrap_or_else(|| ClientError::MdsUnreachable { detail: self.tried() })
     }
 
     /// Each known server and why it could not be used, for messages.
@@ -428,6 +442,7 @@ impl Session {
                     self.lease_timeout = Duration::from_millis(timeout_ms.into());
                     self.store();
                 }
+                Ok(ClientNote::HostFenced) => self.enter_fence(env),
                 Ok(mut note) => {
                     if let (ClientNote::Recall { directory, .. }, Some(subtree)) = (&mut note, self.subtree) {
                         *directory = subtree.shown(*directory);
@@ -469,8 +484,12 @@ impl Session {
 
     fn on_probe_answered(&mut self, env: &mut SessionEnv, reply: MdsReply) {
         let link = self.link.as_mut().expect("the answer came over it");
-        link.probe = None;
+        let probe = link.probe.take().expect("this is its answer");
         match (reply, self.state.client()) {
+            (MdsReply::Failed { status: Status::HostFenced, .. }, _) => {
+                self.enter_fence(env);
+                self.fail_fenced_calls(env.io, probe);
+            }
             (MdsReply::Session { client, lease_timeout_ms, taken_out }, None) => {
                 tracing::info!(%client, "session_open");
                 self.lease_timeout = Duration::from_millis(lease_timeout_ms.into());
@@ -506,6 +525,42 @@ impl Session {
         self.store();
     }
 
+    /// The master has said that this host is fenced. Nothing that began before goes on in a later session.
+    fn enter_fence(&mut self, env: &mut SessionEnv) {
+        if self.fence.is_some() {
+            return;
+        }
+        let detail = fenced_text(&env.config.host);
+        tracing::error!(detail, "host_fenced");
+        self.fence = Some(ClientError::refused(Status::HostFenced, detail));
+        let link = self.link.as_mut().expect("the news came over it");
+        link.phase = Phase::Probing;
+        link.probe = None;
+        if self.client().is_some() {
+            self.lose(env.io);
+        }
+        self.events.push_back(SessionEvent::Fenced);
+        self.fail_fenced_calls(env.io, u64::MAX);
+    }
+
+    /// If the host is fenced, fails the requests with numbers below this one.
+    fn fail_fenced_calls(&mut self, io: &mut dyn Io, below: u64) {
+        let Some(why) = self.fence.clone() else { return };
+        for number in self.calls.numbers(|_| true).into_iter().filter(|number| *number < below) {
+            self.finish(number, Err(why.clone()));
+        }
+        self.wake_waiting(io.now().after(OUTWAITS_FENCE), Err(why));
+    }
+
+    /// Asks whether the host is still fenced if a request waits, so that the first one after `host unfence` succeeds.
+    pub fn probe_fence(&mut self, env: &mut SessionEnv) {
+        let Some(link) = self.link.as_ref().filter(|_| self.fence.is_some()) else { return };
+        let is_due = self.calls().next().is_some() || env.io.now().since(link.probed_at) >= PROBE_FENCE_EVERY;
+        if is_due && link.phase == Phase::Probing && link.probe.is_none() {
+            self.probe(env);
+        }
+    }
+
     fn lose(&mut self, io: &mut dyn Io) {
         self.state.enter(SessionState::Lost { since: io.now() });
         self.nonce = io.random();
@@ -516,6 +571,9 @@ impl Session {
         let link = self.link.as_mut().expect("the answer came over it");
         if std::mem::replace(&mut link.phase, Phase::Ready) != Phase::Ready {
             tracing::info!(addr = %link.addr, "mds_ready");
+        }
+        if self.fence.take().is_some() {
+            tracing::info!("host_unfenced");
         }
         let is_renewal = matches!(self.state, SessionState::Lost { .. });
         self.state.enter(SessionState::Valid { client, confirmed: link.probed_at });
@@ -569,6 +627,12 @@ impl Session {
                 let why = if detail.is_empty() { "not the master".into() } else { detail };
                 self.leave_server(env, Failure { why, fatal: None, master });
             }
+            // The refusal of a fence is about the host that the request names as its asker.
+            MdsReply::Failed { status: Status::HostFenced, .. }
+                if !matches!(call.request(), MdsRequest::Fences(_)) =>
+            {
+                self.enter_fence(env)
+            }
             reply => self.finish(number, into_result(reply)),
         }
     }
@@ -592,6 +656,9 @@ impl Session {
     pub fn tick(&mut self, env: &mut SessionEnv) {
         self.notice_sleep(env);
         self.watch_link(env);
+        if self.link.as_ref().is_none_or(|link| link.phase != Phase::Probing) {
+            self.fail_fenced_calls(env.io, u64::MAX);
+        }
         self.expire(env.io, env.config.io_timeout);
     }
 
@@ -626,7 +693,9 @@ impl Session {
         if silence > limit {
             self.servers.fell_silent(link.addr, now);
             self.leave_server(env, format!("silent for {} ms", silence.as_millis()).into());
-        } else if link.probe.is_none() && now.since(link.probed_at) >= KEEP_ALIVE.min(self.lease_timeout / 4)
+        } else if link.probe.is_none()
+            && self.fence.is_none()
+            && now.since(link.probed_at) >= KEEP_ALIVE.min(self.lease_timeout / 4)
         {
             self.probe(env);
         } else if silence >= limit / 3 {

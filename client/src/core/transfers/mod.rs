@@ -112,6 +112,12 @@ pub fn cancel(cx: &mut Context, waiter: RequestId) {
     }
 }
 
+pub fn fail_all(cx: &mut Context, why: &ClientError) {
+    for id in cx.transfers.part_ids(|_| true) {
+        end(cx, id, Err(why.clone()));
+    }
+}
+
 pub fn run_all(cx: &mut Context, parts: impl IntoIterator<Item = u64>) {
     parts.into_iter().for_each(|part| run(cx, part));
 }

@@ -237,6 +237,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };
             f.unserved = vec![("/disk".into(), export)]
         }),
+        (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
     for (code, status, cause, change) in faults {

@@ -331,7 +331,7 @@ const OF_READER: &str = "properties usage open_session keep_alive close_session 
 const OF_WRITER: &str = "keys set_attr create unlink rename set_xattr remove_xattr open extend allocate return_chunks set_policy revoke \
     clone settle end_away delegate enter set_policy_below posix coding owner marks";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \
-    may_remove_mds renew health drives";
+    may_remove_mds renew health drives fences";
 
 /// The golden files have a sample of every request.
 fn all_requests() -> Vec<MdsRequest> {
@@ -364,6 +364,7 @@ fn every_request_is_tried_with_every_role() {
         (Rights::of(Roles::CS), vec![OF_SERVER, "new_cs"]),
         (Rights::of(Roles::MDS), vec![OF_SERVER, "add_mds"]),
         (Rights::of(Roles::CS.with(Roles::CLIENT)), vec![OF_READER, OF_WRITER, OF_SERVER, "new_cs"]),
+        (Rights::of(Roles::FENCE), vec!["renew fences"]),
         (Rights::ALL, Vec::new()),
     ] {
         let mut b = Bench::new();

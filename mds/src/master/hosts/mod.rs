@@ -1,10 +1,14 @@
 //! Requests about hosts (docs/internals/hosts.md): may its servers stop, and what else does it serve.
 
 mod daemons;
+mod fence_requests;
+mod fencing;
 mod grants;
 pub mod services;
 
 pub use daemons::DaemonExports;
+pub use fence_requests::{FenceRequests, known_hosts};
+pub use fencing::{Fencing, send_fences};
 pub use grants::StopGrants;
 
 use super::Master;

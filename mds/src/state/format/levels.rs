@@ -11,7 +11,7 @@ use crate::state::format::stored::Reply;
 use crate::state::leases::Answer;
 use crate::state::namespace::{Body, Runs};
 use crate::state::ops::{
-    ChunkStep, CodingOp, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, RecoveryStep, RightsOp,
+    ChunkStep, CodingOp, FenceOp, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, RecoveryStep, RightsOp,
     SalvageOp, TenantOp, TrashOp,
 };
 use crate::state::snapshots::{FrozenRows, MergePhase, MergeRows};
@@ -51,7 +51,9 @@ wire::variant_levels! {
         L3: StartMaintenance, EndMaintenance, Recovery(inner);
         L5: Coding(inner);
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
+        L8: Fence(inner);
     }
+    FenceOp { L8: Begin, Complete, End; }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; }
     RightsOp { L3: OpenSession, NewCs, AddNode, Change(inner), Owners; }
@@ -79,7 +81,7 @@ wire::variant_levels! {
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
-        L8: Ancestry(inner);
+        L8: Ancestry(inner), Fences;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -85,6 +85,7 @@ pub(in crate::state) enum Block {
     ToolAnswers(Vec<(u64, u64, Answer)>),
     // Level 8.
     Ancestry(Box<AncestryRows>),
+    Fences(Vec<(String, crate::state::Fence)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -97,9 +97,13 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Forks(_)
         | B::Ancestry(_)
         | B::Coded(_) => chunks::load(chunks, block),
-        B::Sessions(_) | B::Revoking(_) | B::Locks(_) | B::Owners(_) | B::Holders(_) | B::ToolAnswers(_) => {
-            leases::load(leases, block)
-        }
+        B::Sessions(_)
+        | B::Fences(_)
+        | B::Revoking(_)
+        | B::Locks(_)
+        | B::Owners(_)
+        | B::Holders(_)
+        | B::ToolAnswers(_) => leases::load(leases, block),
         B::Frozen(_) | B::TenantSnapshots(_) | B::Rollback(_) => {
             snapshots::load(snapshots, namespace, block)?
         }

@@ -31,6 +31,7 @@ pub(in crate::state) enum Order {
     HadInSync,
     Gone,
     Sessions,
+    Fences,
     Revoking,
     Locks,
     Holders,

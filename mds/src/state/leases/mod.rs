@@ -7,11 +7,13 @@
 //! - a session lists exactly the files on which it has a lease;
 //! - a client that ends leaves no lease, lock or holding.
 
+mod fences;
 mod holdings;
 mod rows;
 mod tool_answers;
 mod verify;
 
+pub use fences::{Fence, Fences};
 pub(super) use holdings::Holder;
 pub use holdings::Obstacle;
 pub(super) use rows::{SessionRow, from_head, load, write};
@@ -71,6 +73,7 @@ pub(in crate::state) struct OwnerRecord {
 pub struct Leases {
     sessions: CowMap<ClientId, Session>,
     next_client: u64,
+    fences: Fences,
     /// Versions of files and writer generations are drawn from this counter too.
     next_lease: u64,
     /// Revoked leases that their holders may still take for valid: they exclude others like valid ones.
@@ -100,6 +103,24 @@ impl Leases {
 
     pub(in crate::state) fn tool_answers_mut(&mut self) -> &mut ToolAnswers {
         &mut self.tool_answers
+    }
+
+    pub fn fences(&self) -> &Fences {
+        &self.fences
+    }
+
+    pub(in crate::state) fn fences_mut(&mut self) -> &mut Fences {
+        &mut self.fences
+    }
+
+    /// Refuses a session whose host is being fenced.
+    pub fn check_not_fenced(&self, client: ClientId) -> Result<(), Refusal> {
+        self.host_of(client).map_or(Ok(()), |host| self.fences.check(host))
+    }
+
+    pub(in crate::state) fn sessions_on(&self, host: &str) -> Vec<ClientId> {
+        let there = self.sessions.iter().filter(|(_, session)| session.host.eq_ignore_ascii_case(host));
+        there.map(|(client, _)| *client).collect()
     }
 
     pub fn session_exists(&self, client: ClientId) -> bool {
@@ -278,10 +299,16 @@ impl Leases {
     }
 
     /// The session with this nonce; opened if there is none.
-    pub(in crate::state) fn open_session(&mut self, host: &str, mount_point: &str, nonce: u64) -> ClientId {
+    pub(in crate::state) fn open_session(
+        &mut self,
+        host: &str,
+        mount_point: &str,
+        nonce: u64,
+    ) -> Result<ClientId, Refusal> {
+        self.fences.check_new_session(host)?;
         let same = self.sessions.iter().find(|(_, s)| s.nonce == nonce && s.host == host);
         if let Some((client, _)) = same {
-            return *client;
+            return Ok(*client);
         }
         let client = ClientId(self.next_client);
         self.next_client += 1;
@@ -293,7 +320,7 @@ impl Leases {
             answers: CowMap::new(),
         };
         self.sessions.insert(client, session);
-        client
+        Ok(client)
     }
 
     /// Returns the files on which the session has a lease. The caller ends these, and its holdings.

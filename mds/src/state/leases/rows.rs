@@ -34,6 +34,7 @@ pub(in crate::state) fn load(leases: &mut Leases, block: Block) {
                 leases.sessions.insert(client, Session { host, mount_point, nonce, files, answers });
             }
         }
+        Block::Fences(rows) => rows.into_iter().for_each(|(host, fence)| leases.fences.set(&host, fence)),
         Block::Revoking(rows) => leases.revoking.extend(rows),
         Block::Locks(rows) => leases.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load()))),
         Block::Owners(rows) => leases.owners.extend(rows),
@@ -57,6 +58,7 @@ pub(in crate::state) fn write(
 ) {
     let Leases {
         sessions,
+        fences,
         next_client,
         next_lease,
         revoking,
@@ -69,6 +71,10 @@ pub(in crate::state) fn write(
     *counters = Counters { next_client, next_lease, ..*counters };
     small.revoked = revoked;
     sections.add(Order::Sessions, of_map(sessions, FEW_ROWS, session_row, Block::Sessions));
+    sections.add(
+        Order::Fences,
+        of_map(fences.into_rows(), 1, |host, fence| (host.clone(), fence.clone()), Block::Fences),
+    );
     sections.add(Order::Revoking, of_map(revoking, ROWS, |lease, file| (*lease, *file), Block::Revoking));
     sections.add(
         Order::Locks,

@@ -19,6 +19,11 @@ pub(in crate::state) fn verify(
     for client in leases.session_ids() {
         require!(report, client.0 < leases.next_client, ID_WAS_GIVEN, "client {client}");
     }
+    for (host, fence) in leases.fences.iter() {
+        require!(report, fence.number < leases.next_lease, ID_WAS_GIVEN, "the fence of {host:?}");
+        let is_kept_out = !fence.is_complete || leases.sessions_on(host).is_empty();
+        require!(report, is_kept_out, "a fenced host has no session", "{host:?}");
+    }
     for (lease, file) in &leases.revoking {
         require!(
             report,

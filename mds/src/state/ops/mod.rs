@@ -9,6 +9,7 @@ mod clones;
 mod coding;
 mod confinement;
 mod delegations;
+mod fences;
 mod files;
 mod forks;
 mod immutable;
@@ -45,6 +46,8 @@ pub(super) use coding::coding_op;
 pub use coding::{ChunkStep, CodingOp, FragmentStep};
 pub(super) use confinement::confine_leases;
 pub(super) use delegations::{delegate, enter_changes};
+pub use fences::FenceOp;
+pub(super) use fences::fence_op;
 #[cfg(test)]
 pub(super) use files::unlinked;
 pub(super) use files::{NewFile, create_file, rename_op, unlink};

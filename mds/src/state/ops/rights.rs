@@ -57,7 +57,7 @@ pub(in crate::state) fn rights_op(
 ) -> Result<MdsReply, Refusal> {
     match op {
         RightsOp::OpenSession { node, host, mount_point, nonce } => {
-            let client = leases.open_session(host, mount_point, *nonce);
+            let client = leases.open_session(host, mount_point, *nonce)?;
             if cluster.rights_mut().claim_session(client, *node) != *node {
                 return refuse(Status::Denied, "this is the session of another node");
             }

@@ -5,7 +5,6 @@
 //! and never changes a line.
 
 use super::*;
-use crate::state::SalvageOp;
 use crate::state::chunks::{
     AncestryRows, ChunkRecord, CodedRows, Descent, Fork, IdleFile, Member, Replicas, Retired,
 };
@@ -17,6 +16,7 @@ use crate::state::snapshots::{Copying, FrozenRows, Merge, Taken, Work};
 use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
 };
+use crate::state::{Fence, FenceOp, SalvageOp};
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
 use wire::level::Leveled;
@@ -241,6 +241,9 @@ fn internals() -> Vec<Internal> {
         Internal::BlocksGone { cs, chunk, first_block: 6, blocks: 7 },
         Internal::StillLost { chunk, epoch: Epoch(6), lost: vec![(7, 8); 2] },
         Internal::SetDrives { cs, drives: Box::new(drives()) },
+        Internal::Fence(Box::new(FenceOp::Begin { host: "h".into(), by: "b".into() })),
+        Internal::Fence(Box::new(FenceOp::Complete { host: "h".into(), number: 2 })),
+        Internal::Fence(Box::new(FenceOp::End { host: "h".into(), by: "b".into() })),
         Internal::SetExports {
             export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
             started: vec![FileId(2)],
@@ -348,7 +351,8 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports));
+        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports
+        | Fence));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -660,6 +664,9 @@ fn state_at_level_8() -> State {
     ];
     covers!(&rows, AncestryRows: Descents | Writable | Retired);
     load(&mut state, rows.map(|rows| Block::Ancestry(Box::new(rows))));
+    let fence =
+        Fence { number: 1, since_ms: 46, by: "b".into(), leases: vec![LeaseId(47); 2], is_complete: true };
+    load(&mut state, [Block::Fences(vec![("fenced".into(), fence)])]);
     state
 }
 
@@ -685,7 +692,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Coded
         | Owners
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
-        | Ancestry
+        | Ancestry | Fences
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -1,0 +1,124 @@
+//! `host`: fences hosts, so that their guests can be started elsewhere.
+
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, tables, unexpected_answer};
+use serde_json::json;
+use shards::host::host_name;
+use std::time::Duration;
+use wire::mds_api::{FenceRequest, KnownHost, MdsReply};
+
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+#[derive(clap::Subcommand)]
+pub enum Action {
+    /// Takes all files from a host, and returns when nothing there can change them. Its servers go on.
+    ///
+    /// Example: pstorage -c pcs1 host fence node3
+    Fence {
+        /// Name of the host, as in 'host list'.
+        host: String,
+        /// Fence it although the cluster knows no host of this name.
+        #[arg(short = 'f', long)]
+        force: bool,
+    },
+    /// Lets a fenced host use the cluster again. Files that it had open must be opened anew.
+    ///
+    /// Example: pstorage -c pcs1 host unfence node3
+    Unfence {
+        /// Name of the host, as in 'host list'.
+        host: String,
+    },
+    /// Prints 'fenced', 'fencing' or 'unfenced'.
+    ///
+    /// Example: pstorage -c pcs1 host status node3
+    Status {
+        /// Name of the host, as in 'host list'.
+        host: String,
+    },
+    /// Lists the hosts that the cluster knows, and which of them are fenced.
+    ///
+    /// Example: pstorage -c pcs1 host list
+    List,
+}
+
+pub fn host(context: &Context, action: Action) -> Outcome {
+    let mut link = context.link()?;
+    match action {
+        Action::Fence { host, force } => {
+            link.ask(&FenceRequest::Fence { host: host.clone(), by: host_name(), force }.into())?;
+            let known = await_fence(&mut link, &host)?;
+            if known.fence.is_none() {
+                return Err(format!("{host} was unfenced meanwhile: 'pstorage get-event' shows by whom"));
+            }
+            context.tell(facts(&known), &format!("{host} is fenced. Its guests can be started elsewhere."))
+        }
+        Action::Unfence { host } => {
+            let known = await_fence(&mut link, &host)?;
+            link.ask(&FenceRequest::Unfence { host: host.clone(), by: host_name() }.into())?;
+            let outcome = if known.fence.is_some() { "is unfenced" } else { "was not fenced" };
+            context.tell(facts(&KnownHost { fence: None, ..known }), &format!("{host} {outcome}."))
+        }
+        Action::Status { host } => {
+            let known = find(&mut link, &host)?;
+            context.tell(facts(&known), state(&known))
+        }
+        Action::List => {
+            let hosts = list(&mut link)?;
+            context.tell_page(json!({ "hosts": hosts.iter().map(facts).collect::<Vec<_>>() }), &table(&hosts))
+        }
+    }
+}
+
+fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
+    match link.ask(&FenceRequest::List.into())? {
+        MdsReply::KnownHosts(hosts) => Ok(hosts),
+        _ => unexpected_answer(),
+    }
+}
+
+fn find(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
+    let known = list(link)?.into_iter().find(|known| known.host.eq_ignore_ascii_case(host));
+    Ok(known.unwrap_or_else(|| KnownHost { host: host.into(), ..KnownHost::default() }))
+}
+
+/// Waits until the host's fence is complete, if it has one. A master needs no answer of anybody but the quorum for that.
+fn await_fence(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
+    loop {
+        let known = find(link, host)?;
+        if known.fence.as_ref().is_none_or(|fence| fence.is_complete) {
+            return Ok(known);
+        }
+        std::thread::sleep(POLL_EVERY);
+    }
+}
+
+fn state(host: &KnownHost) -> &'static str {
+    match &host.fence {
+        None => "unfenced",
+        Some(fence) if fence.is_complete => "fenced",
+        Some(_) => "fencing",
+    }
+}
+
+fn facts(host: &KnownHost) -> serde_json::Value {
+    let fence = host.fence.as_ref();
+    json!({
+        "host": host.host, "state": state(host), "cs": host.cs, "clients": host.clients,
+        "fenced_at_ms": fence.map(|fence| fence.since_ms), "fenced_by": fence.map(|fence| &fence.by),
+    })
+}
+
+fn table(hosts: &[KnownHost]) -> String {
+    let mut table = tables::table(&["HOST", "CHUNK_SERVERS", "CLIENTS", "STATE", "FENCED_BY"]);
+    for host in hosts {
+        let by = host.fence.as_ref().map_or("-", |fence| &fence.by);
+        table.add_row([
+            host.host.clone(),
+            host.cs.len().to_string(),
+            host.clients.to_string(),
+            state(host).into(),
+            by.into(),
+        ]);
+    }
+    table.to_string()
+}
