@@ -61,12 +61,16 @@ put 644 "$here/logrotate" etc/logrotate.d/pstorage
 install -d -m 750 "$tree/etc/pstorage"
 install -d -m 755 "$tree/etc/pstorage/clusters" # OpenStack copies into it, and does not create it.
 
+# Pacemaker finds its agents by these names.
+put 755 "$here/pacemaker/fence_pstorage" usr/sbin/fence_pstorage
+put 755 "$here/pacemaker/attachment" usr/lib/ocf/resource.d/pstorage/attachment
+
 # Manual pages: pstorage writes those of its commands, the other programs' are made from their help.
 man=$tree/usr/share/man/man1
 mkdir -p "$man"
 "$built/pstorage" man "$man"
-for program in $programs; do
-    help=$("$built/$program" --help)
+for program in $programs fence_pstorage; do
+    help=$(PATH=$built:$here/pacemaker:$PATH "$program" --help)
     {
         echo ".TH $program 1"
         echo ".SH NAME"

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `cargo xtask host-test`: three hosts with a real systemd get the package, become a cluster, and run two guests under
 # libvirt. Then come a reboot, a shutdown of all, a power cut, a dead disk and upgrades. The guests must be back without a
-# command, with all that they had written, and never see an error.
+# command, with all that they had written, and never see an error. Then Pacemaker restarts guests elsewhere, after one host
+# is killed and another is cut off; PARTS='cluster high_availability' runs only that.
 #
 #   tests/hosts.sh [DIR]     DIR for the hosts, on a file system with direct I/O (default below /var/tmp); kept after a failure
 #
@@ -19,6 +20,7 @@ dir=${1:-/var/tmp/pstorage-hosts.$$}
 bin=${BIN:-$here/target/release}
 base=${ROOT:-$here/target/hosts-root}
 packages=e2fsprogs,xfsprogs,plocate,libvirt-daemon-system,libvirt-clients,qemu-system-x86
+packages+=,pacemaker,pacemaker-cli-utils,corosync,resource-agents,crmsh,libxml2-utils
 # shellcheck source=tests/machines.sh
 . "$here/tests/machines.sh"
 [ "$(uname -m)" = x86_64 ] || skip "the guest is written for x86"
@@ -37,6 +39,7 @@ new_host() { # N: with two empty disks
     # What a container can't do.
     printf '%s\n' 'namespaces = []' 'cgroup_controllers = []' 'security_driver = "none"' 'user = "root"' 'group = "root"' \
         >> "$root/etc/libvirt/qemu.conf"
+    rm "$root"/etc/systemd/system/multi-user.target.wants/{corosync,pacemaker,logd}.service
     cp "$deb" "$root/root/pstorage.deb"
 }
 
@@ -48,52 +51,166 @@ unit_of() { on "$1" "systemctl list-units --all --plain --no-legend 'pstorage-$2
 
 # ----------------------------------------------------------------------------------------------------------- guests
 
-# Guest N runs on host N. See guest.s for what it prints.
-console() { tr -d '\r' < "$dir/host$1/root/var/log/guest.log"; }
-written() { console "$1" 2> /dev/null | grep -c '^W' || true; }
+# Guest N runs on host N, and is named "guest" there. See guest.s for what it prints.
+console() { tr -d '\r' < "$dir/host$1/root/var/log/${2:-guest}.log"; } # HOST [NAME]
+written() { console "$@" 2> /dev/null | grep -c '^W' || true; }
 
-# guests_run N…: they write, and have never found less than they had written, or got an error.
-guests_run() {
-    local n before until
+writes() { # HOST NAME RECORDS: waits until the guest has written so many more
+    local before until=$((SECONDS + 120))
+    before=$(written "$1" "$2")
+    while [ "$(written "$1" "$2")" -lt $((before + $3)) ]; do
+        [ $SECONDS -lt $until ] ||
+            fail "$2 does not write on host$1: $(console "$1" "$2" | tail -n 3; on "$1" 'systemctl list-jobs; journalctl -b -n 20' 2>&1)"
+        sleep 0.25
+    done
+}
+
+# Reads a console. Its guest has never found less than it had written, or got an error.
+is_intact() {
+    awk '$1 == "E" || $1 == "F" && $2 "" < last { print; bad = 1 } $1 == "W" && length($2) == 4 { last = $2 "" } END { exit bad }'
+}
+
+guests_run() { # N…
+    local n
     for n in "$@"; do
-        before=$(written "$n") until=$((SECONDS + 120))
-        while [ "$(written "$n")" -lt $((before + 3)) ]; do
-            [ $SECONDS -lt $until ] ||
-                fail "guest $n does not write: $(console "$n" | tail -n 3; on "$n" 'systemctl list-jobs; journalctl -b -n 20' 2>&1)"
-            sleep 0.5
-        done
-        console "$n" | awk '$1 == "E" || $1 == "F" && $2 "" < last { print; bad = 1 } $1 == "W" && length($2) == 4 { last = $2 "" }
-            END { exit bad }' || fail "guest $n has lost records, or got an error"
+        writes "$n" guest 3
+        console "$n" | is_intact || fail "guest $n has lost records, or got an error"
     done
 }
 shut_down_cleanly() { console "$1" | tail -n 1 | grep -q '^H' || fail "guest $1 was cut off: $(console "$1" | tail -n 3)"; }
 
-# new_guest N RECORDS [FRONTEND]: it needs RECORDS writes to shut down. Its disk is a file on the mount, or the daemon's.
-new_guest() {
-    local n=$1 root=$dir/host$1/root disk
-    as --32 --defsym "SHUTDOWN_RECORDS=$2" -o "$dir/guest.o" "$here/tests/guest.s"
-    ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o "$root/root/guest.raw" "$dir/guest.o"
-    must "$n" "cp guest.raw $mount/guest$n.raw && truncate -s 256M $mount/guest$n.raw"
-    disk="<disk type='file'><driver name='qemu' type='raw' cache='none'/><source file='$mount/guest$n.raw'/><target dev='vda' bus='virtio'/></disk>"
-    if [ -n "${3:-}" ]; then
-        must "$n" 'systemctl enable --now pstorage-volumed@pcs1'
-        disk=$(on "$n" "pstorage volume attach $mount/guest$n.raw $3 /run/disks/guest.sock --xml") || fail "attach has failed"
-    fi
-    cat > "$root/root/guest.xml" << EOF
+new_image() { # HOST FILE RECORDS: its guest needs RECORDS writes to shut down
+    as --32 --defsym "SHUTDOWN_RECORDS=$3" -o "$dir/guest.o" "$here/tests/guest.s"
+    ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o "$dir/host$1/root/root/guest.raw" "$dir/guest.o"
+    must "$1" "cp guest.raw $2 && truncate -s 256M $2"
+}
+
+file_disk() { echo "<disk type='file'><driver name='qemu' type='raw' cache='none'/><source file='$1'/><target dev='vda' bus='virtio'/></disk>"; }
+
+domain() { # NAME DISK
+    cat << EOF
 <domain type='qemu'>
-  <name>guest</name>
+  <name>$1</name>
   <memory unit='MiB'>32</memory>
   <memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>
   <os><type arch='x86_64' machine='pc'>hvm</type></os>
   <features><acpi/></features>
   <devices>
-    $disk
-    <serial type='file'><source path='/var/log/guest.log' append='on'/></serial>
+    $2
+    <serial type='file'><source path='/var/log/$1.log' append='on'/></serial>
     <controller type='usb' model='none'/><memballoon model='none'/>
   </devices>
 </domain>
 EOF
+}
+
+# new_guest N RECORDS [FRONTEND]: its disk is a file on the mount, or the daemon's.
+new_guest() {
+    local n=$1 disk
+    new_image "$n" "$mount/guest$n.raw" "$2"
+    disk=$(file_disk "$mount/guest$n.raw")
+    if [ -n "${3:-}" ]; then
+        must "$n" 'systemctl enable --now pstorage-volumed@pcs1'
+        disk=$(on "$n" "pstorage volume attach $mount/guest$n.raw $3 /run/disks/guest.sock --xml") || fail "attach has failed"
+    fi
+    domain guest "$disk" > "$dir/host$n/root/root/guest.xml"
     must "$n" 'virsh define guest.xml && virsh autostart guest && virsh start guest'
+}
+
+# -------------------------------------------------------------------------------------------------------- Pacemaker
+
+from_guide() { # WORD: the block of the guide's page that begins with it
+    sed -n "/^$1/,/^\`\`\`/p" "$here/docs/admin-guide/high-availability.md" | grep -v '^```'
+}
+
+# The guest web1 has its disk from the daemon, and web2 on the mount. Both prefer the host with the lowest number.
+start_pacemaker() {
+    local n disk root
+    for n in 1 2; do new_image 1 "$mount/web$n.raw" 1; done
+    for n in 1 2 3; do must $n 'systemctl enable --now pstorage-volumed@pcs1'; done
+    disk=$(on 1 'pstorage -c pcs1 volume attach /web1.raw --vhost-user /run/web1.sock --xml') || fail "attach has failed"
+    must 1 'pstorage -c pcs1 volume detach /web1.raw && corosync-keygen'
+    for n in 1 2 3; do
+        root=$dir/host$n/root
+        mkdir "$root/etc/guests"
+        domain web1 "$disk" > "$root/etc/guests/web1.xml"
+        domain web2 "$(file_disk $mount/web2.raw)" > "$root/etc/guests/web2.xml"
+        [ $n = 1 ] || cp -p "$dir/host1/root/etc/corosync/authkey" "$root/etc/corosync"
+        from_guide totem > "$root/etc/corosync/corosync.conf"
+        must $n 'echo dynamic_ownership = 0 >> /etc/libvirt/qemu.conf && systemctl restart libvirtd'
+        # What a container can't do.
+        printf 'system {\nsched_rr: no\nallow_knet_handle_fallback: yes\n}\n' >> "$root/etc/corosync/corosync.conf"
+        must $n 'systemctl enable --now corosync pacemaker && virsh capabilities'
+    done
+    soon 90 1 'crm_mon -1 | grep "Online: . host1 host2 host3"'
+    {
+        # Each host would take the load of the whole machine for its own, and run one action at a time.
+        from_guide 'primitive fence' | sed '/^property/s/$/ load-threshold=10000%/'
+        from_guide 'primitive web1-disk'
+        from_guide 'primitive web2'
+        for n in 1 2; do printf 'location web%s-first web%s 20: host1\nlocation web%s-next web%s 10: host2\n' $n $n $n $n; done
+    } > "$dir/host1/root/root/guests.crm"
+    must 1 'crm configure load update guests.crm'
+    for n in 1 2; do writes 1 web$n 3; done
+    settled 1
+}
+
+settled() { must "$1" 'crm_resource --wait --timeout 120s'; }
+is_host() { echo "pstorage -c pcs1 host status host$1 | grep -x $2"; } # N STATE: the command that checks it
+
+# failed_over FROM TO SINCE WHAT: both guests write on TO, and have found all that they had written on FROM.
+failed_over() {
+    local name
+    for name in web1 web2; do writes "$2" $name 1; done
+    say "high availability: $((SECONDS - $3)) s after host$1 was $4, its guests write on host$2"
+    must "$2" "$(is_host "$1" fenced)"
+    for name in web1 web2; do
+        { console "$1" $name | grep '^W'; console "$2" $name; } | is_intact || fail "$name has lost records, or got an error"
+    done
+}
+
+killed_host() {
+    local began=$SECONDS name
+    power_cut 1
+    failed_over 1 2 $began killed
+    rm "$dir"/host1/root/var/log/web?.log
+    start 1
+    booted 1
+    must 1 "$(is_host 1 unfenced)"
+    healthy
+    settled 2
+    for name in web1 web2; do
+        [ "$(console 2 $name | grep -c '^F')" = 1 ] || fail "the return of host1 has restarted $name"
+        writes 2 $name 1
+    done
+}
+
+cut_off_host() {
+    local began name
+    # No other host takes the file of this writer, so only the fence stops it.
+    must 2 "systemd-run -u stray sh -c 'while sleep 0.2; do date >> $mount/stray || touch /root/refused; done'"
+    soon 30 2 "test -s $mount/stray"
+    began=$SECONDS
+    ip link set veth2 nomaster
+    failed_over 2 1 $began 'cut off'
+    # Both copies of a guest write the same records, so a late write shows only where they were wiped.
+    must 1 'crm --wait resource stop web1 web2'
+    for name in web1 web2; do must 1 "dd if=/dev/zero of=$mount/$name.raw bs=4M seek=4096 count=2 oflag=seek_bytes conv=notrunc,fsync"; done
+    local contents="head -c 8M $mount/web1.raw $mount/web2.raw $mount/stray"
+    must 1 "$contents > before"
+    soon 90 2 '! pgrep -f "[g]uest=web"'
+    ip link set veth2 master br0
+    soon 90 2 'test -e refused'
+    soon 90 1 'corosync-quorumtool -l | grep host2'
+    must 2 "systemctl stop stray && $(is_host 2 fenced)"
+    must 2 'timeout 120 systemctl restart corosync pacemaker'
+    soon 90 2 "$(is_host 2 unfenced)"
+    healthy
+    must 1 "$contents | cmp - before"
+    # Its daemon and its mount serve new guests without a restart.
+    must 1 'crm node standby host1 && crm resource start web1 web2'
+    for name in web1 web2; do writes 2 $name 3; done
+    say "high availability: the old copies have changed nothing, and their host runs guests again"
 }
 
 # ------------------------------------------------------------------------------------------------------------ parts
@@ -253,6 +370,19 @@ upgrade() {
     say "upgrade: nothing against policy-rc.d or while a host is down; then all hosts at once, which took turns"
 }
 
+high_availability() {
+    local n
+    start_pacemaker
+    killed_host
+    cut_off_host
+    must 1 'crm --wait configure property stop-all-resources=true'
+    for n in 1 2 3; do must $n 'systemctl disable --now pacemaker corosync'; done
+}
+
+# Pacemaker does not know these two, which would lose their disks to its fences.
+stop_guests() { local n; for n in 1 2; do must $n 'virsh autostart --disable guest && virsh destroy guest'; done; }
+start_guests() { local n; for n in 1 2; do must $n 'virsh start guest'; done; }
+
 removal() {
     must 3 'apt-get remove -y pstorage'
     must 3 "! systemctl list-units --plain --no-legend --state=active 'pstorage-*.service' 'pstorage-*.timer' | grep ."
@@ -260,4 +390,4 @@ removal() {
     say "removal: no unit is left"
 }
 
-run_parts cluster guests quiet failures reboot shutdown blackout dead_disk upgrade removal
+run_parts cluster guests quiet failures reboot shutdown blackout dead_disk upgrade stop_guests high_availability start_guests removal

@@ -26,7 +26,7 @@ outside() {
     local v2; v2=$(awk '$3 == "cgroup2" {print $2; exit}' /proc/mounts)
     [ -n "$v2" ] || skip "no cgroup2 is mounted"
     cgroups=$v2/pstorage-systemd.$$
-    if [ ! -e "$base/usr/bin/systemctl" ]; then
+    if ! tr , '\n' <<< "systemd,$packages" | xargs dpkg-query --admindir="$base/var/lib/dpkg" -s > /dev/null 2>&1; then
         command -v mmdebstrap > /dev/null || { apt-get update -q && apt-get install -y -q mmdebstrap; } > /dev/null 2>&1 || skip "there is no mmdebstrap, and apt-get can't get it"
         say "making a Debian in $base"
         rm -rf "$base"

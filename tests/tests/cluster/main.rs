@@ -27,6 +27,7 @@ mod errors;
 mod every_command;
 mod explain;
 mod failure_domains;
+mod fencing;
 mod first_start;
 mod first_writes;
 mod gateways;

@@ -66,6 +66,8 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("lrwxrwxrwx", "usr/lib/systemd/system/multi-user.target.wants/pstorage-online.service"),
         ("lrwxrwxrwx", "usr/sbin/mount.fuse.pstorage"),
         ("-rwxr-xr-x", "usr/sbin/umount.fuse.pstorage"),
+        ("-rwxr-xr-x", "usr/sbin/fence_pstorage"),
+        ("-rwxr-xr-x", "usr/lib/ocf/resource.d/pstorage/attachment"),
         ("drwxr-x---", "etc/pstorage/"),
         ("-rw-r--r--", "etc/logrotate.d/pstorage"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-mds@.service"),

@@ -19,7 +19,7 @@ Usage: cargo xtask COMMAND
   counts           instructions and cache misses of the release programs, against their budgets:
                    counts [--programs DIR] [--keep DIR] [--only daemon|servers]
   upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
-  host-test        three hosts with systemd, the package and guests, through boots and an upgrade: host-test [--programs DIR]
+  host-test        three hosts with systemd, the package and guests, through boots, an upgrade and Pacemaker: host-test [--programs DIR]
   kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
   csi-test         only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
   release-test     all tests and all long checks, on the release build: release-test [FILTER...]
