@@ -123,7 +123,7 @@ pub(crate) struct Permit {
 }
 
 /// Claims in one row. Further writes of a lane go to the control node.
-const SLOTS: usize = 128;
+pub(crate) const SLOTS: usize = 128;
 /// A claim is the first block and, in this many lower bits, the number of blocks.
 const COUNT_BITS: u32 = 14;
 /// Enough for 1 TiB in chunks of the default size.

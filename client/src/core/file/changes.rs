@@ -6,7 +6,7 @@
 //! - while the file is paused for a clone, the pause holds or awaits the lock on all blocks.
 
 use super::lending::Lending;
-use super::locks::{Blocks, RangeLocks};
+use super::locks::{Blocks, Cancelled, RangeLocks};
 use crate::core::requests::RequestId;
 use crate::data::permit::Gate;
 use shards::Timestamp;
@@ -31,7 +31,7 @@ pub struct Changes {
     /// Changes up to this one may be those of killed programs, which go on without them.
     orphans_until: Op,
     /// Requests that wait for all changes before their own operation.
-    syncs: Vec<(Op, RequestId)>,
+    syncs: BTreeSet<(Op, RequestId)>,
     locks: RangeLocks<RequestId>,
     lending: Lending,
     pause: Option<(Op, RequestId)>,
@@ -59,8 +59,11 @@ impl Changes {
             return Vec::new();
         }
         let oldest = self.changes.first();
-        let ready = self.syncs.extract_if(.., |(sync, _)| oldest.is_none_or(|oldest| *sync < *oldest));
-        ready.map(|(_, waiter)| waiter).collect()
+        let mut ready = Vec::new();
+        while self.syncs.first().is_some_and(|(sync, _)| oldest.is_none_or(|oldest| sync < oldest)) {
+            ready.extend(self.syncs.pop_first().map(|(_, waiter)| waiter));
+        }
+        ready
     }
 
     pub fn last_op(&self) -> Op {
@@ -107,7 +110,11 @@ impl Changes {
     }
 
     pub fn take_lock_waiters(&mut self) -> Vec<RequestId> {
-        self.locks.take_waiting()
+        self.cancel_lock_waiters(|_| true).removed
+    }
+
+    pub fn cancel_lock_waiters(&mut self, is_selected: impl Fn(&RequestId) -> bool) -> Cancelled<RequestId> {
+        self.locks.cancel(is_selected, &|blocks| self.lending.must_wait(blocks))
     }
 
     /// Whether somebody locks all blocks up to the end, or waits for them: the file may shrink.
@@ -180,7 +187,7 @@ impl Changes {
     #[must_use]
     pub fn lane_released(&mut self) -> Vec<RequestId> {
         let mut woken = if self.lending.has_drained() { self.end(LANE_WRITES) } else { Vec::new() };
-        woken.extend(self.unlock(LANE_WRITES));
+        woken.extend(self.locks.lane_released(&|blocks| self.lending.must_wait(blocks)));
         woken
     }
 

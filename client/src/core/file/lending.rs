@@ -6,7 +6,7 @@
 //! - the gate is not opened again before the writes under the last version have ended.
 
 use super::locks::{Blocks, RangeLocks};
-use crate::data::permit::{Claim, Claims, Gate, Writer};
+use crate::data::permit::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::sync::Arc;
@@ -76,7 +76,10 @@ impl Lending {
         }
         let gate = self.gate.get_or_insert_default().clone();
         if self.phase == Phase::Closed {
-            if !locks.taken().all(|(op, blocks)| self.claim(op, blocks)) {
+            if self.claims.is_some() && locks.count() > SLOTS || locks.reach_end() {
+                return None;
+            }
+            if self.claims.is_some() && !locks.taken().all(|(op, blocks)| self.claim(op, blocks)) {
                 self.withdraw_all();
                 return None;
             }
@@ -133,8 +136,8 @@ impl Lending {
     }
 
     fn withdraw_all(&mut self) {
-        while let Some(&(op, _)) = self.held.last() {
-            self.withdraw(op);
+        if let Some(claims) = &self.claims {
+            self.held.drain(..).for_each(|(_, claim)| claims.withdraw(claim));
         }
     }
 
