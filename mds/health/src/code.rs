@@ -103,6 +103,8 @@ codes! {
     DiskNotServed "DISK_NOT_SERVED" Warning
         "start that program there, and see its log; if the host is gone or renamed, start the disk on another host, and \
          remove the old one (volume detach --lost-host HOST, or pstorage-iscsi unregister -f --host HOST)";
+    DiskQuarantined "DISK_QUARANTINED" Error
+        "see the daemon's log on that host, stop the guest or upgrade the daemon, and repeat the disk's 'volume attach'";
     LicenseGrace "LICENSE_GRACE" Warning
         "install a valid license (load-license or update-license); 'stat-license' shows the details";
     LicenseInvalid "LICENSE_INVALID" Error

@@ -76,6 +76,8 @@ pub struct Facts {
     /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
     pub unserved: Vec<(String, Export)>,
     pub fenced_hosts: Vec<String>,
+    /// The path and the host of each disk that has crashed its daemon twice.
+    pub quarantined: Vec<(String, String)>,
     /// Names of the hosts in maintenance, and the clients that run on each.
     pub maintenance: Vec<String>,
     pub services_in_maintenance: Vec<Vec<HostService>>,

@@ -446,6 +446,12 @@ impl Rules<'_> {
             facts.unserved.iter().map(|(path, by)| format!("{path} ({} on {})", by.program, by.host));
         self.raise_for(Code::DiskNotServed, "started, but not served: ", unserved.collect());
         self.raise_for(Code::HostFenced, "fenced: ", facts.fenced_hosts.clone());
+        let quarantined = facts.quarantined.iter().map(|(path, host)| format!("{path} on {host}"));
+        self.raise_for(
+            Code::DiskQuarantined,
+            "not served, as they crashed their daemon twice: ",
+            quarantined.collect(),
+        );
         let in_maintenance = |(at, host): (usize, &String)| {
             let services = facts.services_in_maintenance.get(at).into_iter().flatten();
             let busy = services.filter(|service| service.files_in_use > 0);

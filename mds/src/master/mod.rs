@@ -69,7 +69,7 @@ mod truncations;
 mod turns;
 pub mod upgrade;
 pub mod volume_list;
-mod volumes;
+pub(crate) mod volumes;
 mod waiting;
 
 pub use waiting::Request;
@@ -179,6 +179,7 @@ impl Master {
             license: &self.license,
             counting: &self.counting,
             watch: &self.health,
+            volumes: &self.volumes,
             archive: &self.archive,
         }
     }

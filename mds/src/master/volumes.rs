@@ -23,6 +23,8 @@ const VOLUMES_PER_PAGE: usize = 256;
 pub struct Volumes {
     daemons: BTreeMap<ClientId, Daemon>,
     exports: DaemonExports,
+    /// With the time of the last report.
+    quarantined: BTreeMap<ClientId, (Timestamp, Vec<FileId>)>,
 }
 
 struct Daemon {
@@ -46,6 +48,14 @@ impl Volumes {
                 }
                 Ok(VolumeReply::Resizes(self.report(client, volumes, cx.now())))
             }
+            VolumeRequest::Quarantined { client, mut files } => {
+                files.truncate(MAX_ATTACHMENTS);
+                files.retain(|file| cx.net.sender(asker.conn).sees(cx.state, *file));
+                if cx.state.leases().session_exists(client) {
+                    self.quarantined.insert(client, (cx.now(), files));
+                }
+                Ok(VolumeReply::Resizes(Vec::new()))
+            }
             VolumeRequest::List { top, after } => self.list(top, after, cx.state),
             VolumeRequest::Grow { file, size_bytes, id } => {
                 self.grow(VolumeResize { file, size_bytes, id }, cx.state)
@@ -57,6 +67,7 @@ impl Volumes {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         let (state, now) = (cx.state, cx.now());
         self.exports.tick(cx);
+        self.quarantined.retain(|_, (at, _)| now.since(*at) < REPORT_LASTS);
         self.daemons.retain(|client, daemon| {
             now.since(daemon.reported_at) < REPORT_LASTS && state.leases().session_exists(*client)
         });
@@ -77,6 +88,10 @@ impl Volumes {
         let last =
             self.daemons.insert(client, Daemon { reported_at: now, volumes, resizes: BTreeMap::new() });
         last.map_or_else(Vec::new, |last| last.resizes.into_values().collect())
+    }
+
+    pub fn quarantined(&self) -> impl Iterator<Item = (ClientId, FileId)> {
+        self.quarantined.iter().flat_map(|(client, (_, files))| files.iter().map(|file| (*client, *file)))
     }
 
     fn all(&self) -> impl Iterator<Item = (ClientId, &VolumeReport)> {

@@ -76,6 +76,7 @@ impl Report<'_, '_> {
             underprotected_files: names(counts.underprotected),
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
+            quarantined: self.quarantined(shows_paths),
             unserved: self.unserved(&services, shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: cx.state.cluster().maintenance().iter().map(|m| m.host.clone()).collect(),
@@ -131,6 +132,14 @@ impl Report<'_, '_> {
             queries::exports(self.cx.state).filter(|(file, export)| !services.is_served(*file, export));
         let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
         unserved.enumerate().map(named).collect()
+    }
+
+    fn quarantined(&self, shows_paths: bool) -> Vec<(String, String)> {
+        let named = |(at, (client, file))| {
+            let host = self.cx.state.leases().host_of(client).unwrap_or_default();
+            (self.name(file, shows_paths && at < health::MAX_NAMED), host.into())
+        };
+        self.volumes.quarantined().enumerate().map(named).collect()
     }
 
     fn clock_keeps_trash(&self) -> bool {

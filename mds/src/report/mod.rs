@@ -43,5 +43,6 @@ pub struct Report<'a, 'c> {
     pub license: &'a LicenseWatch,
     pub counting: &'a Counting,
     pub watch: &'a HealthWatch,
+    pub volumes: &'a crate::master::volumes::Volumes,
     pub archive: &'a Archiving,
 }

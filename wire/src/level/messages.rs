@@ -178,7 +178,7 @@ crate::variant_levels! {
     UsageRequest { L4: Report, BusiestFiles, Space; }
     VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
     VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; }
-    VolumeRequest { L7: Report, List, Grow; }
+    VolumeRequest { L7: Report, List, Grow; L8: Quarantined; }
     WhatIfReply { L7: Page, Paths; }
     WhatIfRequest { L7: Plan, Paths; }
     Work { L1: Read, Write, Discard, Store; }

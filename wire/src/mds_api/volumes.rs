@@ -24,6 +24,9 @@ pub enum VolumeRequest {
     /// Has the daemon that serves the file grow it. `id` is random; repeat the request while it is answered by
     /// [`VolumeReply::Growing`]. It fails if the daemon has refused.
     Grow { file: FileId, size_bytes: u64, id: u64 },
+    /// Sent with each `Report`: the disks that the daemon does not serve because they have crashed it. Answered by an empty
+    /// [`VolumeReply::Resizes`]. It needs feature level 8.
+    Quarantined { client: ClientId, files: Vec<FileId> },
 }
 
 impl From<VolumeRequest> for MdsRequest {

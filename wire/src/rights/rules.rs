@@ -232,7 +232,7 @@ impl MdsRequest {
 
             R::Volumes(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
-                VolumeRequest::Report { client, .. } => Demand::of(CLIENT).by(client),
+                VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Demand::of(CLIENT).by(client),
                 VolumeRequest::List { top, .. } => Demand::reads(top),
                 VolumeRequest::Grow { file, .. } => Demand::writes(file),
             },

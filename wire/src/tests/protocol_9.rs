@@ -19,6 +19,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(FenceRequest: Fence { host, by, force }, Unfence { host, by }, List, Declare { host }),
         vec![sample("MdsRequest::Fences", MdsRequest::from(FenceRequest::List))],
         variants!(MarkRequest: SetSalvaged { file }),
+        variants!(VolumeRequest: Quarantined { client, files }),
         variants!(SalvageRequest: Ancestors { chunk }),
         variants!(MdsReply: Ancestors(_), KnownHosts(_)),
         variants!(CsCommand: Ancestors { chunk, ancestors }, NewChunks(_), RevokeFenced { leases, fence }),

@@ -81,7 +81,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
         R::Volumes(request) => match &mut **request {
-            VolumeRequest::Report { client, .. } => Some(client),
+            VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Some(client),
             VolumeRequest::List { .. } | VolumeRequest::Grow { .. } => None,
         },
         _ => None,

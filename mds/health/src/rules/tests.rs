@@ -232,6 +232,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             f.skewed_clocks = vec![(ClockOwner::Cs(CsId(2)), -90_000)]
         }),
         (ClockSkew, "degraded", "was set forward", |_, f| f.clock_step_ms = Some(86_400_000)),
+        (DiskQuarantined, "degraded", "/disk on a", |_, f| {
+            f.quarantined = vec![("/disk".into(), "a".into())]
+        }),
         (DiskNotServed, "degraded", "/disk (gateway on old)", |_, f| {
             let export =
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };
