@@ -27,7 +27,17 @@ pub enum ClientError {
 
 pub type Result<T> = std::result::Result<T, ClientError>;
 
+pub(crate) const WITHDRAWN: ClientError = ClientError::Closed("the request was withdrawn");
+pub(crate) const STOPPING: ClientError = ClientError::Closed("the client is stopping");
+pub(crate) const STOPPED: ClientError = ClientError::Closed("the client has stopped");
+
 impl ClientError {
+    /// Whether the request was [withdrawn](crate::Queue::withdraw), or has ended with its client. The disk has not failed,
+    /// so a guest that will repeat the request with the next server should get no answer.
+    pub fn is_interruption(&self) -> bool {
+        [WITHDRAWN, STOPPING, STOPPED].contains(self)
+    }
+
     pub(crate) fn refused(status: Status, detail: impl Into<String>) -> Self {
         ClientError::Refused { status, detail: detail.into() }
     }

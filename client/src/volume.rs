@@ -6,7 +6,7 @@
 use crate::call::{Call, Done, Handle, HandoverCall, WriteHow, Yields};
 use crate::cluster::{Cluster, File};
 use crate::data::request::{BEYOND_END, Op, ToControl};
-use crate::data::{LaneCall, Outcome, Request};
+use crate::data::{Budget, LaneCall, Outcome, Request};
 use crate::error::{ClientError, Result};
 use crate::owner::{Acquisition, Action, Generation, OwnerClaim, Verdict, as_read, ownership_in};
 use std::sync::atomic::Ordering::SeqCst;
@@ -26,6 +26,7 @@ struct Inner {
     file: FileId,
     is_read_only: bool,
     size: AtomicU64,
+    budget: Budget,
     /// [`Handle::losses`] of `open`, for lanes, which take no lock; or [`RELEASED`].
     losses: AtomicU64,
     /// Holds the lease.
@@ -152,6 +153,7 @@ impl Volume {
                 file,
                 is_read_only,
                 size,
+                budget: Budget::default(),
                 losses,
                 open,
                 is_reserved,
@@ -322,6 +324,11 @@ impl Volume {
 
     pub fn file(&self) -> FileId {
         self.inner.file
+    }
+
+    /// What all queues and connections of the disk may have in flight together.
+    pub fn budget(&self) -> &Budget {
+        &self.inner.budget
     }
 
     pub fn cluster(&self) -> &Cluster {

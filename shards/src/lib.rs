@@ -7,6 +7,7 @@
 
 pub mod blocking;
 pub mod closer;
+pub mod faults;
 pub mod journald;
 pub mod posts;
 pub mod ring;
@@ -22,7 +23,7 @@ pub use ::host::{control, descriptors, device, fuse, input, machine as host, out
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,
-    node, numbers, plural, plural_as, prefetch, sabotage, slow_assert, sorted,
+    node, numbers, plural, plural_as, prefetch, sabotage, share_free_buffers, slow_assert, sorted,
 };
 pub use journal;
 #[cfg(feature = "sim")]

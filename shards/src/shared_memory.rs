@@ -1,18 +1,23 @@
 //! Memory that another process maps too, and may change at any moment.
 //!
 //! No reference to its plain bytes is ever handed out: they are copied, or accessed as atomics. So the other process can
-//! make a value wrong, but can't make it change after it was checked. The other process must not truncate the file.
+//! make a value wrong, but can't make it change after it was checked. If it may truncate the file, use
+//! [`Mapping::guarded`].
 
+use crate::faults::{MemoryGuard, Registration};
 use memmap2::{MmapOptions, MmapRaw};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering, compiler_fence};
 
 /// A range of a file, mapped for reading and writing. Accesses outside it, and misaligned atomics, panic.
 pub struct Mapping {
+    /// Declared before `pages`, so that it is dropped first.
+    _registration: Option<Registration>,
     pages: MmapRaw,
     /// Where the range begins in `pages`.
     start: usize,
@@ -40,6 +45,15 @@ fn memory_file(name: &str, bytes: u64, flags: MFdFlags) -> io::Result<File> {
 
 impl Mapping {
     pub fn new(file: &File, offset: u64, len: u64) -> io::Result<Mapping> {
+        Mapping::map(file, offset, len, None)
+    }
+
+    /// A mapping in which a missing page trips `guard`, and does not kill the process.
+    pub fn guarded(file: &File, offset: u64, len: u64, guard: &Arc<MemoryGuard>) -> io::Result<Mapping> {
+        Mapping::map(file, offset, len, Some(guard.clone()))
+    }
+
+    fn map(file: &File, offset: u64, len: u64, guard: Option<Arc<MemoryGuard>>) -> io::Result<Mapping> {
         let metadata = file.metadata()?;
         // Touching a page behind the end of a file raises SIGBUS. Devices (DAX) report no size.
         let limit = if metadata.is_file() { metadata.len() } else { i64::MAX as u64 };
@@ -52,7 +66,9 @@ impl Mapping {
         let from = offset - offset % page;
         let bytes = usize::try_from(end.next_multiple_of(page) - from).map_err(io::Error::other)?;
         let pages = MmapOptions::new().offset(from).len(bytes).map_raw(file)?;
-        Ok(Mapping { pages, start: (offset - from) as usize, len: len as usize })
+        let _registration =
+            guard.map(|guard| Registration::new(pages.as_ptr().addr(), bytes, page as usize, guard));
+        Ok(Mapping { _registration, pages, start: (offset - from) as usize, len: len as usize })
     }
 
     #[inline]

@@ -16,7 +16,8 @@ use super::transfers::Transfers;
 use super::volumes::Volumes;
 use super::writing::WritingReport;
 use crate::config::ClientConfig;
-use crate::error::{ClientError, Result};
+use crate::error::Result;
+pub(crate) use crate::error::STOPPING;
 use crate::wait::{OnNoSpace, WaitReport};
 use shards::Io;
 use std::time::Duration;
@@ -59,8 +60,6 @@ pub struct Context<'a> {
     pub volumes: &'a mut Volumes,
     pub wait_report: &'a mut WaitReport,
 }
-
-pub const STOPPING: ClientError = ClientError::Closed("the client is stopping");
 
 impl Context<'_> {
     /// Whether the session's leases are certainly valid now.

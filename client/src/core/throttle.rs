@@ -105,6 +105,14 @@ impl Throttles {
         (served, next)
     }
 
+    /// Removes the selected requests from a file's queue, and returns them.
+    pub fn remove(&mut self, file: FileId, is_selected: impl Fn(&RequestId) -> bool) -> Vec<RequestId> {
+        let Some(Throttle { queue, .. }) = self.files.get_mut(&file) else { return Vec::new() };
+        let removed = queue.iter().map(|(_, request, _)| *request).filter(&is_selected).collect();
+        queue.retain(|(_, request, _)| !is_selected(request));
+        removed
+    }
+
     pub fn timer_fired(&mut self, file: FileId, at: Timestamp) {
         if let Some(throttle) = self.files.get_mut(&file) {
             throttle.wakes_at.take_if(|set| *set == at);

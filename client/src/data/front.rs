@@ -7,10 +7,15 @@ use super::request::{Completion, LaneCall, LaneMessage, Op, Post, Request};
 use crate::call::{Call, Handle, WriteHow};
 use crate::config::TICK;
 use crate::{ClientCore, Volume};
+use shards::faults::working_for;
 use shards::ring::{Mailbox, Tenant};
 use shards::{Event, Io, Node};
 use std::any::Any;
 use std::os::fd::RawFd;
+use std::time::Duration;
+
+/// How long a front end that stops lets requests wait before it [withdraws](Queue::withdraw) them.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event loop on a lane's thread, such as a virtqueue. The lane waits during its turns, so they must be short and
 /// must never wait for the client.
@@ -37,6 +42,10 @@ pub trait FrontEnd: Send {
     /// no turns until that is readable, so hundreds of them cost the lane nothing.
     fn is_idle(&self) -> bool {
         false
+    }
+    /// The file to which a crash during its turns is attributed ([`shards::faults`]).
+    fn file(&self) -> Option<wire::FileId> {
+        None
     }
 }
 
@@ -91,6 +100,12 @@ impl<'a> Queue<'a> {
     #[inline]
     pub fn completion(&mut self) -> Option<Completion> {
         self.host.lane().ports.completion(self.port)
+    }
+
+    /// From now on, requests that have waited for `min_age` end with an [interruption](crate::ClientError::is_interruption),
+    /// except changes that a chunk server may still carry out. A long write may be left done in part.
+    pub fn withdraw(&mut self, min_age: Duration) {
+        self.host.lane().ports.withdraw(self.port, min_age);
     }
 
     /// Requests whose completions were not taken yet.
@@ -165,7 +180,8 @@ pub(crate) enum LaneMailbox {
 impl LaneHandle {
     /// Runs a front end on the lane's thread until one of them ends.
     pub fn host(&self, front: Box<dyn FrontEnd>) {
-        let tenant = Box::new(Hosted { front, port: None, submitted: 0 });
+        let subject = front.file().map_or(0, |file| file.0);
+        let tenant = Box::new(Hosted { front, subject, port: None, submitted: 0 });
         match &self.0 {
             LaneMailbox::Control(mailbox) => mailbox.lodge(tenant),
             LaneMailbox::Own(mailbox) => mailbox.lodge(tenant),
@@ -176,6 +192,7 @@ impl LaneHandle {
 /// A front end as the ring sees it.
 struct Hosted {
     front: Box<dyn FrontEnd>,
+    subject: u64,
     port: Option<Port>,
     /// The port's count of requests when the ring last looked for idle front ends.
     submitted: u64,
@@ -203,9 +220,12 @@ impl Tenant for Hosted {
     fn turn(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_called: bool) -> bool {
         let host = host_in(node);
         let port = self.port(host);
+        let _subject = working_for(self.subject);
         let goes_on = self.front.turn(&mut Queue::new(host, io, port), is_called);
         if !goes_on {
             host.lane().close_port(port);
+            // The control node has allocated the data of the first reads of each connection.
+            shards::share_free_buffers();
         }
         goes_on
     }
@@ -213,6 +233,7 @@ impl Tenant for Hosted {
     fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool {
         let host = host_in(node);
         let port = self.port(host);
+        let _subject = working_for(self.subject);
         host.lane().ports.has_completions(port) || self.front.linger(&mut Queue::new(host, io, port), is_idle)
     }
 
@@ -229,6 +250,8 @@ impl Tenant for Hosted {
         let lane = host_in(node).lane();
         // A busy queue is often empty for a moment, and would lose its polling.
         let was_used = std::mem::replace(&mut self.submitted, lane.ports.submitted(port)) != self.submitted;
-        !was_used && lane.ports.pending(port) == 0 && self.front.is_idle() && self.front.sleep()
+        let is_unused = !was_used && lane.ports.pending(port) == 0 && self.front.is_idle();
+        // A request may have arrived before `sleep`, and wait for its disk's budget.
+        is_unused && self.front.sleep() && self.front.is_idle()
     }
 }

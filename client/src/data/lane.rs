@@ -26,9 +26,9 @@ use super::volume_meter::{Submitted, VolumeCounts, VolumeMeter};
 use crate::call::{Handle, PendingRequest, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{TELL_EVERY, WAITS_LONG};
-use crate::error::{ClientError, Result};
+use crate::error::{ClientError, Result, STOPPED};
 use shards::{Buf, ConnId, Io, RawFrame, TimerId, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{DelayCause, WaitReason};
@@ -50,9 +50,17 @@ fn timer(lane: usize, number: u32) -> TimerId {
 
 /// A request that the control node has.
 enum Handed {
-    Forwarded(Caller, Option<Submitted>),
+    /// With the data of a disk's write, so that its buffer returns to the pool of this thread.
+    Forwarded(Caller, Option<Submitted>, Option<Buf>),
     /// With the reason for which its attempt has failed.
     Resumed(Begun, DelayCause),
+}
+
+impl Handed {
+    fn caller(&self) -> Caller {
+        let (Handed::Forwarded(caller, ..) | Handed::Resumed(Begun { caller, .. }, _)) = self;
+        *caller
+    }
 }
 
 /// The answers of one batch share a reading of the monotonic clock, and so they do one of the wall clock.
@@ -266,7 +274,11 @@ impl Lane {
         if unfit == Unfit::Released {
             self.outbox.push_back(ToControl::Released { file: op.handle.file });
         }
-        let ticket = self.ticket_for(Handed::Forwarded(caller, Submitted::of(&op, now)));
+        let data = match &op.request {
+            Request::Write { data, .. } if op.is_device && self.number != 0 => Some(data.clone()),
+            _ => None,
+        };
+        let ticket = self.ticket_for(Handed::Forwarded(caller, Submitted::of(&op, now), data));
         self.outbox.push_back(ToControl::Forward { ticket, op, wants_permit: unfit == Unfit::NoPermit });
     }
 
@@ -296,7 +308,7 @@ impl Lane {
     /// The control node has ended a request.
     fn done(&mut self, io: &mut dyn Io, id: u64, result: Result<Outcome>, cause: Option<DelayCause>) {
         match self.handed.take(id).expect("a ticket is answered once") {
-            Handed::Forwarded(caller, submitted) => {
+            Handed::Forwarded(caller, submitted, _data) => {
                 if let Some(submitted) = submitted {
                     self.meter.forwarded(
                         io,
@@ -411,6 +423,7 @@ impl Lane {
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
         self.permits.drop_recalled();
         self.handed.shrink();
+        self.withdraw_handed();
         let mut late = Vec::new();
         let mut waiting = Vec::new();
         for (id, flight) in self.links.flights.iter_mut() {
@@ -444,16 +457,28 @@ impl Lane {
         self.take_reports(io);
     }
 
+    /// Names the withdrawn requests to the control node. A request that this lane has sent gets there if its attempt fails.
+    fn withdraw_handed(&mut self) {
+        let mut by_age: BTreeMap<Duration, BTreeSet<u64>> = BTreeMap::new();
+        for (ticket, request) in self.handed.iter() {
+            if let Some(min_age) = self.ports.withdraws_at(request.caller()) {
+                by_age.entry(min_age).or_default().insert(ticket);
+            }
+        }
+        for (min_age, tickets) in by_age {
+            self.outbox.push_back(ToControl::Withdraw { lane: self.number, tickets, min_age });
+        }
+    }
+
     /// The client has stopped: fails the requests that are left.
     pub(crate) fn stop(&mut self) {
-        let stopped = || Err(ClientError::Closed("the client has stopped"));
+        let stopped = || Err(STOPPED);
         for id in self.links.flights.ids(|flight| flight.request.is_some()) {
             let begun = self.links.cancel(id).and_then(|flight| flight.request).expect("just listed");
             self.ports.complete(begun.caller, stopped());
         }
         for (_, request) in std::mem::take(&mut self.handed).iter() {
-            let (Handed::Forwarded(caller, _) | Handed::Resumed(Begun { caller, .. }, _)) = request;
-            self.ports.complete(*caller, stopped());
+            self.ports.complete(request.caller(), stopped());
         }
     }
 }

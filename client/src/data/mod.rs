@@ -9,6 +9,7 @@
 //! | [`chunks`] | what the lane has learnt of each chunk |
 //! | [`table`] | how files, servers and connections are found |
 //! | [`ports`] | completions that wait for their front ends |
+//! | [`budget`] | what all queues of a disk may have in flight |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
 //! | [`volume_meter`] | a lane's counters, and the slowest request of each volume |
@@ -24,6 +25,7 @@
 mod admission;
 pub(crate) mod attempt;
 pub(crate) mod bases;
+mod budget;
 mod chunks;
 mod detours;
 mod flight;
@@ -41,8 +43,9 @@ mod slots;
 mod table;
 mod volume_meter;
 
+pub use budget::{Budget, BudgetShare};
 pub(crate) use front::LaneMailbox;
-pub use front::{FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
+pub use front::{DRAIN_TIMEOUT, FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
 pub use lane::Lane;
 pub(crate) use links::Identity;
 pub use polling::Polling;

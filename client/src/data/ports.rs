@@ -4,6 +4,7 @@ use super::request::{Completion, Outcome};
 use super::slots::Slots;
 use crate::error::Result;
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Where one front end takes its completions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -21,6 +22,8 @@ struct Completions {
     ready: VecDeque<Completion>,
     submitted: u64,
     taken: u64,
+    /// Its requests are withdrawn at this age.
+    withdraws_at: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -65,6 +68,15 @@ impl Ports {
     /// Requests that were submitted, and whose completions were not taken yet.
     pub fn pending(&self, port: Port) -> usize {
         self.0.get(port.0).map_or(0, |completions| (completions.submitted - completions.taken) as usize)
+    }
+
+    pub fn withdraw(&mut self, port: Port, min_age: Duration) {
+        self.0[port.0].withdraws_at = Some(min_age);
+    }
+
+    /// The age at which the caller's request is withdrawn, if it is.
+    pub fn withdraws_at(&self, caller: Caller) -> Option<Duration> {
+        self.0.get(caller.port.0)?.withdraws_at
     }
 
     pub fn submitted(&self, port: Port) -> u64 {

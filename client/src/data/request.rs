@@ -7,7 +7,9 @@ use crate::call::{Done, Handle, PendingRequest, SeekFor, Stats, WriteHow};
 use crate::core::RequestId;
 use crate::error::{ClientError, Result};
 use shards::{Buf, Timestamp};
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 use wire::{CsId, FileId};
 
 /// A request to a [`crate::Volume`], at any alignment. A lane serves a read or write by itself if it covers whole
@@ -108,6 +110,12 @@ pub(crate) enum ToControl {
         offset: u64,
         began: Timestamp,
         report: Box<Report>,
+    },
+    /// Nobody waits for these forwarded or resumed requests ([`crate::Queue::withdraw`]).
+    Withdraw {
+        lane: usize,
+        tickets: BTreeSet<u64>,
+        min_age: Duration,
     },
     /// A lane has released a claim while the control node was waiting for one.
     Released {

@@ -6,12 +6,13 @@ use super::intake::{Intake, Item};
 use super::protocol::{self, Agreed, Answer, Command, Errno, Offer};
 use super::replies::Replies;
 use super::resize::Resizer;
-use super::server::is_closed;
 use crate::call::SeekFor;
+use crate::data::{Budget, BudgetShare, DRAIN_TIMEOUT};
 use crate::{Completion, FrontEnd, Outcome, Polling, Queue, Request, Volume};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+use shards::descriptors::{is_closed, is_gone};
 use shards::{BLOCK_BYTES, Buf, BufMut, splice};
 use smallvec::SmallVec;
 use std::io;
@@ -20,10 +21,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-/// With this many bytes of unanswered requests, no further one is read.
-const WINDOW_BYTES: usize = 64 << 20;
-/// What a request counts for besides its payload.
-const REQUEST_COST_BYTES: usize = 4096;
 /// The most requests that are read in one turn: the lane has other work too.
 const MAX_REQUESTS_PER_TURN: usize = 64;
 /// Lets a large reply leave in one call.
@@ -63,6 +60,9 @@ pub struct Terms {
     pub agreed: Agreed,
     pub bitmaps: Arc<Vec<Bitmap>>,
     pub selected: Selected,
+    /// See [`super::Export::for_reconnecting_clients`].
+    pub client_reconnects: bool,
+    pub is_fenced: bool,
 }
 
 pub struct Connection {
@@ -83,7 +83,11 @@ pub struct Connection {
     /// Requests in flight by their tags, and the unused tags.
     requests: Vec<(protocol::Request, Waiting)>,
     free_tags: Vec<usize>,
-    window_bytes: usize,
+    /// Counts each request until its reply is sent.
+    budget: BudgetShare,
+    /// What `budget` counts for a payload that is still arriving.
+    partial_bytes: usize,
+    client_reconnects: bool,
     replies: Replies,
     output: Output,
     polling: Polling,
@@ -98,7 +102,7 @@ impl Connection {
         socket: OwnedFd,
         volume: Volume,
         resizer: Resizer,
-        Terms { offer, agreed, bitmaps, selected }: Terms,
+        Terms { offer, agreed, bitmaps, selected, client_reconnects, is_fenced }: Terms,
     ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
@@ -108,11 +112,16 @@ impl Connection {
         let (ended, receiver) = sync_channel(1);
         // Any context permits BLOCK_STATUS.
         let permitted = Agreed { allocation: agreed.allocation || selected != 0, ..agreed };
+        let mut intake = Intake::new(socket.as_raw_fd(), offer, permitted);
+        if is_fenced {
+            intake.refuse_all(Errno::Io);
+        }
         let connection = Connection {
-            intake: Intake::new(socket.as_raw_fd(), offer, permitted),
+            intake,
             socket,
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             interest: EpollFlags::empty(),
+            budget: volume.budget().share(),
             volume,
             agreed,
             bitmaps,
@@ -122,7 +131,8 @@ impl Connection {
             has_backlog: true,
             requests: Vec::new(),
             free_tags: Vec::new(),
-            window_bytes: 0,
+            partial_bytes: 0,
+            client_reconnects,
             replies: Replies::default(),
             output: Output::Open,
             polling: Polling::default(),
@@ -134,7 +144,7 @@ impl Connection {
     }
 
     fn has_window(&self) -> bool {
-        self.window_bytes < WINDOW_BYTES && self.resizing.is_none()
+        (self.budget.has_room() || self.partial_bytes > 0) && self.resizing.is_none()
     }
 
     fn take_requests(&mut self, lane: &mut Queue<'_>) {
@@ -144,6 +154,9 @@ impl Connection {
             if !self.has_window() {
                 return;
             }
+            if self.partial_bytes > 0 {
+                self.budget.refund(std::mem::take(&mut self.partial_bytes));
+            }
             match self.intake.next() {
                 Ok(Some(Item::Request { request, payload, forbids_hole, wants_one })) => {
                     if request.command == Command::BlockStatus {
@@ -151,21 +164,26 @@ impl Connection {
                     }
                     self.begin(lane, request, payload, forbids_hole);
                 }
+                Ok(Some(Item::Refused { why: Errno::Shutdown, .. })) if self.client_reconnects => {}
                 Ok(Some(Item::Refused { cookie, why })) => {
                     // A client that agreed on structured replies needs one for a failed read too.
                     let answer =
                         if self.agreed.structured { Answer::NoData(why) } else { Answer::Failed(why) };
-                    self.window_bytes += REQUEST_COST_BYTES;
-                    self.reply(cookie, answer, Buf::empty(), REQUEST_COST_BYTES);
+                    self.budget.charge(Budget::REQUEST_BYTES);
+                    self.reply(cookie, answer, Buf::empty(), Budget::REQUEST_BYTES);
                 }
-                Ok(None) => return self.has_backlog = false,
+                Ok(None) => {
+                    self.partial_bytes = self.intake.partial_bytes();
+                    self.budget.charge(self.partial_bytes);
+                    return self.has_backlog = false;
+                }
                 Err(error) => self.outcome = Err(error),
             }
         }
     }
 
     fn begin(&mut self, lane: &mut Queue<'_>, request: protocol::Request, data: Buf, forbids_hole: bool) {
-        self.window_bytes += cost_bytes(request);
+        self.budget.charge(cost_bytes(request));
         let (offset, len) = (request.offset_bytes, u64::from(request.length_bytes));
         let (submitted, waiting) = match request.command {
             Command::Resize => {
@@ -173,7 +191,7 @@ impl Connection {
             }
             // The last bitmap has ended the reply.
             Command::BlockStatus if !self.agreed.allocation => {
-                return self.window_bytes -= cost_bytes(request);
+                return self.budget.refund(cost_bytes(request));
             }
             // A flush has nothing to do: writes are durable when they are answered.
             command if len == 0 || matches!(command, Command::Flush | Command::Disconnect) => {
@@ -199,8 +217,8 @@ impl Connection {
             let extents = bitmap.extents(request.offset_bytes, request.length_bytes, wants_one);
             let is_last = self.selected >> index == 1 && !self.agreed.allocation;
             let data = Buf::from_slice(&protocol::bitmap_status(request.cookie, index, &extents, is_last));
-            let cost_bytes = REQUEST_COST_BYTES + data.len();
-            self.window_bytes += cost_bytes;
+            let cost_bytes = Budget::REQUEST_BYTES + data.len();
+            self.budget.charge(cost_bytes);
             self.replies.push(SmallVec::new(), data, cost_bytes);
         }
     }
@@ -253,6 +271,11 @@ impl Connection {
         let is_structured =
             command == Command::BlockStatus || command == Command::Read && self.agreed.structured;
         let answer = match (waiting, result) {
+            (_, Err(error)) if error.is_interruption() => {
+                // The client repeats the request only when the connection has ended.
+                self.intake.client_closed();
+                return self.budget.refund(cost_bytes(request));
+            }
             (_, Err(error)) => {
                 tracing::warn!(?command, offset, length_bytes, %error, "nbd_request_failed");
                 if is_structured {
@@ -305,11 +328,11 @@ impl Connection {
                 }
             }
             while let Some(cost_bytes) = self.replies.pop_sent() {
-                self.window_bytes -= cost_bytes;
+                self.budget.refund(cost_bytes);
                 self.polling.answered();
             }
         }
-        self.window_bytes -= self.replies.clear();
+        self.budget.refund(self.replies.clear());
     }
 
     /// Polls only for what the next turn would act on: the socket stays readable while the window is full.
@@ -348,6 +371,12 @@ impl FrontEnd for Connection {
             self.intake.wake();
             self.take_requests(lane);
         }
+        if self.intake.is_aborted() {
+            let is_gone = self.output == Output::Broken || is_gone(&self.socket);
+            lane.withdraw(if is_gone { Duration::ZERO } else { DRAIN_TIMEOUT });
+            // No event follows for what the intake still holds.
+            self.has_backlog = !self.intake.has_ended();
+        }
         if let Output::Blocked { since } = self.output
             && !self.intake.is_open()
             && since.elapsed() > LAST_REPLY_TIMEOUT
@@ -361,7 +390,10 @@ impl FrontEnd for Connection {
             (self.outcome, self.output) = (Err(error.into()), Output::Broken);
             self.intake.client_closed();
         }
-        let has_ended = self.intake.has_ended() && self.window_bytes == 0;
+        // Other connections may hold the budget for long, and requests that get no reply need not be read.
+        let is_read = self.intake.has_ended()
+            || self.intake.is_aborted() && !self.has_window() && is_gone(&self.socket);
+        let has_ended = is_read && self.budget.bytes() == 0;
         if has_ended {
             let _ = self.ended.send(std::mem::replace(&mut self.outcome, Ok(()))); // `serve` waits for it.
         }
@@ -370,7 +402,7 @@ impl FrontEnd for Connection {
 
     fn linger(&mut self, _: &mut Queue<'_>, is_idle: bool) -> bool {
         // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
-        if !self.polling.expects_request() || !is_idle || self.window_bytes > 0 {
+        if !self.polling.expects_request() || !is_idle || self.budget.bytes() > 0 {
             return false;
         }
         let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK);
@@ -384,13 +416,17 @@ impl FrontEnd for Connection {
     }
 
     fn is_idle(&self) -> bool {
-        self.window_bytes == 0 && self.intake.is_open()
+        self.budget.bytes() == 0 && !self.has_backlog && self.interest.contains(EpollFlags::EPOLLIN)
+    }
+
+    fn file(&self) -> Option<wire::FileId> {
+        Some(self.volume.file())
     }
 }
 
 fn cost_bytes(request: protocol::Request) -> usize {
     let carries = matches!(request.command, Command::Read | Command::Write);
-    REQUEST_COST_BYTES + if carries { request.length_bytes as usize } else { 0 }
+    Budget::REQUEST_BYTES + if carries { request.length_bytes as usize } else { 0 }
 }
 
 /// Whether the data of a read is likely to be one whole payload, and a large one.

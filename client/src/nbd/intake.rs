@@ -45,8 +45,10 @@ pub struct Intake {
     source: Source,
     /// The last payload was large, so the next probably is too: its header is read alone.
     expects_large: bool,
-    /// The connection was shut without NBD_CMD_DISC: the requests that are left are refused.
-    is_refusing: bool,
+    /// The error for all further requests: the client is fenced, or the connection was shut without NBD_CMD_DISC.
+    refusal: Option<Errno>,
+    /// The last request is NBD_CMD_DISC.
+    has_disconnect: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -86,7 +88,8 @@ impl Intake {
             unread: 0..0,
             source,
             expects_large: false,
-            is_refusing: false,
+            refusal: None,
+            has_disconnect: false,
         }
     }
 
@@ -102,6 +105,20 @@ impl Intake {
     /// Whether more bytes may arrive.
     pub fn is_open(&self) -> bool {
         !self.has_ended() && self.source != Source::Closed
+    }
+
+    /// Whether the connection was shut without NBD_CMD_DISC, which obliges a server to carry out all earlier requests.
+    pub fn is_aborted(&self) -> bool {
+        !self.is_open() && !self.has_disconnect
+    }
+
+    pub fn refuse_all(&mut self, why: Errno) {
+        self.refusal.get_or_insert(why);
+    }
+
+    /// The size of a payload that has arrived only in part.
+    pub fn partial_bytes(&self) -> usize {
+        if let State::Payload { payload, .. } = &self.state { payload.len() } else { 0 }
     }
 
     /// The socket may have become readable.
@@ -125,16 +142,20 @@ impl Intake {
         }
         let last = self.buffer[self.unread.clone()].last_chunk();
         let last = last.and_then(|bytes| protocol::request(&self.offer, self.agreed, bytes).ok()?.ok());
-        self.is_refusing |= last.is_none_or(|request| request.command != Command::Disconnect);
+        self.has_disconnect |= last.is_some_and(|request| request.command == Command::Disconnect);
+        if !self.has_disconnect {
+            self.refuse_all(Errno::Shutdown);
+        }
     }
 
     /// The next complete request, if there is one. After an error the intake has ended.
     pub fn next(&mut self) -> io::Result<Option<Item>> {
+        let Some(why) = self.refusal else { return self.cut() };
         match self.cut() {
-            Ok(Some(Item::Request { request, .. })) if self.is_refusing => {
-                Ok(Some(Item::Refused { cookie: request.cookie, why: Errno::Shutdown }))
+            Ok(Some(Item::Request { request, .. })) => {
+                Ok(Some(Item::Refused { cookie: request.cookie, why }))
             }
-            Err(_) if self.is_refusing => Ok(None),
+            Err(_) => Ok(None),
             other => other,
         }
     }
@@ -193,7 +214,10 @@ impl Intake {
         self.expects_large = false;
         self.state = match protocol::request(&self.offer, self.agreed, header).map_err(invalid)? {
             Err((cookie, why, payload_bytes)) => State::Skip { cookie, why, left: payload_bytes as usize },
-            Ok(request) if request.command == Command::Disconnect => State::Ended,
+            Ok(request) if request.command == Command::Disconnect => {
+                self.has_disconnect = true;
+                State::Ended
+            }
             Ok(request) if request.command == Command::Write => {
                 self.expects_large = request.length_bytes as usize >= BUFFER_BYTES;
                 State::Payload { request, payload: BufMut::scratch(request.length_bytes as usize), filled: 0 }

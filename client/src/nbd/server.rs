@@ -8,7 +8,7 @@ use super::protocol::{
 };
 use super::resize::Resizer;
 use crate::{ClientError, Cluster, Volume};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use shards::descriptors::is_closed;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -29,6 +29,7 @@ pub struct Export {
     lane_loads: Vec<AtomicUsize>,
     /// Among lanes with the same load, this one is preferred.
     first_lane: usize,
+    clients_reconnect: bool,
 }
 
 impl Export {
@@ -52,12 +53,19 @@ impl Export {
             connections: Connections::default(),
             lane_loads,
             first_lane: 0,
+            clients_reconnect: false,
         }
     }
 
     /// For a client with many exports: uses `count` lanes, beginning with the `first`.
     pub fn on_lanes(self, count: usize, first: usize) -> Export {
         Export { lane_loads: (0..count).map(|_| AtomicUsize::new(0)).collect(), first_lane: first, ..self }
+    }
+
+    /// A request that a stopping server has not begun gets no reply, so that its client repeats it with the next
+    /// server. Otherwise it gets NBD_ESHUTDOWN, which QEMU passes to its guest as an I/O error.
+    pub fn for_reconnecting_clients(self) -> Export {
+        Export { clients_reconnect: true, ..self }
     }
 
     /// Offers these ranges, which are in order, as the dirty ones of the context `qemu:dirty-bitmap:NAME`. A bitmap
@@ -165,15 +173,19 @@ impl Connections {
     }
 }
 
-/// Whether the client has closed the connection. There may still be requests to read.
-pub(super) fn is_closed(stream: &impl AsFd) -> bool {
-    let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
-    poll(&mut [PollFd::new(stream.as_fd(), closed)], PollTimeout::ZERO).is_ok_and(|count| count > 0)
+/// Serves one connection until it and all its requests have ended. Errors concern only the connection.
+pub fn serve<S: Stream>(export: &Arc<Export>, stream: S) -> io::Result<()> {
+    serve_client(export, stream, false)
 }
 
-/// Serves one connection until it and all its requests have ended. Errors concern only the connection.
-pub fn serve<S: Stream>(export: &Arc<Export>, mut stream: S) -> io::Result<()> {
-    let terms = match negotiate(export, &mut stream) {
+/// Answers each request with NBD_EIO, and needs no lease. If its socket were closed instead, a fenced QEMU would
+/// reconnect again and again while its guest hangs.
+pub fn serve_fenced<S: Stream>(export: &Arc<Export>, stream: S) -> io::Result<()> {
+    serve_client(export, stream, true)
+}
+
+fn serve_client(export: &Export, mut stream: impl Stream, is_fenced: bool) -> io::Result<()> {
+    let terms = match negotiate(export, &mut stream, is_fenced) {
         Ok(Some(terms)) => terms,
         ended => {
             // The caller may hold a clone, which would keep the client waiting.
@@ -183,7 +195,8 @@ pub fn serve<S: Stream>(export: &Arc<Export>, mut stream: S) -> io::Result<()> {
     };
     let socket = stream.as_fd().try_clone_to_owned()?;
     // Readers leave nothing behind that others must find.
-    let own = (!export.offer.read_only).then(|| export.connections.enter(&stream)).transpose()?;
+    let own =
+        (!export.offer.read_only && !is_fenced).then(|| export.connections.enter(&stream)).transpose()?;
     let outcome = match stream.is_plain() {
         true => export.serve_on_lane(socket, terms),
         false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, terms)),
@@ -230,7 +243,7 @@ fn read_or_end(stream: &mut impl Read, into: &mut [u8]) -> io::Result<bool> {
 }
 
 /// `None` if the client has ended the connection.
-fn negotiate(export: &Export, stream: &mut impl Stream) -> io::Result<Option<Terms>> {
+fn negotiate(export: &Export, stream: &mut impl Stream, is_fenced: bool) -> io::Result<Option<Terms>> {
     stream.write_all(&GREETING)?;
     let mut flags = [0; CLIENT_FLAGS_BYTES];
     if !read_or_end(stream, &mut flags)? {
@@ -258,7 +271,12 @@ fn negotiate(export: &Export, stream: &mut impl Stream) -> io::Result<Option<Ter
         let sent = stream.write_all(&reply);
         match next {
             Next::Option => sent?,
-            Next::Requests => return sent.map(|()| Some(Terms { offer, agreed, bitmaps, selected })),
+            Next::Requests => {
+                let client_reconnects = export.clients_reconnect;
+                return sent.map(|()| {
+                    Some(Terms { offer, agreed, bitmaps, selected, client_reconnects, is_fenced })
+                });
+            }
             // A client need not wait for the reply to ABORT.
             Next::End => return Ok(None),
         }

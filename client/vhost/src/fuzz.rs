@@ -1,13 +1,19 @@
 //! A queue between a driver and a disk in memory, and a hostile guest for it. The property tests and the fuzz target
 //! share it.
 
+pub(crate) mod frontend;
+
+pub use frontend::hostile_frontend;
+
 use crate::blk::*;
 use crate::driver::{Descriptor, GUEST_BASE, QUEUE_SIZE, Ring, Used};
 use crate::inflight::{BYTES_PER_QUEUE, Inflight};
 use crate::memory::DirtyLog;
 use crate::queue::{Queue, Storage};
 use crate::virtqueue::Virtqueue;
+use client::data::Budget;
 use shards::Buf;
+use shards::faults::MemoryGuard;
 use shards::shared_memory::{Mapping, anonymous_file};
 use std::sync::Arc;
 
@@ -70,6 +76,7 @@ impl Storage for MemoryDisk {
 
 pub(crate) struct Rig {
     pub inflight: Arc<Mapping>,
+    pub budget: Budget,
     pub ring: Ring,
     pub storage: MemoryDisk,
 }
@@ -83,7 +90,7 @@ impl Rig {
         let memory = mapping(Ring::bytes(SLOTS, buffer_bytes));
         let storage = MemoryDisk { bytes: vec![0; disk_bytes], submitted: Vec::new(), completed: Vec::new() };
         let ring = Ring::new(memory, 0, SLOTS, buffer_bytes);
-        Rig { inflight: mapping(BYTES_PER_QUEUE), ring, storage }
+        Rig { inflight: mapping(BYTES_PER_QUEUE), budget: Budget::default(), ring, storage }
     }
 
     /// A new server's queue. What the last one had submitted is lost.
@@ -95,13 +102,24 @@ impl Rig {
         let ring =
             Virtqueue::new(&memory, QUEUE_SIZE, addresses, base, true, log.clone()).expect("a good ring");
         let inflight = Inflight::new(self.inflight.clone(), 0, QUEUE_SIZE).expect("a good record");
-        let disk = Disk {
+        Queue::new(
+            self.disk(read_only),
+            memory,
+            log,
+            ring,
+            Some(inflight),
+            &self.budget,
+            MemoryGuard::new().expect("an eventfd"),
+        )
+    }
+
+    fn disk(&self, read_only: bool) -> Arc<Disk> {
+        Arc::new(Disk {
             size_bytes: (self.storage.bytes.len() as u64).into(),
             read_only,
             serial: [b's'; SERIAL_BYTES],
             queues: 1,
-        };
-        Queue::new(Arc::new(disk), memory, log, ring, Some(inflight))
+        })
     }
 
     /// Lets the queue serve all that was submitted.
@@ -116,7 +134,7 @@ impl Rig {
     }
 }
 
-struct Choices<'a>(&'a [u8]);
+pub(crate) struct Choices<'a>(pub &'a [u8]);
 
 impl Choices<'_> {
     fn byte(&mut self) -> u8 {

@@ -15,6 +15,7 @@
 
 use crate::virtqueue::Virtqueue;
 use client::owner::Generation;
+use shards::faults::MemoryGuard;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
@@ -86,8 +87,8 @@ impl Inflight {
     }
 
     /// Moves `ring` behind all requests that earlier servers took. Returns the heads to repeat, the oldest last.
-    pub fn recover(&mut self, ring: &mut Virtqueue) -> Vec<u16> {
-        if self.mapping.u16(self.offset).load(Acquire) == 0 {
+    pub fn recover(&mut self, ring: &mut Virtqueue, guard: &MemoryGuard) -> Vec<u16> {
+        if self.mapping.u16(self.offset).load(Acquire) == 0 && !guard.is_tripped() {
             self.returned(&[], ring.published());
             self.mapping.u16(self.offset).store(VERSION, Release);
             return Vec::new();
@@ -96,7 +97,11 @@ impl Inflight {
         let cleared = self.mapping.u16(self.offset + USED_INDEX).load(Acquire);
         let batch = 0..ring.published().wrapping_sub(cleared).min(ring.size());
         let batch = batch.map(|n| ring.used_head(cleared.wrapping_add(n))).filter(|head| *head < ring.size());
-        self.returned(&batch.collect::<Vec<u16>>(), ring.published());
+        let batch: Vec<u16> = batch.collect();
+        if guard.is_tripped() {
+            return Vec::new();
+        }
+        self.returned(&batch, ring.published());
 
         let mut heads: Vec<u16> = Vec::new();
         for head in 0..ring.size() {

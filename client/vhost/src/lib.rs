@@ -4,16 +4,18 @@
 //! | module | subject | thread |
 //! |---|---|---|
 //! | `server` | the socket, one frontend at a time, resize | one for each connection |
-//! | `session`, `message` | the frontend's messages; starts and stops queues | the connection's |
+//! | `session`, `message`, `drain` | the frontend's messages; starts and stops queues | the connection's |
 //! | `lease` | opens the file while a queue is started | the connection's |
 //! | `worker`, `queue` | a running queue: requests in, completions out | a data lane |
 //! | `virtqueue`, `blk`, `inflight`, `memory` | what lies in shared memory | a data lane |
 //! | [`driver`] | the other side, for tests and benchmarks | the caller's |
 //!
-//! The frontend (QEMU) is trusted, the guest is not. Whatever the guest can write is copied before it is checked or
+//! The guest is not trusted, nor are the files that hold its memory.
+//! Whatever the guest can write is copied before it is checked or
 //! used, and never asserted.
 
 pub mod blk;
+mod drain;
 pub mod driver;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -1,11 +1,15 @@
 //! Messages of the vhost-user protocol on a Unix socket: request, flags and length, then the payload, in the host's byte
 //! order. Open files come with the first byte.
 
+use crate::memory::Region;
 use shards::descriptors;
+use shards::faults::MemoryGuard;
+use shards::shared_memory::Mapping;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::RawFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 
 pub const GET_FEATURES: u32 = 1;
 pub const SET_FEATURES: u32 = 2;
@@ -58,6 +62,7 @@ const VERSION_MASK: u32 = 3;
 pub const REPLY: u32 = 1 << 2;
 pub const NEED_REPLY: u32 = 1 << 3;
 
+const REGION_BYTES: usize = 32;
 const HEADER_BYTES: usize = 12;
 pub const MAX_PAYLOAD_BYTES: usize = 4096;
 /// Offset, size and flags, before the bytes of the configuration space.
@@ -129,4 +134,19 @@ pub fn send(
 /// The payload that names a queue and a number.
 pub fn pair(queue: u32, number: u32) -> Vec<u8> {
     [queue.to_ne_bytes(), number.to_ne_bytes()].concat()
+}
+
+/// Maps the message's next file as its region number `index`.
+pub fn region(message: &mut Message, index: usize, guard: &Arc<MemoryGuard>) -> Result<Region, String> {
+    let file = message.take_file()?;
+    let field = |number: usize| message.u64(8 + index * REGION_BYTES + 8 * number);
+    let mapping = Mapping::guarded(&file, field(3)?, field(1)?, guard)
+        .map_err(|error| format!("mapping memory: {error}"))?;
+    Ok(Region { guest_address: field(0)?, user_address: field(2)?, mapping: Arc::new(mapping) })
+}
+
+/// Maps the file of a message whose payload begins with a size and an offset.
+pub fn sized_mapping(message: &mut Message, guard: &Arc<MemoryGuard>) -> Result<Mapping, String> {
+    Mapping::guarded(&message.take_file()?, message.u64(8)?, message.u64(0)?, guard)
+        .map_err(|error| error.to_string())
 }

@@ -3,16 +3,22 @@
 //!
 //! Invariant: each head that is taken from the available ring is returned in the used ring exactly once, also across
 //! restarts of the server if there is an [`Inflight`] record.
+//!
+//! Once the [`MemoryGuard`] has tripped, the queue leaves everything as a killed server would: what it has read since may
+//! be zeros, and what it has written may be lost. So it checks the guard before it changes the disk, the used index or
+//! the record.
 
 use crate::blk::{Disk, Request, S_IOERR, S_OK, Transfer};
 use crate::inflight::Inflight;
 use crate::memory::{DirtyLog, GuestMemory};
 use crate::virtqueue::{Chain, Virtqueue};
+use client::data::{Budget, BudgetShare};
 use shards::Buf;
+use shards::faults::MemoryGuard;
 use std::sync::Arc;
 
-/// Above this many bytes in flight no request is taken, so that a guest can't use up the host's memory.
-const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+/// The most requests that are taken in one turn: the lane has other disks too.
+const MAX_REQUESTS_PER_TURN: u16 = 128;
 
 /// Where requests go. Each is answered once, under its head.
 pub trait Storage {
@@ -26,7 +32,7 @@ pub trait Storage {
 enum State {
     #[default]
     Free,
-    /// The current part of a read or write counts towards [`MAX_IN_FLIGHT_BYTES`]. `None`: the request zeroes a range.
+    /// The current part of a read or write counts towards the disk's budget. `None`: the request zeroes a range.
     Submitted(Option<Transfer>),
     /// In the used ring, but not yet published.
     Returned,
@@ -54,8 +60,9 @@ pub struct Queue {
     replays: Vec<u16>,
     /// Heads in the state [`State::Returned`].
     batch: Vec<u16>,
-    in_flight: usize,
-    in_flight_bytes: usize,
+    /// Counts the requests in the state [`State::Submitted`].
+    budget: BudgetShare,
+    guard: Arc<MemoryGuard>,
     wants_interrupt: bool,
     refusals: Occurrences,
     failures: Occurrences,
@@ -68,9 +75,11 @@ impl Queue {
         log: Option<Arc<DirtyLog>>,
         mut ring: Virtqueue,
         mut inflight: Option<Inflight>,
+        budget: &Budget,
+        guard: Arc<MemoryGuard>,
     ) -> Queue {
         Queue {
-            replays: inflight.as_mut().map_or_else(Vec::new, |inflight| inflight.recover(&mut ring)),
+            replays: inflight.as_mut().map_or_else(Vec::new, |inflight| inflight.recover(&mut ring, &guard)),
             slots: (0..ring.size()).map(|_| Slot::default()).collect(),
             batch: Vec::with_capacity(ring.size().into()),
             disk,
@@ -78,8 +87,8 @@ impl Queue {
             log,
             ring,
             inflight,
-            in_flight: 0,
-            in_flight_bytes: 0,
+            budget: budget.share(),
+            guard,
             // A killed server may have published results without an interrupt.
             wants_interrupt: true,
             refusals: Occurrences::default(),
@@ -93,17 +102,29 @@ impl Queue {
 
     /// Whether all requests that were taken have been returned.
     pub fn is_drained(&self) -> bool {
-        self.in_flight == 0 && self.replays.is_empty()
+        self.budget.bytes() == 0 && self.replays.is_empty()
     }
 
     /// Whether [`Self::take_requests`] would find something to do.
     #[inline]
     pub fn has_requests(&self) -> bool {
-        self.has_space() && (!self.replays.is_empty() || self.ring.pending().is_some_and(|count| count > 0))
+        self.has_backlog() && self.has_space() && !self.is_abandoned()
+    }
+
+    /// Whether requests wait to be taken, perhaps for the disk's budget.
+    #[inline]
+    pub fn has_backlog(&self) -> bool {
+        !self.replays.is_empty() || self.ring.pending().is_some_and(|count| count > 0)
+    }
+
+    /// Whether its connection has ended, or must end. No request is returned any more.
+    #[inline(always)]
+    pub fn is_abandoned(&self) -> bool {
+        self.guard.is_tripped()
     }
 
     fn has_space(&self) -> bool {
-        self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
+        self.budget.has_room()
     }
 
     /// Whether the guest needs an interrupt for what was returned since the last call.
@@ -113,7 +134,8 @@ impl Queue {
 
     /// Submits the requests that an earlier server left. A queue that stops does this too.
     pub fn replay(&mut self, storage: &mut impl Storage) {
-        while self.has_space()
+        while !self.replays.is_empty()
+            && self.has_space()
             && let Some(head) = self.replays.pop()
         {
             self.begin(head, storage);
@@ -130,11 +152,14 @@ impl Queue {
         if pending > 1 && self.has_space() {
             self.ring.prefetch(&self.memory, pending);
         }
-        for _ in 0..pending {
+        for _ in 0..pending.min(MAX_REQUESTS_PER_TURN) {
             if !self.has_space() {
                 break;
             }
             let head = self.ring.pop();
+            if self.is_abandoned() {
+                break;
+            }
             if self.slots.get(usize::from(head)).is_some_and(|slot| slot.state == State::Free) {
                 if let Some(inflight) = &mut self.inflight {
                     inflight.taken(head);
@@ -163,10 +188,11 @@ impl Queue {
         };
         match request {
             Ok(Request::Transfer(transfer)) => self.submit_part(head, transfer, storage),
+            Ok(Request::Zero { .. }) if self.guard.is_tripped() => {}
             Ok(Request::Zero { offset, len }) => {
                 storage.zero(head, offset, len);
                 slot.state = State::Submitted(None);
-                self.in_flight += 1;
+                self.budget.charge(Budget::REQUEST_BYTES);
             }
             Ok(Request::GetId) => {
                 self.scatter(head, &{ self.disk.serial });
@@ -174,6 +200,8 @@ impl Queue {
             }
             Ok(Request::Nothing) => self.finish(head, S_OK),
             Err((status, why)) => {
+                // A chain that is a loop has grown to the longest length.
+                slot.chain = Chain::default();
                 self.refused(why);
                 self.finish(head, status);
             }
@@ -186,26 +214,26 @@ impl Queue {
         if transfer.is_read {
             storage.read(head, offset, len);
         } else if let Some(data) = transfer.payload(&self.memory, &slot.chain.readable) {
+            if self.guard.is_tripped() {
+                return;
+            }
             storage.write(head, offset, data);
         } else {
             return self.fail(head, &"the data is unreadable");
         }
         slot.state = State::Submitted(Some(transfer));
-        self.in_flight += 1;
-        self.in_flight_bytes += len;
+        self.budget.charge(Budget::REQUEST_BYTES + len);
     }
 
     /// Returns the results that the storage has, as one batch. False if there were none.
     pub fn return_completions(&mut self, storage: &mut impl Storage) -> bool {
-        let before = self.in_flight;
         while let Some((head, result)) = storage.next_completion() {
             let State::Submitted(transfer) = self.slots[usize::from(head)].state else {
                 panic!("request {head} was completed but not submitted");
             };
             let (is_read, bytes) =
                 transfer.map_or((false, 0), |transfer| (transfer.is_read, transfer.part().1));
-            self.in_flight -= 1;
-            self.in_flight_bytes -= bytes;
+            self.budget.refund(Budget::REQUEST_BYTES + bytes);
             match result {
                 Ok(data) if is_read && data.len() != bytes => {
                     self.fail(head, &"the file is shorter than the disk")
@@ -219,11 +247,13 @@ impl Queue {
                         None => self.finish(head, S_OK),
                     }
                 }
+                Err(error) if error.is_interruption() => self.guard.trip(),
                 Err(error) => self.fail(head, &error),
             }
         }
+        let has_returned = !self.batch.is_empty();
         self.publish();
-        self.in_flight < before
+        has_returned
     }
 
     #[cold]
@@ -283,8 +313,13 @@ impl Queue {
     }
 
     fn publish_batch(&mut self) {
+        if self.is_abandoned() {
+            return;
+        }
         self.wants_interrupt |= self.ring.publish();
-        if let Some(inflight) = &self.inflight {
+        if let Some(inflight) = &self.inflight
+            && !self.is_abandoned()
+        {
             inflight.returned(&self.batch, self.ring.published());
         }
         self.batch.drain(..).for_each(|head| self.slots[usize::from(head)].state = State::Free);

@@ -1,15 +1,15 @@
 //! The socket of a disk. It has one frontend at a time, and takes requests to resize at any time.
 
 use crate::blk::{Disk, SERIAL_BYTES};
+use crate::drain::Drain;
 use crate::lease::Lease;
 use crate::message::{self, Message, REPLY, RESIZE};
 use crate::session::{Lanes, Session};
 use client::Volume;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use shards::descriptors::{is_closed, is_gone};
 use std::io;
 use std::net::Shutdown;
-use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -83,6 +83,7 @@ impl Server {
             return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[]).map_err(|e| e.to_string());
         }
         let socket = Arc::new(socket);
+        let drain = Drain::new(&socket).map_err(|error| error.to_string())?;
         // A frontend that was killed and started again waits for the requests of its former self.
         let mut frontend = self.wait_while(|frontend| frontend.socket.as_deref().is_some_and(is_closed));
         if frontend.is_shut_down {
@@ -94,7 +95,7 @@ impl Server {
         frontend.socket = Some(socket.clone());
         drop(frontend);
         self.lease.frontend_came();
-        let served = Session::new(self.lanes, &self.lease, &socket).run(first);
+        let served = Session::new(self.lanes, &self.lease, &socket, drain).run(first);
         let guest_stays = self.frontend().is_shut_down && !is_gone(&socket);
         let is_kept = guest_stays && self.lease.server_ends();
         self.lease.frontend_left();
@@ -142,17 +143,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.lease.close();
     }
-}
-
-fn is_closed(socket: &UnixStream) -> bool {
-    let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
-    poll(&mut [PollFd::new(socket.as_fd(), closed)], PollTimeout::ZERO).is_ok_and(|count| count > 0)
-}
-
-/// Whether the frontend has closed the connection, also after this side has stopped reading.
-fn is_gone(socket: &UnixStream) -> bool {
-    poll(&mut [PollFd::new(socket.as_fd(), PollFlags::empty())], PollTimeout::ZERO)
-        .is_ok_and(|count| count > 0)
 }
 
 /// Asks the server at `socket` to grow its disk, which must be `file`, to `bytes`, and to tell the guest.

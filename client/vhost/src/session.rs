@@ -4,9 +4,10 @@
 //! worker drains and ends. A new worker begins when the frontend has been silent for a moment.
 
 use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX, config_offset};
+use crate::drain::Drain;
 use crate::inflight::{self, GuestRecord, Inflight};
 use crate::lease::Lease;
-use crate::memory::{DirtyLog, GuestMemory, Region};
+use crate::memory::{DirtyLog, GuestMemory};
 use crate::message::{self, *};
 use crate::queue::Queue;
 use crate::virtqueue::{Addresses, Virtqueue};
@@ -21,7 +22,6 @@ use std::sync::Arc;
 
 /// KVM's traditional limit. QEMU refuses to reconnect to a server with a lower one.
 const MAX_REGIONS: usize = 509;
-const REGION_BYTES: usize = 32;
 /// The silence after which queues resume, in ms.
 const RESUME_AFTER_MS: u8 = 1;
 /// QEMU replaces a region by removing it and adding others. In between, the guest's buffers would seem invalid.
@@ -47,9 +47,9 @@ struct Vring {
 }
 
 impl Vring {
-    fn pause(&mut self) -> Result<&mut Vring, String> {
+    fn pause(&mut self, drain: &Drain<'_>) -> Result<&mut Vring, String> {
         if let Some(running) = self.running.take() {
-            self.next_available = running.stop().ok_or("the client has stopped")?;
+            self.next_available = running.stop(drain).ok_or("the client has stopped")?;
         }
         Ok(self)
     }
@@ -77,6 +77,7 @@ pub struct Session<'a> {
     lanes: Lanes,
     lease: &'a Lease,
     socket: &'a UnixStream,
+    drain: Drain<'a>,
     backend_channel: Option<UnixStream>,
     features: u64,
     memory: GuestMemory,
@@ -89,11 +90,12 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(lanes: Lanes, lease: &'a Lease, socket: &'a UnixStream) -> Session<'a> {
+    pub fn new(lanes: Lanes, lease: &'a Lease, socket: &'a UnixStream, drain: Drain<'a>) -> Session<'a> {
         Session {
             lanes,
             lease,
             socket,
+            drain,
             backend_channel: None,
             features: 0,
             memory: GuestMemory::default(),
@@ -130,10 +132,11 @@ impl<'a> Session<'a> {
     fn resume_until_message(&mut self) -> Result<(), String> {
         loop {
             let _ = self.lease.news.read(); // It fails if there are none.
+            self.drain.check().map_err(|why| why.to_string())?;
             self.resume()?;
-            let mut both =
-                [self.socket.as_fd(), self.lease.news.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            if poll(&mut both, PollTimeout::NONE).is_ok() && both[0].any() != Some(false) {
+            let mut all = [self.socket.as_fd(), self.lease.news.as_fd(), self.drain.guard.as_fd()]
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            if poll(&mut all, PollTimeout::NONE).is_ok() && all[0].any() != Some(false) {
                 return Ok(());
             }
         }
@@ -143,7 +146,10 @@ impl<'a> Session<'a> {
         let (request, wants_ack) = (message.request, message.flags & NEED_REPLY != 0);
         let has_reply = matches!(request, GET_VRING_BASE | GET_CONFIG | GET_INFLIGHT_FD | SET_LOG_BASE);
         let reply = |payload: &[u8], files: &[_]| message::send(self.socket, request, REPLY, payload, files);
-        let sent = match self.handle(&mut message) {
+        let handled = self.handle(&mut message);
+        self.drain.check().map_err(|why| why.to_string())?;
+        self.drain.is_repeatable = self.inflight.is_some();
+        let sent = match handled {
             Ok(Reply::Done) if wants_ack => reply(&0u64.to_ne_bytes(), &[]),
             Ok(Reply::Done) => Ok(()),
             Ok(Reply::Payload(payload)) => reply(&payload, &[]),
@@ -198,7 +204,7 @@ impl<'a> Session<'a> {
             SET_MEM_TABLE => {
                 let mut memory = GuestMemory::default();
                 for index in 0..message.u32(0)? as usize {
-                    memory.add(region(message, index)?)?;
+                    memory.add(region(message, index, &self.drain.guard)?)?;
                 }
                 self.pause_all()?;
                 self.memory = memory;
@@ -206,21 +212,25 @@ impl<'a> Session<'a> {
             ADD_MEM_REG if self.memory.region_count() >= MAX_REGIONS => return Err("too many regions".into()),
             ADD_MEM_REG => {
                 self.pause_all()?;
-                self.memory.add(region(message, 0)?)?;
+                self.memory.add(region(message, 0, &self.drain.guard)?)?;
             }
             REM_MEM_REG => {
                 self.pause_all()?;
                 self.memory.remove(message.u64(8)?)?;
             }
             SET_LOG_BASE => {
-                let log = if message.u64(0)? == 0 { None } else { Some(sized_mapping(message)?) };
+                let log = if message.u64(0)? == 0 {
+                    None
+                } else {
+                    Some(sized_mapping(message, &self.drain.guard)?)
+                };
                 self.pause_all()?;
                 self.log = log.map(|mapping| Arc::new(DirtyLog(mapping)));
                 return Ok(number(0));
             }
             SET_INFLIGHT_FD => {
                 self.pause_all()?;
-                let region = Arc::new(sized_mapping(message)?);
+                let region = Arc::new(sized_mapping(message, &self.drain.guard)?);
                 self.lease.keep_in(GuestRecord::new(region.clone()));
                 self.inflight = Some(region);
             }
@@ -232,14 +242,17 @@ impl<'a> Session<'a> {
     }
 
     fn paused(&mut self, index: u32) -> Result<&mut Vring, String> {
-        self.vrings.get_mut(index as usize).ok_or_else(|| format!("there is no queue {index}"))?.pause()
+        self.vrings
+            .get_mut(index as usize)
+            .ok_or_else(|| format!("there is no queue {index}"))?
+            .pause(&self.drain)
     }
 
     fn pause_all(&mut self) -> Result<(), String> {
         self.vrings.iter().flat_map(|vring| &vring.running).for_each(Running::begin_stop);
         let mut paused = Ok(());
         for vring in &mut self.vrings {
-            paused = vring.pause().and(paused);
+            paused = vring.pause(&self.drain).and(paused);
         }
         paused
     }
@@ -268,11 +281,14 @@ impl<'a> Session<'a> {
     fn set_eventfd(&mut self, message: &mut Message) -> Result<(), String> {
         let value = message.u64(0)?;
         let file = if value & NO_FILE == 0 { Some(message.take_file()?) } else { None };
+        if let Some(file) = &file {
+            // A full pipe or counter must not block a lane.
+            fcntl(file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| error.to_string())?;
+        }
         let vring = self.paused((value & QUEUE_MASK) as u32)?;
         match message.request {
             SET_VRING_KICK => {
                 let kick = file.ok_or("a queue without kicks is not supported")?;
-                fcntl(&kick, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| error.to_string())?;
                 vring.kick = Some(Arc::new(kick));
             }
             SET_VRING_CALL => vring.call = file.map(Arc::new),
@@ -321,8 +337,15 @@ impl<'a> Session<'a> {
         let has_event_index = self.features & F_EVENT_IDX != 0;
         let ring =
             Virtqueue::new(&self.memory, size, addresses, next_available, has_event_index, log.clone())?;
-        let queue =
-            Queue::new(self.lease.disk.clone(), self.memory.clone(), log, ring, self.inflight_of(index)?);
+        let queue = Queue::new(
+            self.lease.disk.clone(),
+            self.memory.clone(),
+            log,
+            ring,
+            self.inflight_of(index)?,
+            self.lease.volume.budget(),
+            self.drain.guard.clone(),
+        );
         Ok((queue, Notifiers { kick, call: call.clone() }))
     }
 
@@ -406,18 +429,4 @@ impl<'a> Session<'a> {
 
 fn is_readable(socket: &UnixStream, timeout: PollTimeout) -> bool {
     poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], timeout).is_ok_and(|count| count > 0)
-}
-
-/// Maps the message's next file as its region number `index`.
-fn region(message: &mut Message, index: usize) -> Result<Region, String> {
-    let file = message.take_file()?;
-    let field = |number: usize| message.u64(8 + index * REGION_BYTES + 8 * number);
-    let mapping =
-        Mapping::new(&file, field(3)?, field(1)?).map_err(|error| format!("mapping memory: {error}"))?;
-    Ok(Region { guest_address: field(0)?, user_address: field(2)?, mapping: Arc::new(mapping) })
-}
-
-/// Maps the file of a message whose payload begins with a size and an offset.
-fn sized_mapping(message: &mut Message) -> Result<Mapping, String> {
-    Mapping::new(&message.take_file()?, message.u64(8)?, message.u64(0)?).map_err(|error| error.to_string())
 }

@@ -1,6 +1,7 @@
 //! Runs a [`Queue`] on a data lane: kicks, interrupts and polling. The lane's thread does all work of a request, from the
 //! available ring to the chunk server's socket and back.
 
+use crate::drain::Drain;
 use crate::queue::{Queue, Storage};
 use client::{ClientError, FrontEnd, LaneHandle, Outcome, Polling, Request, Volume};
 use shards::Buf;
@@ -9,7 +10,11 @@ use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::time::Duration;
+
+/// How often a session that waits for a queue looks at its connection.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// The eventfds of a queue.
 pub struct Notifiers {
@@ -47,9 +52,14 @@ impl Running {
 
     /// Waits until all requests that were taken have been returned. Returns the next index of the available ring, or
     /// `None` if the lane has failed.
-    pub fn stop(self) -> Option<u16> {
+    pub fn stop(self, drain: &Drain<'_>) -> Option<u16> {
         self.begin_stop();
-        self.stopped_at.recv().ok()
+        loop {
+            match self.stopped_at.recv_timeout(LOOK_EVERY) {
+                Err(RecvTimeoutError::Timeout) => drain.abandon_if_unwanted(),
+                stopped => return stopped.ok(),
+            }
+        }
     }
 }
 
@@ -72,8 +82,13 @@ impl FrontEnd for Worker {
             let _ = (&*self.notifiers.kick).read(&mut [0; 8]); // The ring tells what there is to do.
         }
         let stops = self.stops.load(Ordering::Acquire);
-        self.work(lane, stops);
-        if stops && self.queue.is_drained() {
+        let has_ended = if self.queue.is_abandoned() {
+            discard_requests(lane)
+        } else {
+            self.work(lane, stops);
+            stops && self.queue.is_drained()
+        };
+        if has_ended {
             self.queue.ring().enable_kicks();
             let _ = self.stopped.send(self.queue.ring().next_available); // The session may have ended.
             return false;
@@ -107,8 +122,20 @@ impl FrontEnd for Worker {
     }
 
     fn is_idle(&self) -> bool {
-        self.queue.is_drained()
+        self.queue.is_drained() && !self.queue.has_backlog()
     }
+
+    fn file(&self) -> Option<wire::FileId> {
+        Some(self.volume.file())
+    }
+}
+
+/// Withdraws the requests of an abandoned queue. Returns whether all have ended.
+#[cold]
+fn discard_requests(lane: &mut client::Queue<'_>) -> bool {
+    lane.withdraw(Duration::ZERO);
+    while lane.completion().is_some() {}
+    lane.pending() == 0
 }
 
 impl Worker {
@@ -160,7 +187,7 @@ impl Storage for OnLane<'_, '_> {
 /// Returns the requests that an earlier server left with an error, for a queue that must stop without a lease.
 pub fn fail_replays(mut queue: Queue, notifiers: &Notifiers) -> u16 {
     let mut storage = Unavailable(Vec::new());
-    while !queue.is_drained() {
+    while !queue.is_drained() && !queue.is_abandoned() {
         queue.replay(&mut storage);
         queue.return_completions(&mut storage);
     }

@@ -258,6 +258,18 @@ thread_local! {
     static POOL: RefCell<Pool> = RefCell::default();
 }
 
+/// Moves this thread's free buffers of up to 64 KiB to the shared list. A thread that frees what another has allocated
+/// would otherwise collect them up to its limit, while the other allocates new ones.
+pub fn share_free_buffers() {
+    POOL.with_borrow_mut(|Pool { free, .. }| {
+        let mut spare = spare();
+        for slab in free.by_capacity.listed.iter_mut().flat_map(|list| list.drain(..)) {
+            free.kept_bytes -= slab.capacity_bytes;
+            spare.keep(slab, drop);
+        }
+    });
+}
+
 /// Free memory shared by all threads.
 fn spare() -> MutexGuard<'static, Free> {
     static SPARE: LazyLock<Mutex<Free>> = LazyLock::new(Mutex::default);

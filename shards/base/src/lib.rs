@@ -19,7 +19,7 @@ mod prefetch;
 pub mod sabotage;
 pub mod sorted;
 
-pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena, use_arena_for_blocks};
+pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, share_free_buffers, use_arena, use_arena_for_blocks};
 pub use bytes::Bytes;
 pub use crc::{crc, crc_of};
 pub use node::{

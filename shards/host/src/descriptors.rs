@@ -1,10 +1,11 @@
 //! Passes open files over a Unix socket (`SCM_RIGHTS`). The calls block, unless their names say otherwise.
 
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, RawFd};
 
 /// The kernel's limit for one message (`SCM_MAX_FD`). With space for all, none is cut off and leaked.
 pub(crate) const MAX_FILES: usize = 253;
@@ -51,4 +52,16 @@ fn receive_with(socket: RawFd, into: &mut [u8], files: &mut Vec<File>, flags: Ms
         }
         return Ok(message.bytes);
     }
+}
+
+/// Whether the peer has closed the connection. There may still be bytes to read. It does not block.
+pub fn is_closed(stream: &impl AsFd) -> bool {
+    let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
+    poll(&mut [PollFd::new(stream.as_fd(), closed)], PollTimeout::ZERO).is_ok_and(|count| count > 0)
+}
+
+/// Whether the peer can't receive either, which tells its end from a `shutdown` of this side.
+pub fn is_gone(stream: &impl AsFd) -> bool {
+    poll(&mut [PollFd::new(stream.as_fd(), PollFlags::empty())], PollTimeout::ZERO)
+        .is_ok_and(|count| count > 0)
 }

@@ -241,11 +241,11 @@ impl Device {
         let entries =
             |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         persists(|| {
-            // Opening it reads nothing, so this can't wait for the caller's own queues.
-            let claimed = File::options().read(true).custom_flags(libc::O_EXCL).open(&name).map(drop);
+            let claim = || File::options().read(true).custom_flags(libc::O_EXCL).open(&name);
             let mut files = entries("/proc".into()).flat_map(|process| entries(process.join("fd")));
-            claimed.is_err_and(|why| why.raw_os_error() == Some(libc::EBUSY))
-                || files.any(|file| file.read_link().is_ok_and(is_own))
+            // Processes first: while one rereads the partition table, `open` waits for the caller's own queues.
+            files.any(|file| file.read_link().is_ok_and(is_own))
+                || claim().is_err_and(|why| why.raw_os_error() == Some(libc::EBUSY))
         })
     }
 

@@ -79,6 +79,11 @@ impl Queue {
         self.ring.as_raw_fd()
     }
 
+    /// Tags are below this.
+    pub fn depth(&self) -> u16 {
+        self.depth
+    }
+
     fn push(&mut self, opcode: u32, tag: u16, result: i32) {
         // `struct ublksrv_io_cmd`, without a buffer.
         let mut bytes = [0; 16];

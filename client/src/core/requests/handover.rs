@@ -172,6 +172,13 @@ pub fn interrupt(cx: &mut Context, waits: u64) {
 }
 
 impl Gate {
+    pub(super) fn ticket(&self) -> Option<crate::data::request::Ticket> {
+        match self.call.as_deref()? {
+            Call::Lane(LaneCall(ToControl::Forward { ticket, .. })) => Some(*ticket),
+            _ => None,
+        }
+    }
+
     fn lock_number(&self) -> Option<u64> {
         lock_number(self.call.as_ref().expect("it has not ended"))
     }

@@ -73,6 +73,9 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
                 release::when_unused(cx, file);
             }
         }
+        ToControl::Withdraw { lane, tickets, min_age } => {
+            super::withdraw::withdraw(cx, lane, &tickets, min_age)
+        }
         ToControl::Unreachable { cs } => cx.lanes.note_unreachable(cs, now),
         ToControl::Waiting { file, since, reason } => cx.wait_report.note(file, since, reason, now),
         ToControl::Counted { waiter, stats, loads, volumes } => {
@@ -92,7 +95,7 @@ pub struct Perform {
     /// Until it starts.
     op: Option<Op>,
     is_write: bool,
-    ticket: Option<Ticket>,
+    pub(super) ticket: Option<Ticket>,
     /// The lane could have served it with a permit for the chunk at this offset.
     permit_at: Option<u64>,
 }
@@ -222,7 +225,7 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
 pub struct Retry {
     pub file: FileId,
     losses: u32,
-    ticket: Ticket,
+    pub(super) ticket: Ticket,
     offset: u64,
     began: Timestamp,
     /// Until it starts.

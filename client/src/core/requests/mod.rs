@@ -13,6 +13,7 @@
 //! | [`metadata`], [`attributes`], [`names`], [`walk`], [`delegate`] | requests to the MDS, and the name space |
 //! | [`flock`], [`lock`] | locks of programs |
 //! | [`cache`], [`lanes`], [`limits`] | the read cache; requests of lanes; turns under a limit |
+//! | [`withdraw`] | ending the requests of a guest that has gone |
 //! | [`survey`], [`takeover`] | statistics and the list of requests; replacing the process |
 //!
 //! A request runs until it waits. When it ends, its parent goes on at once. Whatever else it makes possible is only
@@ -51,6 +52,7 @@ mod task;
 pub mod truncate;
 mod value;
 pub mod walk;
+mod withdraw;
 pub mod write;
 
 pub use table::{Ready, Requests, Waiter};
@@ -230,6 +232,7 @@ fn run_steps<K: Kind>(
 }
 
 fn advance(cx: &mut Context, mut row: Row, ended: Ended) -> Option<(Waiter, Ended)> {
+    let _subject = shards::faults::working_for(row.request.file().map_or(0, |file| file.0));
     let is_leaked = on(Sabotage::KeepEndedRequests) && matches!(row.waiter, Waiter::Nobody);
     match row.request.run(cx, &mut row.task, ended) {
         Some(ended) if !is_leaked => Some((row.waiter, ended)),

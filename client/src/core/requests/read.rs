@@ -118,6 +118,7 @@ impl Kind for Read {
     ) -> Step<Self::Wait> {
         match wait {
             Wait::Limit => {
+                ended.status()?;
                 task.release(cx);
                 self.begin(cx, task)
             }

@@ -113,6 +113,12 @@ impl Part {
         if let PartWait::Attempt(attempt) = self.wait { Some(attempt) } else { None }
     }
 
+    /// Whether no chunk server is about to change anything for it: it reads, was never sent, or was refused for space.
+    pub fn may_be_dropped(&self) -> bool {
+        self.job.is_read()
+            || self.attempt().is_none() && (self.sent.is_none() || self.reason == WaitReason::NoSpace)
+    }
+
     pub fn began(&self) -> Timestamp {
         self.began
     }

@@ -6,6 +6,8 @@ pub use crate::queue::Storage;
 use super::{QUEUE_SIZE, Queue, Ring};
 use crate::blk::{Disk, SERIAL_BYTES};
 use crate::virtqueue::Virtqueue;
+use client::data::Budget;
+use shards::faults::MemoryGuard;
 use shards::shared_memory::{Mapping, anonymous_file};
 use std::fs::File;
 use std::io;
@@ -28,8 +30,15 @@ impl Device {
         let ring = Virtqueue::new(&memory, QUEUE_SIZE, driver.ring.addresses(false), 0, true, None);
         let disk =
             Disk { size_bytes: size_bytes.into(), read_only: false, serial: [0; SERIAL_BYTES], queues: 1 };
-        let queue =
-            crate::queue::Queue::new(Arc::new(disk), memory, None, ring.map_err(io::Error::other)?, None);
+        let queue = crate::queue::Queue::new(
+            Arc::new(disk),
+            memory,
+            None,
+            ring.map_err(io::Error::other)?,
+            None,
+            &Budget::default(),
+            MemoryGuard::new()?,
+        );
         let [kick, call] = [&driver.kick, &driver.call].map(|eventfd| eventfd.as_fd().try_clone_to_owned());
         Ok((Device { queue, kick: kick?.into(), call: call?.into() }, driver))
     }

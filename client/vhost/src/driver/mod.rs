@@ -289,6 +289,11 @@ impl Driver {
         }
     }
 
+    /// The files of the guest's memory and of the inflight region.
+    pub fn files(&self) -> (&File, Option<&File>) {
+        (&self.memory, self.inflight.as_ref().map(|(_, file)| file))
+    }
+
     pub fn is_read_only(&self) -> bool {
         self.connection.features & F_RO != 0
     }

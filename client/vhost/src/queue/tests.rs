@@ -2,7 +2,8 @@
 
 use crate::blk::*;
 use crate::driver::{Descriptor, F_INDIRECT, F_NEXT, F_WRITE, GUEST_BASE, NO_STATUS, Used};
-use crate::fuzz::{DISK_BYTES, Rig, SLOTS, hostile_guest};
+use crate::fuzz::frontend::Machine;
+use crate::fuzz::{Choices, DISK_BYTES, Rig, SLOTS, hostile_frontend, hostile_guest};
 use crate::inflight::BYTES_PER_QUEUE;
 use crate::memory::DirtyLog;
 use proptest::prelude::*;
@@ -69,7 +70,10 @@ fn a_long_request_is_served_in_parts_and_whole_after_a_restart() {
         queue.take_requests(&mut rig.storage);
         rig.storage.complete(0);
         queue.return_completions(&mut rig.storage);
-        assert_eq!((rig.ring.next_used(), queue.in_flight_bytes), (None, PART));
+        assert_eq!(
+            (rig.ring.next_used(), queue.budget.bytes()),
+            (None, PART + client::data::Budget::REQUEST_BYTES)
+        );
         let mut queue = rig.start(false, None);
         assert_eq!(rig.serve(&mut queue), [Used { slot, status: S_OK, written_bytes }]);
     }
@@ -192,6 +196,36 @@ fn the_dirty_log_has_each_page_that_was_written() {
     assert_eq!(pages, [rig.ring.used_address() / 4096, read - 1, read, read + 1, written - 1]);
 }
 
+#[test]
+fn a_missing_page_is_neither_stored_nor_answered_and_the_next_connection_repeats_its_request() {
+    use std::os::unix::fs::FileExt;
+    let memory_pages = (0..9).map(|page| (0, page));
+    for (file, pages) in memory_pages.chain([(1, 0), (2, 0)]) {
+        for good_turns in 0..2 {
+            let mut machine = Machine::new();
+            machine.rig.storage.bytes.fill(1);
+            let mut queue = machine.connect(&mut Choices(&[])).unwrap();
+            machine.rig.ring.fill(0, &[2; 8192]);
+            machine.rig.ring.write(0, 0, 8192);
+            machine.rig.ring.read(1, 8192, 8192);
+            machine.rig.ring.publish();
+            (0..good_turns).for_each(|_| machine.turn(&mut queue));
+            let mut cut = vec![0; (Machine::file_sizes()[file] - pages * 4096) as usize];
+            machine.files[file].read_exact_at(&mut cut, pages * 4096).unwrap();
+            machine.files[file].set_len(pages * 4096).unwrap();
+            (0..2).for_each(|_| machine.turn(&mut queue));
+            assert!(queue.is_abandoned() && !machine.rig.storage.bytes.contains(&0), "{file} {pages}");
+
+            machine.files[file].write_all_at(&cut, pages * 4096).unwrap();
+            let mut queue = machine.connect(&mut Choices(&[])).unwrap();
+            assert_eq!(statuses(machine.rig.serve(&mut queue)), [S_OK; 2], "{file} {pages}");
+            assert!(
+                machine.rig.storage.bytes[..8192] == [2; 8192] && machine.rig.ring.data(1, 8192) == [1; 8192]
+            );
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Submit,
@@ -220,6 +254,11 @@ proptest! {
     #[test]
     fn a_hostile_guest_harms_nothing(input in proptest::collection::vec(any::<u8>(), 0..300)) {
         hostile_guest(&input);
+    }
+
+    #[test]
+    fn a_neighbour_is_served_beside_a_hostile_frontend(input in proptest::collection::vec(any::<u8>(), 0..600)) {
+        hostile_frontend(&input);
     }
 
     #[test]
