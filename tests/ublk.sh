@@ -99,6 +99,29 @@ kill -STOP $cs; sleep 0.5; kill -KILL $(serving); kill -CONT $cs; works 'the ser
 must pstorage-volumed --upgrade; works 'an upgrade'
 kill -STOP $cs; sleep 0.5; kill -KILL $supervisor; kill -CONT $cs; sleep 1; start; works 'both processes were killed'
 kill $supervisor; must wait $supervisor; sleep 1; start; works 'a restart'
+
+# The daemon is replaced while an attach waits: for the chunk server, and then within the kernel's partition scan.
+# The disk has a chain of 20 extended partition tables, a page apart, which a limit makes slow to read.
+must truncate -s 8M /data/c/mnt/p
+poke() { printf "$2" | dd of=/data/c/mnt/p bs=1 seek="$1" conv=notrunc 2> /dev/null; }
+poke 450 '\5\0\0\0\10\0\0\0\0\20'; poke 510 '\125\252'
+for n in $(seq 20); do
+    poke $((n * 4096 + 450)) '\203\0\0\0\1\0\0\0\1'; poke $((n * 4096 + 510)) '\125\252'
+    poke $((n * 4096 + 466)) "\\5\\0\\0\\0\\$(printf %o $((n * 8)))\\0\\0\\0\\10"
+done
+must sync /data/c/mnt/p
+kill -STOP $cs; pstorage volume attach /p --ublk & attach=$!
+await grep -q '"/p"' /var/lib/pstorage/volumed/local/attachments.json; sleep 2
+old=$(($(serving))); kill -KILL $old; await test ! -e /proc/$old; kill -CONT $cs
+must wait $attach; works 'a kill during an attach'
+must pstorage volume detach /p; must pstorage set-attr /p iops-limit=1 iops-burst=1
+pstorage volume attach /p --ublk & attach=$!
+await test -e /sys/block/ublkb1
+old=$(($(serving))); must pstorage-volumed --upgrade; await test ! -e /proc/$old
+dmesg > /tmp/said; must grep -q 'error, dev ublkb1' /tmp/said; must pstorage set-attr /p iops-limit=1000
+must wait $attach; must test -b /dev/ublkb1p24; works 'an upgrade during a partition scan'
+must pstorage volume detach /p
+
 touch /tmp/stop; wait $load
 must fstrim /mnt; must umount /mnt; must mount $disk /mnt; must md5sum -s -c /tmp/sums/*; must umount /mnt
 must pstorage explain /a

@@ -96,5 +96,6 @@ mod vhost;
 mod vhost_guest;
 mod volume_list;
 mod volumed;
+mod volumed_isolation;
 mod volumed_migration;
 mod what_if;

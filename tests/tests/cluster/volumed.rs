@@ -62,7 +62,7 @@ impl<'a> Daemon<'a> {
         socket.into()
     }
 
-    fn serving_pid(&self) -> u32 {
+    pub fn serving_pid(&self) -> u32 {
         let mut serving = None;
         wait_until("a serving process", TIMEOUT, || {
             serving = children_of(self.supervisor.0.id()).into_iter().find(|pid| is_running(pid.as_raw()));
@@ -112,7 +112,7 @@ impl Drop for Daemon<'_> {
 
 /// A client of NBD, with one request at a time.
 pub struct Nbd {
-    stream: UnixStream,
+    pub stream: UnixStream,
     size: u64,
 }
 
@@ -357,7 +357,9 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
     driver.reconnect(&a).unwrap();
     wait_until("the old guest is fenced", TIMEOUT, || d.log().contains("vhost_guest_fenced"));
     c.admin(&["revoke", "/b"]);
-    assert!(Nbd::connect(&b).is_err(), "this process has used the disk before the revocation");
+    let mut fenced = Nbd::connect(&b).unwrap();
+    fenced.begin_write(0, &[7; 4096]);
+    assert_eq!(fenced.errno(), 5, "this process has used the disk before the revocation");
     c.check();
 }
 

@@ -3,11 +3,13 @@
 
 use super::incoming::Incoming;
 use super::process::Kept;
+use super::quarantine::Quarantine;
 use super::store::{Attachment, Endpoint};
 use super::{lock, nbd, spawn, ublk};
 use crate::Outcome;
 use client::{Cluster, Volume};
 use nix::sys::socket::{Shutdown, shutdown};
+use shards::faults::working_for;
 use shards::text::at;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -18,11 +20,14 @@ use std::time::Duration;
 use wire::mds_api::VolumeResize;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Keeps one disk from using up the threads and descriptors of the daemon.
+const MAX_CONNECTIONS: usize = 512;
 
 /// What all disks share.
 pub(super) struct Host {
     pub dir: PathBuf,
     pub kept: Kept,
+    pub quarantine: Quarantine,
     lanes: usize,
     next_lane: AtomicUsize,
     cluster: OnceLock<Cluster>,
@@ -31,10 +36,11 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(dir: PathBuf, kept: Kept, lanes: usize) -> Host {
+    pub fn new(dir: PathBuf, kept: Kept, quarantine: Quarantine, lanes: usize) -> Host {
         Host {
             dir,
             kept,
+            quarantine,
             lanes,
             next_lane: AtomicUsize::new(0),
             cluster: OnceLock::new(),
@@ -202,6 +208,9 @@ impl Disk {
     pub fn start(self: &Arc<Disk>) -> Outcome {
         let disk = self.clone();
         spawn("disk", move || {
+            let file = disk.attachment.file();
+            let _subject = working_for(file.0);
+            disk.host.quarantine.wait(file, &disk.attachment.path, || lock(&disk.state).is_closed);
             while !lock(&disk.state).is_closed {
                 match disk.listen().and_then(|()| disk.start_frontend()) {
                     Ok(()) => return disk.accept(),
@@ -262,10 +271,17 @@ impl Disk {
         else {
             return;
         };
+        let file = self.attachment.file();
         while !lock(&self.state).is_closed {
+            // Each connection's thread holds the front end. Further clients wait in the socket's backlog.
+            if Arc::strong_count(&frontend) > MAX_CONNECTIONS {
+                std::thread::sleep(Duration::from_millis(100));
+                continue;
+            }
             let (frontend, path) = (frontend.clone(), self.attachment.path.clone());
             let served = listener.accept().map_err(|why| why.to_string()).and_then(|(connection, _)| {
                 spawn("connection", move || {
+                    let _subject = working_for(file.0);
                     if let Err(why) = frontend.serve(connection) {
                         tracing::warn!(path, why, "connection_ended");
                     }

@@ -9,19 +9,23 @@
 //! | [`disk`] | one attachment: its socket and its thread |
 //! | [`nbd`], [`ublk`] | the leases of these front ends; the crate `vhost` keeps its own |
 //! | [`incoming`] | their disks on the target of a live migration |
+//! | [`ublk_queues`] | the requests of a block device, and the commands that wait for them |
+//! | [`quarantine`] | disks that have crashed the daemon |
 //! | [`report`] | each disk's counters, for the master and for Prometheus |
 //!
-//! None of these is on the path of a request, except the queues of [`ublk`].
+//! None of these is on the path of a request, except [`ublk_queues`].
 
 pub mod control;
 mod disk;
 mod incoming;
 mod nbd;
 mod process;
+mod quarantine;
 mod report;
 pub mod store;
 mod table;
 mod ublk;
+mod ublk_queues;
 
 pub use process::serve;
 

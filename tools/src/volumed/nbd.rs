@@ -64,7 +64,9 @@ fn is_closed(connection: &UnixStream, timeout_ms: u16) -> bool {
 
 impl Server {
     pub fn new(volume: Volume, path: &str, socket: &Path, lanes: Lanes, incoming: Incoming) -> Server {
-        let export = Arc::new(Export::of(volume.clone(), path).on_lanes(lanes.count, lanes.first));
+        let export = Arc::new(
+            Export::of(volume.clone(), path).on_lanes(lanes.count, lanes.first).for_reconnecting_clients(),
+        );
         let (lease, connections, connection_ended) = Default::default();
         Server {
             volume,
@@ -183,6 +185,13 @@ impl Server {
         while !is_closed(connection, if refusal.is_some() { RETRY_AFTER_MS } else { 0 }) {
             match self.serve_as_user(connection, peer) {
                 Ok(served) => return served,
+                Err(NoLease::Guest(why @ Refusal::Fenced(_))) => {
+                    tracing::error!(path = self.export.offer().name, %why, "nbd_guest_fenced");
+                    let served = connection
+                        .try_clone()
+                        .and_then(|stream| client::nbd::serve_fenced(&self.export, stream));
+                    return served.map_err(|why| why.to_string());
+                }
                 Err(NoLease::Guest(why)) => return Err(why.to_string()),
                 Err(why @ (NoLease::Client(_) | NoLease::Awaited)) => {
                     let error = why.to_string();

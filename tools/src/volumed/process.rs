@@ -4,10 +4,11 @@
 //! The sockets are bound before the cluster is reached, so a guest that starts early waits for its disk.
 
 use super::disk::Host;
+use super::quarantine::Quarantine;
 use super::report::Reporter;
 use super::store::Store;
 use super::table::Table;
-use super::{PROGRAM, control, identity, program_name, spawn};
+use super::{PROGRAM, control, identity, program_name, spawn, ublk_queues};
 use crate::Outcome;
 use crate::programs::volumed::Arguments;
 use clap::Parser;
@@ -135,7 +136,8 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     let ledger = open_ledger(&kept)?;
 
     let (link, name) = (kept.link.clone(), identity(&dir.metadata().map_err(at(&dir))?));
-    let host = Arc::new(Host::new(dir, kept, arguments.threads()));
+    let quarantine = Quarantine::open(&dir).map_err(at(&dir))?;
+    let host = Arc::new(Host::new(dir, kept, quarantine, arguments.threads()));
     let (reporter, events) = Reporter::new();
     let table = Arc::new(Table::new(&arguments.cluster, store, attachments, host.clone(), events.clone())?);
     host.kept.forget_the_rest();
@@ -155,6 +157,7 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     let told = link.clone();
     spawn("hand-over", move || {
         if told.wait_for("hand-over").is_ok() {
+            ublk_queues::prepare_exit();
             std::process::exit(supervisor::HANDED_OVER.into());
         }
     })?;
@@ -171,8 +174,11 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     })?;
 
     termination.wait();
+    ublk_queues::interrupt_commands();
+    let is_kept = table.stop();
+    ublk_queues::prepare_exit();
     // An open session keeps the disks for the guests' next daemon.
-    match (table.stop(), host.cluster()) {
+    match (is_kept, host.cluster()) {
         (false, Some(cluster)) => cluster.clone().close().map_err(|why| why.to_string()),
         _ => Ok(()),
     }

@@ -207,6 +207,7 @@ impl Reporter {
         };
         let disks = table.disks();
         let volumes = disks.iter().filter_map(describe).collect();
+        host.quarantine.report(cluster, disks.iter().map(|disk| disk.attachment.file()));
         let writers = disks.iter().filter(|disk| !disk.attachment.options.read_only);
         let writable = writers.map(|disk| disk.attachment.file()).collect();
         let request = VolumeRequest::Report { client: Default::default(), volumes, writable }.into();

@@ -112,6 +112,7 @@ impl Table {
         }
         let (disk, is_new) =
             self.add(Attachment { file: file.0, path: path.into(), options }, is_incoming)?;
+        self.host.quarantine.lift(file);
         let frontend = disk.wait_until_served(CLUSTER_WITHIN).map_err(|why| {
             let undone = if is_new { self.remove(std::slice::from_ref(&disk)) } else { Ok(()) };
             undone.err().unwrap_or_else(|| format!("{path}: {why}"))

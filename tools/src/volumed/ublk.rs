@@ -7,24 +7,24 @@
 
 use super::disk::{Frontend, Lanes, Stop, grow_held};
 use super::store::Options;
+use super::ublk_queues::{Commands, Worker, await_first_block};
 use super::{incoming, lock, spawn};
 use crate::Outcome;
+use client::Volume;
 use client::owner::{Generation, OwnerClaim, Verdict};
-use client::{ClientError, FrontEnd, Request, Volume};
 use sha2::{Digest, Sha256};
-use shards::BufMut;
 use shards::text::{at, none_if_missing, read_if_there};
-use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use ublk::{Device, Operation, SECTOR_BYTES};
+use ublk::{Device, SECTOR_BYTES};
 use wire::FileId;
 
 pub(super) struct Server {
     volume: Volume,
     device: Device,
+    commands: Arc<Commands>,
     link: PathBuf,
     /// Closes when all queues have ended.
     queues_ended: Mutex<Receiver<()>>,
@@ -121,10 +121,11 @@ impl Server {
             true => stand_by(&volume, stored),
             false => own(&volume, &stored, is_new),
         };
-        let started =
-            started.and_then(|()| run_device(found, cookie, &volume, options, lanes).map_err(failed));
+        let commands = Arc::default();
+        let started = started
+            .and_then(|()| run_device(found, cookie, &volume, options, lanes, &commands).map_err(failed));
         let (device, queues_ended) = started.inspect_err(|_| drop(volume.release()))?;
-        let server = Server { volume, device, link, queues_ended: Mutex::new(queues_ended) };
+        let server = Server { volume, device, commands, link, queues_ended: Mutex::new(queues_ended) };
         // Only now: a program that found the link earlier would create a plain file in the device's place.
         server.publish(options.owner).inspect_err(|_| _ = is_new.then(|| server.stop(Stop::Detach)))?;
         Ok(server)
@@ -157,20 +158,24 @@ fn run_device(
     volume: &Volume,
     options: &Options,
     lanes: Lanes,
+    commands: &Arc<Commands>,
 ) -> Result<(Device, Receiver<()>), ublk::Error> {
     let handles = volume.cluster().lanes(lanes.count).map_err(std::io::Error::other)?;
     let (queues, is_new) = (options.queues.unwrap_or(u16::MAX).min(lanes.count as u16), found.is_none());
     let device = match found {
         Some(device) => device.begin_recovery().map(|()| device)?,
-        None => Device::add(cookie, queues, volume.size(), volume.is_read_only())?,
+        None => {
+            await_first_block(volume)?;
+            Device::add(cookie, queues, volume.size(), volume.is_read_only())?
+        }
     };
     let (running, queues_ended) = channel();
     let started = device.open_queues().and_then(|queues| {
         for (index, queue) in queues.into_iter().enumerate() {
-            let worker = Worker { queue, volume: volume.clone(), _running: running.clone() };
+            let worker = Worker::new(queue, volume.clone(), commands.clone(), running.clone());
             handles[(lanes.first + index) % lanes.count].host(Box::new(worker));
         }
-        if is_new { device.start() } else { device.end_recovery() }
+        if is_new { commands.start(&device) } else { device.end_recovery() }
     });
     if started.is_err() && is_new {
         let _ = device.stop().and_then(|()| device.delete()); // The next attempt finds it otherwise.
@@ -213,7 +218,7 @@ impl Frontend for Server {
             // The device would wait for a write that waits for the other host.
             self.release();
         }
-        let removed = self.device.stop().and_then(|()| {
+        let removed = self.commands.stop(&self.device).and_then(|()| {
             let _ = lock(&self.queues_ended).recv();
             self.device.delete()
         });
@@ -226,69 +231,5 @@ impl Frontend for Server {
 
     fn device(&self) -> Option<(PathBuf, PathBuf)> {
         Some((self.device.path(), self.link.clone()))
-    }
-}
-
-/// One queue of the device, on a lane.
-struct Worker {
-    queue: ublk::Queue,
-    volume: Volume,
-    _running: Sender<()>,
-}
-
-impl Worker {
-    fn begin(
-        &mut self,
-        lane: &mut client::Queue<'_>,
-        ublk::Request { tag, operation, offset, len }: ublk::Request,
-    ) {
-        let request = match operation {
-            Operation::Read => Request::Read { offset, len: len as usize },
-            Operation::Write => {
-                let mut data = BufMut::for_payload(len as usize);
-                match self.queue.read_data(tag, &mut data) {
-                    Ok(()) => Request::Write { offset, data: data.freeze() },
-                    Err(_) => return self.queue.complete(tag, Err(nix::libc::EIO)),
-                }
-            }
-            Operation::Zero => Request::Zero { offset, len },
-            // Completed writes are durable.
-            Operation::Flush => return self.queue.complete(tag, Ok(())),
-            Operation::Other => return self.queue.complete(tag, Err(nix::libc::EOPNOTSUPP)),
-        };
-        lane.submit(&self.volume, tag.into(), request);
-    }
-}
-
-impl FrontEnd for Worker {
-    fn descriptor(&self) -> RawFd {
-        self.queue.descriptor()
-    }
-
-    fn turn(&mut self, lane: &mut client::Queue<'_>, _: bool) -> bool {
-        while let Some(request) = self.queue.next_request() {
-            self.begin(lane, request);
-        }
-        while let Some(client::Completion { tag, result }) = lane.completion() {
-            let result = match result {
-                Ok(client::Outcome::Data(data)) => {
-                    self.queue.write_data(tag as u16, &data).map_err(|_| nix::libc::EIO)
-                }
-                Ok(_) => Ok(()),
-                Err(ClientError::Closed(_) | ClientError::Invalid(_)) => Err(nix::libc::EIO),
-                Err(error) => Err(error.errno()),
-            };
-            self.queue.complete(tag as u16, result);
-        }
-        self.queue.submit();
-        !self.queue.has_ended()
-    }
-
-    fn sleep(&self) -> bool {
-        !self.queue.has_unsubmitted()
-    }
-
-    fn is_idle(&self) -> bool {
-        true
     }
 }
