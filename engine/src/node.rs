@@ -6,6 +6,7 @@
 //! | `session` | the session with the master MDS |
 //! | `heartbeats` | the heartbeat that the shards of a server share |
 //! | `peers` | connections to other shards |
+//! | `progress`, `disk_watch`, `probes` | what is overdue here, and the probes that the master asks for |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of files and clients that compete |
@@ -22,6 +23,7 @@
 
 mod access;
 mod coding;
+mod disk_watch;
 mod drives;
 mod fairness;
 mod heartbeats;
@@ -29,6 +31,8 @@ mod ledger;
 mod level;
 mod peers;
 mod permits;
+mod probes;
+mod progress;
 mod relay;
 mod scrubbing;
 mod session;
@@ -216,6 +220,8 @@ struct Link {
     waiting: Vec<Frame>,
     retry_at: Timestamp,
     was_down: bool,
+    /// Its last connection fell silent, as one does that loses large packets.
+    was_silent: bool,
     /// The last tick at which an answer was awaited.
     awaited_at: Option<Timestamp>,
     /// It fell silent. Until this time it is tried in the background, and nothing waits for it.
@@ -312,6 +318,7 @@ pub struct CsShard {
     links: ByNumber<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
+    progress: progress::Progress,
     session: Session,
     rounds: Option<heartbeats::Rounds>,
     /// A peer with outstanding work that is silent for longer has failed.
@@ -351,6 +358,7 @@ impl CsShard {
             archive: ArchiveFiles::new(&config.store.dir),
             drives: drives::DriveReport::default(),
             rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
+            progress: progress::Progress::new(&config),
             config,
             store: None,
             replication,
@@ -647,7 +655,8 @@ impl CsShard {
                 None if self.relays.leads_to_target(conn) => {
                     self.relays.on_target_frame(conn, frame, &self.rules, io)
                 }
-                None => {} // The connection is being closed.
+                // Unless it is that of a probe, the connection is being closed.
+                None => self.progress.probes.on_frame(io, conn, frame, &self.rules),
             },
         }
     }
@@ -746,7 +755,11 @@ impl CsShard {
                     self.relays.open(conn, *member, &frame, &self.config, &self.rules, io);
                 }
             }
-            Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
+            // A large ping also tests the way back.
+            Kind::Ping => {
+                let pong = Frame::bare(frame.head.reply(Kind::Pong, Status::Ok));
+                io.send(conn, Frame { meta: frame.meta, ..pong }.into_raw());
+            }
             Kind::Traces => {
                 let traces = self.replication.traces(frame.head.trace);
                 let head = frame.head.reply(Kind::TracesDone, Status::Ok);
@@ -902,6 +915,7 @@ impl CsShard {
     fn closed(&mut self, io: &mut dyn Io, conn: ConnId, why: &str) {
         self.accepted.remove(&conn);
         self.relays.closed(conn, io);
+        self.progress.probes.closed(conn);
         self.early.iter_mut().for_each(|early| early.retain(|(from, _)| *from != conn));
         if self.session.conn() == Some(conn) {
             self.session_lost(io, why);
@@ -917,6 +931,7 @@ impl CsShard {
         let pause = now.since(std::mem::replace(&mut self.ticked_at, now).after(TICK_EVERY));
         if pause > self.silence_timeout / 4 {
             self.stood_still(pause, now);
+            self.progress.paused(io);
         }
         if let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) {
             self.fairness.tick(now, self.stopping_since.is_some());
@@ -926,6 +941,7 @@ impl CsShard {
             self.act(io);
             self.watch_links(io);
             self.watch_session(io);
+            self.report_progress(io);
             self.scrub_on(io);
             self.report(io);
             self.report_deleted(io);
@@ -936,6 +952,21 @@ impl CsShard {
         self.watch_permits(io);
         self.relays.watch(|member| is_admitted(&self.rules, &self.config.credentials, member), io);
         self.stop_when_quiet(io);
+    }
+
+    fn report_progress(&mut self, io: &mut dyn Io) {
+        let Some(store) = &self.store else { return };
+        let messages = self.progress.tick(io, store, &self.replication, self.silence_timeout);
+        if self.session.registered && self.level.has(Feature::ProgressReports) {
+            messages.iter().for_each(|message| self.send_mds(io, 0, message));
+        }
+    }
+
+    fn probe(&mut self, io: &mut dyn Io, probe: &wire::progress::Probe) {
+        // Under this shard's name, the connections would replace those that carry its requests.
+        let CsShardConfig { credentials, cluster, store, .. } = &self.config;
+        let caller = Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool };
+        self.progress.probes.begin(io, probe, caller, &store.dir);
     }
 
     /// Does not wait for copies to learners: they may take hours, and another server continues them.
@@ -966,6 +997,7 @@ impl Node for CsShard {
             Event::Start => self.start(io),
             Event::Accepted { conn, .. } => self.accept(io, conn),
             Event::Connected { conn } => {
+                self.progress.probes.connected(conn, io.now());
                 if let Some(dialer) = self.session.dialer.as_mut().filter(|dialer| dialer.conn() == conn) {
                     dialer.restart_silence(io.now());
                 }
@@ -987,6 +1019,7 @@ impl Node for CsShard {
                     io.stop(Err(format!("{}: {error}", self.port_path())));
                 }
             }
+            Event::Disk { op: probes::PROBE_OP, .. } => self.progress.probes.written(io.now()),
             Event::Disk { op: ledger::LEDGER_OP, result } => self.ledger.written(result.map(drop)),
             Event::Disk { op: ARCHIVE_OP, result } => {
                 self.archive.on_disk(result, self.ledger.roster(), io);

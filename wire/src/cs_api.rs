@@ -99,6 +99,10 @@ pub enum CsRequest {
     ForksMade(Vec<(ChunkId, Option<Sequence>)>),
     /// Level 8. The answer to [`CsCommand::RevokeFenced`]. Not answered.
     FenceKnown { fence: u64 },
+    /// Level 8. This shard's disk is late, or these secondaries are. Repeated while that lasts. Not answered.
+    Overdue { own_disk: bool, requests: Vec<crate::progress::OverdueRequest> },
+    /// Level 8. The answer to [`CsCommand::Probe`]. Not answered.
+    Probed(Box<crate::progress::ProbeReport>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -387,6 +391,8 @@ pub enum CsCommand {
         leases: Vec<LeaseId>,
         fence: u64,
     },
+    /// Level 8.
+    Probe(Box<crate::progress::Probe>),
 }
 
 /// All that some log entries mean for one shard's forks and new chunks.

@@ -7,8 +7,9 @@
 
 use crate::auth::{Credentials, Member};
 use crate::hello::{Agreed, HandshakeFailed, Initiator, Peer, Rules, Step};
+use crate::progress::LARGE_PING_BYTES;
 use crate::{ClusterStamp, Frame, Head, Kind, Status};
-use base::{ConnId, Io, Timestamp};
+use base::{BufMut, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -41,11 +42,20 @@ pub enum Dialed {
     Failed(HandshakeFailed),
 }
 
+/// See [`Dialer::test_large_packets`].
+#[derive(Clone, Copy, Debug)]
+enum PacketTest {
+    None,
+    Wanted,
+    SentTo(Peer),
+}
+
 #[derive(Debug)]
 pub struct Dialer {
     conn: ConnId,
     initiator: Box<Initiator>,
     is_open: bool,
+    test: PacketTest,
     /// Silence counts from here.
     heard: Timestamp,
     pinged: Timestamp,
@@ -62,6 +72,7 @@ impl Dialer {
             conn,
             initiator: Box::new(initiator.stamped(caller.stamp)),
             is_open: false,
+            test: PacketTest::None,
             heard: now,
             pinged: now,
         }
@@ -72,7 +83,25 @@ impl Dialer {
     pub fn open_for_test(io: &mut dyn Io, addr: SocketAddr) -> Dialer {
         let (initiator, _) = Initiator::new(Credentials::Open, "test", Peer::Tool, [0; 32]);
         let (conn, now) = (io.connect(addr), io.now());
-        Dialer { conn, initiator: Box::new(initiator), is_open: true, heard: now, pinged: now }
+        Dialer {
+            conn,
+            initiator: Box::new(initiator),
+            is_open: true,
+            test: PacketTest::None,
+            heard: now,
+            pinged: now,
+        }
+    }
+
+    /// The connection counts as open only when a large ping is answered: a handshake also passes a wrong MTU.
+    pub fn test_large_packets(&mut self) {
+        self.test = PacketTest::Wanted;
+    }
+
+    /// Sends a ping of this size with its header. A chunk server's answer is as large.
+    pub fn ping_with(&self, io: &mut dyn Io, bytes: u32) {
+        let meta = BufMut::zeroed(bytes as usize).freeze().slice(base::HEAD_BYTES..bytes as usize);
+        io.send(self.conn, Frame { meta, ..Frame::bare(Head::new(Kind::Ping, 0)) }.into_raw());
     }
 
     pub fn conn(&self) -> ConnId {
@@ -112,11 +141,20 @@ impl Dialer {
     }
 
     fn shake_hands(&mut self, io: &mut dyn Io, frame: &Frame, rules: &Rules) -> Dialed {
+        if let (PacketTest::SentTo(peer), Kind::Pong) = (self.test, frame.head.kind) {
+            self.is_open = true;
+            return Dialed::Open(peer);
+        }
         let step = self.initiator.on_frame(frame, io.channel(self.conn));
         match step.and_then(|step| rules.admit(self.member()).map(|()| step)) {
             Ok(Step::Send(proof)) => {
                 io.send(self.conn, proof.into_raw());
                 Dialed::Proved
+            }
+            Ok(Step::Finished { peer, .. }) if matches!(self.test, PacketTest::Wanted) => {
+                self.test = PacketTest::SentTo(peer);
+                self.ping_with(io, LARGE_PING_BYTES);
+                Dialed::Nothing
             }
             Ok(Step::Finished { peer, .. }) => {
                 self.is_open = true;

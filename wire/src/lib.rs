@@ -32,6 +32,7 @@ pub mod level;
 pub mod license;
 pub mod mds_api;
 pub mod name;
+pub mod progress;
 pub mod property;
 pub mod recovery;
 pub mod relay;

@@ -478,6 +478,13 @@ pub enum MdsRequest {
         chunks: Vec<(u32, ChunkId)>,
     },
     Fences(Box<FenceRequest>),
+    /// Requests that wait for chunk servers, and servers that look slow. Answered by Done, after a
+    /// [`ClientNote::Outdated`] where another map would help.
+    Overdue {
+        client: ClientId,
+        requests: Vec<crate::progress::OverdueRequest>,
+        slow: Vec<CsId>,
+    },
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
@@ -798,6 +805,10 @@ pub enum ClientNote {
     },
     /// The client's host is fenced, which ends its session.
     HostFenced,
+    /// An overdue request waits for this server under an outdated map.
+    Outdated {
+        cs: CsId,
+    },
 }
 
 /// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has

@@ -155,6 +155,7 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::Wanted { file } => flock::make_way(cx, file),
         ClientNote::HandOver { file } => requests::handover::asked(cx, file),
         ClientNote::LeadsMoved { file, maps } => maps::leads_moved(cx, file, maps),
+        ClientNote::Outdated { cs } => cx.lanes.give_up_overdue(cx.io, cs),
         ClientNote::RecallLocks { file } => {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);

@@ -89,6 +89,10 @@ impl Lanes {
         self.others.iter_mut().for_each(|post| post(LaneMessage(ToLane::Count { waiter })));
     }
 
+    pub fn give_up_overdue(&mut self, io: &mut dyn Io, cs: CsId) {
+        (0..self.count()).for_each(|lane| self.send(io, lane, ToLane::Outdated { cs }));
+    }
+
     pub fn note_unreachable(&mut self, cs: CsId, now: Timestamp) {
         self.unreachable.note(cs, now);
     }

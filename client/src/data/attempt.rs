@@ -123,6 +123,8 @@ pub(crate) enum End {
     },
     /// The server is not to blame: the attempt can be repeated as it is.
     Again,
+    /// The connection was closed, because the master has newer maps for its overdue requests.
+    Outdated,
     /// The request's time is over.
     Late,
 }

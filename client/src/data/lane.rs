@@ -17,6 +17,7 @@ use super::attempt::{Attempt, End, Job, Owner, Report, Route};
 use super::chunks::ChunkSlot;
 use super::flight::{Begun, Flight};
 use super::links::{Identity, Links};
+use super::overdue::OverdueWatch;
 use super::permit::Shared;
 use super::ports::{Caller, Port, Ports};
 use super::request::{Op, Outcome, Request, Ticket, ToControl, ToLane};
@@ -32,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{DelayCause, WaitReason};
+use wire::progress::overdue_after;
 use wire::trace::SlowLog;
 use wire::usage::FileCounts;
 use wire::{FileId, Frame, Status, TraceId};
@@ -84,6 +86,7 @@ pub struct Lane {
     shared: Arc<Shared>,
     pub(crate) links: Links,
     router: Router,
+    overdue: OverdueWatch,
     permits: Permits,
     /// By their tickets.
     handed: Slots<Handed>,
@@ -112,6 +115,7 @@ impl Lane {
             links: Links::new(number as u8, Identity::of(config), shared.clone()),
             shared,
             router: Router::new(timer(number, HEDGE_TIMER)),
+            overdue: OverdueWatch::default(),
             permits: Permits::new(number),
             handed: Slots::default(),
             ports: Ports::default(),
@@ -396,6 +400,10 @@ impl Lane {
                 self.links.set_identity(io, *identity);
                 self.take_reports(io);
             }
+            ToLane::Outdated { cs } => {
+                self.links.give_up_overdue(io, cs);
+                self.take_reports(io);
+            }
             ToLane::Permit(permit) => self.permits.add(*permit),
             ToLane::Done { request, result, cause } => self.done(io, request, result, cause),
             ToLane::Count { waiter } => {
@@ -419,6 +427,9 @@ impl Lane {
         let pause = if pause > self.links.identity.silence / 4 { pause } else { Duration::ZERO };
         self.links.paused(pause, now);
         self.links.tick(io);
+        if pause.is_zero() {
+            self.report_overdue(io, now);
+        }
         io.set_cooperative(self.links.flights.len() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
         self.permits.drop_recalled();
@@ -467,6 +478,18 @@ impl Lane {
         }
         for (min_age, tickets) in by_age {
             self.outbox.push_back(ToControl::Withdraw { lane: self.number, tickets, min_age });
+        }
+    }
+
+    fn report_overdue(&mut self, io: &mut dyn Io, now: Timestamp) {
+        let requests =
+            self.overdue.overdue(io, &self.links.flights, overdue_after(self.links.identity.silence));
+        let slow = self.overdue.slow(&self.links.flights, self.router.long_avoided(now), now);
+        if !requests.is_empty() {
+            self.router.hedge_overdue(io, &mut self.links, now);
+        }
+        if !requests.is_empty() || !slow.is_empty() {
+            self.outbox.push_back(ToControl::Overdue { requests, slow });
         }
     }
 

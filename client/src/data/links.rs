@@ -15,6 +15,7 @@ use super::attempt::{End, Loss, Sent, Target};
 use super::chunks::Chunks;
 use super::detours::Detours;
 use super::flight::{Flight, Hedge};
+use super::overdue::waiting_for;
 use super::permit::Shared;
 use super::slots::Slots;
 use super::table::Table;
@@ -31,6 +32,7 @@ use wire::data::{sequence_in, watermark_in};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
+use wire::progress::overdue_after;
 use wire::relay::Relay;
 use wire::{ChunkId, ClientId, ClusterStamp, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
 
@@ -81,6 +83,8 @@ pub(crate) struct Links {
     down: SortedMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
     silent: SortedSet<SocketAddr>,
+    /// Shards that fell silent, and that no large packet has reached directly since.
+    untested: SortedSet<SocketAddr>,
     /// Shards that may still get a write which another lane has given up.
     unfenced: SortedSet<SocketAddr>,
     detours: Detours,
@@ -108,6 +112,8 @@ struct Link {
     in_flight: usize,
     /// A read was given up here, and nothing has come since.
     is_doubted: bool,
+    /// It only tests the path, and not under the lane's name, which would end a relay that works.
+    is_test: bool,
 }
 
 impl Links {
@@ -120,6 +126,7 @@ impl Links {
             by_conn: Table::default(),
             down: SortedMap::new(),
             silent: SortedSet::new(),
+            untested: SortedSet::new(),
             unfenced: SortedSet::new(),
             flights: Slots::default(),
             chunks: Chunks::default(),
@@ -322,11 +329,17 @@ impl Links {
         let Identity { cluster, client, credentials, stamp, .. } = &self.identity;
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
         let relay = via.map(|(_, chunk)| (Relay { cs, addr, client: me }, chunk));
-        let me = if via.is_some() { Peer::Tool } else { me };
+        let is_test =
+            via.is_none() && self.untested.contains(&addr) && stamp.level.has(Feature::ProgressReports);
+        let me = if via.is_some() || is_test { Peer::Tool } else { me };
         let caller = Caller { credentials, cluster, stamp: *stamp, peer: me };
-        let dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);
+        let mut dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);
+        if is_test {
+            dialer.test_large_packets();
+        }
         let conn = dialer.conn();
-        let link = Link { addr, cs, relay, dialer, fences, ready: None, in_flight: 0, is_doubted: false };
+        let link =
+            Link { addr, cs, relay, dialer, fences, ready: None, in_flight: 0, is_doubted: false, is_test };
         self.by_conn.insert(conn, link);
         conn
     }
@@ -348,6 +361,7 @@ impl Links {
     pub fn suspect(&mut self, addr: SocketAddr) {
         if self.by_addr.get(&addr).is_none_or(|conn| self.by_conn[conn].ready.is_none()) {
             self.silent.insert(addr);
+            self.untested.insert(addr);
             self.detours.failed(addr);
         }
     }
@@ -366,6 +380,8 @@ impl Links {
         let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
         let frame = match link.dialer.on_frame(io, frame, &self.identity.rules) {
             Dialed::Frame(frame) => frame,
+            Dialed::Proved if link.is_test => return,
+            Dialed::Open(_) if link.is_test => return self.test_passed(io, conn),
             Dialed::Proved => {
                 return match link.relay {
                     Some((relay, chunk)) => io.send(conn, relay.frame(chunk).into_raw()),
@@ -391,6 +407,35 @@ impl Links {
         }
     }
 
+    /// Replaces the connection that has tested the direct path by one for requests.
+    fn test_passed(&mut self, io: &mut dyn Io, conn: ConnId) {
+        let Link { addr, cs, .. } = self.by_conn[&conn];
+        let is_spare = self.detours.spare(addr) == Some(conn);
+        self.untested.remove(&addr);
+        self.start_anew(io, conn);
+        let direct = self.open(io, cs, addr, None);
+        if is_spare {
+            self.detours.spare_began(addr, direct);
+        } else {
+            self.by_addr.insert(addr, direct);
+        }
+    }
+
+    /// Closes the connections to a server that have overdue attempts. A write is never given up on an open connection,
+    /// where it could arrive after its repetition.
+    pub fn give_up_overdue(&mut self, io: &mut dyn Io, cs: CsId) {
+        let now = io.now();
+        let after = overdue_after(self.identity.silence);
+        let is_overdue =
+            |flight: &Flight| waiting_for(after, flight, now).is_some_and(|request| request.cs == cs);
+        for id in self.flights.ids(is_overdue) {
+            if let Some(conn) = self.flights[id].conn.filter(|_| !on(Sabotage::KeepOverdueRequests)) {
+                io.close(conn);
+                self.remove(conn, now, &|| End::Outdated);
+            }
+        }
+    }
+
     /// Requests may be sent: from now on this is the only connection to its shard.
     fn make_ready(&mut self, io: &mut dyn Io, conn: ConnId) {
         let addr = self.by_conn[&conn].addr;
@@ -402,6 +447,9 @@ impl Links {
             .for_each(|other| self.start_anew(io, other));
         let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
         link.ready = Some(Sent { at: io.now(), known_by: self.shared.generation() });
+        if link.relay.is_none() {
+            self.untested.remove(&addr);
+        }
         self.by_addr.insert(addr, conn);
         self.detours.reached(addr, link.relay.is_some(), io.now());
         self.silent.remove(&addr);
@@ -475,6 +523,7 @@ impl Links {
         let worked = loss == Loss::Dropped;
         tracing::info!(%addr, %cs, why, parts, worked, lane = self.lane, "cs_connection_lost");
         if loss == Loss::Silent {
+            self.untested.insert(addr);
             self.silent.insert(addr);
         }
         if !worked {

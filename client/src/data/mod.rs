@@ -15,6 +15,7 @@
 //! | [`volume_meter`] | a lane's counters, and the slowest request of each volume |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
+//! | [`overdue`] | the requests and servers that the master is told of |
 //! | [`bases`] | which reads go straight to a fragment of a coded chunk |
 //! | [`links`], [`detours`] | connections to shards, direct or through another one |
 //! | [`front`], [`polling`] | front ends on a lane's thread, and the node that runs a lane |
@@ -34,6 +35,7 @@ mod lane;
 mod links;
 pub(crate) mod meter;
 mod nearest;
+mod overdue;
 pub(crate) mod permit;
 mod polling;
 mod ports;

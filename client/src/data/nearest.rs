@@ -221,6 +221,12 @@ impl Nearest {
         Some(hedge_at(now, server.long_term_ns.min(SILENCE_NS), len))
     }
 
+    /// The servers that are avoided, and have been for several periods.
+    pub fn long_avoided(&mut self, now: Timestamp) -> impl Iterator<Item = CsId> {
+        let is_avoided = move |server: &Server| server.strikes >= MAX_DOUBLINGS && now < server.avoided_until;
+        self.servers.iter_mut().filter_map(move |(cs, server)| is_avoided(server).then_some(cs))
+    }
+
     /// Whether one more read may be hedged. If so, it is counted.
     pub fn may_hedge(&mut self) -> bool {
         let may = self.debt < MAX_HEDGES_SAVED * READS_PER_HEDGE;

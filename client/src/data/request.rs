@@ -125,6 +125,11 @@ pub(crate) enum ToControl {
     Unreachable {
         cs: CsId,
     },
+    /// For the master.
+    Overdue {
+        requests: Vec<wire::progress::OverdueRequest>,
+        slow: Vec<CsId>,
+    },
     /// The oldest request of a lane for this file has had no answer for long.
     Waiting {
         file: FileId,
@@ -156,6 +161,10 @@ pub(crate) struct Ticket {
 pub struct LaneMessage(pub(crate) ToLane);
 
 pub(crate) enum ToLane {
+    /// Requests that are overdue at this server need new maps.
+    Outdated {
+        cs: CsId,
+    },
     Identity(Box<Identity>),
     Permit(Box<Permit>),
     /// `cause`: what has delayed a forwarded request, if volumes are counted.

@@ -11,6 +11,7 @@ use super::bases::{self, Bases};
 use super::flight::{Flight, Hedge};
 use super::links::Links;
 use super::nearest::{Nearest, REFUSED_FOR, Read};
+use super::overdue::waiting_for;
 use shards::{Io, TimerId, Timestamp};
 use std::net::SocketAddr;
 use wire::{CsId, Feature, Sequence, Status};
@@ -177,13 +178,35 @@ impl Router {
 
     fn hedge(&mut self, io: &mut dyn Io, links: &mut Links, id: u64, now: Timestamp) {
         let first = &links.flights[id];
-        assert!(first.hedge == Hedge::Alone, "a read is hedged once");
-        let cs = first.cs();
         // A fragment's server can hang for good, and no new map would come to end the wait.
-        let is_to_fragment = first.attempt.route.is_to_fragment();
-        if !is_to_fragment && !self.nearest.may_hedge() {
-            return self.nearest.strike(cs, now);
+        if !first.attempt.route.is_to_fragment() && !self.nearest.may_hedge() {
+            return self.nearest.strike(first.cs(), now);
         }
+        self.send_twin(io, links, id, now);
+    }
+
+    /// Sends twins of the reads that still have none after the silence timeout, whatever the share of hedged reads.
+    pub fn hedge_overdue(&mut self, io: &mut dyn Io, links: &mut Links, now: Timestamp) {
+        let is_stuck = |flight: &Flight| {
+            matches!(flight.attempt.job, Job::Read)
+                && flight.hedge == Hedge::Alone
+                && flight.attempt.route.hedge_at.is_none()
+                && waiting_for(links.identity.silence, flight, now).is_some()
+        };
+        for id in links.flights.ids(is_stuck) {
+            self.send_twin(io, links, id, now);
+        }
+    }
+
+    pub fn long_avoided(&mut self, now: Timestamp) -> impl Iterator<Item = CsId> {
+        self.nearest.long_avoided(now)
+    }
+
+    fn send_twin(&mut self, io: &mut dyn Io, links: &mut Links, id: u64, now: Timestamp) {
+        let first = &links.flights[id];
+        assert!(first.hedge == Hedge::Alone, "a read has one twin at a time");
+        let cs = first.cs();
+        let is_to_fragment = first.attempt.route.is_to_fragment();
         let attempt = Attempt { route: Route::default(), ..first.attempt.clone() };
         let twin = Flight { hedge: Hedge::TwinOf(id), ..Flight::new(attempt, first.slot, None) };
         let twin = links.flights.insert(|| twin);

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::ChunkSet;
 use wire::dialer::{Callee, Dialed};
+use wire::progress::overdue_after;
 use wire::{Frame, Kind, Role, Status};
 
 /// A silent peer is tried in the background for this long: the most that `mds.wd.offline_tout` may be, after which others
@@ -45,7 +46,10 @@ impl CsShard {
 
     /// Opens a connection, in place of the one that there may be.
     fn dial_peer(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        let dialer = self.dial(io, addr, Callee::AnyServer);
+        let mut dialer = self.dial(io, addr, Callee::AnyServer);
+        if self.links.get(&addr).is_some_and(|link| link.was_silent) {
+            dialer.test_large_packets();
+        }
         self.link_of.insert(dialer.conn(), addr);
         if let Some(old) = self.links.entry(addr).or_default().dialer.replace(dialer) {
             self.link_of.remove(&old.conn());
@@ -104,6 +108,7 @@ impl CsShard {
         }
         let link = self.links.get_mut(&addr).expect("the frame came through it");
         (link.was_down, link.silent_until) = (false, io.now());
+        link.was_silent = false;
         for frame in std::mem::take(&mut link.waiting) {
             io.send(conn, frame.into_raw());
         }
@@ -170,9 +175,13 @@ impl CsShard {
                 if now >= link.silent_until && (dialer.is_open() || !link.waiting.is_empty()) {
                     link.silent_until = now.after(TRY_SILENT_FOR);
                 }
+                link.was_silent = true;
                 silent.push((addr, dialer.conn()));
             } else {
                 dialer.ping_if_silent(io, limit / 4);
+                if link.awaited_at == Some(now) && dialer.silent_for(now) >= overdue_after(limit) {
+                    self.progress.peer_is_overdue(addr);
+                }
             }
         }
         for (addr, conn) in silent {

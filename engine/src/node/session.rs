@@ -278,6 +278,7 @@ impl CsShard {
                     self.archive.on_command(conn, *command, self.ledger.roster(), io);
                     self.send_archive_replies(io);
                 }
+                Ok(CsCommand::Probe(probe)) => self.probe(io, &probe),
                 Ok(CsCommand::ReportAll) => self.report_anew(),
                 Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
                 Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),

@@ -97,6 +97,7 @@ use std::time::Duration;
 use traces::Traces;
 use verify::{Retry, Verify};
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest};
+use wire::progress::{MAX_OVERDUE, OverdueRequest};
 use wire::{
     ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, RequestTrace, Role, Status,
     TraceId, flags,
@@ -302,6 +303,15 @@ impl Replication {
     /// Peers whose answer is awaited, possibly with duplicates. They are monitored more closely.
     pub fn awaited_peers(&self) -> impl Iterator<Item = SocketAddr> {
         self.chunks.busy(&self.agenda).flat_map(Primary::awaited_peers)
+    }
+
+    /// One request for each of these peers, of those that wait for it.
+    pub fn requests_to(&self, peers: &[SocketAddr]) -> Vec<OverdueRequest> {
+        let request = |peer: &SocketAddr| {
+            let set = &self.chunks.busy(&self.agenda).find(|p| p.awaited_peers().any(|at| at == *peer))?.set;
+            Some(OverdueRequest { cs: set.at(*peer)?.cs, chunk: set.chunk, epoch: set.epoch })
+        };
+        peers.iter().take(MAX_OVERDUE).filter_map(request).collect()
     }
 
     /// Peers to which waiting requests need a connection.

@@ -25,9 +25,9 @@ const FORGET_AFTER: u32 = 25;
 /// Fewest writes for a window to count. A single one that took the whole window is enough.
 const FEWEST: u32 = 3;
 /// A member whose mean time is shorter is never slow.
-const FLOOR: Duration = Duration::from_millis(50);
+const FLOOR: Duration = wire::progress::SLOW_FLOOR;
 /// A member is slow if it takes this many times the median of the others.
-const FACTOR: u64 = 8;
+const FACTOR: u64 = wire::progress::SLOW_FACTOR as u64;
 
 /// How long each member took for a write, or has been taking so far.
 pub(super) type Times = SmallVec<[(CsId, Duration); 3]>;

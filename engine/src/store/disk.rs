@@ -55,6 +55,19 @@ impl From<PageKind> for File {
     }
 }
 
+/// What waits for a store's devices at one moment, and how much they have completed.
+#[derive(Clone, Copy, Default)]
+pub struct DiskSample {
+    pub journal_waits: bool,
+    pub batches: u64,
+    pub journal_bytes: u64,
+    pub reads_wait: bool,
+    /// Operations outside the journal, and the oldest that is in flight.
+    pub completed: u64,
+    pub oldest: Option<OpId>,
+    pub is_throttling: bool,
+}
+
 pub(super) struct Disk {
     pub config: StoreConfig,
     pub journal: Journal,
@@ -68,6 +81,7 @@ pub(super) struct Disk {
     in_flight: Records<(OpId, Op)>,
     /// How many of them are for reads.
     reads: usize,
+    completed: u64,
 }
 
 impl Disk {
@@ -109,6 +123,7 @@ impl Disk {
             next_id: 1,
             in_flight: Records::default(),
             reads: 0,
+            completed: 0,
         })
     }
 
@@ -164,6 +179,7 @@ impl Disk {
     pub fn completed(&mut self, id: OpId) -> Op {
         let (expected, op) = self.in_flight.take(key_of(id));
         assert!(id == expected, "an operation completes once");
+        self.completed += 1;
         self.reads -= usize::from(matches!(op, Op::Read(_)));
         op
     }
@@ -174,6 +190,19 @@ impl Disk {
 
     pub fn is_busy(&self) -> bool {
         !self.in_flight.is_empty() || !self.journal.is_quiet()
+    }
+
+    pub fn sample(&self, is_throttling: bool) -> DiskSample {
+        let ids = self.in_flight.values().take(self.in_flight.len()).map(|(id, _)| *id);
+        DiskSample {
+            journal_waits: !self.journal.is_quiet(),
+            batches: self.journal.durable_batches(),
+            journal_bytes: self.journal.end().0,
+            reads_wait: self.has_reads(),
+            completed: self.completed,
+            oldest: ids.min_by_key(|id| id.0),
+            is_throttling,
+        }
     }
 
     /// Whether a request waits for a read.

@@ -73,6 +73,7 @@ use chunks::overlay::max_blocks_in_memory;
 use chunks::{Chunk, Chunks};
 use clone::{Cloning, Work};
 use defrag::{Defrag, Job, Room};
+pub use disk::DiskSample;
 use disk::{Disk, Op};
 pub(crate) use pages::LOST;
 use pages::PageKind;
@@ -593,6 +594,10 @@ impl Store {
     /// Whether a disk operation is in flight.
     pub fn waits_for_disk(&self) -> bool {
         self.disk.is_busy()
+    }
+
+    pub fn disk_sample(&self, now: Timestamp) -> DiskSample {
+        self.disk.sample(self.is_throttling(now))
     }
 
     /// Whether requests wait for a checkpoint on a hard disk.

@@ -59,6 +59,8 @@ codes! {
         "bring the offline hosts back, or raise mds.wd.max_offline_cs_hosts to rebuild without them";
     CsSlow "CS_SLOW" Warning
         "check their disks and network (IOLAT in top); if it recurs, replace the disk: rm-cs --wait, then make-cs";
+    CsStalled "CS_STALLED" Warning
+        "repair what is named: the disk or its controller, the cable, or the MTU of the port; the server then returns by itself";
     DriveFailing "DRIVE_FAILING" Warning
         "replace these drives while they still work: 'pstorage replace-disk CS DEVICE' on their hosts";
     CsFull "CS_FULL" Error

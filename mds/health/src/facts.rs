@@ -32,9 +32,11 @@ pub struct Facts {
     pub hosts: Vec<Placed>,
     /// Chunk servers that are avoided because they are slow.
     pub slow: Vec<CsId>,
+    /// Those of them in which probes have found a fault.
+    pub causes: Vec<(CsId, crate::Cause)>,
     /// Chunk servers whose scrub is overdue, and how long ago its last pass began.
     pub late_scrubs: Vec<(CsId, Duration)>,
-    /// The drives of the chunk servers that are down or have warnings of SMART.
+    /// The drives of the chunk servers that are down, are avoided or have warnings of SMART.
     pub drives: Vec<(CsId, ServerDrives)>,
     /// How many chunk servers take new chunks.
     pub accepting: Option<usize>,

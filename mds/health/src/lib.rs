@@ -6,12 +6,14 @@
 //!
 //! A condition is a fault that exists now. A mere risk, such as a cluster with one metadata server, is left to `doctor`.
 
+mod cause;
 mod code;
 mod facts;
 mod journal;
 mod policy;
 mod rules;
 
+pub use cause::Cause;
 pub use code::Code;
 pub use facts::{Backup, ClockOwner, Facts, Placed};
 pub use journal::Journal;

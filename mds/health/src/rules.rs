@@ -170,8 +170,7 @@ impl Rules<'_> {
             let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: nothing is rebuilt";
             self.raise(Code::RebuildPaused, cause);
         }
-        let slow = facts.slow.iter().map(|cs| self.cs(*cs)).collect();
-        self.raise_for(Code::CsSlow, "much slower than the others, and avoided: ", slow);
+        self.avoided_servers();
         let is_full =
             |cs: &CsInfo| cs.status == CsStatus::Active && cs.free_bytes < cs.total_bytes / FULL_BELOW;
         let lead = "less than 1% is free, so writes to existing chunks may fail on ";
@@ -179,6 +178,31 @@ impl Rules<'_> {
         let late = |(cs, age): &(CsId, Duration)| format!("{} {} ago", self.cs(*cs), hours(*age));
         let late = facts.late_scrubs.iter().map(late).collect();
         self.raise_for(Code::ScrubOverdue, "the last scrub began more than two periods ago: ", late);
+    }
+
+    fn avoided_servers(&mut self) {
+        let mut slow = Vec::new();
+        let mut stalled = Vec::new();
+        for &cs in &self.facts.slow {
+            let Some((_, cause)) = self.facts.causes.iter().find(|(of, _)| *of == cs) else {
+                slow.push(self.cs(cs));
+                continue;
+            };
+            let place = if cause.is_of_disk() {
+                self.facts.drives.iter().find(|(of, _)| *of == cs).map(|(_, drives)| {
+                    let journal =
+                        drives.journal.as_ref().map(|drive| format!(" with its journal in {drive}"));
+                    format!(" in {}{}", drives.data, journal.unwrap_or_default())
+                })
+            } else {
+                let info = self.stat.cs.iter().find(|info| info.cs == cs);
+                info.and_then(|info| info.shard_addrs.first()).map(|addr| format!(" at {}", addr.ip()))
+            };
+            let list = if cause.is_slowness() { &mut slow } else { &mut stalled };
+            list.push(format!("{}{}: {cause}", self.cs(cs), place.unwrap_or_default()));
+        }
+        self.raise_for(Code::CsSlow, "much slower than the others, and avoided: ", slow);
+        self.raise_for(Code::CsStalled, "requests make no progress on ", stalled);
     }
 
     fn paths(&mut self) {

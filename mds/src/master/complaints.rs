@@ -1,6 +1,7 @@
 //! What chunk servers say about replicas (unreachable, outdated, slow, damaged, backfilled), and the changes of replica
 //! sets that follow from it.
 
+use super::progress::ProgressWatch;
 use super::registry::{CsRegistry, SlowVerdict};
 use super::repair::Repair;
 use super::sets::{leave_out, leave_outdated};
@@ -17,6 +18,7 @@ use wire::{CsId, Role};
 pub struct Complaints<'a> {
     pub registry: &'a mut CsRegistry,
     pub repair: &'a mut Repair,
+    pub progress: &'a mut ProgressWatch,
 }
 
 impl Complaints<'_> {
@@ -128,8 +130,9 @@ impl Complaints<'_> {
                 SlowVerdict::Needed if hangs => self.registry.suspect(slow, cx.now()),
                 SlowVerdict::Needed => changes.clear(),
                 SlowVerdict::Rests(rest) => {
-                    // The chunks it leads are slow too, but no primary reports that.
+                    // Its other chunks would be slow too.
                     self.repair.look_at_server(slow, cx.state);
+                    self.progress.announce(slow, now);
                     let message = format!(
                         "CS#{slow} is slow: {text} (measured by CS#{primary}). Where possible, it is not used for {} sec",
                         rest.as_secs()

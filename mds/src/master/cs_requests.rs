@@ -2,6 +2,7 @@
 
 use super::complaints::Complaints;
 use super::forks::Report;
+use super::health::is_about_path;
 use super::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
 use super::{Master, heartbeats, upgrade};
@@ -23,7 +24,7 @@ impl Master {
         if matches!(request, CsRequest::Register { .. }) {
             return self.register(asker, request, cx);
         }
-        let Some((cs, _)) = self.registry.shard_at(asker.conn) else {
+        let Some((cs, shard)) = self.registry.shard_at(asker.conn) else {
             let detail = "this shard is not registered here: register first".to_string();
             return cx.refuse(asker, Status::StaleHandle, detail);
         };
@@ -44,6 +45,21 @@ impl Master {
             CsRequest::Report { chunks, .. } => {
                 self.coding.on_inventory(cs, &chunks, cx.state);
                 self.inventory.on_report(asker, cs, chunks, &mut self.registry, cx);
+            }
+            CsRequest::Overdue { own_disk, requests } => {
+                self.progress.shard_reports((cs, shard), own_disk, &requests, self.registry.servers(cx))
+            }
+            CsRequest::Probed(report) => self.progress.probed(asker.conn, *report),
+            CsRequest::Suspect { chunks, cs: suspects, reason }
+                if is_about_path(&reason)
+                    && self.progress.distrusts(cs, &suspects, &self.registry, cx.now()) =>
+            {
+                self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
+            }
+            CsRequest::Slow { chunks, cs: slow, .. }
+                if self.progress.distrusts(cs, &[slow], &self.registry, cx.now()) =>
+            {
+                self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
             }
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
                 self.health.paths.complaint(cs, &suspects, &reason, cx.now());
@@ -127,7 +143,7 @@ impl Master {
     }
 
     fn complaints(&mut self) -> Complaints<'_> {
-        Complaints { registry: &mut self.registry, repair: &mut self.repair }
+        Complaints { registry: &mut self.registry, repair: &mut self.repair, progress: &mut self.progress }
     }
 
     fn register(&mut self, asker: Asker, request: CsRequest, cx: &mut Context<'_>) {

@@ -23,6 +23,7 @@ impl Master {
         self.fencing.tick(&self.registry, cx);
         self.topology.tick(self.registry.servers(cx));
         self.keep_silence_timeout(cx);
+        self.progress.tick(&mut self.registry, &mut self.repair, &self.sessions, cx);
         self.retry_parked(cx);
         self.forks.release_late(&self.registry, cx);
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
@@ -180,6 +181,7 @@ impl Master {
     fn tell_rested(&mut self, cx: &mut Context<'_>) {
         let rested = self.registry.take_rested(cx.now());
         for cs in &rested {
+            self.health.paths.forget_server(*cs);
             self.topology.invalidate();
             self.repair.look_at_server(*cs, cx.state);
         }

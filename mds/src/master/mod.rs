@@ -46,6 +46,7 @@ pub mod nodes;
 mod outcomes;
 mod owners;
 pub mod placement;
+mod progress;
 mod properties;
 mod queries;
 pub mod quorum;
@@ -121,6 +122,7 @@ pub struct Master {
     freezes: freezes::Freezes,
     schedules: schedules::Schedules,
     registry: CsRegistry,
+    progress: progress::ProgressWatch,
     topology: topology::Topology,
     inventory: Inventory,
     sets: SetQueue,

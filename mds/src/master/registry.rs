@@ -69,6 +69,15 @@ struct SlowRest {
     ended: bool,
 }
 
+/// Probes have proved a fault of a server, which rests until they find it well.
+#[derive(Clone, Copy)]
+pub struct Exclusion {
+    pub cause: health::Cause,
+    pub since: Timestamp,
+    /// Its requests do not end at present, so it counts as gone.
+    pub is_stalled: bool,
+}
+
 /// Outcome of a complaint that a server is slow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlowVerdict {
@@ -101,6 +110,7 @@ struct Server {
     contested_since: Option<Timestamp>,
     suspected_at: Option<Timestamp>,
     slow: Option<SlowRest>,
+    exclusion: Option<Exclusion>,
     /// The state last written to the event log.
     told: Option<Liveness>,
     /// Replicas placed on it since its last heartbeat: counted as load, so that a burst of allocations is spread.
@@ -410,6 +420,14 @@ impl CsRegistry {
         server.shards.get(&shard_of(chunk, server.shard_count)).map(|s| s.conn)
     }
 
+    pub fn shard_conn(&self, cs: CsId, shard: ShardIndex) -> Option<ConnId> {
+        Some(self.servers.get(&cs)?.shards.get(&shard)?.conn)
+    }
+
+    pub fn shard_addr(&self, cs: CsId, shard: ShardIndex) -> Option<SocketAddr> {
+        self.servers.get(&cs)?.addrs.get(&shard).copied()
+    }
+
     /// The owning shard of `chunk` if the CS has ever registered here.
     pub fn shard_for(&self, cs: CsId, chunk: ChunkId) -> Option<ShardIndex> {
         self.servers.get(&cs).filter(|s| s.shard_count > 0).map(|s| shard_of(chunk, s.shard_count))
@@ -436,13 +454,13 @@ impl CsRegistry {
         }
     }
 
-    /// Whether the shard that owns `chunk` is gone: it has no session, or its heartbeats are late. During the grace
+    /// Whether the shard that owns `chunk` is gone: it has no session, is late with heartbeats or stalled. During the grace
     /// time of a new master a shard that has not registered yet does not count as gone.
     pub fn is_gone(&self, cs: CsId, chunk: ChunkId, now: Timestamp) -> bool {
         let Some(server) = self.servers.get(&cs) else { return !self.in_grace(now) };
         let shard = shard_of(chunk, server.shard_count);
         match server.shards.get(&shard) {
-            Some(session) => now.since(session.heard) > self.silence_timeout,
+            Some(session) => now.since(session.heard) > self.silence_timeout || self.is_stalled(cs),
             None => server.addrs.contains_key(&shard) || !self.in_grace(now),
         }
     }
@@ -512,7 +530,19 @@ impl CsRegistry {
 
     /// A primary found a server slow.
     pub fn found_slow(&mut self, cs: CsId, rest: Duration, now: Timestamp) -> SlowVerdict {
-        let resting = self.servers.keys().filter(|other| **other != cs && self.is_slow(**other, now)).count();
+        self.found_slow_beside(cs, rest, |other| other == cs, now)
+    }
+
+    /// The same for a fault that its neighbours may share, which therefore do not count against it.
+    pub fn found_slow_beside(
+        &mut self,
+        cs: CsId,
+        rest: Duration,
+        is_neighbour: impl Fn(CsId) -> bool,
+        now: Timestamp,
+    ) -> SlowVerdict {
+        let resting =
+            self.servers.keys().filter(|other| self.is_slow(**other, now) && !is_neighbour(**other)).count();
         let most = (self.servers.len() / SLOW_SHARE).max(1);
         let Some(server) = self.servers.get_mut(&cs) else { return SlowVerdict::Needed };
         let times = match server.slow {
@@ -525,6 +555,29 @@ impl CsRegistry {
         server.slow = Some(SlowRest { until: now.after(rest), times, ended: false });
         self.version += 1;
         SlowVerdict::Rests(rest)
+    }
+
+    /// Lets a server that was found slow rest until [`CsRegistry::readmit`].
+    pub fn exclude(&mut self, cs: CsId, exclusion: Exclusion) {
+        self.set_exclusion(cs, Some(exclusion), Timestamp(u64::MAX));
+    }
+
+    pub fn readmit(&mut self, cs: CsId, now: Timestamp) {
+        self.set_exclusion(cs, None, now);
+    }
+
+    fn set_exclusion(&mut self, cs: CsId, exclusion: Option<Exclusion>, until: Timestamp) {
+        let server = self.servers.get_mut(&cs).expect("it was found slow");
+        server.slow.as_mut().expect("it was found slow").until = until;
+        server.exclusion = exclusion;
+    }
+
+    pub fn exclusion(&self, cs: CsId) -> Option<Exclusion> {
+        self.servers.get(&cs)?.exclusion
+    }
+
+    pub fn is_stalled(&self, cs: CsId) -> bool {
+        self.exclusion(cs).is_some_and(|exclusion| exclusion.is_stalled)
     }
 
     /// Whether it rests because it was found slow.
@@ -556,10 +609,14 @@ impl CsRegistry {
         self.servers.get(&cs).and_then(|s| s.suspected_at).is_some_and(|at| now.since(at) < SUSPECT_REST)
     }
 
-    /// Liveness for repairs: a CS rests first after a complaint.
+    /// Liveness for repairs: a CS rests first after a complaint, and a stalled one is replaced like one that is away.
     pub fn repair_liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
+        let stalled = self.exclusion(cs).filter(|exclusion| exclusion.is_stalled);
         match self.liveness(cs, now, offline_after) {
-            Liveness::Active if self.rests(cs, now) => Liveness::Inactive,
+            _ if stalled.is_some_and(|stalled| now.since(stalled.since) >= offline_after) => {
+                Liveness::Offline
+            }
+            Liveness::Active if stalled.is_some() || self.rests(cs, now) => Liveness::Inactive,
             other => other,
         }
     }

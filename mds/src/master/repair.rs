@@ -174,7 +174,7 @@ impl<'a> World<'a> {
     fn wants(&self, view: &ChunkView) -> bool {
         !lost_learners(view, self).is_empty()
             || view.with_role(Role::Stale).any(|cs| self.registry.rests(cs, self.now))
-            || self.slow_primary(view).is_some()
+            || self.slow_member(view).is_some()
             || self.evacuation(view).is_some()
             || self.step(view, &|cs| self.live(cs)).is_some()
             || self.reason_to_move(view).is_some()
@@ -246,14 +246,22 @@ impl<'a> World<'a> {
         learners.find(|cs| !was_in_sync(cs)).filter(|_| back && one_will_do).map(drop)
     }
 
-    /// A slow primary makes every read and write of the chunk slow: another replica takes over if the set can spare it.
-    fn slow_primary(&self, view: &ChunkView) -> Option<SetAction> {
-        let slow = view.primary().filter(|cs| self.registry.is_slow(*cs, self.now))?;
-        let is_well = |cs: &CsId| {
-            *cs != slow && self.live(*cs) == Liveness::Active && !self.registry.is_slow(*cs, self.now)
-        };
+    /// Every write waits for a slow or stalled replica, so it leaves if the set can spare it.
+    fn slow_member(&self, view: &ChunkView) -> Option<SetAction> {
+        let is_slow = |cs: &CsId| self.registry.is_slow(*cs, self.now);
+        if !view.in_sync().any(|cs| is_slow(&cs)) {
+            return None;
+        }
+        let is_well = |cs: &CsId| self.live(*cs) == Liveness::Active && !is_slow(cs);
         let remain = view.in_sync().filter(is_well).count();
         let is_spared = remain >= usize::from(view.policy.minimum.max(1));
+        if let Some(stalled) = view.in_sync().find(|cs| self.registry.is_stalled(*cs)) {
+            // Below the minimum, writes wait either way. Without it reads go on, and another server can take a copy.
+            return (remain > 0).then(|| SetAction::Drop { cs: vec![stalled], force: !is_spared });
+        }
+        // A secondary that is being drained would be backfilled again at once, if it has no other place.
+        let slow =
+            view.in_sync().filter(is_slow).find(|cs| view.primary() == Some(*cs) || !self.is_leaving(*cs))?;
         is_spared.then(|| SetAction::Drop { cs: vec![slow], force: false })
     }
 
@@ -875,7 +883,7 @@ impl Repair {
         let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
         let can_wait = view.replicas.iter().all(stays)
             && view.replicas.len() >= usize::from(view.policy.minimum)
-            && world.slow_primary(view).is_none()
+            && world.slow_member(view).is_none()
             && world.evacuation(view).is_none();
         if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
             self.queue.look(view.chunk, urgency);
@@ -920,7 +928,7 @@ impl Repair {
         let failures = |cs| self.failures(&view, cs, world.now);
         let is_unfillable = |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER);
         if let Some(action) =
-            world.needless_learner(&view, is_unfillable).or_else(|| world.slow_primary(&view))
+            world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
         {
             return change(action);
         }
@@ -1136,7 +1144,7 @@ pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool)
 
 /// Learners whose server went away. A complaint is not enough: it ends the copies of the primary that complained.
 fn lost_learners(view: &ChunkView, world: &World<'_>) -> Vec<CsId> {
-    let is_away = |cs: &CsId| world.registry.away(*cs, world.now).is_some();
+    let is_away = |cs: &CsId| world.registry.away(*cs, world.now).is_some() || world.registry.is_stalled(*cs);
     view.with_role(Role::Learner).filter(is_away).collect()
 }
 

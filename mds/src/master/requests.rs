@@ -128,6 +128,12 @@ impl Master {
                 cx.reply(asker, &MdsReply::Done);
             }
             MdsRequest::Volumes(request) => self.volumes.on_request(asker, *request, cx),
+            MdsRequest::Overdue { client, requests, slow } => {
+                for cs in self.progress.client_reports(&requests, &slow, self.registry.servers(cx)) {
+                    self.sessions.tell(client, &wire::mds_api::ClientNote::Outdated { cs }, cx);
+                }
+                cx.reply(asker, &MdsReply::Done);
+            }
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);
@@ -339,7 +345,8 @@ impl Master {
         // A complaint counts only if this server can't reach the CS either. A dead primary is dropped without one.
         let primary = view.primary();
         let gone = |cs: &CsId| self.registry.is_gone(*cs, chunk, now);
-        let suspects = |cs: &CsId| unreachable.contains(cs) || Some(*cs) == primary;
+        let suspects =
+            |cs: &CsId| unreachable.contains(cs) || Some(*cs) == primary || self.registry.is_stalled(*cs);
         let failed: Vec<CsId> = view.in_sync().filter(suspects).filter(gone).collect();
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
         let change = leave_out(&view, failed, &self.registry, || &[], now);

@@ -48,6 +48,7 @@ impl Report<'_, '_> {
             client_paths: watch.paths.of_clients(servers),
             hosts: views.values().map(placed).collect(),
             slow: views.keys().copied().filter(|cs| registry.is_slow(*cs, now)).collect(),
+            causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusion(*cs)?.cause))).collect(),
             drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
             accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
@@ -99,7 +100,8 @@ impl Report<'_, '_> {
             let drives =
                 self.cx.state.cluster().drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
             let has_warnings = drives.all().any(|drive| !drive.warnings().is_empty());
-            (has_warnings || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
+            let is_excluded = self.servers.registry.exclusion(cs.cs).is_some();
+            (has_warnings || is_excluded || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
         };
         stat.cs.iter().filter_map(notable).collect()
     }

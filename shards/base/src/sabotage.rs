@@ -33,6 +33,14 @@ pub enum Sabotage {
     LeadOfSharedMoves,
     /// A client ignores the maps that the master sends when leads have moved.
     IgnoreMovedLeads,
+    /// A chunk server does not say that its disk hangs.
+    HideHungDisk,
+    /// A server that answers small pings counts as well.
+    TrustSmallPings,
+    /// A disk is blamed for a stall that those of the witnesses have too.
+    BlameCommonStall,
+    /// An overdue request stays with its server, although its map is outdated.
+    KeepOverdueRequests,
     /// Only the master applies the commands of a log entry that follow the first.
     FollowersCutBatches,
     /// A client writes to a spare chunk while it gives that back.

@@ -100,6 +100,8 @@ pub(super) struct Net {
     /// Cut links by source and destination, with the generation of the cut.
     cuts: BTreeMap<(IpAddr, IpAddr), u64>,
     pub weather: BTreeMap<IpAddr, Weather>,
+    /// The largest frame that passes, by source and destination.
+    pub mtus: BTreeMap<(IpAddr, IpAddr), usize>,
     /// For hosts with limited bandwidth: when the network card will have sent everything.
     pub card_free_at: BTreeMap<IpAddr, Timestamp>,
     pub generation: u64,

@@ -118,6 +118,7 @@ struct Host {
     paused_until: Timestamp,
     /// Factor by which disk operations are slower.
     slowness: u32,
+    disk_hangs_until: Timestamp,
     hard_disk: Option<HardDisk>,
     stopped: Option<Result<(), String>>,
     wall_offset_ms: i64,
@@ -204,6 +205,7 @@ impl World {
             next_conn: 1,
             paused_until: Timestamp(0),
             slowness: 1,
+            disk_hangs_until: Timestamp(0),
             hard_disk: None,
             stopped: None,
             wall_offset_ms: 0,
@@ -300,6 +302,11 @@ impl World {
         self.hosts[host.0].slowness = factor.max(1);
     }
 
+    /// Operations that begin on the disk of a host within this time wait for its end.
+    pub fn hang_disk(&mut self, host: HostId, time: Duration) {
+        self.hosts[host.0].disk_hangs_until = self.now.after(time);
+    }
+
     /// Adds the times of a hard disk to the operations on the files that it holds.
     pub fn set_hard_disk(&mut self, host: HostId, disk: HardDisk) {
         self.hosts[host.0].hard_disk = Some(disk);
@@ -352,6 +359,11 @@ impl World {
         of_host.for_each(|connection| connection.is_stalled = true);
     }
 
+    /// Larger frames are lost in this direction. TCP sends them again in vain, so their connections stall.
+    pub fn set_mtu(&mut self, from: IpAddr, to: IpAddr, bytes: usize) {
+        self.net.mtus.insert((from, to), bytes);
+    }
+
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
         if weather == Weather::default() {
@@ -398,6 +410,7 @@ impl World {
     }
 
     pub fn heal_all(&mut self) {
+        self.net.mtus.clear();
         for (a, b) in self.net.cut_pairs() {
             self.heal(a, b);
         }
@@ -680,6 +693,7 @@ impl World {
         let wait = self.net_delay(bytes) + self.weather_delay(way, bytes);
         let at = self.now.after(wait);
         let Some(connection) = self.net.connections.get_mut(&wire) else { return };
+        connection.is_stalled |= self.net.mtus.get(&way).is_some_and(|mtu| bytes > *mtu);
         let Some(end) = connection.end(to) else {
             connection.early.push(packet);
             return;
@@ -749,7 +763,9 @@ impl World {
         let life = self.hosts[host.0].life;
         match asked {
             Asked::Ticket { ticket, extra, bytes, at } => {
-                let mut wait = self.disk_delay(host, bytes) + extra;
+                let mut wait = self.disk_delay(host, bytes)
+                    + extra
+                    + self.hosts[host.0].disk_hangs_until.since(self.now);
                 if let (Host { hard_disk: Some(disk), files, .. }, Some(at)) = (&mut self.hosts[host.0], at)
                     && disk.holds(files.path(at.0))
                 {

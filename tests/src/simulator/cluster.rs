@@ -84,6 +84,7 @@ pub struct Cluster {
     pub(super) has_tenants: bool,
     pub(super) upgrade: super::upgrade::Upgrade,
     pub(super) shard_capacity_bytes: u64,
+    pub(super) slow_after: Duration,
 }
 
 /// A request of the administrator whose answer nobody waits for.
@@ -188,6 +189,7 @@ impl Cluster {
             disaster: Default::default(),
             has_tenants: options.tenants,
             upgrade: Default::default(),
+            slow_after: Duration::from_secs(1),
             shard_capacity_bytes: 1 << 30,
         }
     }
@@ -244,7 +246,7 @@ impl Cluster {
 
     /// As the event log has it.
     pub fn slow_rests(&mut self) -> Result<u64, String> {
-        Ok(self.events()?.iter().filter(|message| message.contains("is slow: ")).count() as u64)
+        Ok(self.events()?.iter().filter(|message| message.contains("it is not used")).count() as u64)
     }
 
     /// How replicas were brought up to date by all chunk servers, those that were killed included.
@@ -384,7 +386,7 @@ impl Cluster {
             },
             budget: None,
             heartbeats: None,
-            slow_after: Duration::from_millis(1000),
+            slow_after: self.slow_after,
             slow_request: Duration::from_millis(1000),
             chain_from_bytes: self.shape.chain_from_bytes,
         }

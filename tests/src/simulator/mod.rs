@@ -43,6 +43,7 @@ pub mod placement;
 mod plan;
 mod play;
 mod prober;
+mod progress;
 mod redundancy;
 mod relatives;
 mod salvage;

@@ -97,6 +97,12 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("lead-rests-between-writers", super::leads::lead_rests_between_writers),
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
     ("clones-beside-a-flood", super::hard_disks::clones_beside_a_flood),
+    ("disk-hangs", super::progress::disk_hangs),
+    ("server-is-slow", super::progress::server_is_slow),
+    ("port-loses-packets", super::progress::port_loses_packets),
+    ("port-flaps", super::progress::port_flaps),
+    ("one-link-is-bad", super::progress::one_link_is_bad),
+    ("all-stall-alike", super::progress::all_stall_alike),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

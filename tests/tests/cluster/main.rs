@@ -31,6 +31,7 @@ mod fencing;
 mod first_start;
 mod first_writes;
 mod gateways;
+mod half_dead;
 mod health;
 mod host_services;
 mod hosts;

@@ -155,7 +155,7 @@ fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
         written.retain(|chunk| chunk["index"].as_u64().expect("a number") < 3);
         written.len() == 9
     });
-    // Placement is random, and a server that leads all its chunks is not detected.
+    // Placement is random, and the load must feel the slow server.
     let is_secondary = |chunk: &Value, cs: u64| {
         chunk["primary"] != cs && chunk["replicas"].as_array().expect("a list").iter().any(|r| r["cs"] == cs)
     };

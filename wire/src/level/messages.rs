@@ -11,6 +11,7 @@ use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::hello::Peer;
 use crate::license::LicenseStatus;
 use crate::mds_api::*;
+use crate::progress::PathState;
 use crate::property::PropertyRequest;
 use crate::usage::{UsageReply, UsageRequest};
 use crate::{Kind, Role, Status, Work};
@@ -65,7 +66,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
-        L8: Writing, ReturnChunks, Fences(inner);
+        L8: Writing, ReturnChunks, Fences(inner), Overdue;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -87,7 +88,7 @@ crate::variant_levels! {
         L3: Evacuated;
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
-        L8: LeadsMoved, HostFenced;
+        L8: LeadsMoved, HostFenced, Outdated;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -95,7 +96,7 @@ crate::variant_levels! {
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
-        L8: ForksMade, FenceKnown;
+        L8: ForksMade, FenceKnown, Overdue, Probed;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -109,7 +110,7 @@ crate::variant_levels! {
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
-        L8: Ancestors, NewChunks, RevokeFenced;
+        L8: Ancestors, NewChunks, RevokeFenced, Probe;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -160,6 +161,7 @@ crate::variant_levels! {
     NameChange { L1: Add, Remove; }
     OwnerAction { L7: Get, Join, Take(inner), Confirm, Offer, Withdraw; }
     OwnerClaim { L7: Successor, Owner, Restarted; }
+    PathState { L8: Works, Loses, Unreachable, Unknown; }
     Peer { L1: Client, CsShard, Mds, Tool; }
     PosixChange { L4: Link, CreateUnnamed, RenameWhiteout, SetImmutable, SetFill, ShareChunks; }
     ProgramRole { L2: Mds, Cs, Client; }

@@ -109,6 +109,8 @@ impl MdsRequest {
             R::Unreachable { client, .. } | R::Waiting { client, .. } => Demand::of(CLIENT).by(client),
             // The master ignores the files for which the session has no write lease.
             R::Writing { client, .. } => Demand::of(CLIENT).by(client),
+            // The master believes only its own probes.
+            R::Overdue { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
             // It grants nothing, so the files may be anywhere.
             R::Adopt { client, .. } => Demand::of(CLIENT).by(client),

@@ -3,6 +3,7 @@
 use super::golden::{Sample, sample};
 use crate::cs_api::{CsCommand, CsRequest, NewChunks};
 use crate::mds_api::*;
+use crate::progress::*;
 use crate::*;
 
 filled_structs! {
@@ -26,10 +27,23 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsRequest: Writing { client, files }, ReturnChunks { client, file, lease, chunks }),
         variants!(ClientNote: LeadsMoved { file, maps }, HostFenced),
         variants!(CsRequest: ForksMade(_), FenceKnown { fence }),
+        variants!(MdsRequest: Overdue { client, requests, slow }),
+        variants!(ClientNote: Outdated { cs }),
+        variants!(CsRequest: Overdue { own_disk, requests }, Probed(_)),
+        variants!(CsCommand: Probe(_)),
+        variants!(PathState: Works { round_trip_us }, Loses { passed_bytes, lost_bytes }, Unreachable, Unknown),
     ];
     lists.concat()
 }
 
 filled_structs! {
     NewChunks { bindings, led, forks }
+    OverdueRequest { cs, chunk, epoch }
+    Probe { id, targets, writes }
+    DiskState { stalls, hangs, service_us, is_slow }
+    ProbeReport { id, paths, write_us, disk, running_ms }
+}
+
+filled_with! {
+    PathState = |f| fill!(f, PathState::Loses { passed_bytes, lost_bytes });
 }

@@ -77,6 +77,13 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
             super::withdraw::withdraw(cx, lane, &tickets, min_age)
         }
         ToControl::Unreachable { cs } => cx.lanes.note_unreachable(cs, now),
+        ToControl::Overdue { requests, slow } => {
+            if let Some(client) = cx.session.client()
+                && cx.session.level().has(wire::Feature::ProgressReports)
+            {
+                cx.session.tell(cx.io, &MdsRequest::Overdue { client, requests, slow });
+            }
+        }
         ToControl::Waiting { file, since, reason } => cx.wait_report.note(file, since, reason, now),
         ToControl::Counted { waiter, stats, loads, volumes } => {
             cx.volumes.add(volumes);

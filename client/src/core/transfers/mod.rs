@@ -218,6 +218,10 @@ pub fn attempted(cx: &mut Context, report: Report) {
             part.last_error = format!("chunk server {cs}: {why}");
             refresh(cx, id, vec![cs]);
         }
+        End::Outdated => {
+            part.last_error = format!("chunk server {cs} has not answered");
+            refresh(cx, id, Vec::new());
+        }
         End::Again => run(cx, id),
         End::Late => time_out(cx, id),
     }

@@ -135,6 +135,11 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (CsOffline, "degraded", "offline: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Offline),
         (RebuildPaused, "failure", "nothing is rebuilt", |s, _| s.status = "failure".into()),
         (CsSlow, "degraded", "CS#2", |_, f| f.slow = vec![CsId(2)]),
+        (CsStalled, "degraded", "CS#2 (host2) in /cs (serial A)", |_, f| {
+            f.slow = vec![CsId(2)];
+            f.causes = vec![(CsId(2), crate::Cause::DiskHangs)];
+            f.drives = vec![(CsId(2), drives(&[]))];
+        }),
         (DriveFailing, "degraded", "of the journal of CS#2 (host2) in /ssd (serial B): worn, hot", |_, f| {
             f.drives = vec![(CsId(2), drives(&["worn", "hot"]))]
         }),

@@ -35,6 +35,12 @@ impl Seen {
     }
 }
 
+/// Whether a primary's complaint may be due to the network. If the reason is a status, the replica has answered.
+pub fn is_about_path(reason: &str) -> bool {
+    let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
+    ![wire::cs_api::BEHIND, wire::cs_api::EMPTY].contains(&reason) && statuses.all(|s| s.text() != reason)
+}
+
 #[derive(Default)]
 pub struct Paths {
     of_cs: SortedMap<(CsId, CsId), Seen>,
@@ -43,12 +49,9 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// A primary complains about replicas. If the reason is a status, the replica has answered, so its path works.
+    /// A primary complains about replicas.
     pub fn complaint(&mut self, from: CsId, to: &[CsId], reason: &str, now: Timestamp) {
-        let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
-        if [wire::cs_api::BEHIND, wire::cs_api::EMPTY].contains(&reason)
-            || statuses.any(|s| s.text() == reason)
-        {
+        if !is_about_path(reason) {
             return;
         }
         for to in to.iter().filter(|to| **to != from) {
@@ -66,7 +69,7 @@ impl Paths {
         self.of_cs.remove(&(to, from));
     }
 
-    pub(super) fn forget_server(&mut self, cs: CsId) {
+    pub fn forget_server(&mut self, cs: CsId) {
         self.of_cs.retain(|(from, to), _| *from != cs && *to != cs);
     }
 

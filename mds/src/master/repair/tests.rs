@@ -939,7 +939,7 @@ fn a_slow_server_leads_nothing_that_can_do_without_it() {
     b.repair.look_at_server(cs[0], &b.state);
     b.run_until(50, |b| b.views().iter().all(|v| v.primary() != Some(cs[0])));
     let stale = |b: &Bench| b.views().iter().filter(|v| v.role_of(cs[0]) == Some(Role::Stale)).count();
-    assert_eq!(stale(&b), 2, "where others lead, the primary says whether it is in the way");
+    assert_eq!(stale(&b), 6, "it also leaves the sets that others lead");
     // With a second one away the minimum forbids it.
     b.set(ROOT, "replicas", "3:3");
     b.registry.found_slow(cs[0], Duration::ZERO, b.now);

@@ -1,6 +1,7 @@
 //! One of the two clusters, and what can happen to its servers.
 
-use crate::common::{Cluster, Ended, programs, run, run_command, shrink_journal, wait_until};
+use crate::common::{Cluster, Ended, programs, run_command, shrink_journal, wait_until};
+use crate::half_dead::start;
 use serde_json::Value;
 use std::cell::Cell;
 use std::fs;
@@ -20,21 +21,6 @@ pub struct Site {
     newest: Cell<u32>,
 }
 
-pub fn start(cluster: &Cluster, servers: u32) {
-    let shape = ["--mds", "1", "--shards", "2", "--capacity", "1G", "--journal-size", "8M"];
-    let servers = servers.to_string();
-    wait_until("the cluster starts", LONG, || {
-        let ended =
-            run("pstorage", &[&["local", "up", cluster.root(), "--cs", &servers], &shape[..]].concat());
-        // The kernel releases the files of a killed server's ring in the background, which on a busy machine can outlast the
-        // next server's wait.
-        if !ended.text.contains("try again later") {
-            ended.ok();
-        }
-        ended.code == 0
-    });
-}
-
 impl Site {
     pub fn new(name: &str) -> Site {
         let cluster = Cluster::new(name);
@@ -42,6 +28,7 @@ impl Site {
         cluster.admin(&["set-attr", "/", "chunk-size=1M"]);
         cluster.admin(&["set-config", "mds.lease.timeout=3000"]);
         cluster.admin(&["set-config", "mds.encode.after=2"]);
+        cluster.admin(&["set-config", "mds.wd.slow_tout=3000"]);
         Site { cluster: cluster.into(), newest: Cell::new(SERVERS) }
     }
 

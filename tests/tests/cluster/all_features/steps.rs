@@ -3,8 +3,9 @@
 //! A new feature joins the test by a method here, and a row in [`STEPS`].
 
 use super::model::{Contents, Tree};
-use super::site::{LONG, Site, start};
+use super::site::{LONG, Site};
 use crate::common::{Dir, pattern, wait_until, write_synced};
+use crate::half_dead::{BadPort, HUNG, start, with_bad_disk};
 use rustix::fs::{FallocateFlags, fallocate};
 use shards::sim::Rng;
 use std::collections::BTreeMap;
@@ -52,6 +53,8 @@ pub const STEPS: &[(&str, fn(&mut Run), usize)] = &[
     ("fail over and back", Run::fail_over, 1),
     ("kill a chunk server", Run::kill_chunk_server, 2),
     ("kill the master", Run::kill_master, 1),
+    ("hang or slow down a disk", Run::spoil_disk, 1),
+    ("lose packets", Run::spoil_port, 1),
     ("cut the power", Run::cut_power, 1),
     ("replace a server", Run::replace_server, 1),
     ("lose all metadata", Run::lose_metadata, 1),
@@ -448,14 +451,44 @@ impl Run {
                 start(&cluster, newest);
             });
             ready.wait();
-            for _ in 0..3 {
-                self.write();
-                self.clone_file();
-                self.discard();
-            }
-            self.snapshot();
-            self.mirror();
+            self.work();
         });
+    }
+
+    /// What goes on during a fault.
+    fn work(&mut self) {
+        for _ in 0..3 {
+            self.write();
+            self.clone_file();
+            self.discard();
+        }
+        self.snapshot();
+        self.mirror();
+    }
+
+    fn spoil_disk(&mut self) {
+        let cluster = self.sites[0].cluster.clone();
+        let server = self.sites[0].server(self.rng.below(1 << 16));
+        let bytes_per_s = if self.rng.one_in(3) { 1 << 20 } else { HUNG };
+        eprintln!("    {server} at {bytes_per_s} bytes a second");
+        with_bad_disk(&cluster, &server, self.sites[0].newest(), bytes_per_s, || {
+            self.work();
+            self.verify();
+        });
+    }
+
+    /// A port loses large packets, or twice all that come in.
+    fn spoil_port(&mut self) {
+        let server = self.sites[0].server(self.rng.below(1 << 16));
+        let mtus: &[u32] = if self.rng.one_in(3) { &[0, 0] } else { &[1500] };
+        for mtu in mtus {
+            eprintln!("    {server} above {mtu} bytes");
+            self.sites[0].cluster.wait_healthy();
+            let _port = BadPort::new(&self.sites[0].cluster, &server, *mtu);
+            self.work();
+            self.verify();
+        }
+        self.sites[0].cluster.wait_healthy();
     }
 
     fn kill_chunk_server(&mut self) {

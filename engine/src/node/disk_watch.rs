@@ -1,0 +1,157 @@
+//! Whether a shard's disk makes progress. It samples counters at each tick, so requests pay nothing for it.
+//!
+//! It times completions and not requests: a deep queue or back-pressure makes requests wait on a disk that is well.
+
+use crate::store::DiskSample;
+use std::time::Duration;
+use wire::progress::{DiskState, SLOW_FLOOR, overdue_after};
+
+/// A disk hangs if reads or the journal get no completion for so many silence timeouts.
+const HANGS_AFTER: u32 = 2;
+/// A wait counts this many times less if write-back may explain it, or if it is that of a single operation.
+const DISCOUNT: u32 = 5;
+/// Number of consecutive windows with work in which a disk must be slow. The master's probes take the rest of the time.
+const WINDOWS: u32 = 3;
+const WINDOWS_IN_SLOW_AFTER: u32 = 5;
+/// Fewer completions in a window that is nearly idle may be the end of a slow operation.
+const MIN_COMPLETIONS: u64 = 4;
+/// A durable write may take this many times as long as a read, and counts once more for each so many bytes.
+const WRITE_FACTOR: u32 = 4;
+const WRITE_BYTES: u64 = 1 << 20;
+/// After so many windows without work, earlier ones are forgotten.
+const FORGET_AFTER: u32 = 10;
+/// What a rotating disk may take for a large read. The shards of a server take turns on it.
+const MAX_SERVICE_TIME: Duration = Duration::from_millis(25);
+
+#[derive(Default)]
+pub(super) struct DiskWatch {
+    window: Duration,
+    slow_from: Duration,
+    last: DiskSample,
+    /// For how long each has waited without a completion.
+    journal_wait: Duration,
+    read_wait: Duration,
+    oldest_wait: Duration,
+    /// How much of this window has passed, how much of that with reads or only writes, and the completions before it.
+    elapsed: Duration,
+    reading: Duration,
+    writing: Duration,
+    completed_before: u64,
+    service_time: Duration,
+    /// Slow windows in a row, and how long the disk has worked in them: a few late reads of an idle disk prove nothing.
+    slow_windows: u32,
+    slow_for: Duration,
+    idle_windows: u32,
+}
+
+impl DiskWatch {
+    pub fn new(slow_after: Duration, shards: u16) -> DiskWatch {
+        let slow_from = SLOW_FLOOR.max(MAX_SERVICE_TIME * u32::from(shards));
+        DiskWatch { window: slow_after / WINDOWS_IN_SLOW_AFTER, slow_from, ..DiskWatch::default() }
+    }
+
+    /// `tick`: the time since the last sample, without any pause of this process.
+    pub fn sample(&mut self, sample: DiskSample, tick: Duration) {
+        let last = std::mem::replace(&mut self.last, sample);
+        let weighted = if sample.is_throttling { tick / DISCOUNT } else { tick };
+        let count = |wait: &mut Duration, goes_on: bool, by| {
+            *wait = if goes_on { *wait + by } else { Duration::ZERO }
+        };
+        count(&mut self.journal_wait, sample.journal_waits && sample.batches == last.batches, weighted);
+        count(&mut self.read_wait, sample.reads_wait && sample.completed == last.completed, weighted);
+        count(
+            &mut self.oldest_wait,
+            sample.oldest.is_some() && sample.oldest == last.oldest,
+            tick / DISCOUNT,
+        );
+        if sample.is_throttling {
+            self.slow_windows = 0;
+        } else if sample.reads_wait {
+            self.reading += tick;
+        } else if sample.journal_waits {
+            self.writing += tick;
+        }
+        self.elapsed += tick;
+        if self.elapsed >= self.window {
+            self.end_window();
+        }
+    }
+
+    fn end_window(&mut self) {
+        self.elapsed = Duration::ZERO;
+        let total = self.last.completed + self.last.batches + self.last.journal_bytes / WRITE_BYTES;
+        let completed = total - std::mem::replace(&mut self.completed_before, total);
+        let limit = if self.writing > self.reading { self.slow_from * WRITE_FACTOR } else { self.slow_from };
+        let busy = std::mem::take(&mut self.reading) + std::mem::take(&mut self.writing);
+        // Clients avoid a slow replica, and try it only every few seconds.
+        if busy < limit && completed < MIN_COMPLETIONS {
+            self.idle_windows += 1;
+            if self.idle_windows >= FORGET_AFTER {
+                self.service_time = Duration::ZERO;
+                self.slow_windows = 0;
+            }
+        } else if completed > 0 {
+            self.idle_windows = 0;
+            self.service_time = busy.div_f64(completed as f64);
+            self.slow_for = if self.slow_windows == 0 { busy } else { self.slow_for + busy };
+            self.slow_windows = if self.service_time >= limit { self.slow_windows + 1 } else { 0 };
+        }
+    }
+
+    pub fn state(&self, silence_timeout: Duration) -> DiskState {
+        let wait = self.journal_wait.max(self.read_wait).max(self.oldest_wait);
+        DiskState {
+            stalls: wait >= overdue_after(silence_timeout),
+            hangs: wait >= silence_timeout * HANGS_AFTER,
+            service_us: self.service_time.as_micros() as u32,
+            is_slow: self.slow_windows >= WINDOWS && self.slow_for >= self.window && self.idle_windows == 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After so many seconds of the samples that `at` gives for each tick of 20 ms.
+    fn state_after(seconds: u64, at: impl Fn(u64) -> DiskSample) -> DiskState {
+        let mut watch = DiskWatch::new(Duration::from_secs(10), 1);
+        (0..=seconds * 50).for_each(|tick| watch.sample(at(tick), Duration::from_millis(20)));
+        watch.state(wire::SILENCE_TIMEOUT)
+    }
+
+    #[test]
+    fn each_device_hangs_by_itself_and_later_under_back_pressure() {
+        let idle = DiskSample::default();
+        let journal = |completed| DiskSample { journal_waits: true, completed, ..idle };
+        let data = |batches| DiskSample { reads_wait: true, batches, ..idle };
+        let throttled = |tick| DiskSample { is_throttling: true, ..journal(tick) };
+        let one =
+            |completed| DiskSample { reads_wait: true, oldest: Some(shards::OpId(1)), completed, ..idle };
+        assert_eq!(state_after(60, |_| idle), DiskState::default());
+        assert_eq!([2, 3].map(|seconds| state_after(seconds, journal).hangs), [false, true]);
+        assert_eq!([2, 3].map(|seconds| state_after(seconds, data).hangs), [false, true]);
+        assert_eq!([14, 15].map(|seconds| state_after(seconds, throttled).hangs), [false, true]);
+        assert_eq!([14, 15].map(|seconds| state_after(seconds, one).hangs), [false, true]);
+    }
+
+    #[test]
+    fn a_disk_that_is_always_busy_is_slow_only_if_little_completes() {
+        let reads = |completed| DiskSample { reads_wait: true, completed, ..DiskSample::default() };
+        assert!(!state_after(60, reads).is_slow);
+        let writes = |tick: u64, bytes| DiskSample {
+            journal_waits: true,
+            batches: tick / 15,
+            journal_bytes: tick / 15 * bytes,
+            ..DiskSample::default()
+        };
+        assert_eq!(
+            [4096, 8 << 20].map(|bytes| state_after(60, |tick| writes(tick, bytes)).is_slow),
+            [true, false]
+        );
+        assert_eq!(
+            [5, 6].map(|seconds| state_after(seconds, |tick| reads(tick / 10)).is_slow),
+            [false, true]
+        );
+    }
+}
