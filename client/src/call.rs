@@ -429,6 +429,9 @@ pub enum Call {
         done: Done<Vec<PendingRequest>>,
     },
     Handover(HandoverCall),
+    Stamp {
+        done: Done<wire::ClusterStamp>,
+    },
     /// Four bytes for each of these whole blocks of an open file: see [`crate::File::checksums`].
     Checksums {
         file: FileId,
@@ -460,6 +463,10 @@ pub enum HandoverCall {
     Set { file: FileId, yields: Yields, done: Done<()> },
     /// Whether the writers here have the lease, in a generation that their changes keep.
     IsOwned { file: FileId, done: Done<bool> },
+    /// As `Open`, but it stands by only if a migration to this host was announced.
+    OpenIfAnnounced { file: FileId, yields: Yields, done: Done<OpenFile> },
+    /// Stands by as the announced target of a migration that began in this generation, with [`Yields::ToTarget`].
+    OpenAsTarget { file: FileId, since: wire::mds_api::Generation, done: Done<OpenFile> },
 }
 
 /// When the writers of a file let another host take the lease.
@@ -470,12 +477,17 @@ pub enum Yields {
     WhenUnused,
     /// As soon as the writes in progress have ended.
     AtOnce,
+    /// As `WhenUnused`, but only to the announced target of a migration.
+    ToTarget,
 }
 
 impl HandoverCall {
     pub(crate) fn refuse(self, why: crate::ClientError) {
         match self {
-            HandoverCall::Open { done, .. } | HandoverCall::OpenAlone { done, .. } => done(Err(why)),
+            HandoverCall::Open { done, .. }
+            | HandoverCall::OpenAlone { done, .. }
+            | HandoverCall::OpenIfAnnounced { done, .. }
+            | HandoverCall::OpenAsTarget { done, .. } => done(Err(why)),
             HandoverCall::Set { done, .. } => done(Err(why)),
             HandoverCall::IsOwned { done, .. } => done(Err(why)),
         }
@@ -547,6 +559,7 @@ impl std::fmt::Debug for Call {
             Call::Takeover(_) => "Takeover",
             Call::Pending { .. } => "Pending",
             Call::Handover(_) => "Handover",
+            Call::Stamp { .. } => "Stamp",
             Call::Checksums { .. } => "Checksums",
         };
         f.write_str(name)

@@ -175,6 +175,11 @@ impl Cluster {
         self.call(|done| Call::Mds { request, done })
     }
 
+    /// The cluster's feature level and identity, as last heard.
+    pub fn stamp(&self) -> Result<wire::ClusterStamp> {
+        self.call(|done| Call::Stamp { done })
+    }
+
     pub fn stats(&self) -> Result<Stats> {
         self.call(|done| Call::Stats { done })
     }
@@ -385,6 +390,10 @@ pub struct File {
 }
 
 impl File {
+    pub(crate) fn mode(&self) -> LeaseMode {
+        self.mode
+    }
+
     pub(crate) fn opened(cluster: &Cluster, handle: Handle, mode: LeaseMode) -> File {
         File { cluster: cluster.clone(), handle, mode, open: true }
     }

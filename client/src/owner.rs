@@ -1,6 +1,8 @@
 //! The rule for ownership: a guest never continues on a disk that somebody else has changed
 //! (docs/internals/ownership.md).
 //!
+//! [`Keeper`] decides what a guest needs of its disk, and [`KeptVolume`] runs it for a front end.
+//!
 //! [`Acquisition`] is the sequence of requests by which a guest's server gets the disk. It does no I/O:
 //! [`crate::Volume`] and the simulator carry out its actions.
 //!
@@ -11,6 +13,12 @@
 //!
 //! Invariant: a claim is judged while the lease is held, so nobody can change the disk between the verdict and the
 //! guest's first request. `Taking` only keeps a fenced guest from disturbing the owner.
+
+mod keeper;
+mod kept_volume;
+
+pub use keeper::{Activity, Keeper, Report, Standing, Task};
+pub use kept_volume::{GrowError, KeptVolume, Observer};
 
 use crate::error::{ClientError, Result};
 use wire::Status;

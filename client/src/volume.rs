@@ -3,7 +3,7 @@
 //! Requests go through a [`crate::Queue`] on a lane's thread, or through the control node from any other thread. The
 //! methods that return a [`Result`] wait for the client, except [`Volume::handle`]: a lane must not call them.
 
-use crate::call::{Call, Done, Handle, HandoverCall, WriteHow, Yields};
+use crate::call::{Call, Done, Handle, HandoverCall, OpenFile, WriteHow, Yields};
 use crate::cluster::{Cluster, File};
 use crate::data::request::{BEYOND_END, Op, ToControl};
 use crate::data::{Budget, LaneCall, Outcome, Request};
@@ -31,7 +31,7 @@ struct Inner {
     losses: AtomicU64,
     /// Holds the lease.
     open: Mutex<Option<File>>,
-    /// The MDS may have reserved the file for this client.
+    /// The MDS may have reserved the file for this client, or recorded it as a standby.
     is_reserved: AtomicBool,
     /// Holds the lease of the process before this one, until the guest is back.
     inherited: Mutex<Option<File>>,
@@ -86,6 +86,18 @@ impl Volume {
         *self.inherited() = Some(file);
     }
 
+    /// Continues with the predecessor's open file, as an owner or as a standby. False if there is none, or it was lost.
+    pub(crate) fn resume_inherited(&self) -> bool {
+        let mut open = self.open_file();
+        let file = self.inherited().take().filter(|file| file.mode() == LeaseMode::Write);
+        let is_resumed =
+            file.is_some_and(|file| self.hold(&mut open, file).is_ok()) && self.is_owner().is_ok();
+        if !is_resumed {
+            let _ = self.close_file(&mut open); // Nothing was written.
+        }
+        is_resumed
+    }
+
     pub fn is_inherited(&self) -> bool {
         self.inherited().is_some()
     }
@@ -118,13 +130,36 @@ impl Volume {
 
     /// Opens a released volume as [`Volume::open_for_handover`] does. [`Volume::release`] fails the writes that still wait.
     pub fn stand_by(&self) -> Result<()> {
-        let (Inner { cluster, file, is_read_only, .. }, yields) = (&*self.inner, Yields::Never);
+        self.open_beside(|file, done| HandoverCall::Open { file, yields: Yields::Never, done })
+    }
+
+    /// The same for the announced target of a migration that began in this generation.
+    pub(crate) fn stand_by_as_target(&self, since: Generation) -> Result<()> {
+        self.open_beside(|file, done| HandoverCall::OpenAsTarget { file, since, done })
+    }
+
+    /// Has the metadata record a standby, without opening the file. True: an announced one can take the file now.
+    pub(crate) fn register_standby(&self, since: Generation, is_announced: bool) -> Result<bool> {
+        let registered = match is_announced {
+            true => self
+                .ask(OwnerAction::StandByAsTarget(since))
+                .and_then(|_| self.ask(OwnerAction::Inherit(since))),
+            false => self.ask(OwnerAction::StandBy(OwnerClaim::Successor(since))),
+        };
+        match registered {
+            Err(why) if why.status().is_some() => Ok(false),
+            registered => registered.map(|_| is_announced),
+        }
+    }
+
+    fn open_beside(&self, call: impl FnOnce(FileId, Done<OpenFile>) -> HandoverCall) -> Result<()> {
+        let Inner { cluster, file, is_read_only, .. } = &*self.inner;
         if *is_read_only {
             return Err(ClientError::refused(Status::ReadOnly, ""));
         }
         let mut open = self.open_file();
         self.return_inherited()?;
-        let opened = cluster.call(|done| Call::Handover(HandoverCall::Open { file: *file, yields, done }))?;
+        let opened = cluster.call(|done| Call::Handover(call(*file, done)))?;
         self.hold(&mut open, File::opened(cluster, opened.handle, LeaseMode::Write))
     }
 
@@ -139,7 +174,11 @@ impl Volume {
     /// has stopped for a migration. If that fails, the next write here takes the lease back, unless the other host has
     /// written: then all requests fail.
     pub fn allow_handover(&self, is_allowed: bool) -> Result<()> {
-        let (handle, yields) = (self.handle()?, if is_allowed { Yields::AtOnce } else { Yields::Never });
+        self.set_yields(if is_allowed { Yields::AtOnce } else { Yields::Never })
+    }
+
+    pub(crate) fn set_yields(&self, yields: Yields) -> Result<()> {
+        let handle = self.handle()?;
         let set = |done| Call::Handover(HandoverCall::Set { file: handle.file, yields, done });
         self.inner.cluster.call(|done| handle.asks(set(done)))
     }
@@ -255,7 +294,14 @@ impl Volume {
         // A request that was not refused may have been carried out.
         let is_refused = reply.as_ref().is_err_and(|why| why.status().is_some());
         match action {
-            OwnerAction::Take(_) | OwnerAction::Offer if !is_refused => is_reserved.store(true, SeqCst),
+            OwnerAction::Take(_)
+            | OwnerAction::Offer
+            | OwnerAction::StandBy(_)
+            | OwnerAction::StandByAsTarget(_)
+                if !is_refused =>
+            {
+                is_reserved.store(true, SeqCst)
+            }
             OwnerAction::Confirm { .. } | OwnerAction::Withdraw if reply.is_ok() => {
                 is_reserved.store(false, SeqCst)
             }

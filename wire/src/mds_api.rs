@@ -4,6 +4,7 @@
 //! session. The replicated state remembers the last replies of each session, so a request that is repeated after a
 //! fail-over gets its first answer again.
 
+mod attachments;
 mod explain;
 mod fences;
 mod file;
@@ -26,6 +27,7 @@ mod volume_list;
 mod volumes;
 mod what_if;
 
+pub use attachments::*;
 pub use explain::*;
 pub use fences::*;
 pub use file::*;
@@ -808,6 +810,15 @@ pub enum ClientNote {
     /// An overdue request waits for this server under an outdated map.
     Outdated {
         cs: CsId,
+    },
+    /// As `HandOver`, for the announced target of a migration.
+    HandOverToTarget {
+        file: FileId,
+    },
+    /// This write lease has suspended the generation of another guest: see [`OwnerAction::Unchanged`].
+    Suspended {
+        file: FileId,
+        lease: LeaseId,
     },
 }
 

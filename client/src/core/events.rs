@@ -153,7 +153,13 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::Recall { directory, lease } => delegate::recalled(cx, directory, lease),
         ClientNote::LookAgain { file } => quiesce::may_be_rolled_back(cx, file),
         ClientNote::Wanted { file } => flock::make_way(cx, file),
-        ClientNote::HandOver { file } => requests::handover::asked(cx, file),
+        ClientNote::HandOver { file } => requests::handover::asked(cx, file, false),
+        ClientNote::HandOverToTarget { file } => requests::handover::asked(cx, file, true),
+        ClientNote::Suspended { file, lease } => {
+            if let Some(f) = cx.files.get_mut(file) {
+                f.handover.note_suspension(lease);
+            }
+        }
         ClientNote::LeadsMoved { file, maps } => maps::leads_moved(cx, file, maps),
         ClientNote::Outdated { cs } => cx.lanes.give_up_overdue(cx.io, cs),
         ClientNote::RecallLocks { file } => {
@@ -188,6 +194,7 @@ pub fn tick(cx: &mut Context) {
         cache::tick,
         sync::tick,
         acquire::tick,
+        requests::standby::tick,
         lock::tick,
         delegate::tick,
         measure::tick,

@@ -43,6 +43,7 @@ pub struct PstorageFs {
     /// `-o handover`.
     pub hands_over: bool,
     pub hands_over_loops: bool,
+    pub needs_announcement: bool,
     pub directories: OpenDirectories,
     pub info: Info,
     pub pages: KernelPages,
@@ -141,6 +142,7 @@ impl PstorageFs {
             syncs_names,
             hands_over: extras.hands_over,
             hands_over_loops: extras.hands_over_loops,
+            needs_announcement: extras.needs_announcement,
             directories: OpenDirectories::default(),
             info,
             pages,

@@ -18,6 +18,11 @@ pub enum Step {
         flags: i32,
         is_pinned: bool,
     },
+    /// For the command line of a QEMU.
+    Arguments {
+        flags: i32,
+        is_pinned: bool,
+    },
     /// These two are for [`tell_end`].
     ReadLastByte {
         opened: OpenFile,
@@ -38,6 +43,21 @@ pub enum Step {
 
 /// `is_pinned`: a second walk may have pinned the file for the thread.
 pub fn start(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool) {
+    let pid = reply.head().pid;
+    // A QEMU without locks would take the disk of a guest that is merely idle.
+    if fs.hands_over
+        && !fs.needs_announcement
+        && lease_mode(flags) == LeaseMode::Write
+        && threads::is_qemu(pid)
+    {
+        return wait_for_thread(fs, reply, Step::Arguments { flags, is_pinned }, move |_| {
+            threads::boots_guest(pid)
+        });
+    }
+    send_open(fs, reply, flags, is_pinned, false);
+}
+
+fn send_open(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool, boots_guest: bool) {
     let (file, pid) = (reply.node(), reply.head().pid);
     let done = wait(fs, reply, Step::Open { flags, is_pinned });
     // The file system in a loop device takes no lock that would tell when it is in use.
@@ -45,6 +65,12 @@ pub fn start(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool) {
     let is_loop = keeps_loops && lease_mode(flags) == LeaseMode::Write && threads::sets_up_loops(pid);
     fs.send(match lease_mode(flags) {
         LeaseMode::Write if is_loop => Call::Handover(HandoverCall::OpenAlone { file, done }),
+        LeaseMode::Write if fs.needs_announcement => {
+            Call::Handover(HandoverCall::OpenIfAnnounced { file, yields: Yields::ToTarget, done })
+        }
+        LeaseMode::Write if boots_guest => {
+            Call::Handover(HandoverCall::OpenIfAnnounced { file, yields: Yields::WhenUnused, done })
+        }
         LeaseMode::Write if fs.hands_over => {
             Call::Handover(HandoverCall::Open { file, yields: Yields::WhenUnused, done })
         }
@@ -81,6 +107,9 @@ impl Step {
                     }
                     Err(error) => fs.names.reply_error(reply, &error),
                 }
+            }
+            Step::Arguments { flags, is_pinned } => {
+                send_open(fs, reply, flags, is_pinned, completion.result().unwrap_or(false))
             }
             Step::ReadLastByte { opened, flags } => {
                 let last = completion.result::<Buf>().ok().and_then(|byte| byte.first().copied());

@@ -81,6 +81,8 @@ pub struct MountExtras {
     pub hands_over: bool,
     /// `handover_loops`: with `handover`, that also holds for a file below a loop device.
     pub hands_over_loops: bool,
+    /// `handover=announced`: only for a migration that was announced.
+    pub needs_announcement: bool,
 }
 
 impl MountExtras {
@@ -143,8 +145,13 @@ static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
         name: "handover",
         value: "",
-        help: "For live migration: two hosts may open a file for writing, and the lease moves to the one that writes",
-        set: |_, extras, text| input::boolean(text).map(|on| extras.hands_over = on),
+        help: "For live migration: two hosts may open a file for writing, and the lease moves to the one that writes. \
+               With handover=announced, only after 'pstorage volume announce'",
+        set: |_, extras, text| {
+            extras.needs_announcement = text == "announced";
+            extras.hands_over = extras.needs_announcement || input::boolean(text)?;
+            Ok(())
+        },
     },
     OptionSpec {
         name: "handover_loops",

@@ -119,6 +119,22 @@ pub fn has_open(pid: u32, inode: u64) -> bool {
 /// Whether the program sets up loop devices. It takes `EBUSY` to mean that another one has taken the device, and tries
 /// the next one for ever.
 pub fn sets_up_loops(pid: u32) -> bool {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    matches!(name.trim_end(), "mount" | "losetup")
+    matches!(name_of(pid).trim_end(), "mount" | "losetup")
+}
+
+fn name_of(pid: u32) -> String {
+    std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default()
+}
+
+/// By its names upstream, in Red Hat's distributions and in Proxmox VE.
+pub fn is_qemu(pid: u32) -> bool {
+    let name = name_of(pid);
+    name.starts_with("qemu-system") || matches!(name.trim_end(), "qemu-kvm" | "kvm")
+}
+
+/// Whether a QEMU is known to be no target of a migration. As [`is_making`], it reads the process's memory.
+pub fn boots_guest(pid: u32) -> bool {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    !line.is_empty()
+        && !line.split(|byte| *byte == 0).any(|word| matches!(word, b"-incoming" | b"--incoming"))
 }

@@ -200,16 +200,20 @@ impl Master {
         if mode == LeaseMode::Look {
             return Ok(());
         }
-        let holders: Vec<ClientId> =
-            cx.state.leases().holders_against(cx.state.namespace(), client, file, mode).collect();
-        let now = cx.now();
+        let namespace = cx.state.namespace();
+        let leases = cx.state.leases();
         let queues = mode == LeaseMode::Write && reclaim == LeaseId(0);
+        let mut holders: Vec<ClientId> = leases.holders_against(namespace, client, file, mode).collect();
+        if queues && holders.is_empty() {
+            holders.extend(queries::standby_against(namespace, leases, client, file));
+        }
+        let now = cx.now();
         let is_next = !queues || self.turns.ask(client, file, holders.is_empty(), cx.state.applied(), now);
         if holders.is_empty() {
-            // Those ahead of a client that has a lease or a reservation are waiting for that client.
-            let has_lease =
-                cx.state.namespace().leases_of_file(file).iter().any(|lease| lease.client == client);
-            if is_next || has_lease || cx.state.leases().reserved_by(file) == Some(client) {
+            // Those ahead of a client that has a lease or a reservation, or stands by, are waiting for that client.
+            let has_lease = namespace.leases_of_file(file).iter().any(|lease| lease.client == client);
+            let keeper = leases.reserved_by(file).or_else(|| queries::first_standby(leases, file));
+            if is_next || has_lease || keeper == Some(client) {
                 if queues {
                     self.turns.granted(client, file, cx.next_index());
                 }

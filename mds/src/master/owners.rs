@@ -4,7 +4,7 @@
 use super::Master;
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context};
-use crate::state::{Command, queries};
+use crate::state::{Command, Refusal, State, queries};
 use std::time::Duration;
 use wire::Status;
 use wire::mds_api::{ClientNote, LeaseMode, MdsRequest, OwnerAction, OwnerClaim, OwnerRequest};
@@ -28,6 +28,22 @@ impl Master {
                 Some(claim) => request.action = OwnerAction::Take(claim),
                 None => return,
             },
+            // Standbys repeat these three all the time.
+            OwnerAction::StandBy(claim) if is_recorded(cx.state, request, claim, false) => {
+                request.action = OwnerAction::Get
+            }
+            OwnerAction::StandByAsTarget(since)
+                if is_recorded(cx.state, request, OwnerClaim::Successor(since), true) =>
+            {
+                request.action = OwnerAction::Get
+            }
+            OwnerAction::Inherit(_) => {
+                if let Err(why) =
+                    queries::check_inheritance(cx.state.namespace(), cx.state.leases(), client, file)
+                {
+                    return cx.refuse(asker, why.status, why.detail);
+                }
+            }
             // So that it releases its lease at once when it closes the file: its process may exit then.
             OwnerAction::Offer => self.sessions.tell(client, &ClientNote::Wanted { file }, cx),
             _ => {}
@@ -63,27 +79,65 @@ impl Master {
             }
             _ => claim,
         };
-        // These refusals are final, so they go through the log: a master that was deposed has an old state.
-        let is_refused =
-            queries::check_claim(state.namespace(), state.leases(), state.recoveries(), client, file, claim)
-                .is_err();
+        let is_refused = match queries::check_claim(
+            state.namespace(),
+            state.leases(),
+            state.recoveries(),
+            client,
+            file,
+            claim,
+        ) {
+            Err(why) if why.status == Status::FileBusy => {
+                self.await_holder(asker, request, why, deadline, cx);
+                return None;
+            }
+            // The other refusals are final, so they go through the log: a master that was deposed has an old state.
+            checked => checked.is_err(),
+        };
         let Some(writer) = writer.filter(|_| !is_refused && !matches!(claim, OwnerClaim::Restarted(_)))
         else {
             return Some(claim);
         };
         let holder = writer.client;
-        if deadline.is_over(now) {
-            let status =
-                if self.sessions.is_unheard(holder, now) { Status::HolderAway } else { Status::FileBusy };
-            cx.refuse(asker, status, state.leases().describe_holder(writer));
-            return None;
+        if !deadline.is_over(now) {
+            if state.leases().holdings().has_lock_delegation(holder, file) {
+                self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
+            }
+            let is_target = queries::standbys(state.leases(), file)
+                .any(|standby| standby.client == client && standby.is_announced);
+            let note =
+                if is_target { ClientNote::HandOverToTarget { file } } else { ClientNote::HandOver { file } };
+            self.sessions.tell(holder, &note, cx);
         }
-        if state.leases().holdings().has_lock_delegation(holder, file) {
-            self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
-        }
-        self.sessions.tell(holder, &ClientNote::HandOver { file }, cx);
-        let request = MdsRequest::Owner(Box::new(request));
-        self.waiting.park(asker, request, deadline, HAND_OVER_WITHIN, Some(file), cx);
+        let status =
+            if self.sessions.is_unheard(holder, now) { Status::HolderAway } else { Status::FileBusy };
+        let why = Refusal { status, detail: state.leases().describe_holder(writer) };
+        self.await_holder(asker, request, why, deadline, cx);
         None
     }
+
+    /// Lets the request wait for the file's release, or refuses it if it has waited.
+    fn await_holder(
+        &mut self,
+        asker: Asker,
+        request: OwnerRequest,
+        why: Refusal,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) {
+        if deadline.is_over(cx.now()) {
+            return cx.refuse(asker, why.status, why.detail);
+        }
+        let parked = MdsRequest::Owner(Box::new(request));
+        self.waiting.park(asker, parked, deadline, HAND_OVER_WITHIN, Some(request.file), cx);
+    }
+}
+
+/// Whether the sender stands by already as it asks to.
+fn is_recorded(state: &State, request: OwnerRequest, claim: OwnerClaim, is_announced: bool) -> bool {
+    let OwnerRequest { client, file, .. } = request;
+    let claim = queries::judged_claim(state.leases(), client, file, claim);
+    queries::standbys(state.leases(), file).any(|standby| {
+        standby.client == client && standby.claim == claim && (standby.is_announced || !is_announced)
+    })
 }

@@ -13,7 +13,7 @@ use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
-use wire::mds_api::{FenceRequest, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{FenceRequest, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, VolumeRequest};
 use wire::mds_api::{MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
@@ -127,12 +127,16 @@ impl Master {
                 }
                 cx.reply(asker, &MdsReply::Done);
             }
-            MdsRequest::Volumes(request) => self.volumes.on_request(asker, *request, cx),
             MdsRequest::Overdue { client, requests, slow } => {
                 for cs in self.progress.client_reports(&requests, &slow, self.registry.servers(cx)) {
                     self.sessions.tell(client, &wire::mds_api::ClientNote::Outdated { cs }, cx);
                 }
                 cx.reply(asker, &MdsReply::Done);
+            }
+            MdsRequest::Volumes(request)
+                if !matches!(*request, VolumeRequest::Change { .. } | VolumeRequest::Records { .. }) =>
+            {
+                self.volumes.on_request(asker, *request, cx)
             }
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));

@@ -7,8 +7,8 @@ use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{
-    AttachedVolume, FileKind, MAX_ATTACHMENTS, MAX_SLOW_REQUESTS, MAX_VOLUME_TEXT_BYTES, MdsReply,
-    VolumeReply, VolumeReport, VolumeRequest, VolumeResize,
+    AttachedVolume, MAX_ATTACHMENTS, MAX_SLOW_REQUESTS, MAX_VOLUME_TEXT_BYTES, MdsReply, VolumeReply,
+    VolumeReport, VolumeRequest, VolumeResize,
 };
 use wire::{ClientId, FileId, Status};
 
@@ -54,7 +54,9 @@ impl Volumes {
                 if cx.state.leases().session_exists(client) {
                     self.quarantined.insert(client, (cx.now(), files));
                 }
-                Ok(VolumeReply::Resizes(Vec::new()))
+                Ok(VolumeReply::Resizes(Vec::new())) }
+            VolumeRequest::Change { .. } | VolumeRequest::Records { .. } => {
+                unreachable!("the state answers these")
             }
             VolumeRequest::List { top, after } => self.list(top, after, cx.state),
             VolumeRequest::Grow { file, size_bytes, id } => {
@@ -99,21 +101,16 @@ impl Volumes {
     }
 
     fn list(&self, top: FileId, after: FileId, state: &State) -> Result<VolumeReply, Refusal> {
-        // The snapshots of a file lie below it, but are other disks.
-        let is_directory = state.attr(top)?.kind == FileKind::Directory;
-        let is_meant = |file: FileId| file == top || is_directory && queries::is_within(state, file, &[top]);
+        let scope = queries::VolumeScope::new(state, top)?;
         let mut found: Vec<_> =
-            self.all().filter(|(_, volume)| volume.file > after && is_meant(volume.file)).collect();
+            self.all().filter(|(_, volume)| volume.file > after && scope.has(volume.file)).collect();
         found.sort_by_key(|(_, volume)| (volume.file, !volume.is_in_use));
         let next = found.get(VOLUMES_PER_PAGE).map(|_| found[VOLUMES_PER_PAGE - 1].1.file);
         // A page has all attachments of its last file, unless that is a template on hundreds of hosts.
         found.retain(|(_, volume)| next.is_none_or(|last| volume.file <= last));
         found.truncate(2 * VOLUMES_PER_PAGE);
-        let above = format!("{}/", state.namespace().unmasked_path_of(top).trim_end_matches('/'));
         let describe = |(client, report): (ClientId, &VolumeReport)| {
-            let path = state.namespace().unmasked_path_of(report.file);
-            // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
-            let path = if report.file == top { "" } else { path.strip_prefix(&above).unwrap_or("…") }.into();
+            let path = scope.path_of(report.file);
             AttachedVolume {
                 client,
                 host: state.leases().host_of(client).unwrap_or_default().into(),

@@ -100,7 +100,8 @@ impl Lister<'_, '_, '_, '_> {
             .leases_of_file(file)
             .iter()
             .map(|lease| lease.client)
-            .chain(state.leases().reserved_by(file));
+            .chain(state.leases().reserved_by(file))
+            .chain(queries::first_standby(state.leases(), file));
         let hosts: SortedSet<&str> = clients.filter_map(|client| state.leases().host_of(client)).collect();
         let (chunk_state, is_lossy) = self.condition(file);
         VolumeInfo {

@@ -132,9 +132,9 @@ impl State {
             Op::Adopt { keep } => {
                 ops::adopt(namespace, chunks, leases, snapshots, cluster, client, keep, effects)
             }
-            Op::Open { file, mode, reclaim } => {
-                ops::open_file(namespace, leases, recoveries, client, *file, *mode, *reclaim)
-            }
+            Op::Open { file, mode, reclaim } => ops::open_file(
+                namespace, leases, cluster, recoveries, client, *file, *mode, *reclaim, effects,
+            ),
             Op::Release { leases: released } => ops::release_leases(
                 namespace, chunks, leases, snapshots, cluster, recoveries, client, released, effects,
             ),
@@ -145,8 +145,11 @@ impl State {
             Op::Share { file, lease, lock } => leases.share(namespace, client, *file, *lease, *lock),
             Op::Revoke { file } => ops::revoke(namespace, leases, *file, effects),
             Op::Locks(op) => ops::lock_op(namespace, chunks, leases, snapshots, cluster, client, op, effects),
-            Op::Owner(op) => {
-                ops::owner_op(namespace, chunks, leases, snapshots, cluster, recoveries, client, op, effects)
+            Op::Owner(op) => ops::owner_op(
+                namespace, chunks, leases, snapshots, cluster, recoveries, client, now_ms, op, effects,
+            ),
+            Op::Attachment { file, change } => {
+                ops::change_attachment(namespace, leases, client, now_ms, *file, change)
             }
 
             &Op::Create {

@@ -227,6 +227,10 @@ pub enum Op {
         lease: LeaseId,
         chunks: Vec<(u32, ChunkId)>,
     },
+    Attachment {
+        file: FileId,
+        change: Box<wire::mds_api::AttachmentChange>,
+    },
 }
 
 /// Servers for one new chunk.
@@ -529,6 +533,12 @@ impl Op {
                 let op = super::OwnerOp { file: request.file, action: request.action };
                 (request.client, Op::Owner(Box::new(op)))
             }
+            R::Volumes(request) => match *request {
+                wire::mds_api::VolumeRequest::Change { client, file, change } => {
+                    (client, Op::Attachment { file, change })
+                }
+                _ => return None,
+            },
             R::Rights(request) => match *request {
                 RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),
                 RightsRequest::Own | RightsRequest::List => return None,

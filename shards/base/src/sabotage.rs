@@ -251,6 +251,12 @@ pub enum Sabotage {
     RollbackKeepsGeneration,
     /// The target of a migration writes under the generation of the source.
     HandoverKeepsGeneration,
+    /// Others may change the disk of a guest that stands by.
+    StandbyIsUnprotected,
+    /// A client that has written says that it has changed nothing.
+    WriterDeniesChange,
+    /// A server takes a disk for the guest of its predecessor as for a new one.
+    KeeperForgetsGeneration,
     /// A mount hands a file over although a guest has its write lock.
     TakeFromPausedGuest,
 }

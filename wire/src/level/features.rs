@@ -78,6 +78,7 @@ features! {
     L8 LeadFollowsWriter "moving the lead of a chunk to the host of its writer";
     L8 PendingDiscards "a discard in a fork that no checkpoint has yet";
     L8 ProgressReports "reporting overdue requests and probing their servers";
+    L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SpareChunks "giving back chunks that were allocated ahead";
 }
 

@@ -88,7 +88,7 @@ crate::variant_levels! {
         L3: Evacuated;
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
-        L8: LeadsMoved, HostFenced, Outdated;
+        L8: LeadsMoved, HostFenced, Outdated, HandOverToTarget, Suspended;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -159,7 +159,10 @@ crate::variant_levels! {
     MirrorRequest { L4: List, Set, Stage, Discard; L7: Hold; }
     MirrorRole { L4: Primary, Demoted, Copy; }
     NameChange { L1: Add, Remove; }
-    OwnerAction { L7: Get, Join, Take(inner), Confirm, Offer, Withdraw; }
+    OwnerAction {
+        L7: Get, Join, Take(inner), Confirm, Offer, Withdraw;
+        L8: StandBy, StandByAsTarget, Arrive, Inherit, Unchanged;
+    }
     OwnerClaim { L7: Successor, Owner, Restarted; }
     PathState { L8: Works, Loses, Unreachable, Unknown; }
     Peer { L1: Client, CsShard, Mds, Tool; }
@@ -179,8 +182,10 @@ crate::variant_levels! {
     UsageReply { L4: BusiestFiles, Quota; }
     UsageRequest { L4: Report, BusiestFiles, Space; }
     VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
-    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; }
-    VolumeRequest { L7: Report, List, Grow; L8: Quarantined; }
+    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; }
+    VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; }
+    AttachmentChange { L8: Put, Remove, Announce, CancelAnnouncement; }
+    AttachmentState { L8: Attached, Owned, Incoming, Fenced, TakenOver; }
     WhatIfReply { L7: Page, Paths; }
     WhatIfRequest { L7: Plan, Paths; }
     Work { L1: Read, Write, Discard, Store; }

@@ -64,8 +64,21 @@ pub enum OwnerAction {
     /// From the holder of the write lease, before it releases that: reserves the file for its session, so that others
     /// get it only by `Take`, and nobody rolls it back.
     Offer,
-    /// Ends the sender's reservation, if it has one.
+    /// Ends the sender's reservation, and its standing by.
     Withdraw,
+
+    // Protocol 9.
+    /// The sender stands by with a guest that has no lease. Until it confirms or withdraws, others get the write lease only
+    /// by `Take`, and nobody rolls the file back. Refused with LeaseLost if the claim is not valid.
+    StandBy(OwnerClaim),
+    /// The same for the announced target of a migration that began in this generation.
+    StandByAsTarget(Generation),
+    /// `Join` and `StandByAsTarget`, which use up the announcement for the sender's host. Refused with FileBusy without one.
+    Arrive,
+    /// `Take` for a successor that stands by, but refused with FileBusy unless the source's guest has ended.
+    Inherit(Generation),
+    /// Releases this lease, under which nothing was changed. The generation that it has suspended is valid again.
+    Unchanged(LeaseId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

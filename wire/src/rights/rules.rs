@@ -186,10 +186,12 @@ impl MdsRequest {
             },
             R::Owner(request) => match request.action {
                 OwnerAction::Get => Demand::reads(&mut request.file),
-                OwnerAction::Withdraw => Demand { released: vec![&mut request.file], ..Demand::of(CLIENT) },
-                OwnerAction::Join | OwnerAction::Take(_) | OwnerAction::Confirm { .. } | OwnerAction::Offer => {
-                    Demand::writes(&mut request.file)
+                OwnerAction::Withdraw | OwnerAction::Unchanged(_) => {
+                    Demand { released: vec![&mut request.file], ..Demand::of(CLIENT) }
                 }
+                OwnerAction::Join | OwnerAction::Take(_) | OwnerAction::Confirm { .. } | OwnerAction::Offer
+                | OwnerAction::StandBy(_) | OwnerAction::StandByAsTarget(_) | OwnerAction::Arrive
+                | OwnerAction::Inherit(_) => Demand::writes(&mut request.file),
             }.by(&request.client),
 
             R::Mirror(request) => match &mut **request {
@@ -235,8 +237,12 @@ impl MdsRequest {
             R::Volumes(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
                 VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Demand::of(CLIENT).by(client),
-                VolumeRequest::List { top, .. } => Demand::reads(top),
+                VolumeRequest::List { top, .. } | VolumeRequest::Records { top, .. } => Demand::reads(top),
                 VolumeRequest::Grow { file, .. } => Demand::writes(file),
+                VolumeRequest::Change { client, file, change } => {
+                    let is_of_reader = *client != ClientId(0) && change.record().is_some_and(|record| record.is_read_only);
+                    Demand { writes: !is_of_reader, ..Demand::reads(file).by(client) }
+                }
             },
 
             R::Coding(request) => match &mut **request {

@@ -10,6 +10,15 @@ filled_structs! {
     Ancestor { chunk, epoch, last_sequence, replicas }
     KnownHost { host, cs, clients, fence }
     FenceInfo { since_ms, by, is_complete }
+    AttachmentRecord {
+        host, daemon, frontend, socket, is_read_only, socket_owner, queues, is_shared, allows_resize,
+        state: AttachmentState::Incoming
+    }
+    RecordedVolume { file, path, records }
+}
+
+filled_with! {
+    AttachmentChange = |f| AttachmentChange::Put(f.fill());
 }
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -32,6 +41,12 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(CsRequest: Overdue { own_disk, requests }, Probed(_)),
         variants!(CsCommand: Probe(_)),
         variants!(PathState: Works { round_trip_us }, Loses { passed_bytes, lost_bytes }, Unreachable, Unknown),
+        variants!(ClientNote: HandOverToTarget { file }, Suspended { file, lease }),
+        variants!(OwnerAction: StandBy(_), StandByAsTarget(_), Arrive, Inherit(_), Unchanged(_)),
+        variants!(VolumeRequest: Change { client, file, change }, Records { top, after, host }),
+        variants!(VolumeReply: Records { volumes, next }),
+        variants!(AttachmentChange: Put(_), Remove(_), Announce { host }, CancelAnnouncement { host }),
+        variants!(AttachmentState: Attached, Owned, Incoming, Fenced, TakenOver),
     ];
     lists.concat()
 }

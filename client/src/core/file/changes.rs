@@ -28,6 +28,8 @@ pub struct Changes {
     active: u32,
     /// Those that change the file.
     changes: BTreeSet<Op>,
+    /// Whether there has ever been one. Lanes write only after the control node has.
+    has_changed: bool,
     /// Changes up to this one may be those of killed programs, which go on without them.
     orphans_until: Op,
     /// Requests that wait for all changes before their own operation.
@@ -47,6 +49,7 @@ impl Changes {
         self.active += 1;
         if is_change {
             self.changes.insert(self.last_op);
+            self.has_changed = true;
         }
         self.last_op
     }
@@ -64,6 +67,10 @@ impl Changes {
             ready.extend(self.syncs.pop_first().map(|(_, waiter)| waiter));
         }
         ready
+    }
+
+    pub fn has_changed(&self) -> bool {
+        self.has_changed
     }
 
     pub fn last_op(&self) -> Op {

@@ -13,12 +13,15 @@ use crate::call::Yields;
 use crate::core::requests::RequestId;
 use shards::Timestamp;
 use std::time::Duration;
+use wire::LeaseId;
 use wire::mds_api::{Generation, OwnerClaim};
 
 /// A program without locks must not have written for this long before its file is handed over.
 const UNUSED_AFTER: Duration = Duration::from_millis(300);
 /// A host that has not asked for this long has given up.
 const ASKS_WITHIN: Duration = Duration::from_secs(1);
+
+const REVIEW_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OwnerState {
@@ -57,6 +60,11 @@ pub struct Handover {
     watch: Option<Watch>,
     /// The numbers of the requests that wait for the lease before they can wait for their locks.
     waiting_locks: Vec<u64>,
+    /// When a standby's claim is next compared with the metadata.
+    review_at: Timestamp,
+    is_in_review: bool,
+    /// The lease that has suspended the generation of another guest.
+    suspends: Option<LeaseId>,
 }
 
 impl Handover {
@@ -115,9 +123,31 @@ impl Handover {
     }
 
     pub fn set_yields(&mut self, yields: Yields) {
-        if (self.yields, yields) != (Some(Yields::Never), Yields::WhenUnused) {
+        if !matches!((self.yields, yields), (Some(Yields::Never), Yields::WhenUnused | Yields::ToTarget)) {
             self.yields = Some(yields);
         }
+    }
+
+    pub fn is_review_due(&self, now: Timestamp) -> bool {
+        self.claim().is_some() && !self.is_moving() && !self.is_in_review && now >= self.review_at
+    }
+
+    pub fn begin_review(&mut self) -> OwnerClaim {
+        self.is_in_review = true;
+        self.claim().expect("only a standby is reviewed")
+    }
+
+    pub fn end_review(&mut self, now: Timestamp) {
+        self.is_in_review = false;
+        self.review_at = now.after(REVIEW_EVERY);
+    }
+
+    pub fn note_suspension(&mut self, lease: LeaseId) {
+        self.suspends = Some(lease);
+    }
+
+    pub fn suspends(&self, lease: LeaseId) -> bool {
+        self.suspends == Some(lease)
     }
 
     pub fn note_qemu(&mut self) {
@@ -171,6 +201,7 @@ impl Handover {
             None | Some(Yields::WhenUnused) => 0,
             Some(Yields::Never) => 1,
             Some(Yields::AtOnce) => 2,
+            Some(Yields::ToTarget) => 3,
         };
         [state, generation, yields]
     }
@@ -185,6 +216,7 @@ impl Handover {
         let yields = match yields {
             0 => None,
             2 => Some(Yields::AtOnce),
+            3 => Some(Yields::ToTarget),
             _ => Some(Yields::Never),
         };
         Handover { state, yields, may_be_reserved: state != OwnerState::Owned, ..Handover::default() }

@@ -35,6 +35,11 @@ pub struct FileRecord {
 }
 
 impl FileRecord {
+    /// Whether the file is the predecessor's, and the takeover has not ended.
+    pub fn is_inherited(&self) -> bool {
+        self.inherited_mtime_ns.is_some()
+    }
+
     pub fn take_inherited_mtime(&mut self) -> Option<i64> {
         self.inherited_mtime_ns.take()
     }
@@ -114,11 +119,16 @@ fn put(ledger: &Ledger, file: FileId, f: &mut File) {
     }
 }
 
-/// The files of which the predecessor had a lease.
+/// The files of which the predecessor had a lease, or for which it stood by, each with the mode of its handle.
 pub(crate) fn leased_files(ledger: &Ledger) -> Vec<(Handle, LeaseMode)> {
     let records = ledger.records(Kind::File).into_iter().filter(|record| record.word(1) & IS_LOST == 0);
+    let stands_by =
+        |record: &Record| Handover::from_words([0, 1, 2].map(|n| record.word(n))).claim().is_some();
+    let standbys: Vec<u64> =
+        ledger.records(Kind::Handover).into_iter().filter(stands_by).map(|record| record.key).collect();
     let leased = |record: Record| {
-        Some((Handle { file: FileId(record.key), losses: record.word(0) as u32 }, mode_in(record.word(3))?))
+        let mode = if standbys.contains(&record.key) { LeaseMode::Write } else { mode_in(record.word(3))? };
+        Some((Handle { file: FileId(record.key), losses: record.word(0) as u32 }, mode))
     };
     records.filter_map(leased).collect()
 }

@@ -277,7 +277,12 @@ impl Acquire {
             }
             return task.sleep(cx, ASK_AGAIN, Wait::Turn);
         }
+        // Another guest may keep the file for good without changing it. Neither a close nor a takeover waits for that.
+        let f = &cx.files[self.file];
+        let is_awaited = f.users.is_open() || f.size.is_dirty() || !f.changes.is_idle();
+        let holds_up = self.reclaim != LeaseId(0) && (!is_awaited || f.record.is_inherited());
         let may_come_free = match why.status() {
+            Some(Status::FileBusy) if holds_up => now.since(task.began()) < cx.config.busy_wait,
             // With `Look`, another host has just begun to write.
             Some(Status::FileBusy) => {
                 self.mode == LeaseMode::Look

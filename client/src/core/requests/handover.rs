@@ -3,9 +3,10 @@
 //! A call that needs more than its file's [`OwnerState`] allows waits whole, as a [`Gate`], and is routed again afterwards. So
 //! no other request knows of a handover. [`Take`], [`Advance`] and [`Offer`] are the moves.
 
+use super::standby::{OpenBeside, StandsBy};
 use super::{ASK_AGAIN, Answer, Ended, Kind, Step, Task, Value, done, serve, spawn, waits};
 use super::{acquire, flock, loss, metadata, open, release, write};
-use crate::call::{Call, Flocked, HandoverCall, LockCall, Locked, OpenFile, Yields};
+use crate::call::{Call, Flocked, HandoverCall, LockCall, Locked, Yields};
 use crate::core::calls;
 use crate::core::context::Context;
 use crate::core::file::{NOT_OPEN, Need, OwnerState};
@@ -29,9 +30,17 @@ const DRAIN_POLL: Duration = Duration::from_millis(2);
 
 pub fn route(cx: &mut Context, call: HandoverCall) {
     match call {
-        HandoverCall::Open { file, yields, done } => serve(cx, OpenBeside::new(file, yields, true), done),
+        HandoverCall::Open { file, yields, done } => {
+            serve(cx, OpenBeside::new(file, yields, StandsBy::IfTaken), done)
+        }
+        HandoverCall::OpenIfAnnounced { file, yields, done } => {
+            serve(cx, OpenBeside::new(file, yields, StandsBy::IfAnnounced), done)
+        }
+        HandoverCall::OpenAsTarget { file, since, done } => {
+            serve(cx, OpenBeside::new(file, Yields::ToTarget, StandsBy::Since(since)), done)
+        }
         HandoverCall::OpenAlone { file, done } => {
-            serve(cx, OpenBeside::new(file, Yields::Never, false), done)
+            serve(cx, OpenBeside::new(file, Yields::Never, StandsBy::Never), done)
         }
         HandoverCall::Set { file, yields, done } => {
             let set = cx.files.usable(file).map(|f| f.handover.set_yields(yields));
@@ -215,7 +224,9 @@ impl Gate {
         handover.await_move(task.id());
         match handover.claim() {
             _ if !is_first => {}
-            Some(claim) => spawn(cx, Take { file, claim, has_opened: false }),
+            Some(claim) => {
+                spawn(cx, Take { file, claim, first_step: OwnerAction::Take(claim), has_opened: false })
+            }
             None => spawn(cx, Advance { file }),
         }
         waits(GateWait::Move)
@@ -258,14 +269,14 @@ impl Kind for Gate {
     }
 }
 
-fn ask<W>(cx: &mut Context, task: &Task, file: FileId, action: OwnerAction, wait: W) -> Step<W> {
+pub(super) fn ask<W>(cx: &mut Context, task: &Task, file: FileId, action: OwnerAction, wait: W) -> Step<W> {
     if matches!(action, OwnerAction::Take(_) | OwnerAction::Offer) {
         cx.files[file].handover.set_reserved(true);
     }
     task.ask(cx, action.request(file), wait)
 }
 
-fn ownership(ended: Ended) -> Result<Ownership> {
+pub(super) fn ownership(ended: Ended) -> Result<Ownership> {
     ownership_in(ended.result())?.ok_or_else(|| ClientError::refused(Status::NotSupported, "a handover"))
 }
 
@@ -289,7 +300,14 @@ pub fn closed(cx: &mut Context, file: FileId) {
     }
 }
 
-fn fence(cx: &mut Context, file: FileId) {
+/// Makes a successor that has not written the owner, if the source's guest has ended.
+pub(super) fn inherit(cx: &mut Context, file: FileId, since: Generation) {
+    cx.files[file].handover.begin_move();
+    let claim = OwnerClaim::Successor(since);
+    spawn(cx, Take { file, claim, first_step: OwnerAction::Inherit(since), has_opened: false });
+}
+
+pub(super) fn fence(cx: &mut Context, file: FileId) {
     loss::lose_and_return(cx, file, "another host has changed it since this one stood by");
 }
 
@@ -297,6 +315,7 @@ fn fence(cx: &mut Context, file: FileId) {
 pub struct Take {
     pub file: FileId,
     claim: OwnerClaim,
+    first_step: OwnerAction,
     has_opened: bool,
 }
 
@@ -312,7 +331,7 @@ impl Kind for Take {
     type Wait = TakeWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        ask(cx, task, self.file, OwnerAction::Take(self.claim), TakeWait::Reservation)
+        ask(cx, task, self.file, self.first_step, TakeWait::Reservation)
     }
 
     fn resume(
@@ -355,7 +374,15 @@ impl Kind for Take {
         if self.has_opened {
             spawn(cx, open::Close::new(self.file, LeaseMode::Write));
         }
-        end_move(cx, self.file, result.as_ref().map(drop).map_err(Clone::clone));
+        match self.first_step {
+            OwnerAction::Take(_) => end_move(cx, self.file, result.as_ref().map(drop).map_err(Clone::clone)),
+            // No source is left that could take the file back, so the move goes on.
+            _ if cx.files[self.file].handover.state() == OwnerState::Taken => {
+                spawn(cx, Advance { file: self.file })
+            }
+            // Calls that have waited make their own attempt.
+            _ => end_move(cx, self.file, Ok(())),
+        }
     }
 }
 
@@ -381,8 +408,9 @@ impl Kind for Advance {
     }
 }
 
-/// Another host wants to continue on the file.
-pub fn asked(cx: &mut Context, file: FileId) {
+/// Another host wants to continue on the file. `is_target`: its migration was announced.
+pub fn asked(cx: &mut Context, file: FileId, is_target: bool) {
+    let is_target = is_target || cx.policy.hands_over && !cx.session.level().has(Feature::RecordedOwners);
     flock::make_way(cx, file);
     let default = if cx.policy.hands_over { Yields::WhenUnused } else { Yields::Never };
     let (is_locked, now) = (cx.locks.has_write_lock(file) && !on(Sabotage::TakeFromPausedGuest), cx.io.now());
@@ -394,9 +422,10 @@ pub fn asked(cx: &mut Context, file: FileId) {
     let gives_way = match f.handover.yields().unwrap_or(default) {
         Yields::Never => false,
         Yields::AtOnce => true,
-        Yields::WhenUnused if is_locked || f.flocks.is_held() || f.flocks.has_waiters() => false,
-        Yields::WhenUnused if f.handover.has_qemu() => true,
-        Yields::WhenUnused => match f.handover.is_unused(f.size.mtime_ns(), now) {
+        Yields::ToTarget if !is_target => false,
+        _ if is_locked || f.flocks.is_held() || f.flocks.has_waiters() => false,
+        _ if f.handover.has_qemu() => true,
+        Yields::WhenUnused | Yields::ToTarget => match f.handover.is_unused(f.size.mtime_ns(), now) {
             Some(is_unused) => is_unused && !f.changes.any_in_progress(),
             // That writes back what programs have changed through mappings.
             None => return cx.files.invalidate_pages(file),
@@ -465,105 +494,5 @@ impl Kind for Offer {
     /// If it has failed, the file stays here, and the calls that have waited go on.
     fn end(&mut self, cx: &mut Context, _: &mut Task, _: &mut Result<Value>) {
         end_move(cx, self.file, Ok(()));
-    }
-}
-
-/// Opens a file for writing: with its lease if that is free, and else as a standby.
-pub struct OpenBeside {
-    pub file: FileId,
-    yields: Yields,
-    may_stand_by: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub enum OpenWait {
-    Lease,
-    Generation,
-    Standby { found: Generation },
-    Retry,
-}
-
-impl OpenBeside {
-    fn new(file: FileId, yields: Yields, may_stand_by: bool) -> OpenBeside {
-        OpenBeside { file, yields, may_stand_by }
-    }
-
-    fn opened(&self, cx: &mut Context, opened: OpenFile) -> Step<OpenWait> {
-        cx.files.get_mut(self.file).ok_or(NOT_OPEN)?.handover.set_yields(self.yields);
-        cx.files.update_record(self.file);
-        done(opened)
-    }
-}
-
-impl Kind for OpenBeside {
-    type Wait = OpenWait;
-
-    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let file = self.file;
-        cx.check_running()?;
-        self.may_stand_by &= cx.session.level().has(Feature::WriterGenerations);
-        if !self.may_stand_by {
-            return task.call(cx, open::Open::in_turn(file, false), OpenWait::Lease);
-        }
-        match cx.files.get(file).map(|f| &f.handover) {
-            Some(handover) if handover.is_moving() => task.sleep(cx, ASK_AGAIN, OpenWait::Retry),
-            Some(handover) if handover.claim().is_some() => {
-                ask(cx, task, file, OwnerAction::Join, OpenWait::Generation)
-            }
-            _ => task.call(cx, open::Open::at_once(file, LeaseMode::Write), OpenWait::Lease),
-        }
-    }
-
-    fn resume(
-        &mut self,
-        cx: &mut Context,
-        task: &mut Task,
-        wait: Self::Wait,
-        ended: Ended,
-    ) -> Step<Self::Wait> {
-        let file = self.file;
-        match wait {
-            OpenWait::Retry => self.start(cx, task),
-            OpenWait::Lease => match ended.result() {
-                Err(why) if self.may_stand_by && why.status() == Some(Status::FileBusy) => {
-                    ask(cx, task, file, OwnerAction::Join, OpenWait::Generation)
-                }
-                opened => self.opened(cx, opened?),
-            },
-            OpenWait::Generation => {
-                let found = ownership(ended)?;
-                // The new handle must not share the fate of older ones that are fenced.
-                if cx
-                    .files
-                    .get(file)
-                    .and_then(|f| f.handover.claim())
-                    .is_some_and(|claim| !claim.is_valid(&found))
-                {
-                    fence(cx, file);
-                    return self.start(cx, task);
-                }
-                task.call(
-                    cx,
-                    open::Open::at_once(file, LeaseMode::Look),
-                    OpenWait::Standby { found: found.current },
-                )
-            }
-            OpenWait::Standby { found } => {
-                let opened = ended.result()?;
-                let f = &mut cx.files[file];
-                // Another program here has got the lease meanwhile, or is getting it.
-                if f.handover.is_moving() || f.handover.claim().is_none() && f.lease().is_write() {
-                    spawn(cx, open::Close::new(file, LeaseMode::Look));
-                    return task.sleep(cx, ASK_AGAIN, OpenWait::Retry);
-                }
-                f.users.remove(LeaseMode::Look)?;
-                f.users.add(LeaseMode::Write);
-                if f.handover.claim().is_none() {
-                    f.enter_owner_state(OwnerState::Standby(OwnerClaim::Successor(found)));
-                }
-                self.opened(cx, opened)
-            }
-        }
     }
 }

@@ -4,7 +4,7 @@
 //! | file | kinds |
 //! |---|---|
 //! | [`open`], [`acquire`], [`release`], [`loss`] | opening and closing files; their leases |
-//! | [`handover`] | moving a lease between two hosts that have the file open |
+//! | [`handover`], [`standby`] | moving a lease between two hosts that have the file open |
 //! | [`read`], [`seek`] | reads; holes and extents |
 //! | [`write`], [`change`], [`blocks`] | writes of programs; the locking of a change; parts of blocks, zeroing |
 //! | [`truncate`], [`sync`] | changes of the size; durability |
@@ -44,6 +44,7 @@ pub mod read;
 pub mod release;
 pub mod seek;
 pub mod spares;
+pub mod standby;
 pub mod survey;
 pub mod sync;
 mod table;
@@ -141,7 +142,8 @@ kinds! {
     handover::Advance "advance-generation" file,
     handover::Gate "await-handover" file,
     handover::Offer "offer-lease" file,
-    handover::OpenBeside "open" file,
+    standby::OpenBeside "open" file,
+    standby::Review "record-standby" file,
     handover::Take "take-lease" file,
     key::LoadKey "load-key" file,
     lanes::Perform "request" file,

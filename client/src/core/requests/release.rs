@@ -11,8 +11,9 @@ use crate::core::context::Context;
 use crate::core::file::NOT_OPEN;
 use crate::core::transfers;
 use crate::error::Result;
+use shards::sabotage::{Sabotage, on};
 use std::time::Duration;
-use wire::mds_api::{MdsRequest, ReleasedLease};
+use wire::mds_api::{MdsRequest, OwnerAction, ReleasedLease};
 use wire::{FileId, LeaseId};
 
 /// How long a lease that nobody uses may keep other hosts from the file. They ask again every [`super::ASK_AGAIN`].
@@ -65,30 +66,44 @@ pub fn lingering(cx: &mut Context) {
 
 fn release(cx: &mut Context, files: Vec<FileId>) {
     let mut leases = Vec::with_capacity(files.len());
+    let mut unchanged = Vec::new();
     for file in files {
         let Some(f) = cx.files.get_mut(file).filter(|f| f.is_unused()) else { continue };
         let Some(lease) = f.lease().id() else { continue };
         f.change_lease().begin_release();
         leases.push(f.handed_in(lease));
+        if f.handover.suspends(lease) && (!f.changes.has_changed() || on(Sabotage::WriterDeniesChange)) {
+            unchanged.push((file, lease));
+        }
         cx.cache.closed(file);
     }
     if !leases.is_empty() {
-        spawn(cx, Release { leases });
+        spawn(cx, Release { leases, unchanged, is_sent: false });
     }
 }
 
 pub struct Release {
     leases: Vec<ReleasedLease>,
+    /// Those that have suspended another guest's generation, which the MDS is first told to resume.
+    unchanged: Vec<(FileId, LeaseId)>,
+    is_sent: bool,
 }
 
 impl Kind for Release {
     type Wait = Answer;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        if let Some((file, lease)) = self.unchanged.pop() {
+            return task.ask(cx, OwnerAction::Unchanged(lease).request(file), Answer);
+        }
+        self.is_sent = true;
         task.ask(cx, MdsRequest::Release { client: Default::default(), leases: self.leases.clone() }, Answer)
     }
 
-    fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+    fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+        if !self.is_sent {
+            return self.start(cx, task);
+        }
         let result = ended.status();
         self.leases.iter().for_each(|lease| released(cx, lease.file, lease.lease, result.clone()));
         done(())

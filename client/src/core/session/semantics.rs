@@ -13,6 +13,9 @@ pub fn must_arrive(request: &MdsRequest) -> Option<Vec<FileId>> {
     };
     match request {
         MdsRequest::Open { file, .. } => Some(vec![*file]),
+        MdsRequest::Owner(request) if request.action == wire::mds_api::OwnerAction::Withdraw => {
+            Some(vec![request.file])
+        }
         MdsRequest::Locks(request) => match **request {
             LockRequest::Set { file, .. } | LockRequest::Drop { file, .. } => Some(vec![file]),
             LockRequest::Test { .. } => None,
@@ -81,8 +84,8 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
         R::Volumes(request) => match &mut **request {
-            VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Some(client),
-            VolumeRequest::List { .. } | VolumeRequest::Grow { .. } => None,
+            VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } | VolumeRequest::Change { client, .. } => Some(client),
+            VolumeRequest::List { .. } | VolumeRequest::Records { .. } | VolumeRequest::Grow { .. } => None,
         },
         _ => None,
     }

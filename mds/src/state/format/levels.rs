@@ -41,7 +41,7 @@ wire::variant_levels! {
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
         L7: Owner(inner), Tenant(inner), Admin(inner), Rewrap;
-        L8: ReturnChunks;
+        L8: ReturnChunks, Attachment;
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,
@@ -81,7 +81,7 @@ wire::variant_levels! {
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
-        L8: Ancestry(inner), Fences;
+        L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

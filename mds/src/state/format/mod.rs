@@ -17,7 +17,7 @@ pub use writer::StateWriter;
 use crate::state::chunks::{AbandonedChunk, AncestryRows, ChunkRecord, CodedRows, Fork, Member};
 use crate::state::cluster::{CsRecord, LevelRow, Maintenance, MdsRecord, Membership, RightsTable};
 use crate::state::format::stored::As;
-use crate::state::leases::{Answer, Holder, OwnerRecord, SessionRow};
+use crate::state::leases::{Answer, Holder, Migration, OwnerRecord, SessionRow, Suspension};
 use crate::state::namespace::{Inode, Trashed};
 use crate::state::recovery::RecoveriesRow;
 use crate::state::snapshots::{FrozenRows, MergeRows};
@@ -86,6 +86,9 @@ pub(in crate::state) enum Block {
     // Level 8.
     Ancestry(Box<AncestryRows>),
     Fences(Vec<(String, crate::state::Fence)>),
+    Attachments(Vec<(FileId, Vec<wire::mds_api::AttachmentRecord>)>),
+    Migrations(Vec<(FileId, Migration)>),
+    Suspensions(Vec<(FileId, Suspension)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

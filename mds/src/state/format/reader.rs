@@ -102,6 +102,9 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Revoking(_)
         | B::Locks(_)
         | B::Owners(_)
+        | B::Attachments(_)
+        | B::Migrations(_)
+        | B::Suspensions(_)
         | B::Holders(_)
         | B::ToolAnswers(_) => leases::load(leases, block),
         B::Frozen(_) | B::TenantSnapshots(_) | B::Rollback(_) => {

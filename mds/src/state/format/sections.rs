@@ -54,6 +54,7 @@ pub(in crate::state) enum Order {
     Forks,
     Families,
     Ancestry,
+    Guests,
     Inodes,
     Chunks,
     Maintenance,

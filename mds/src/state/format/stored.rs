@@ -228,7 +228,8 @@ stored! {
         Successor(generation: Generation), Owner(generation: Generation), Restarted(generation: Generation),
     }
     enum OwnerAction = api::OwnerAction {
-        Get, Join, Take(claim: OwnerClaim), Confirm { advance: bool }, Offer, Withdraw,
+        Get, Join, Take(claim: OwnerClaim), Confirm { advance: bool }, Offer, Withdraw, StandBy(claim: OwnerClaim),
+        StandByAsTarget(generation: Generation), Arrive, Inherit(generation: Generation), Unchanged(lease: LeaseId),
     }
     struct Ownership = api::Ownership { first: Generation, current: Generation, written_by: LeaseId }
 }

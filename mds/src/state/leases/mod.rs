@@ -8,12 +8,16 @@
 //! - a client that ends leaves no lease, lock or holding.
 
 mod fences;
+mod attachments;
+mod claimants;
 mod holdings;
 mod rows;
 mod tool_answers;
 mod verify;
 
 pub use fences::{Fence, Fences};
+pub use claimants::Standby;
+pub(super) use claimants::{Announcement, Migration, Suspension};
 pub(super) use holdings::Holder;
 pub use holdings::Obstacle;
 pub(super) use rows::{SessionRow, from_head, load, write};
@@ -25,7 +29,9 @@ use crate::state::format::stored;
 use crate::state::format::stored::Stored;
 use crate::state::namespace::{Inode, LeaseRecord, Namespace};
 use crate::state::table::pop_first;
+use attachments::Attachments;
 use base::cow::{CowMap, CowSet};
+use claimants::Claimants;
 use holdings::Holdings;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
@@ -84,6 +90,8 @@ pub struct Leases {
     locks: CowMap<LeaseId, LeaseMode>,
     /// The files that have a writer generation.
     owners: CowMap<FileId, OwnerRecord>,
+    claimants: Claimants,
+    attachments: Attachments,
     holdings: Holdings,
     tool_answers: ToolAnswers,
 }
@@ -95,6 +103,22 @@ impl Leases {
 
     pub(in crate::state) fn holdings_mut(&mut self) -> &mut Holdings {
         &mut self.holdings
+    }
+
+    pub fn attachments(&self) -> &Attachments {
+        &self.attachments
+    }
+
+    pub(in crate::state) fn attachments_mut(&mut self) -> &mut Attachments {
+        &mut self.attachments
+    }
+
+    pub(in crate::state) fn claimants(&self) -> &Claimants {
+        &self.claimants
+    }
+
+    pub(in crate::state) fn claimants_mut(&mut self) -> &mut Claimants {
+        &mut self.claimants
     }
 
     pub fn tool_answers(&self) -> &ToolAnswers {
@@ -281,8 +305,8 @@ impl Leases {
         self.owners.get(&file).copied()
     }
 
-    pub(in crate::state) fn reservations(&self) -> impl Iterator<Item = (FileId, ClientId)> {
-        self.owners.keys().filter_map(|file| Some((*file, self.reserved_by(*file)?)))
+    pub(in crate::state) fn files_with_generations(&self) -> impl Iterator<Item = FileId> {
+        self.owners.keys().copied()
     }
 
     pub fn reserved_by(&self, file: FileId) -> Option<ClientId> {
@@ -388,6 +412,9 @@ impl Leases {
         namespace.get_mut(file)?.change_extras(|extras| extras.leases.retain(|lease| lease.id != id));
         self.revoking.remove(&id);
         self.locks.remove(&id);
+        if self.claimants.suspension(file).is_some_and(|suspension| suspension.lease == id) {
+            self.claimants.end_suspension(file);
+        }
         if let Some(session) =
             self.sessions.get_mut(&client).filter(|_| !on(Sabotage::ClosedFileStaysInSession))
         {
@@ -484,9 +511,26 @@ impl Leases {
 
     pub(in crate::state) fn end_generation(&mut self, file: FileId) {
         self.owners.remove(&file);
+        self.claimants.forget_file(file);
+    }
+
+    pub(in crate::state) fn resume_generation(
+        &mut self,
+        file: FileId,
+        Suspension { first, current, .. }: Suspension,
+    ) {
+        self.end_generation(file);
+        self.owners.insert(file, OwnerRecord { first, current, reserved_by: None });
+    }
+
+    /// The file is being deleted.
+    pub(in crate::state) fn forget_file(&mut self, file: FileId) {
+        self.end_generation(file);
+        self.attachments.forget_file(file);
     }
 
     pub(in crate::state) fn end_all_generations(&mut self) {
         self.owners.clear();
+        self.claimants = Claimants::default();
     }
 }

@@ -38,6 +38,9 @@ pub(in crate::state) fn load(leases: &mut Leases, block: Block) {
         Block::Revoking(rows) => leases.revoking.extend(rows),
         Block::Locks(rows) => leases.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load()))),
         Block::Owners(rows) => leases.owners.extend(rows),
+        Block::Attachments(rows) => leases.attachments.load(rows),
+        Block::Migrations(rows) => leases.claimants.load_migrations(rows),
+        Block::Suspensions(rows) => leases.claimants.load_suspensions(rows),
         Block::Holders(rows) => {
             rows.into_iter().for_each(|(file, holders)| leases.holdings.load(file, holders))
         }
@@ -65,6 +68,8 @@ pub(in crate::state) fn write(
         revoked,
         locks,
         owners,
+        claimants,
+        attachments,
         holdings,
         tool_answers,
     } = leases.clone();
@@ -84,6 +89,8 @@ pub(in crate::state) fn write(
     let row = |entry: &u64, (request, answer): &(u64, Answer)| (*entry, *request, answer.clone());
     sections.add(Order::ToolAnswers, of_map(tool_answers.into_rows(), FEW_ROWS, row, Block::ToolAnswers));
     holdings.write(sections);
+    attachments.write(sections);
+    claimants.write(sections);
 }
 
 fn session_row(client: &ClientId, session: &Session) -> SessionRow {

@@ -54,6 +54,8 @@ pub(in crate::state) fn verify(
         require!(report, leases.session_exists(client), has_session, "client {client} has a node");
     }
     leases.holdings.verify(report);
+    leases.attachments.verify(namespace, report);
+    leases.claimants.verify(namespace, report);
     leases.tool_answers.verify(report);
 }
 

@@ -2,14 +2,14 @@
 
 use super::Answered;
 use super::chunks::give_up_chunks;
-use super::owners::{note_writer, revoke_generation};
+use super::owners::{note_writer, revoke_generation, suspend_generation, suspension_ahead};
 use super::reclaim::drop_if_unused;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, LeaseRecord, Namespace};
-use crate::state::queries::check_not_mirror_copy;
+use crate::state::queries::{check_not_mirror_copy, refuse_while_suspended, standby_against, suspension};
 use crate::state::recovery::Recoveries;
 use crate::state::snapshots::Snapshots;
 use shards::sabotage::{Sabotage, on};
@@ -19,13 +19,15 @@ use wire::{ClientId, FileId, LeaseId, Status};
 pub(in crate::state) fn open_file(
     namespace: &mut Namespace,
     leases: &mut Leases,
+    cluster: &Cluster,
     recoveries: &Recoveries,
     client: ClientId,
     file: FileId,
     mode: LeaseMode,
     reclaim: LeaseId,
+    effects: &mut Vec<Effect>,
 ) -> Answered {
-    check_reclaim(namespace, file, reclaim)?;
+    check_reclaim(namespace, leases, file, reclaim)?;
     match namespace.inode(file)?.kind() {
         FileKind::File => {}
         FileKind::Directory => return refuse(Status::IsDirectory, format!("file {file}")),
@@ -35,7 +37,11 @@ pub(in crate::state) fn open_file(
         }
     }
     let written_by = namespace.inode(file)?.last_writer;
+    let former = suspension_ahead(namespace, leases, cluster, file);
     let lease = open_or_reclaim(namespace, leases, client, file, mode, reclaim != LeaseId(0))?;
+    if let Some(former) = former {
+        suspend_generation(leases, client, file, former, effects);
+    }
     let inode = namespace.inode_mut(file)?;
     if inode.last_writer != written_by {
         inode.change_extras(|extras| extras.reclaimed = reclaim);
@@ -83,6 +89,12 @@ fn open_or_reclaim(
     if let Some(reserver) = leases.reserved_against(client, file, mode) {
         return refuse(Status::FileBusy, leases.describe_reservation(reserver));
     }
+    if mode == LeaseMode::Write
+        && !is_reclaimed
+        && let Some(standby) = standby_against(namespace, leases, client, file)
+    {
+        return refuse(Status::FileBusy, leases.describe_reservation(standby));
+    }
     let mine = held.iter().find(|l| l.client == client && !is_revoked(l)).copied();
     let does = |l: &LeaseRecord| l.mode == LeaseMode::Write && !l.settled || mode == LeaseMode::Read;
     if let Some(mine) = mine.filter(does) {
@@ -96,11 +108,21 @@ fn open_or_reclaim(
 
 /// Refuses a client that wants to resume writing after its session has ended if others have written since: the
 /// writes it repeats would overwrite theirs.
-fn check_reclaim(namespace: &Namespace, file: FileId, lease: LeaseId) -> Result<(), Refusal> {
+fn check_reclaim(
+    namespace: &Namespace,
+    leases: &Leases,
+    file: FileId,
+    lease: LeaseId,
+) -> Result<(), Refusal> {
     let inode = namespace.inode(file)?;
     let last = inode.last_writer;
     let was_himself = inode.extras.as_ref().is_some_and(|extras| extras.reclaimed == lease);
     if lease != LeaseId(0) && last > lease && !was_himself && !on(Sabotage::ReclaimAnyway) {
+        if suspension(namespace, leases, file)
+            .is_some_and(|former| [former.version, former.reclaimed].contains(&lease))
+        {
+            return refuse_while_suspended();
+        }
         return refuse(Status::LeaseLost, format!("file {file} was opened for writing (lease {last}) since"));
     }
     Ok(())

@@ -3,6 +3,7 @@
 //! Invariant: the meaning of an entry never changes (`command`). That includes the order in which it takes ids, and the
 //! order of its effects.
 
+mod attachments;
 mod attributes;
 mod chunks;
 mod clones;
@@ -39,6 +40,7 @@ mod sweep;
 mod tenants;
 mod trash;
 
+pub(super) use attachments::change_attachment;
 pub(super) use attributes::{remove_xattr, set_attr, set_xattr};
 pub(super) use chunks::{allocate, delete_strays, return_chunks};
 pub(super) use clones::clone_file;

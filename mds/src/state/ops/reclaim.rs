@@ -29,7 +29,7 @@ pub(super) fn drop_if_unused(
     if !is_unused || !leases.holdings().holders(file).is_empty() || namespace.trash().contains(file) {
         return;
     }
-    leases.end_generation(file);
+    leases.forget_file(file);
     if cluster.level().has(Feature::SteppedDeletions) && start_of_step(namespace, chunks, file).is_some() {
         return namespace.set_reclaiming(file, true);
     }

@@ -72,6 +72,7 @@ pub(in crate::state) fn adopt(
     leases.check_session(client)?;
     let all: Vec<FileId> = leases.leased_by(client).collect();
     let keep: BTreeSet<&FileId> = keep.iter().collect();
+    leases.claimants_mut().adopt(client, |file| keep.contains(file));
     let mut fenced = Vec::new();
     for file in all {
         let own = namespace.leases_of_file(file).iter().find(|lease| lease.client == client).copied();

@@ -2,6 +2,7 @@
 
 use super::exports::is_live_file;
 use super::files::{is_within, path_below};
+use super::owners::{check_generation, first_standby, judged_claim};
 use super::snapshots::is_live_within;
 use crate::state::State;
 use crate::state::answer::{Refusal, refuse};
@@ -103,14 +104,18 @@ pub fn locked_within(
         .find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
 }
 
-/// A reserved file at or below `top`.
+/// A file at or below `top` that is reserved, or for which a guest stands by.
 pub(in crate::state) fn reserved_within(
     namespace: &Namespace,
     leases: &Leases,
     snapshots: &Snapshots,
     top: FileId,
 ) -> Option<(FileId, ClientId)> {
-    leases.reservations().find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
+    let keeper = |file| Some((file, leases.reserved_by(file).or_else(|| first_standby(leases, file))?));
+    leases
+        .files_with_generations()
+        .filter_map(keeper)
+        .find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
 }
 
 pub(in crate::state) fn ownership(
@@ -136,9 +141,8 @@ pub fn check_claim(
     file: FileId,
     claim: OwnerClaim,
 ) -> Result<(), Refusal> {
-    if !claim.is_valid(&ownership(namespace, leases, recoveries, file)?) {
-        return refuse(Status::LeaseLost, "another writer, a rollback or a revocation has come in between");
-    }
+    ownership(namespace, leases, recoveries, file)?;
+    check_generation(namespace, leases, file, judged_claim(leases, client, file, claim))?;
     match leases.holdings().write_locked_by(client, file).filter(|_| !on(Sabotage::TakeFromPausedGuest)) {
         Some(holder) => {
             let host = leases.host_of(holder).unwrap_or("a client");

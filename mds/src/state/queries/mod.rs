@@ -4,6 +4,7 @@
 //! the whole [`super::State`].
 
 mod ancestors;
+mod attachments;
 mod chunks;
 mod exports;
 mod families;
@@ -13,6 +14,7 @@ mod leases;
 mod marks;
 mod mirrors;
 mod name_walk;
+mod owners;
 mod recovery;
 mod redundancy;
 mod repair;
@@ -24,6 +26,7 @@ mod trash;
 mod views;
 
 pub use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
+pub use attachments::VolumeScope;
 pub(super) use chunks::awaits_whole_replica;
 pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
@@ -48,6 +51,10 @@ pub use marks::{check_marks, list_marks, marked_files};
 pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
 pub use mirrors::{check_mirrors, holders_of_snapshot, mirror_over, mirrors, query_mirrors};
 pub use name_walk::NameWalk;
+pub use owners::{
+    check_generation, check_inheritance, first_standby, judged_claim, standby_against, standbys,
+};
+pub(super) use owners::{holder_of, refuse_while_suspended, suspension};
 pub(super) use recovery::{KNOWS_DELETIONS, lost_found, numbered};
 pub use recovery::{
     contradicts_binding, is_used_since_recovery, knows_deletions, lacks_binding, lost_chunk_count,

@@ -63,6 +63,7 @@ pub fn answer_query(state: &State, request: &MdsRequest) -> Option<Reply> {
             ownership(state.namespace(), state.leases(), state.recoveries(), request.file)
                 .map(MdsReply::Ownership)
         }
+        MdsRequest::Volumes(request) => super::attachments::attachment_query(state, request),
         MdsRequest::Trash(request) => trash_query(state, request),
         MdsRequest::GetConfig => Ok(MdsReply::Config { settings: state.cluster().settings() }),
         _ => return None,

@@ -188,6 +188,7 @@ fn ops() -> Vec<Op> {
     ops.push(Op::Rewrap(vec![(FileId(4), vec![5, 6]); 2]));
     ops.push(Op::Admin(Box::new(Internal::DrainCs { cs: CsId(4), draining: true })));
     ops.push(Op::ReturnChunks { file, lease: LeaseId(5), chunks: vec![(6, ChunkId(7)); 2] });
+    ops.extend(super::owners::samples_of_level_8());
     ops
 }
 
@@ -347,6 +348,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Admin
         | Rewrap
         | ReturnChunks
+        | Attachment
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -667,6 +669,7 @@ fn state_at_level_8() -> State {
     let fence =
         Fence { number: 1, since_ms: 46, by: "b".into(), leases: vec![LeaseId(47); 2], is_complete: true };
     load(&mut state, [Block::Fences(vec![("fenced".into(), fence)])]);
+    super::owners::add_records_of_level_8(&mut state);
     state
 }
 
@@ -693,6 +696,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Owners
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
+        | Attachments | Migrations | Suspensions
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -1,9 +1,10 @@
 //! Writer generations and reservations.
 
 use super::*;
-use crate::state::leases::{Answer, OwnerRecord};
+use crate::state::leases::{Announcement, Answer, Migration, OwnerRecord, Standby, Suspension};
 use wire::mds_api::OwnerAction::*;
 use wire::mds_api::OwnerClaim::*;
+use wire::mds_api::{AttachmentChange, AttachmentRecord, AttachmentState, VolumeFrontend};
 use wire::mds_api::{Generation, Holding, LockKind, OwnerAction, Ownership, RangeLock};
 
 const A: ClientId = ClientId(1);
@@ -144,4 +145,130 @@ fn a_restarted_server_ends_its_predecessors_lease_but_no_claim_passes_a_write_lo
     b.release(B, file, lease, None);
     b.ask(B, Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
     assert!(b.state.leases().generations_of(file).is_none(), "the record goes with its file");
+}
+
+fn attachment(host: &str, frontend: VolumeFrontend, state: AttachmentState) -> AttachmentRecord {
+    AttachmentRecord {
+        host: host.into(),
+        daemon: "pstorage-volumed".into(),
+        frontend,
+        socket: "/run/disk.sock".into(),
+        is_read_only: false,
+        socket_owner: Some("qemu".into()),
+        queues: Some(2),
+        is_shared: false,
+        allows_resize: true,
+        state,
+    }
+}
+
+pub(super) fn samples_of_level_8() -> Vec<Op> {
+    let record = attachment("host", VolumeFrontend::Nbd, AttachmentState::Owned);
+    let changes = [
+        AttachmentChange::Put(record.clone()),
+        AttachmentChange::Remove(record),
+        AttachmentChange::Announce { host: "host".into() },
+        AttachmentChange::CancelAnnouncement { host: "host".into() },
+    ];
+    let since = Generation(7);
+    let actions =
+        [StandBy(Owner(since)), StandByAsTarget(since), Arrive, Inherit(since), Unchanged(LeaseId(8))];
+    let changes = changes.map(|change| Op::Attachment { file: FileId(6), change: Box::new(change) });
+    changes.into_iter().chain(actions.map(|action| op(FileId(6), action))).collect()
+}
+
+pub(super) fn add_records_of_level_8(state: &mut State) {
+    let migration = Migration {
+        source: Some(A),
+        announcement: Some(Announcement { host: "host".into(), until_ms: 3 }),
+        standbys: vec![Standby { client: B, claim: Successor(Generation(4)), is_announced: true }; 2],
+    };
+    let [lease, version, reclaimed] = [5, 6, 7].map(LeaseId);
+    let suspension =
+        Suspension { lease, first: Generation(8), current: Generation(9), version, reclaimed, mtime_ns: 10 };
+    let record = attachment("host", VolumeFrontend::Nbd, AttachmentState::Owned);
+    let files = [FileId(6), FileId(10)];
+    let blocks = [
+        Block::Attachments(files.map(|file| (file, vec![record.clone(); 2])).into()),
+        Block::Migrations(files.map(|file| (file, migration.clone())).into()),
+        Block::Suspensions(files.map(|file| (file, suspension)).into()),
+    ];
+    load(state, blocks);
+}
+
+/// As [`owned`], at level 8 and with a third session.
+fn owned_at_level_8() -> (Bench, FileId, LeaseId, Generation, ClientId) {
+    let (mut b, file, lease, generation) = owned();
+    raise_level(&mut b.state, wire::FeatureLevel::L8);
+    let third = b.state.leases.open_session("third", "/mnt", 99);
+    (b, file, lease, generation, third)
+}
+
+#[test]
+fn an_open_that_changes_nothing_fences_nobody() {
+    let (mut b, file, lease, generation, returned) = owned_at_level_8();
+    b.expire(A);
+    let foreign = b.write_lease(B, file, LeaseId(0)).unwrap();
+    b.state = restored(&b.state);
+    assert_eq!(b.owner(returned, file, Take(Owner(generation))), Err(Status::FileBusy));
+    assert_eq!(b.write_lease(returned, file, lease), Err(Status::FileBusy));
+    assert_eq!(b.owner(B, file, Unchanged(foreign)), Ok(generation));
+    let lease = b.write_lease(returned, file, lease).unwrap();
+
+    b.release(returned, file, lease, None);
+    b.write_lease(B, file, LeaseId(0)).unwrap();
+    b.expire(B);
+    assert_eq!(
+        b.owner(returned, file, Take(Owner(generation))),
+        Err(Status::LeaseLost),
+        "B may have written"
+    );
+}
+
+#[test]
+fn a_target_inherits_from_a_guest_that_has_ended_but_not_from_a_silent_one() {
+    for has_ended in [true, false] {
+        let (mut b, file, lease, generation, target) = owned_at_level_8();
+        assert_eq!(b.owner(target, file, Arrive), Err(Status::FileBusy));
+        let change = Box::new(AttachmentChange::Announce { host: "third".into() });
+        b.ask(ClientId(0), Op::Attachment { file, change });
+        let arrivals = [B, target, target].map(|client| b.owner(client, file, Arrive).is_ok());
+        assert_eq!(arrivals, [false, true, false]);
+        assert_eq!(b.owner(target, file, Inherit(generation)), Err(Status::FileBusy));
+        if has_ended {
+            _ = b.release(A, file, lease, None)
+        } else {
+            b.expire(A)
+        }
+        assert_eq!(b.write_lease(B, file, LeaseId(0)), Err(Status::FileBusy));
+        assert_eq!(b.owner(target, file, Inherit(generation)).is_ok(), has_ended);
+        b.owner(target, file, Withdraw).unwrap();
+        b.write_lease(B, file, LeaseId(0)).unwrap();
+    }
+}
+
+#[test]
+fn a_target_that_never_wrote_is_fenced_by_the_next_one() {
+    let (mut b, file, _, generation, next) = owned_at_level_8();
+    b.expire(A);
+    for client in [B, next] {
+        b.owner(client, file, StandByAsTarget(generation)).unwrap();
+    }
+    b.owner(next, file, Take(Successor(generation))).unwrap();
+    b.write_lease(next, file, LeaseId(0)).unwrap();
+    b.owner(next, file, Confirm { advance: true }).unwrap();
+    assert_eq!(b.owner(B, file, Take(Successor(generation))), Err(Status::LeaseLost));
+}
+
+#[test]
+fn a_block_device_stays_taken_over_whatever_its_host_reports_without_the_lease() {
+    let (mut b, file, _, _, old) = owned_at_level_8();
+    let mut put = |client, frontend| {
+        let record = attachment(b.state.leases().host_of(client).unwrap(), frontend, AttachmentState::Owned);
+        b.ask(client, Op::Attachment { file, change: Box::new(AttachmentChange::Put(record)) });
+        b.state.leases().attachments().of(file).iter().map(|record| record.state).collect::<Vec<_>>()
+    };
+    put(old, VolumeFrontend::Ublk);
+    assert_eq!(put(A, VolumeFrontend::Nbd), [AttachmentState::TakenOver, AttachmentState::Owned]);
+    assert_eq!(put(old, VolumeFrontend::Ublk), [AttachmentState::TakenOver, AttachmentState::Owned]);
 }

@@ -1,0 +1,461 @@
+//! Keeps a disk for its guest, from the guest's start to its end. It does no I/O: a front end tells what its guest does,
+//! and [`super::KeptVolume`] or the simulator carries out one [`Task`] at a time.
+//!
+//! ```text
+//!  New ────────────────────▶ Owner ◀──▶ Offered          any ──▶ Fenced
+//!  Incoming ──▶ Target ────────▲
+//! ```
+//!
+//! Invariants:
+//! - the lease is given up only when the guest ends, migrates or is fenced, never because it is idle or not connected;
+//! - a guest that has used the disk takes it only with a claim, so it never continues on a changed one;
+//! - whatever was taken for one guest is released before anything is taken for the next.
+
+use super::{Generation, OwnerClaim};
+use shards::sabotage::{Sabotage, on};
+
+/// A guest's right to its disk. A front end stores it before the guest's requests run, where its next process finds it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// It relies on nothing that the disk has held.
+    New,
+    /// It comes by an announced migration.
+    Incoming,
+    /// That migration began in this generation.
+    Target(Generation),
+    /// A cluster without [`wire::Feature::WriterGenerations`] gives no generation.
+    Owner(Option<Generation>),
+    /// It has stopped for a migration, and can resume if that fails.
+    Offered(Option<Generation>),
+    Fenced,
+}
+
+impl Standing {
+    /// The generation in which the guest has owned the disk.
+    pub fn generation(self) -> Option<Generation> {
+        if let Standing::Owner(generation) | Standing::Offered(generation) = self { generation } else { None }
+    }
+}
+
+/// What the guest does, as far as its protocol tells. `has_run`: it has used its device, here or on another host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Activity {
+    /// The protocol does not tell, and a request can come at any time: NBD, ublk and iSCSI.
+    Unknown,
+    /// It boots, is paused, or is still on another host.
+    Waits,
+    Runs {
+        has_run: bool,
+    },
+    Migrates {
+        has_run: bool,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Task {
+    /// Continue with the open file of this process's predecessor, if there is one.
+    Resume,
+    /// Learn the disk's generation.
+    Observe,
+    /// Record a standby without opening the file. An announced one takes the disk if the source's guest has ended.
+    Register {
+        since: Generation,
+        is_announced: bool,
+    },
+    /// Open the file as a standby: reads need no lease, and the first change takes it.
+    StandBy(Generation),
+    Own(Option<OwnerClaim>),
+    /// Learn whether the open file has the lease, and in which generation, given the known one.
+    Check(Option<Generation>),
+    Offer,
+    Release,
+}
+
+/// How a [`Task`] has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Report {
+    Done,
+    Found(Option<Generation>),
+    /// The file is open, perhaps without the lease.
+    Opened,
+    Owned(Option<Generation>),
+    Fenced,
+    /// Time may cure this, so the task is given again.
+    Failed,
+}
+
+/// What the client has of the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Phase {
+    #[default]
+    Released,
+    Registered,
+    Open,
+    Reserved,
+    /// Any of these, for nobody.
+    Abandoned,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Guest {
+    standing: Standing,
+    activity: Activity,
+    /// The standing that the front end's last process has stored, until the guest has shown that it is the same one.
+    stored: Option<Standing>,
+    may_resume: bool,
+    /// The disk's generation when a new guest came, once that is known. It may turn out to be a migration's target.
+    found: Option<Option<Generation>>,
+    /// Another device of the stored guest's process has the disk now, so the stored one is to be fenced.
+    must_advance: bool,
+}
+
+#[derive(Default)]
+pub struct Keeper {
+    guest: Option<Guest>,
+    phase: Phase,
+    is_read_only: bool,
+    running: Option<Task>,
+    /// The running task was begun for a guest that has gone since.
+    is_void: bool,
+    is_check_due: bool,
+    is_stopping: bool,
+}
+
+impl Keeper {
+    pub fn new(is_read_only: bool) -> Keeper {
+        Keeper { is_read_only, ..Keeper::default() }
+    }
+
+    /// `None` without a guest.
+    pub fn standing(&self) -> Option<Standing> {
+        self.guest.map(|guest| guest.standing)
+    }
+
+    /// Whether the guest's requests may be submitted.
+    pub fn may_run(&self) -> bool {
+        let is_allowed = |guest: Guest| guest.standing != Standing::Fenced && !guest.must_advance;
+        self.phase == Phase::Open && self.running != Some(Task::Offer) && self.guest.is_some_and(is_allowed)
+    }
+
+    /// Whether the session holds anything of the disk.
+    pub fn holds_disk(&self) -> bool {
+        self.phase != Phase::Released
+    }
+
+    /// Whether a task waits for the lease, which another host may keep for long.
+    pub fn is_taking(&self) -> bool {
+        matches!(self.running, Some(Task::Own(_)))
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// Whether nothing that is held has to be released or offered.
+    pub fn is_settled(&self) -> bool {
+        ![self.running, self.wanted()].iter().any(|task| matches!(task, Some(Task::Release | Task::Offer)))
+    }
+
+    /// A guest comes, or is found in what the front end's last process has stored. It replaces the present one.
+    pub fn guest_came(&mut self, standing: Standing, activity: Activity) {
+        self.guest_ended();
+        let standing = match standing {
+            Standing::Incoming if self.is_read_only => Standing::New,
+            Standing::Owner(_) if on(Sabotage::KeeperForgetsGeneration) => Standing::New,
+            standing => standing,
+        };
+        let has_open_file = matches!(
+            (standing, activity),
+            (Standing::Owner(_), _) | (Standing::Target(_), Activity::Unknown)
+        );
+        self.guest = Some(Guest {
+            standing,
+            activity,
+            stored: Some(standing).filter(|standing| !matches!(standing, Standing::New | Standing::Incoming)),
+            // The lease of a reader is renewed whatever has happened in between, so it proves nothing.
+            may_resume: has_open_file && !self.is_read_only,
+            found: None,
+            must_advance: false,
+        });
+    }
+
+    /// The guest's own memory has this standing, which counts for more than what was stored about its process.
+    pub fn guest_remembers(&mut self, standing: Standing) {
+        let Some(guest) = self.guest else { return };
+        let agrees = |known: Standing| {
+            known == standing || known.generation().is_some() && known.generation() == standing.generation()
+        };
+        if !agrees(guest.standing) && !guest.stored.is_some_and(agrees) {
+            // The record of a standby protects the disk until the claim is judged.
+            let registered =
+                (self.phase == Phase::Registered && standing != Standing::Fenced).then_some(self.phase);
+            self.guest_came(standing, guest.activity);
+            self.phase = registered.unwrap_or(self.phase);
+            self.guest = self.guest.map(|guest| Guest { may_resume: false, ..guest });
+        }
+        self.guest = self.guest.map(|guest| Guest { stored: None, ..guest });
+    }
+
+    pub fn guest_acts(&mut self, activity: Activity) {
+        let Some(guest) = &mut self.guest else { return };
+        // Readers don't exclude each other.
+        if self.is_read_only && matches!(activity, Activity::Migrates { .. }) {
+            return;
+        }
+        guest.activity = activity;
+        // A device that begins at zero and remembers nothing has no caches of the disk.
+        if guest.stored.take().is_some() && activity == (Activity::Runs { has_run: false }) {
+            match guest.standing {
+                Standing::Owner(Some(_)) if !self.is_read_only => guest.must_advance = true,
+                Standing::Target(_) => {}
+                _ => self.guest_came(Standing::New, activity),
+            }
+        }
+    }
+
+    pub fn guest_ended(&mut self) {
+        self.guest = None;
+        self.is_void = self.running.is_some();
+        self.abandon();
+    }
+
+    /// The client has lost the open file.
+    pub fn lease_lost(&mut self) {
+        if let Some(guest) = self.guest.as_mut().filter(|_| self.phase == Phase::Open) {
+            guest.standing = Standing::Fenced;
+        }
+    }
+
+    /// The process ends, and no request is in flight. An owner's disk stays reserved for as long as the session lasts.
+    pub fn server_stops(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Time has passed: the next task may be a check.
+    pub fn tick(&mut self) {
+        self.is_check_due = true;
+    }
+
+    fn abandon(&mut self) {
+        if self.phase != Phase::Released {
+            self.phase = Phase::Abandoned;
+        }
+    }
+
+    pub fn has_task(&self) -> bool {
+        self.wanted().is_some()
+    }
+
+    /// The caller carries it out, and calls [`Keeper::end_task`].
+    pub fn begin_task(&mut self) -> Option<Task> {
+        assert_eq!(self.running, None, "a keeper has one task at a time");
+        self.running = self.wanted();
+        match self.running? {
+            // No request may begin from now on.
+            Task::Release => self.abandon(),
+            Task::Check(_) | Task::Register { .. } => self.is_check_due = false,
+            _ => {}
+        }
+        self.running
+    }
+
+    fn wanted(&self) -> Option<Task> {
+        if self.phase == Phase::Abandoned {
+            return Some(Task::Release);
+        }
+        let guest = self.guest?;
+        match self.phase {
+            Phase::Open => self.wanted_while_open(guest),
+            _ if self.is_stopping => None,
+            _ if guest.may_resume => Some(Task::Resume),
+            _ => self.wanted_while_closed(guest),
+        }
+    }
+
+    fn wanted_while_open(&self, guest: Guest) -> Option<Task> {
+        match (guest.standing, guest.activity) {
+            (Standing::Owner(Some(_)), _) if self.is_stopping => (!self.is_read_only).then_some(Task::Offer),
+            _ if self.is_stopping => Some(Task::Release),
+            // The file stays open, so that requests fail with the reason of its loss.
+            (Standing::Fenced, _) => None,
+            (Standing::Owner(Some(generation)), _) if guest.must_advance => {
+                Some(Task::Own(Some(OwnerClaim::Successor(generation))))
+            }
+            (_, Activity::Migrates { has_run: true }) => Some(Task::Offer),
+            // The target can't tell this guest from a new one, and asks for a free lease.
+            (_, Activity::Migrates { has_run: false }) => Some(Task::Release),
+            (standing, _) => self.is_check_due.then_some(Task::Check(standing.generation())),
+        }
+    }
+
+    fn wanted_while_closed(&self, guest: Guest) -> Option<Task> {
+        let is_released = self.phase == Phase::Released;
+        let register = |since, is_announced| {
+            let is_due = !self.is_read_only && (is_released || self.is_check_due);
+            is_due.then_some(Task::Register { since, is_announced })
+        };
+        let own = |since: Option<Generation>, has_run| {
+            Some(Task::Own(since.filter(|_| has_run).map(OwnerClaim::Successor)))
+        };
+        match (guest.standing, guest.activity) {
+            (Standing::Fenced, _) | (Standing::Offered(_), Activity::Waits) => None,
+            (Standing::Owner(_) | Standing::Offered(_), Activity::Migrates { .. }) => None,
+            (Standing::Owner(generation), _) => Some(Task::Own(generation.map(OwnerClaim::Restarted))),
+            (Standing::Offered(generation), _) => Some(Task::Own(generation.map(OwnerClaim::Owner))),
+            (Standing::Incoming, _) => Some(Task::Observe),
+            (Standing::Target(since), Activity::Unknown) => Some(Task::StandBy(since)),
+            (Standing::Target(since), Activity::Runs { has_run }) if !is_released => {
+                own(Some(since), has_run)
+            }
+            (Standing::Target(since), _) => register(since, true),
+            (Standing::New, Activity::Unknown) => Some(Task::Own(None)),
+            (Standing::New, _) if guest.found.is_none() => Some(Task::Observe),
+            (Standing::New, Activity::Runs { has_run }) => own(guest.found.flatten(), has_run),
+            (Standing::New, _) => register(guest.found.flatten()?, false),
+        }
+    }
+
+    pub fn end_task(&mut self, report: Report) {
+        let task = self.running.take().expect("a task is running");
+        let is_void = std::mem::take(&mut self.is_void);
+        if task == Task::Release && report != Report::Failed {
+            self.phase = Phase::Released;
+        } else if is_void && task != Task::Observe {
+            self.phase = Phase::Abandoned;
+        }
+        if let Some(guest) = self.guest.filter(|_| !is_void) {
+            self.guest = Some(self.advance(guest, task, report));
+        }
+    }
+
+    fn advance(&mut self, mut guest: Guest, task: Task, report: Report) -> Guest {
+        guest.may_resume &= task != Task::Resume;
+        match (task, report) {
+            // The loss was told while the task ran.
+            (Task::Offer, _) if guest.standing == Standing::Fenced => self.abandon(),
+            _ if guest.standing == Standing::Fenced => {}
+            (_, Report::Found(found)) => {
+                guest.found = Some(found);
+                if guest.standing == Standing::Incoming {
+                    guest.standing = found.map_or(Standing::New, Standing::Target);
+                }
+            }
+            (_, Report::Owned(generation)) => {
+                guest.standing = Standing::Owner(generation);
+                guest.must_advance &= !matches!(task, Task::Own(Some(OwnerClaim::Successor(_))));
+                self.phase = Phase::Open;
+            }
+            (_, Report::Opened) => {
+                self.phase = Phase::Open;
+                self.is_check_due = true;
+            }
+            // A guest that has not run may yet turn out to be a new one, so it is not fenced.
+            (Task::Register { .. }, _) => self.phase = Phase::Registered,
+            (_, Report::Fenced) if guest.must_advance => {
+                guest = Guest { standing: Standing::New, must_advance: false, ..guest };
+                self.phase = Phase::Abandoned;
+            }
+            (Task::Check(_), Report::Fenced) => guest.standing = Standing::Fenced,
+            (_, Report::Fenced) => {
+                guest.standing = Standing::Fenced;
+                self.phase = Phase::Abandoned;
+            }
+            (Task::Offer, Report::Failed) if self.is_stopping => self.abandon(),
+            (Task::Offer | Task::Release, Report::Done) => {
+                if task == Task::Offer {
+                    self.phase = Phase::Reserved;
+                }
+                if let (Standing::Owner(generation), Activity::Migrates { .. }) =
+                    (guest.standing, guest.activity)
+                {
+                    guest.standing = Standing::Offered(generation);
+                }
+            }
+            (Task::Own(claim), Report::Failed) => {
+                // The cluster may have been finalized since, and the source's server have offered the disk.
+                guest.found = guest.found.filter(Option::is_some);
+                // The attempt may have reserved the disk. A second machine must not keep its place before a target.
+                if matches!(self.phase, Phase::Released | Phase::Open)
+                    || guest.standing == Standing::New && claim.is_none()
+                {
+                    self.phase = Phase::Abandoned;
+                }
+            }
+            (_, Report::Done | Report::Failed) => {}
+        }
+        guest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use OwnerClaim::{Restarted, Successor};
+
+    const AT: Generation = Generation(7);
+    const OWNED: Report = Report::Owned(Some(AT));
+
+    fn with(standing: Standing, activity: Activity) -> Keeper {
+        let mut keeper = Keeper::new(false);
+        keeper.guest_came(standing, activity);
+        keeper
+    }
+
+    #[track_caller]
+    fn does(keeper: &mut Keeper, steps: &[(Task, Report)]) {
+        for (task, report) in steps {
+            assert_eq!(keeper.begin_task(), Some(*task));
+            keeper.end_task(*report);
+        }
+        assert_eq!(keeper.wanted(), None);
+    }
+
+    #[test]
+    fn only_a_guest_that_has_run_elsewhere_is_a_successor() {
+        for (has_run, claim) in [(false, None), (true, Some(Successor(AT)))] {
+            let mut keeper = with(Standing::New, Activity::Waits);
+            let register = Task::Register { since: AT, is_announced: false };
+            does(&mut keeper, &[(Task::Observe, Report::Found(Some(AT))), (register, Report::Done)]);
+            keeper.guest_acts(Activity::Runs { has_run });
+            assert!(!keeper.may_run());
+            does(&mut keeper, &[(Task::Own(claim), OWNED)]);
+            assert!(keeper.may_run());
+        }
+    }
+
+    #[test]
+    fn a_stored_guest_gets_its_disk_before_it_asks_and_keeps_it_through_a_stop() {
+        let mut keeper = with(Standing::Owner(Some(AT)), Activity::Waits);
+        does(&mut keeper, &[(Task::Resume, Report::Done), (Task::Own(Some(Restarted(AT))), OWNED)]);
+        keeper.server_stops();
+        does(&mut keeper, &[(Task::Offer, Report::Done)]);
+        assert!(keeper.holds_disk() && keeper.standing() == Some(Standing::Owner(Some(AT))));
+    }
+
+    #[test]
+    fn a_lease_that_comes_after_its_guest_has_ended_does_not_go_to_the_next() {
+        let mut keeper = with(Standing::New, Activity::Unknown);
+        keeper.begin_task();
+        keeper.guest_came(Standing::New, Activity::Unknown);
+        keeper.end_task(OWNED);
+        assert!(!keeper.may_run());
+        does(&mut keeper, &[(Task::Release, Report::Done), (Task::Own(None), OWNED)]);
+    }
+
+    #[test]
+    fn a_fenced_guest_asks_for_nothing() {
+        let mut keeper = with(Standing::Target(AT), Activity::Unknown);
+        let steps = [
+            (Task::Resume, Report::Done),
+            (Task::StandBy(AT), Report::Fenced),
+            (Task::Release, Report::Done),
+        ];
+        does(&mut keeper, &steps);
+        keeper.tick();
+        keeper.guest_acts(Activity::Runs { has_run: true });
+        assert!(!keeper.has_task() && !keeper.may_run());
+    }
+}

@@ -1,0 +1,61 @@
+//! Lists the recorded attachments at or below a file.
+
+use super::files::is_within;
+use crate::state::State;
+use crate::state::answer::{Refusal, refuse};
+use wire::mds_api::{FileKind, MdsReply, RecordedVolume, VolumeReply, VolumeRequest};
+use wire::{FileId, Status};
+
+/// A page ends with the file that brings it to this many records.
+const RECORDS_PER_PAGE: usize = 128;
+
+/// The volumes that a request about `top` means.
+pub struct VolumeScope<'a> {
+    state: &'a State,
+    top: FileId,
+    /// The path of `top` with a slash, if it is a directory. The snapshots of a file lie below it, but are other disks.
+    prefix: Option<String>,
+}
+
+impl<'a> VolumeScope<'a> {
+    pub fn new(state: &'a State, top: FileId) -> Result<VolumeScope<'a>, Refusal> {
+        let prefix = (state.attr(top)?.kind == FileKind::Directory)
+            .then(|| format!("{}/", state.namespace().unmasked_path_of(top).trim_end_matches('/')));
+        Ok(VolumeScope { state, top, prefix })
+    }
+
+    pub fn has(&self, file: FileId) -> bool {
+        file == self.top || self.prefix.is_some() && is_within(self.state, file, &[self.top])
+    }
+
+    /// Below `top`.
+    pub fn path_of(&self, file: FileId) -> String {
+        let Some(prefix) = &self.prefix else { return String::new() };
+        // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
+        self.state.namespace().unmasked_path_of(file).strip_prefix(prefix).unwrap_or("…").into()
+    }
+}
+
+pub(super) fn attachment_query(state: &State, request: &VolumeRequest) -> Result<MdsReply, Refusal> {
+    let VolumeRequest::Records { top, after, host } = request else {
+        return refuse(Status::BadRequest, "not a query");
+    };
+    let scope = VolumeScope::new(state, *top)?;
+    let mut volumes = Vec::new();
+    let mut count = 0;
+    let mut next = None;
+    for (file, all) in state.leases().attachments().after(*after) {
+        let mut meant = all.iter().filter(|record| host.is_empty() || record.host == *host).peekable();
+        if meant.peek().is_none() || !scope.has(file) {
+            continue;
+        }
+        let records: Vec<_> = meant.cloned().collect();
+        count += records.len();
+        volumes.push(RecordedVolume { file, path: scope.path_of(file), records });
+        if count >= RECORDS_PER_PAGE {
+            next = Some(file);
+            break;
+        }
+    }
+    Ok(MdsReply::Volumes(Box::new(VolumeReply::Records { volumes, next })))
+}
