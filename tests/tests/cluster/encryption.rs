@@ -7,8 +7,9 @@ use std::time::Duration;
 
 /// Far longer than it takes on an idle machine.
 const SOON: Duration = Duration::from_secs(60);
-/// The first bytes of each of our frames.
-const FRAME: &[u8] = b"PSF1";
+/// The magic and the protocol with which handshakes, reads and writes begin. The four bytes of the magic alone turn up by
+/// chance in this much ciphertext.
+const FRAME: &[u8] = b"PSF1\x02\0";
 
 /// Writes a file full of `mark` through one mount and reads it through the other.
 fn write_and_read(c: &Cluster, name: &str, mark: &str) {

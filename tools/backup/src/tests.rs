@@ -43,7 +43,9 @@ impl Store for Memory {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        let is_new = self.objects()?.insert(name.into(), bytes.into()).is_none();
+        // Held to the end, so that a listing finds no object without its time.
+        let mut objects = self.objects()?;
+        let is_new = objects.insert(name.into(), bytes.into()).is_none();
         let is_final = ["packs/", "maps/", "manifests/"].iter().any(|folder| name.starts_with(folder));
         assert!(is_new || !is_final, "{name} is overwritten");
         self.written_s.lock().unwrap().insert(name.into(), self.now_s.load(SeqCst));
