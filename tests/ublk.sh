@@ -136,7 +136,7 @@ must /bin/e2fsck -fn /data/c/mnt/a
 start; await test -b $disk; must cmp $disk /data/c/mnt/a
 echo 'ok: a stop and a start'
 
-# A migration to a second daemon: the target reads at once, and its first write waits until the source has detached.
+# A migration to a second daemon: the target reads at once, and its first write takes the disk.
 must truncate -s 8M /data/c/mnt/m
 pstorage-volumed --threads 2 -r /run/target 2>> /tmp/log & second=$!
 await test -S /run/target/control
@@ -146,18 +146,27 @@ has() { [ "$(dd if="$1" bs=4096 count=1 iflag=direct 2> /dev/null | head -n 1)" 
 must pstorage volume attach /m --ublk; must put /dev/ublkb1 source
 refused 'open for writing' target attach /m --ublk
 must target attach /m --ublk --incoming; must has /dev/ublkb2 source
-put /dev/ublkb2 abandoned & writer=$!
-sleep 3; must target detach /m --force; wait $writer && fail 'an abandoned write has succeeded'
+must target detach /m; must put /dev/ublkb1 source
 must target attach /m --ublk --incoming; must put /dev/ublkb1 again; must has /dev/ublkb2 again
-put /dev/ublkb2 target & writer=$!
-sleep 3; must has /dev/ublkb1 again; must pstorage volume detach /m; must wait $writer
-await sh -c 'test -s /run/target/devices/*.generation'
+must put /dev/ublkb2 target; put /dev/ublkb1 stale && fail 'the source has written after the target'
 kill -KILL $(cat /proc/$second/task/$second/children); must has /dev/ublkb2 target; must put /dev/ublkb2 later
-must target detach /m; kill $second; must wait $second; must has /data/c/mnt/m later
-echo 'ok: a migration'
+# Back again, without a write.
+must pstorage snapshot create /m@s; must pstorage volume attach /m --ublk --incoming; must target detach /m
+refused '(client ' pstorage snapshot rollback -y /m s; must has /dev/ublkb1 later
+await sh -c 'pstorage --json volume list /m | grep -q owned'
+must pstorage volume detach /m
+echo 'ok: two migrations'
+
+# A host that returns takes nothing of a disk that another one has had.
+must target attach /m --ublk; kill $second; must wait $second
+must pstorage volume attach /m --ublk; must pstorage volume detach /m
+pstorage-volumed --threads 2 -r /run/target 2>> /tmp/log & second=$!
+await sh -c '! grep -q /m /run/target/attachments.json'; must test ! -e /dev/ublkb1
+kill $second; must wait $second; must has /data/c/mnt/m later
+echo 'ok: a returning host'
 
 # A device whose disk was taken from it must not continue.
-kill -KILL $supervisor; sleep 1; must pstorage set-config mds.lease.timeout=2000; must pstorage revoke /a; start
+kill -KILL $supervisor; sleep 1; must pstorage set-config mds.lease.timeout=2000; must pstorage revoke /a; : > /tmp/log; start
 await grep -q ublk_device_fenced /tmp/log
 refused 'rror' dd if=/dev/zero of=$disk bs=4096 count=1 oflag=direct
 must pstorage volume detach /a; must test ! -e /dev/ublkb0 -a ! -e /dev/ublkc0

@@ -19,7 +19,9 @@ pub mod sim_heap;
 pub mod splice;
 pub mod tls;
 
-pub use ::host::{control, descriptors, device, fuse, input, machine as host, output, supervisor, tap, text};
+pub use ::host::{
+    control, descriptors, device, fuse, input, machine as host, output, process, supervisor, tap, text,
+};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,

@@ -23,7 +23,6 @@ mod help;
 pub mod mds_link;
 pub mod operations;
 pub mod poll;
-mod process;
 pub mod programs;
 mod retention;
 #[cfg(test)]
@@ -31,7 +30,6 @@ mod sample;
 pub mod tables;
 pub mod transfer;
 mod typed;
-pub mod volumed;
 
 use discovery::{Found, System};
 use shards::input::{self, TextFile};
@@ -52,16 +50,6 @@ pub struct Context {
 
 /// Errors of commands are sentences for the administrator, on one line.
 pub type Outcome<T = ()> = Result<T, String>;
-
-/// Like `mkdir -p`. Guests and servers run as other users and must pass through, whatever the umask is.
-pub(crate) fn create_public_dir(dir: &std::path::Path) -> Outcome {
-    use std::os::unix::fs::PermissionsExt;
-    let missing: Vec<_> = dir.ancestors().take_while(|above| !above.exists()).collect();
-    std::fs::create_dir_all(dir).map_err(shards::text::at(dir))?;
-    missing.into_iter().filter(|made| made.exists()).try_for_each(|made| {
-        std::fs::set_permissions(made, PermissionsExt::from_mode(0o755)).map_err(shards::text::at(made))
-    })
-}
 
 /// The error for a reply that does not fit the request.
 pub fn unexpected_answer<T>() -> Outcome<T> {

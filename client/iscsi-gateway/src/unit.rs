@@ -5,7 +5,8 @@ use crate::reservation_file::ReservationFile;
 use crate::store::{self, Store};
 use crate::worker::Place;
 use crate::{Error, Result};
-use client::call::SeekFor;
+use client::call::{SeekFor, Yields};
+use client::owner::{Activity, KeptVolume, Standing};
 use client::{ClientError, Request, Volume};
 use iscsi::Nexus;
 use iscsi::scsi::inquiry::{Identity, Paths};
@@ -29,7 +30,7 @@ pub struct Unit {
     iqn: Arc<str>,
     lun: u16,
     store: Store,
-    volume: Volume,
+    kept: KeptVolume,
     reservation_file: ReservationFile,
     state: Mutex<State>,
     /// Held while the file grows: one command at a time.
@@ -47,8 +48,8 @@ impl Unit {
     pub fn open(store: &Store, target: &Target, lun: &Lun, paths: Paths) -> Result<Unit> {
         let path = store.lun_path(&target.iqn, lun.lun);
         // Even for a read-only LUN: whoever has the lease is the owner.
-        let volume = Volume::open(store.cluster(), &path, false).map_err(Error::cluster(&path))?;
-        let size_bytes = volume.size();
+        let kept = take_file(store, &path).map_err(Error::cluster(&path))?;
+        let size_bytes = kept.volume().size();
         let block = BlockSize::from_bytes(lun.block_bytes)
             .filter(|block| size_bytes >= block.bytes_u64())
             .ok_or_else(|| {
@@ -69,7 +70,7 @@ impl Unit {
             iqn: target.iqn.as_str().into(),
             lun: lun.lun,
             store: store.clone(),
-            volume,
+            kept,
             reservation_file,
             state: Mutex::new(State { device, waiting: ByNumber::default() }),
             growth: Mutex::default(),
@@ -115,7 +116,7 @@ impl Unit {
     /// Grows the file and tells initiators.
     pub fn grow(&self, size_bytes: u64) -> Result {
         let _one_at_a_time = self.growth.lock().expect("no panic under this lock");
-        store::grow(&self.volume, &self.store.lun_path(&self.iqn, self.lun), size_bytes)?;
+        store::grow(self.kept.volume(), &self.store.lun_path(&self.iqn, self.lun), size_bytes)?;
         self.state().device.resize(size_bytes);
         Ok(())
     }
@@ -161,7 +162,11 @@ impl Unit {
             Medium::Keep(reservations) => {
                 // Never two at once for one unit, as their jobs wait for each other.
                 let done = move |kept: client::Result<()>| done(kept.map(|()| Answer::Done).map_err(failed));
-                return self.reservation_file.keep(self.volume.cluster(), &reservations, Box::new(done));
+                return self.reservation_file.keep(
+                    self.kept.volume().cluster(),
+                    &reservations,
+                    Box::new(done),
+                );
             }
         };
         let answer = move |outcome| match outcome {
@@ -169,15 +174,25 @@ impl Unit {
             client::Outcome::Data(data) => Answer::Data(data),
             client::Outcome::Found(at) => Answer::Position(at.or(stops)),
         };
-        self.volume.submit(request, Box::new(move |result| done(result.map(answer).map_err(failed))));
+        self.kept.volume().submit(request, Box::new(move |result| done(result.map(answer).map_err(failed))));
     }
 
     /// Closes the files, which frees their leases.
     pub fn close(self) -> Result {
         let path = self.store.lun_path(&self.iqn, self.lun);
         // The reservations first, so that whoever gets the LUN can open them at once.
-        self.reservation_file.close().and(self.volume.close().map_err(Error::cluster(&path)))
+        self.reservation_file.close().and(self.kept.volume().release().map_err(Error::cluster(&path)))
     }
+}
+
+/// A LUN's guest is its target, with all initiators. It moves only by failover, so it gives way to nobody.
+fn take_file(store: &Store, path: &str) -> client::Result<KeptVolume> {
+    let kept = KeptVolume::start(Volume::standby(store.cluster(), path, false)?, Yields::Never)?;
+    kept.guest_came(Standing::New, Activity::Unknown);
+    kept.wait()?;
+    // This ends the suspended generation of the last gateway: reservations can change without a write to the file.
+    kept.volume().generation()?;
+    Ok(kept)
 }
 
 fn failure(error: &ClientError) -> Failure {

@@ -6,6 +6,7 @@ use super::intake::{Intake, Item};
 use super::protocol::{self, Agreed, Answer, Command, Errno, Offer};
 use super::replies::Replies;
 use super::resize::Resizer;
+use super::server::Access;
 use crate::call::SeekFor;
 use crate::data::{Budget, BudgetShare, DRAIN_TIMEOUT};
 use crate::{Completion, FrontEnd, Outcome, Polling, Queue, Request, Volume};
@@ -62,6 +63,7 @@ pub struct Terms {
     pub selected: Selected,
     /// See [`super::Export::for_reconnecting_clients`].
     pub client_reconnects: bool,
+    pub access: Access,
     pub is_fenced: bool,
 }
 
@@ -87,6 +89,7 @@ pub struct Connection {
     budget: BudgetShare,
     /// What `budget` counts for a payload that is still arriving.
     partial_bytes: usize,
+    access: Access,
     client_reconnects: bool,
     replies: Replies,
     output: Output,
@@ -102,7 +105,7 @@ impl Connection {
         socket: OwnedFd,
         volume: Volume,
         resizer: Resizer,
-        Terms { offer, agreed, bitmaps, selected, client_reconnects, is_fenced }: Terms,
+        Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced }: Terms,
     ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
@@ -132,6 +135,7 @@ impl Connection {
             requests: Vec::new(),
             free_tags: Vec::new(),
             partial_bytes: 0,
+            access,
             client_reconnects,
             replies: Replies::default(),
             output: Output::Open,
@@ -185,6 +189,14 @@ impl Connection {
     fn begin(&mut self, lane: &mut Queue<'_>, request: protocol::Request, data: Buf, forbids_hole: bool) {
         self.budget.charge(cost_bytes(request));
         let (offset, len) = (request.offset_bytes, u64::from(request.length_bytes));
+        let is_allowed = match request.command {
+            Command::Resize => self.access.may_resize,
+            Command::Write | Command::Trim | Command::WriteZeroes => self.access.may_write,
+            _ => true,
+        };
+        if !is_allowed {
+            return self.answer(request, Answer::Failed(Errno::NotPermitted), Buf::empty());
+        }
         let (submitted, waiting) = match request.command {
             Command::Resize => {
                 return self.resizing = Some((request, self.resizer.begin(&self.volume, offset)));

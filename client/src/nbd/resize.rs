@@ -55,10 +55,9 @@ pub fn resize(mut stream: impl Read + Write, name: &str, size: u64) -> io::Resul
         other => other?,
     }
     let (old_size, flags) = (u64::from_be_bytes(old_size), u16::from_be_bytes(flags));
-    if flags & protocol::READ_ONLY != 0 {
-        return refused("the file is served read-only".into());
-    }
-    if flags & protocol::SEND_RESIZE == 0 {
+    // Beside a guest, the disk daemon shows the export as read-only, and still lets root grow it.
+    let is_read_only = flags & protocol::READ_ONLY != 0;
+    if flags & protocol::SEND_RESIZE == 0 && !is_read_only {
         return refused("this server can't resize: restart it with this release".into());
     }
     if size < old_size {
@@ -69,6 +68,8 @@ pub fn resize(mut stream: impl Read + Write, name: &str, size: u64) -> io::Resul
     stream.read_exact(&mut reply)?;
     match i32::from_be_bytes(reply[4..8].try_into().expect("4 bytes")) {
         0 => Ok(()),
+        libc::EPERM if is_read_only => refused("the file is served read-only".into()),
+        libc::EPERM => refused("only root may grow it, unless it was attached with --allow-resize".into()),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }

@@ -175,17 +175,30 @@ impl Connections {
 
 /// Serves one connection until it and all its requests have ended. Errors concern only the connection.
 pub fn serve<S: Stream>(export: &Arc<Export>, stream: S) -> io::Result<()> {
-    serve_client(export, stream, false)
+    serve_with(export, stream, Access { may_write: true, may_resize: true })
+}
+
+/// What one client may do to an export that is not read-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Access {
+    /// Otherwise it is told that the export is read-only.
+    pub may_write: bool,
+    pub may_resize: bool,
+}
+
+/// As [`serve`]. What the client may not do is refused with NBD_EPERM.
+pub fn serve_with<S: Stream>(export: &Arc<Export>, stream: S, access: Access) -> io::Result<()> {
+    serve_client(export, stream, access, false)
 }
 
 /// Answers each request with NBD_EIO, and needs no lease. If its socket were closed instead, a fenced QEMU would
 /// reconnect again and again while its guest hangs.
 pub fn serve_fenced<S: Stream>(export: &Arc<Export>, stream: S) -> io::Result<()> {
-    serve_client(export, stream, true)
+    serve_client(export, stream, Access { may_write: true, may_resize: false }, true)
 }
 
-fn serve_client(export: &Export, mut stream: impl Stream, is_fenced: bool) -> io::Result<()> {
-    let terms = match negotiate(export, &mut stream, is_fenced) {
+fn serve_client(export: &Export, mut stream: impl Stream, access: Access, is_fenced: bool) -> io::Result<()> {
+    let terms = match negotiate(export, &mut stream, access, is_fenced) {
         Ok(Some(terms)) => terms,
         ended => {
             // The caller may hold a clone, which would keep the client waiting.
@@ -243,7 +256,12 @@ fn read_or_end(stream: &mut impl Read, into: &mut [u8]) -> io::Result<bool> {
 }
 
 /// `None` if the client has ended the connection.
-fn negotiate(export: &Export, stream: &mut impl Stream, is_fenced: bool) -> io::Result<Option<Terms>> {
+fn negotiate(
+    export: &Export,
+    stream: &mut impl Stream,
+    access: Access,
+    is_fenced: bool,
+) -> io::Result<Option<Terms>> {
     stream.write_all(&GREETING)?;
     let mut flags = [0; CLIENT_FLAGS_BYTES];
     if !read_or_end(stream, &mut flags)? {
@@ -252,6 +270,7 @@ fn negotiate(export: &Export, stream: &mut impl Stream, is_fenced: bool) -> io::
     let zeroes = protocol::client_flags(flags).map_err(invalid)?;
     // One size for the whole negotiation: GO must say the same as an INFO before it.
     let offer = Offer { size_bytes: export.volume.size(), ..export.offer.clone() };
+    let told = Offer { read_only: offer.read_only || !access.may_write, ..offer.clone() };
     let (mut agreed, mut selected, bitmaps) = (Agreed::default(), 0, export.bitmaps.clone());
     loop {
         let mut head = [0; OPTION_HEAD_BYTES];
@@ -266,7 +285,7 @@ fn negotiate(export: &Export, stream: &mut impl Stream, is_fenced: bool) -> io::
         let chosen = (&mut agreed, &mut selected);
         let (reply, next) = match length > MAX_OPTION_BYTES {
             true => protocol::too_long(chosen, option),
-            false => protocol::option_with_bitmaps((&offer, &bitmaps), chosen, option, &data, zeroes),
+            false => protocol::option_with_bitmaps((&told, &bitmaps), chosen, option, &data, zeroes),
         };
         let sent = stream.write_all(&reply);
         match next {
@@ -274,7 +293,7 @@ fn negotiate(export: &Export, stream: &mut impl Stream, is_fenced: bool) -> io::
             Next::Requests => {
                 let client_reconnects = export.clients_reconnect;
                 return sent.map(|()| {
-                    Some(Terms { offer, agreed, bitmaps, selected, client_reconnects, is_fenced })
+                    Some(Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced })
                 });
             }
             // A client need not wait for the reply to ABORT.

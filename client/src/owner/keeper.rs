@@ -217,8 +217,7 @@ impl Keeper {
     }
 
     pub fn guest_ended(&mut self) {
-        self.guest = None;
-        self.is_void = self.running.is_some();
+        self.is_void |= self.guest.take().is_some() && self.running.is_some();
         self.abandon();
     }
 

@@ -73,7 +73,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn is_loss(error: &ClientError) -> bool {
-    matches!(error, ClientError::LeaseLost { .. })
+    matches!(error, ClientError::LeaseLost { .. }) || error.status() == Some(Status::HostFenced)
 }
 
 impl KeptVolume {
@@ -124,6 +124,11 @@ impl KeptVolume {
     /// Waits until the guest's requests may run, or for the end of one attempt. A fenced guest gets
     /// [`ClientError::LeaseLost`].
     pub fn wait(&self) -> Result<()> {
+        self.wait_for(Duration::MAX).expect("the wait has no limit")
+    }
+
+    /// The same with a limit. `None`: that has passed.
+    pub fn wait_for(&self, timeout: Duration) -> Option<Result<()>> {
         let state = lock(&self.shared.state);
         let failures = state.failures;
         let outcome = |state: &State| match state.keeper.standing() {
@@ -135,8 +140,8 @@ impl KeptVolume {
             Some(_) if state.keeper.may_run() => Some(Ok(())),
             Some(_) => state.failure.clone().filter(|_| state.failures != failures).map(Err),
         };
-        let state = self.shared.changed.wait_while(state, |state| outcome(state).is_none()).expect(NO_PANIC);
-        outcome(&state).expect("the wait has ended")
+        let waited = self.shared.changed.wait_timeout_while(state, timeout, |state| outcome(state).is_none());
+        outcome(&waited.expect(NO_PANIC).0)
     }
 
     /// Fences the guest if the client has lost the file. It does not wait for the cluster.
@@ -270,7 +275,8 @@ impl Shared {
                 true => volume.set_yields(self.yields).map(|()| Report::Opened),
                 false => Ok(Report::Done),
             },
-            Task::Observe => volume.generation().map(Report::Found),
+            // A guest that has nothing to lose yet waits for the end of its host's fence.
+            Task::Observe => return volume.generation().map(Report::Found),
             Task::Register { since, is_announced } => match volume.register_standby(since, is_announced)? {
                 true => self.own(Some(OwnerClaim::Successor(since))),
                 false => Ok(Report::Done),

@@ -14,7 +14,7 @@
 //! Each step is one store, so a kill between any two leaves a record that [`Inflight::recover`] understands.
 
 use crate::virtqueue::Virtqueue;
-use client::owner::Generation;
+use client::owner::{Generation, Standing};
 use shards::faults::MemoryGuard;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
@@ -30,12 +30,6 @@ const MAX_QUEUE_SIZE: usize = 1024;
 pub const BYTES_PER_QUEUE: usize = MARKS + 8 * MAX_QUEUE_SIZE;
 
 /// What a server leaves to the next one about the guest's right to the disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stored {
-    Owner(Generation),
-    Fenced,
-}
-
 pub struct GuestRecord(Arc<Mapping>);
 
 impl GuestRecord {
@@ -45,16 +39,20 @@ impl GuestRecord {
             .then_some(GuestRecord(mapping))
     }
 
-    pub fn load(&self) -> Option<Stored> {
+    pub fn load(&self) -> Option<Standing> {
         match self.0.u64(GENERATION).load(Acquire) {
             0 => None,
-            FENCED => Some(Stored::Fenced),
-            generation => Some(Stored::Owner(Generation(generation))),
+            FENCED => Some(Standing::Fenced),
+            generation => Some(Standing::Owner(Some(Generation(generation)))),
         }
     }
 
-    pub fn store(&self, stored: Stored) {
-        let word = if let Stored::Owner(Generation(generation)) = stored { generation } else { FENCED };
+    pub fn store(&self, standing: Standing) {
+        let word = match standing.generation() {
+            Some(Generation(generation)) => generation,
+            None if standing == Standing::Fenced => FENCED,
+            None => return,
+        };
         self.0.u64(GENERATION).store(word, Release);
     }
 }

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `server` | the socket, one frontend at a time, resize | one for each connection |
 //! | `session`, `message`, `drain` | the frontend's messages; starts and stops queues | the connection's |
-//! | `lease` | opens the file while a queue is started | the connection's |
+//! | `guest` | tells the disk's keeper when the guest runs and migrates | the connection's |
 //! | `worker`, `queue` | a running queue: requests in, completions out | a data lane |
 //! | `virtqueue`, `blk`, `inflight`, `memory` | what lies in shared memory | a data lane |
 //! | [`driver`] | the other side, for tests and benchmarks | the caller's |
@@ -19,8 +19,8 @@ mod drain;
 pub mod driver;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod guest;
 mod inflight;
-mod lease;
 mod memory;
 mod message;
 mod queue;

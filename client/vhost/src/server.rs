@@ -1,15 +1,13 @@
 //! The socket of a disk. It has one frontend at a time, and takes requests to resize at any time.
 
-use crate::blk::{Disk, SERIAL_BYTES};
+use crate::blk::{Disk, SECTOR_BYTES, SERIAL_BYTES};
 use crate::drain::Drain;
-use crate::lease::Lease;
+use crate::guest::Served;
 use crate::message::{self, Message, REPLY, RESIZE};
 use crate::session::{Lanes, Session};
-use client::Volume;
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-use shards::descriptors::{is_closed, is_gone};
+use client::owner::KeptVolume;
+use shards::descriptors::{is_closed, is_peer_privileged};
 use std::io;
-use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -21,22 +19,15 @@ const DEFAULT_LANES: usize = 4;
 
 pub struct Server {
     lanes: Lanes,
-    lease: Arc<Lease>,
-    frontend: Mutex<Frontend>,
+    served: Served,
+    frontend: Mutex<Option<Arc<UnixStream>>>,
     frontend_left: Condvar,
 }
 
-#[derive(Default)]
-struct Frontend {
-    socket: Option<Arc<UnixStream>>,
-    is_shut_down: bool,
-    /// The disk is kept for the guest's next server.
-    is_kept: bool,
-}
-
 impl Server {
-    /// `volume` is in standby. Without a number of `queues`, the frontend may use as many as it likes.
-    pub fn new(volume: Volume, queues: Option<u16>) -> io::Result<Server> {
+    /// Without a number of `queues`, the frontend may use as many as it likes.
+    pub fn new(kept: Arc<KeptVolume>, queues: Option<u16>) -> io::Result<Server> {
+        let volume = kept.volume();
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         let count =
             queues.map_or_else(|| cores().min(DEFAULT_LANES), usize::from).clamp(1, client::MAX_LANES);
@@ -49,10 +40,10 @@ impl Server {
             serial: serial.try_into().expect("it has this length"),
             queues: queues.unwrap_or(MAX_QUEUES).clamp(1, MAX_QUEUES),
         };
-        let lease = Lease::start(volume, Arc::new(disk))?;
+        let served = Served::new(kept, Arc::new(disk))?;
         Ok(Server {
             lanes: Lanes { count, first: 0 },
-            lease,
+            served,
             frontend: Mutex::default(),
             frontend_left: Condvar::new(),
         })
@@ -64,84 +55,62 @@ impl Server {
         self
     }
 
-    pub fn has_frontend(&self) -> bool {
-        self.frontend().socket.as_deref().is_some_and(|socket| !is_closed(socket))
-    }
-
     /// Grows the disk, and tells the guest.
     pub fn grow(&self, bytes: u64) -> Result<(), String> {
-        self.lease.resize(bytes)
+        if bytes % SECTOR_BYTES != 0 {
+            return Err(format!("{bytes} is not a multiple of {SECTOR_BYTES} bytes"));
+        }
+        self.served.kept.grow(bytes).map_err(|error| error.to_string())
     }
 
-    /// Serves one connection until it ends. An error concerns only this connection.
-    pub fn serve(&self, socket: UnixStream) -> Result<(), String> {
+    /// Serves one connection until it ends. An error concerns only this connection. `admit` tells the keeper of a frontend's
+    /// guest, and its result is dropped when none of the guest's requests is in flight any more.
+    pub fn serve<T, E: From<String>>(
+        &self,
+        socket: UnixStream,
+        admit: impl FnOnce(&UnixStream) -> Result<T, E>,
+    ) -> Result<(), E> {
         let Some(first) = Message::receive(&socket).map_err(|error| error.to_string())? else {
             return Ok(());
         };
         if first.request == RESIZE {
             let refusal = self.resize(&socket, &first).err().unwrap_or_default();
-            return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[]).map_err(|e| e.to_string());
+            return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[])
+                .map_err(|e| e.to_string().into());
         }
         let socket = Arc::new(socket);
         let drain = Drain::new(&socket).map_err(|error| error.to_string())?;
         // A frontend that was killed and started again waits for the requests of its former self.
-        let mut frontend = self.wait_while(|frontend| frontend.socket.as_deref().is_some_and(is_closed));
-        if frontend.is_shut_down {
-            return Ok(());
+        let waited = self
+            .frontend_left
+            .wait_while(self.frontend(), |frontend| frontend.as_deref().is_some_and(is_closed));
+        let mut frontend = waited.expect("no panic under this lock");
+        if frontend.is_some() {
+            return Err("another frontend is connected".to_string().into());
         }
-        if frontend.socket.is_some() {
-            return Err("another frontend is connected".into());
-        }
-        frontend.socket = Some(socket.clone());
+        let admission = admit(&socket)?;
+        *frontend = Some(socket.clone());
         drop(frontend);
-        self.lease.frontend_came();
-        let served = Session::new(self.lanes, &self.lease, &socket, drain).run(first);
-        let guest_stays = self.frontend().is_shut_down && !is_gone(&socket);
-        let is_kept = guest_stays && self.lease.server_ends();
-        self.lease.frontend_left();
-        let mut frontend = self.frontend();
-        (frontend.socket, frontend.is_kept) = (None, is_kept);
+        let served = Session::new(self.lanes, &self.served, &socket, drain).run(first);
+        drop(admission);
+        *self.frontend() = None;
         self.frontend_left.notify_all();
-        served
+        Ok(served?)
     }
 
-    /// Completes the requests in flight and disconnects the frontend. The guest's later requests wait in its queues for the
-    /// next server. Returns whether the disk is kept for that one. Then exit without closing or dropping the client: the
-    /// disk is free when its session has expired.
-    pub fn shut_down(&self) -> bool {
-        let mut frontend = self.frontend();
-        frontend.is_shut_down = true;
-        if let Some(socket) = &frontend.socket {
-            let _ = socket.shutdown(Shutdown::Read); // The frontend may be gone already.
-        }
-        drop(frontend);
-        self.wait_while(|frontend| frontend.socket.is_some()).is_kept
-    }
-
-    fn frontend(&self) -> MutexGuard<'_, Frontend> {
+    fn frontend(&self) -> MutexGuard<'_, Option<Arc<UnixStream>>> {
         self.frontend.lock().expect("no panic under this lock")
-    }
-
-    fn wait_while(&self, waits: fn(&mut Frontend) -> bool) -> MutexGuard<'_, Frontend> {
-        self.frontend_left.wait_while(self.frontend(), waits).expect("no panic under this lock")
     }
 
     fn resize(&self, socket: &UnixStream, message: &Message) -> Result<(), String> {
         // The socket is usually given to QEMU's user, who must not be able to grow its own disk.
-        let uid = getsockopt(socket, PeerCredentials).map_err(|error| error.to_string())?.uid();
-        if uid != 0 && uid != nix::unistd::geteuid().as_raw() {
+        if !is_peer_privileged(socket) {
             return Err("only root and the server's user may resize the disk".into());
         }
-        if message.u64(8)? != self.lease.volume.file().0 {
+        if message.u64(8)? != self.served.kept.volume().file().0 {
             return Err("that server has another file".into());
         }
         self.grow(message.u64(0)?)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.lease.close();
     }
 }
 

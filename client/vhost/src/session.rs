@@ -5,8 +5,8 @@
 
 use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX, config_offset};
 use crate::drain::Drain;
+use crate::guest::{Guest, Served};
 use crate::inflight::{self, GuestRecord, Inflight};
-use crate::lease::Lease;
 use crate::memory::{DirtyLog, GuestMemory};
 use crate::message::{self, *};
 use crate::queue::Queue;
@@ -75,7 +75,8 @@ pub struct Lanes {
 
 pub struct Session<'a> {
     lanes: Lanes,
-    lease: &'a Lease,
+    served: &'a Served,
+    guest: Guest<'a>,
     socket: &'a UnixStream,
     drain: Drain<'a>,
     backend_channel: Option<UnixStream>,
@@ -90,10 +91,11 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(lanes: Lanes, lease: &'a Lease, socket: &'a UnixStream, drain: Drain<'a>) -> Session<'a> {
+    pub fn new(lanes: Lanes, served: &'a Served, socket: &'a UnixStream, drain: Drain<'a>) -> Session<'a> {
         Session {
             lanes,
-            lease,
+            served,
+            guest: Guest::new(&served.kept),
             socket,
             drain,
             backend_channel: None,
@@ -101,7 +103,7 @@ impl<'a> Session<'a> {
             memory: GuestMemory::default(),
             log: None,
             inflight: None,
-            vrings: (0..lease.disk.queues).map(|_| Vring::default()).collect(),
+            vrings: (0..served.disk.queues).map(|_| Vring::default()).collect(),
             writeback: 0,
             announced_sectors: None,
         }
@@ -111,6 +113,7 @@ impl<'a> Session<'a> {
     pub fn run(mut self, first: Message) -> Result<(), String> {
         let served = self.serve(first);
         let paused = self.pause_all();
+        self.guest.paused();
         served.and(paused)
     }
 
@@ -131,10 +134,11 @@ impl<'a> Session<'a> {
 
     fn resume_until_message(&mut self) -> Result<(), String> {
         loop {
-            let _ = self.lease.news.read(); // It fails if there are none.
+            let _ = self.served.news.read(); // It fails if there are none.
             self.drain.check().map_err(|why| why.to_string())?;
+            self.guest.store();
             self.resume()?;
-            let mut all = [self.socket.as_fd(), self.lease.news.as_fd(), self.drain.guard.as_fd()]
+            let mut all = [self.socket.as_fd(), self.served.news.as_fd(), self.drain.guard.as_fd()]
                 .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             if poll(&mut all, PollTimeout::NONE).is_ok() && all[0].any() != Some(false) {
                 return Ok(());
@@ -165,7 +169,7 @@ impl<'a> Session<'a> {
     }
 
     fn handle(&mut self, message: &mut Message) -> Result<Reply, String> {
-        let offered = self.lease.disk.features() | F_LOG_ALL | F_PROTOCOL_FEATURES;
+        let offered = self.served.disk.features() | F_LOG_ALL | F_PROTOCOL_FEATURES;
         match message.request {
             GET_FEATURES => return Ok(number(offered)),
             GET_PROTOCOL_FEATURES => return Ok(number(PROTOCOL_FEATURES)),
@@ -179,8 +183,8 @@ impl<'a> Session<'a> {
                 self.pause_all()?;
                 self.vrings.fill_with(Vring::default);
                 self.inflight = None;
-                self.lease.keep_in(None);
-                self.lease.paused();
+                self.guest.keep_in(None);
+                self.guest.paused();
             }
             SET_FEATURES => {
                 let features = message.u64(0)?;
@@ -231,7 +235,7 @@ impl<'a> Session<'a> {
             SET_INFLIGHT_FD => {
                 self.pause_all()?;
                 let region = Arc::new(sized_mapping(message, &self.drain.guard)?);
-                self.lease.keep_in(GuestRecord::new(region.clone()));
+                self.guest.keep_in(GuestRecord::new(region.clone()));
                 self.inflight = Some(region);
             }
             SET_VRING_NUM | SET_VRING_ADDR | SET_VRING_BASE | SET_VRING_ENABLE => self.set_vring(message)?,
@@ -299,11 +303,11 @@ impl<'a> Session<'a> {
 
     fn get_config(&mut self, message: &Message) -> Result<Reply, String> {
         if self.announced_sectors.is_none() {
-            self.lease.refresh_size();
+            self.served.kept.refresh_size();
         }
         let (offset, len) = (config_offset(message.u32(0)?), message.u32(4)? as usize);
-        let sectors = self.lease.disk.sectors();
-        let config = self.lease.disk.config(sectors, self.writeback);
+        let sectors = self.served.disk.sectors();
+        let config = self.served.disk.config(sectors, self.writeback);
         let fits = CONFIG_HEADER_BYTES + len <= MAX_PAYLOAD_BYTES;
         let Some(header) = message.payload.get(..CONFIG_HEADER_BYTES).filter(|_| fits) else {
             return Ok(Reply::Payload(Vec::new())); // The protocol's way to refuse.
@@ -338,12 +342,12 @@ impl<'a> Session<'a> {
         let ring =
             Virtqueue::new(&self.memory, size, addresses, next_available, has_event_index, log.clone())?;
         let queue = Queue::new(
-            self.lease.disk.clone(),
+            self.served.disk.clone(),
             self.memory.clone(),
             log,
             ring,
             self.inflight_of(index)?,
-            self.lease.volume.budget(),
+            self.served.kept.volume().budget(),
             self.drain.guard.clone(),
         );
         Ok((queue, Notifiers { kick, call: call.clone() }))
@@ -351,8 +355,8 @@ impl<'a> Session<'a> {
 
     fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, String> {
         let lane = (self.lanes.first + index) % self.lanes.count;
-        let lanes = self.lease.volume.cluster().lanes(lane + 1).map_err(|error| error.to_string())?;
-        Ok(Running::start(&lanes[lane], self.lease.volume.clone(), queue, notifiers))
+        let lanes = self.served.kept.volume().cluster().lanes(lane + 1).map_err(|error| error.to_string())?;
+        Ok(Running::start(&lanes[lane], self.served.kept.volume().clone(), queue, notifiers))
     }
 
     /// Whether the guest has used a queue since it last reset the device.
@@ -364,7 +368,7 @@ impl<'a> Session<'a> {
     fn resume(&mut self) -> Result<(), String> {
         let lacks_log = self.features & F_LOG_ALL != 0 && self.log.is_none();
         if self.vrings.iter().all(|vring| vring.kick.is_none())
-            || !self.lease.request(self.has_run())
+            || !self.guest.runs(self.has_run())
             || lacks_log
         {
             return Ok(());
@@ -387,7 +391,7 @@ impl<'a> Session<'a> {
             }
         }
         // QEMU does not read the capacity again after a reconnection or a migration, so that is announced too.
-        let sectors = Some(self.lease.disk.sectors());
+        let sectors = Some(self.served.disk.sectors());
         if self.announced_sectors != sectors
             && let Some(channel) = &self.backend_channel
             && message::send(channel, BACKEND_CONFIG_CHANGE, 0, &[], &[]).is_ok()
@@ -404,7 +408,7 @@ impl<'a> Session<'a> {
         if let Some(kick) = kick
             && self.inflight_of(at).is_ok_and(|record| record.is_some_and(|record| record.has_marks()))
         {
-            let is_held = self.lease.request(true) || self.lease.wait();
+            let is_held = self.guest.must_run();
             match self.build_queue(at, kick) {
                 Ok((queue, notifiers)) if is_held => {
                     self.vrings[at].running = Some(self.run_on_lane(at, queue, notifiers)?);
@@ -419,8 +423,8 @@ impl<'a> Session<'a> {
         if self.vrings.iter().all(|vring| vring.kick.is_none()) {
             // The frontend logs writes to the guest's memory only while it copies that.
             match self.features & F_LOG_ALL {
-                0 => self.lease.paused(),
-                _ => self.lease.migrates(self.has_run()),
+                0 => self.guest.paused(),
+                _ => self.guest.migrates(self.has_run()),
             }
         }
         Ok(Reply::Payload(pair(index, next_available.into())))

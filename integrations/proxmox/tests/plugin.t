@@ -164,6 +164,30 @@ for my $case (
     is($plugin->volume_has_feature($one, $feature, 'pcs1', @volume), $expected, "$feature of $volume[0]");
 }
 
+# Only the target of a migration can open the disk of a running guest.
+{
+    local $PVE::Storage::Custom::PStoragePlugin::CONFIG_DIR = "$top/pve";
+    run('mkdir', '-p', map { "$PVE::Storage::Custom::PStoragePlugin::CONFIG_DIR/nodes/$_/qemu-server" } qw(source target));
+    symlink('nodes/target', "$top/pve/local") or die "$!\n";
+    my $target = node('target', options => "log=$top/target.log,open_wait=1");
+    my $volume = tainted('200/vm-200-disk-0.raw');
+    $plugin->activate_storage('pcs1', $target);
+    open(my $running, '+<', scalar $plugin->filesystem_path($one, $volume)) or die "$!\n";
+    for my $case (
+        [0, 'a second machine',     "[old]\nlock: migrate\n", 'activate_volume'],
+        [0, 'an abandoned attempt', "lock: migrate\n",        'activate_volume', 'deactivate_volume'],
+        [1, 'the target',           "lock: migrate\n",        'activate_volume'],
+    ) {
+        my ($expected, $name, $lock, @calls) = @$case;
+        put("$top/pve/nodes/source/qemu-server/200.conf", "scsi0: pcs1:$volume,size=1M\n$lock") or die "$!\n";
+        $plugin->$_('pcs1', $target, $volume) for @calls;
+        my ($opens) = PVE::Storage::Custom::PStoragePlugin::try_run('tee', '-a', scalar $plugin->filesystem_path($target, $volume));
+        is(0 + $opens, $expected, $name);
+    }
+    close($running);
+    $plugin->deactivate_storage('pcs1', $target);
+}
+
 # A mount that is dead, as after the death of its processes, is replaced.
 opendir(my $busy, "$top/node2") or die "$!\n";
 like(error_of(sub { run('umount', '--force', "$top/node2") }), qr/busy/x, 'the connection is aborted');

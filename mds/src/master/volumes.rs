@@ -54,7 +54,8 @@ impl Volumes {
                 if cx.state.leases().session_exists(client) {
                     self.quarantined.insert(client, (cx.now(), files));
                 }
-                Ok(VolumeReply::Resizes(Vec::new())) }
+                Ok(VolumeReply::Resizes(Vec::new()))
+            }
             VolumeRequest::Change { .. } | VolumeRequest::Records { .. } => {
                 unreachable!("the state answers these")
             }

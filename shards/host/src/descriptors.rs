@@ -60,6 +60,12 @@ pub fn is_closed(stream: &impl AsFd) -> bool {
     poll(&mut [PollFd::new(stream.as_fd(), closed)], PollTimeout::ZERO).is_ok_and(|count| count > 0)
 }
 
+/// Whether the peer of a Unix socket is root, or this process's user.
+pub fn is_peer_privileged(stream: &impl AsFd) -> bool {
+    let peer = nix::sys::socket::getsockopt(stream, nix::sys::socket::sockopt::PeerCredentials);
+    peer.is_ok_and(|peer| [0, nix::unistd::geteuid().as_raw()].contains(&peer.uid()))
+}
+
 /// Whether the peer can't receive either, which tells its end from a `shutdown` of this side.
 pub fn is_gone(stream: &impl AsFd) -> bool {
     poll(&mut [PollFd::new(stream.as_fd(), PollFlags::empty())], PollTimeout::ZERO)

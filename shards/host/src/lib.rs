@@ -12,6 +12,7 @@ mod io_path;
 pub mod isal;
 pub mod machine;
 pub mod output;
+pub mod process;
 pub mod replace;
 pub mod supervisor;
 #[allow(unsafe_code)]

@@ -235,6 +235,16 @@ pub fn clone_fuse(mount: std::os::fd::BorrowedFd<'_>) -> std::io::Result<std::os
     }
 }
 
+/// Like `mkdir -p`. Guests and servers run as other users and must pass through, whatever the umask is.
+pub fn create_public_dir(dir: &std::path::Path) -> Result<(), String> {
+    use std::os::unix::fs::PermissionsExt;
+    let missing: Vec<_> = dir.ancestors().take_while(|above| !above.exists()).collect();
+    std::fs::create_dir_all(dir).map_err(crate::text::at(dir))?;
+    missing.into_iter().filter(|made| made.exists()).try_for_each(|made| {
+        std::fs::set_permissions(made, PermissionsExt::from_mode(0o755)).map_err(crate::text::at(made))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

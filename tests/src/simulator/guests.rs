@@ -4,7 +4,7 @@
 //! The checks:
 //! - a guest's request never succeeds on a disk that somebody else has changed since that guest last wrote to it;
 //! - nobody gets the disk of a guest that is paused or migrates, or whose server is restarting;
-//! - a guest is fenced only if somebody else has had the disk.
+//! - a guest is fenced only if somebody else has changed the disk, or has revoked it.
 
 use super::lanes::LanedClient;
 use super::plan::Place;
@@ -12,47 +12,43 @@ use super::snapshots::{created, creation, snapshot};
 use super::stage::Stage;
 use client::call::{Handle, HandoverCall, LockCall, Locked, Takeover, Unlock, Yields};
 use client::ledger::Ledger;
-use client::owner::{Acquisition, Action, Generation, OwnerClaim, Verdict};
 use client::{Call, ClientCore, ClientError, Done, WriteHow};
 use shards::Buf;
 use shards::sim::{CrashKind, Rng};
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::{
-    LeaseMode, LockKind, MdsReply, OwnerAction, QEMU_WRITE_LOCK_BYTE, RangeLock, SnapshotRequest,
-};
+use wire::mds_api::{LeaseMode, LockKind, QEMU_WRITE_LOCK_BYTE, RangeLock, SnapshotRequest};
 use wire::{BLOCK_BYTES, ClientId, FileId};
 
-const EVENTS: usize = 14;
+pub(super) const EVENTS: usize = 14;
 /// By then the session of a silent host has ended.
 const EXPIRY_MS: u64 = 4500;
 
-/// A guest's memory: what it knows of its disk, and what its server has left there.
+/// A guest's memory: what it knows of its disk.
 #[derive(Clone, Copy)]
-struct Guest {
-    host: usize,
+pub(super) struct Guest {
+    pub host: usize,
     /// [`Site::changes`] after its last write.
-    knows: u64,
-    generation: Generation,
-    handle: Handle,
+    pub knows: u64,
+    pub handle: Handle,
 }
 
-struct Site {
-    stage: Stage,
-    rng: Rng,
+pub(super) struct Site {
+    pub stage: Stage,
+    pub rng: Rng,
     snapshot: FileId,
     snapshots: u64,
     /// Counts the writes and rollbacks that have succeeded.
-    changes: u64,
+    pub changes: u64,
     /// Somebody else has had the disk since the present guest has started.
-    was_taken: bool,
+    pub was_taken: bool,
     lanes: usize,
     hands_over: bool,
     ledgers: [Option<Arc<Ledger>>; 2],
 }
 
 impl Site {
-    fn new(seed: u64, hands_over: bool) -> Result<Site, String> {
+    pub fn new(seed: u64, hands_over: bool) -> Result<Site, String> {
         let mut stage = Stage::with_one_chunk(seed)?;
         stage.close(LeaseMode::Write)?;
         let snapshot = created(stage.cluster.ask(creation(stage.file, 1))?)?.root;
@@ -72,12 +68,12 @@ impl Site {
         Ok(site)
     }
 
-    fn crash(&mut self, host: usize) {
+    pub fn crash(&mut self, host: usize) {
         self.stage.cluster.crash(Place::Client(host), CrashKind::Process);
     }
 
     /// Starts a client with a new session.
-    fn reboot(&mut self, host: usize) -> Result<(), String> {
+    pub fn reboot(&mut self, host: usize) -> Result<(), String> {
         self.crash(host);
         self.ledgers[host] = Some(Arc::new(Ledger::new().map_err(|e| e.to_string())?));
         self.start(host);
@@ -95,7 +91,7 @@ impl Site {
         }
     }
 
-    fn call<T: Send + 'static>(
+    pub fn call<T: Send + 'static>(
         &mut self,
         host: usize,
         call: impl FnOnce(Done<T>) -> Call,
@@ -106,7 +102,7 @@ impl Site {
         })
     }
 
-    fn must<T: Send + 'static>(
+    pub fn must<T: Send + 'static>(
         &mut self,
         host: usize,
         what: &str,
@@ -115,22 +111,14 @@ impl Site {
         self.call(host, call)?.map_err(|why| format!("{what}: {why}"))
     }
 
-    fn ask(&mut self, host: usize, action: OwnerAction) -> Result<Generation, String> {
-        let request = action.request(self.stage.file);
-        match self.must(host, &format!("{action:?}"), |done| Call::Mds { request, done })? {
-            MdsReply::Ownership(ownership) => Ok(ownership.current),
-            other => Err(format!("{action:?} is answered with {other:?}")),
-        }
-    }
-
-    fn close(&mut self, host: usize) -> Result<(), String> {
+    pub fn close(&mut self, host: usize) -> Result<(), String> {
         let file = self.stage.file;
         // A file that was lost reports that.
         self.call(host, |done| Call::Close { file, mode: LeaseMode::Write, done }).map(drop)
     }
 
     /// Returns whether the write has succeeded.
-    fn write(&mut self, guest: &mut Guest) -> Result<bool, String> {
+    pub fn write(&mut self, guest: &mut Guest) -> Result<bool, String> {
         let (file, byte) = (self.stage.file, self.changes as u8 | 0x80);
         let (data, how, handle) = (Buf::from_slice(&[byte; BLOCK_BYTES]), WriteHow::default(), guest.handle);
         // Lanes add the last handle of their host, which is this guest's.
@@ -155,7 +143,7 @@ impl Site {
     }
 
     /// Returns whether the guest goes on. It writes often enough for lanes to get permits.
-    fn works(&mut self, guest: &mut Guest) -> Result<bool, String> {
+    pub fn works(&mut self, guest: &mut Guest) -> Result<bool, String> {
         for _ in 0..6 {
             if !self.write(guest)? {
                 return self.fenced().map(|()| false);
@@ -164,7 +152,7 @@ impl Site {
         Ok(true)
     }
 
-    fn fenced(&self) -> Result<(), String> {
+    pub fn fenced(&self) -> Result<(), String> {
         if self.was_taken {
             Ok(())
         } else {
@@ -192,7 +180,7 @@ impl Site {
         self.stage.wait_ms(50).map(|()| true)
     }
 
-    fn is_protected(&mut self, when: &str) -> Result<(), String> {
+    pub fn is_protected(&mut self, when: &str) -> Result<(), String> {
         if self.meddle()? {
             Err(format!("somebody else has changed the disk of a guest that {when}"))
         } else {
@@ -201,8 +189,12 @@ impl Site {
     }
 
     /// Nobody keeps the disk, so the administrator may have it.
-    fn is_unprotected(&mut self) -> Result<(), String> {
+    pub fn is_unprotected(&mut self) -> Result<(), String> {
         self.stage.wait_ms(EXPIRY_MS)?;
+        // An open that changes nothing must fence nobody.
+        self.stage.open(self.stage.cluster.admin, LeaseMode::Write)?;
+        self.stage.close(LeaseMode::Write)?;
+        self.stage.wait_ms(200)?;
         if self.rng.one_in(4) || self.meddle()? {
             Ok(())
         } else {
@@ -211,7 +203,7 @@ impl Site {
     }
 
     /// What happens to guests of both kinds.
-    fn meets_trouble(&mut self, guest: &Guest) -> Result<(), String> {
+    pub fn meets_trouble(&mut self, guest: &Guest) -> Result<(), String> {
         match self.rng.below(5) {
             0 => self.is_protected("is paused"),
             1 => {
@@ -244,109 +236,10 @@ impl Site {
         }
     }
 
-    fn finish(mut self, guest: Guest) -> Result<(), String> {
+    pub fn finish(mut self, guest: Guest) -> Result<(), String> {
         self.close(guest.host)?;
         self.stage.open(self.stage.cluster.admin, LeaseMode::Read)?;
         self.stage.finish()
-    }
-
-    // A guest with a server of its own, as on vhost-user-blk.
-
-    /// As `Volume::own`, repeated until there is a verdict.
-    fn own(
-        &mut self,
-        host: usize,
-        claim: Option<OwnerClaim>,
-    ) -> Result<Option<(Generation, Handle)>, String> {
-        let (file, mut handle, mut last) = (self.stage.file, None, None);
-        for _ in 0..50 {
-            let (mut acquisition, mut action) = Acquisition::begin(claim, false);
-            let verdict = loop {
-                action = match action {
-                    Action::Ask(action) => acquisition
-                        .answered(self.call(host, |done| Call::Mds { request: action.request(file), done })?),
-                    Action::Open => {
-                        let opened =
-                            self.call(host, |done| Call::Open { file, mode: LeaseMode::Write, done })?;
-                        acquisition.opened(opened.map(|opened| handle = Some(opened.handle)))
-                    }
-                    Action::Close => self.close(host).map(|()| acquisition.closed())?,
-                    Action::Finish(verdict) => break verdict,
-                };
-            };
-            match verdict {
-                Ok(Verdict::Owned(generation)) => return Ok(generation.zip(handle)),
-                Ok(Verdict::Fenced) => return Ok(None),
-                Err(why) => last = Some(why),
-            }
-            self.stage.wait_ms(200)?;
-        }
-        Err(format!("{claim:?} gets no verdict: {last:?}"))
-    }
-
-    fn boot_with_server(&mut self, host: usize) -> Result<Guest, String> {
-        let (generation, handle) = self.own(host, None)?.ok_or("a new guest is fenced")?;
-        self.was_taken = false;
-        Ok(Guest { host, knows: self.changes, generation, handle })
-    }
-
-    /// `None`: the guest is fenced.
-    fn continue_on(&mut self, host: usize, guest: Guest, claim: OwnerClaim) -> Result<Option<Guest>, String> {
-        Ok(self.own(host, Some(claim))?.map(|(generation, handle)| Guest {
-            host,
-            generation,
-            handle,
-            ..guest
-        }))
-    }
-
-    fn offer(&mut self, guest: &Guest) -> Result<(), String> {
-        self.ask(guest.host, OwnerAction::Offer)?;
-        self.close(guest.host)
-    }
-
-    fn server_restarts(&mut self, guest: Guest) -> Result<Option<Guest>, String> {
-        if self.rng.one_in(2) {
-            self.offer(&guest)?;
-        }
-        self.crash(guest.host);
-        if self.rng.one_in(3) {
-            self.stage.wait_ms(100)?;
-        } else {
-            self.is_unprotected()?;
-        }
-        self.reboot(guest.host)?;
-        self.continue_on(guest.host, guest, OwnerClaim::Restarted(guest.generation))
-    }
-
-    fn migrates_with_server(&mut self, source: Guest) -> Result<Option<Guest>, String> {
-        let host = 1 - source.host;
-        let found = self.ask(host, OwnerAction::Join)?;
-        self.offer(&source)?;
-        self.is_protected("migrates")?;
-        let resumes = OwnerClaim::Owner(source.generation);
-        match self.rng.below(4) {
-            0 => return self.continue_on(source.host, source, resumes),
-            // The source's machine ends while the target's is still paused.
-            1 => {
-                self.ask(source.host, OwnerAction::Withdraw)?;
-                self.is_unprotected()?;
-            }
-            _ => {}
-        }
-        let Some(mut target) = self.continue_on(host, source, OwnerClaim::Successor(found))? else {
-            return Ok(None);
-        };
-        if !self.works(&mut target)? {
-            return Ok(None);
-        }
-        // The source is resumed by mistake, at a moment when the target does not hold the lease.
-        self.offer(&target)?;
-        if let Some(mut source) = self.continue_on(source.host, source, resumes)? {
-            self.write(&mut source)?;
-            return Err("the source of a migration gets the disk back after the target has written".into());
-        }
-        self.continue_on(host, target, OwnerClaim::Owner(target.generation))
     }
 
     // A guest of QEMU on a mount with `-o handover`.
@@ -356,7 +249,7 @@ impl Site {
         let opened =
             self.must(host, "open", |done| Call::Handover(HandoverCall::Open { file, yields, done }))?;
         self.ledgers[host].iter().for_each(|ledger| ledger.opened(1, file, LeaseMode::Write, 1));
-        Ok(Guest { host, knows: self.changes, generation: Generation(0), handle: opened.handle })
+        Ok(Guest { host, knows: self.changes, handle: opened.handle })
     }
 
     /// Returns whether QEMU has got its write lock.
@@ -415,7 +308,7 @@ impl Site {
         self.is_protected("migrates")?;
         if self.rng.one_in(4) {
             self.quit(&source)?;
-            self.is_unprotected()?;
+            self.is_protected("has migrated, and is idle")?;
             return if self.activate(&target)? {
                 Ok(Some(target))
             } else {
@@ -442,27 +335,6 @@ impl Site {
         }
         self.quit(&source).map(|()| Some(target))
     }
-}
-
-/// Guests whose servers use [`Acquisition`].
-pub fn guests_keep_their_disks(seed: u64) -> Result<(), String> {
-    let mut site = Site::new(seed, false)?;
-    let mut guest = site.boot_with_server(0)?;
-    for _ in 0..EVENTS {
-        let next = match site.rng.below(3) {
-            0 => site.meets_trouble(&guest).map(|()| Some(guest))?,
-            1 => site.server_restarts(guest)?,
-            _ => site.migrates_with_server(guest)?,
-        };
-        guest = match next {
-            Some(mut next) => match site.works(&mut next)? {
-                true => next,
-                false => site.close(next.host).and_then(|()| site.boot_with_server(next.host))?,
-            },
-            None => site.fenced().and_then(|()| site.boot_with_server(guest.host))?,
-        };
-    }
-    site.finish(guest)
 }
 
 /// Guests on mounts that hand files over.

@@ -113,6 +113,9 @@ impl LanedClient {
             Call::Handover(HandoverCall::Open { file, yields, done }) => {
                 Call::Handover(HandoverCall::Open { file, yields, done: self.noting_handle(done) })
             }
+            Call::Handover(HandoverCall::OpenAsTarget { file, since, done }) => {
+                Call::Handover(HandoverCall::OpenAsTarget { file, since, done: self.noting_handle(done) })
+            }
             other => other,
         };
         self.mail.get().to_control.push_back(call);

@@ -27,6 +27,7 @@ mod hard_disks;
 mod heartbeats;
 mod hosts;
 mod housekeeping;
+mod keepers;
 mod lane_races;
 mod lanes;
 mod late_writes;

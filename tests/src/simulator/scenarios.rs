@@ -68,7 +68,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("guest-waits", super::outages::guest_waits),
     ("guest-waits-for-hung-disks", super::outages::guest_waits_for_hung_disks),
     ("host-of-master-dies", super::outages::host_of_master_dies),
-    ("guests-keep-their-disks", super::guests::guests_keep_their_disks),
+    ("guests-keep-their-disks", super::keepers::guests_keep_their_disks),
     ("guests-migrate-on-mounts", super::guests::guests_migrate_on_mounts),
     ("hosts-lock-ranges", locks::hosts_lock_ranges),
     ("delegate-is-cut-off", locks::delegate_is_cut_off),

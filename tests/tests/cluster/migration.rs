@@ -49,8 +49,11 @@ pub struct Machine {
 }
 
 impl Machine {
-    fn start(c: &Cluster, qemu: &Debian, name: &str, disk: &Path, more: &str) -> Machine {
-        let options = format!("-m 16 -drive if=virtio,format=raw,cache=none,file={} {more}", disk.display());
+    fn start(c: &Cluster, qemu: &Debian, name: &str, disk: &Path, locking: &str, more: &str) -> Machine {
+        let options = format!(
+            "-m 16 -drive if=virtio,format=raw,cache=none,file.locking={locking},file={} {more}",
+            disk.display()
+        );
         Machine::with_options(c, qemu, name, &options)
     }
 
@@ -140,19 +143,32 @@ fn cluster_with_image(name: &str) -> Cluster {
     c
 }
 
+/// Proxmox builds QEMU without file locks.
+const LOCKING: [&str; 2] = ["on", "off"];
+
 #[test]
 fn a_virtual_machine_moves_to_another_host_while_it_writes() {
+    LOCKING.into_iter().for_each(moves_between_plain_mounts);
+}
+
+fn moves_between_plain_mounts(locking: &str) {
     let qemu = match Debian::with(&["qemu-system-x86"]) {
         Ok(qemu) => qemu,
         Err(why) => return skipped(&format!("qemu-system-x86 can't be fetched: {why}")),
     };
     let c = cluster_with_image("migration");
     let target_host = Mount::new(&c, "target", &[]);
-    let mut source = Machine::start(&c, &qemu, "source", &c.mnt("vm.raw"), "");
+    let mut source = Machine::start(&c, &qemu, "source", &c.mnt("vm.raw"), locking, "");
     source.wait_for_writes();
     let uri = format!("unix:{}", c.dir.path("moving"));
-    let mut target =
-        Machine::start(&c, &qemu, "target", &target_host.file("vm.raw"), &format!("-incoming {uri}"));
+    let mut target = Machine::start(
+        &c,
+        &qemu,
+        "target",
+        &target_host.file("vm.raw"),
+        locking,
+        &format!("-incoming {uri}"),
+    );
     source.wait_for_writes();
     source.migrate(&uri);
     target.wait_for_writes();
@@ -222,6 +238,7 @@ fn a_machine_on_nbd_moves_between_two_disk_daemons_and_back() {
         let target = start(name, &socket, &format!("-incoming {uri}"));
         machine.wait_for_writes();
         machine.migrate(&uri);
+        target.wait_for_writes();
         numbers.extend(machine.numbers());
         machine = target;
         machine.wait_for_writes();
@@ -234,17 +251,26 @@ fn a_machine_on_nbd_moves_between_two_disk_daemons_and_back() {
 /// With the arguments of Proxmox VE 9: the target opens the image for writing as it starts, and swtpm maps its state file.
 #[test]
 fn a_machine_with_a_tpm_migrates_between_mounts_that_hand_over_and_survives_a_failed_attempt() {
+    migrates_with_a_tpm("on", "handover");
+}
+
+#[test]
+fn a_machine_without_locks_migrates_when_that_is_announced() {
+    migrates_with_a_tpm("off", "handover=announced,open_wait=5");
+}
+
+fn migrates_with_a_tpm(locking: &str, mount_options: &str) {
     let (qemu, swtpm) = match [&["qemu-system-x86"], &["swtpm"]].map(|packages| Debian::with(packages)) {
         [Ok(qemu), Ok(swtpm)] => (qemu, swtpm),
         [Err(why), _] | [_, Err(why)] => return skipped(&format!("QEMU or swtpm can't be fetched: {why}")),
     };
-    let c = cluster_with_image("migration-handover");
-    let hosts = ["a", "b"].map(|name| Mount::new(&c, name, &["-o", "handover"]));
+    let c = cluster_with_image(&format!("migration-handover-{locking}"));
+    let hosts = ["a", "b"].map(|name| Mount::new(&c, name, &["-o", mount_options]));
     fs::File::create(c.mnt("tpm.raw")).and_then(|state| state.set_len(4 << 20)).expect("created");
     let disk = |host: &Mount| {
         let file = host.file("vm.raw").display().to_string();
         format!(
-            "-m 16 -blockdev driver=raw,node-name=d,cache.direct=on,file.driver=file,file.filename={file} \
+            "-m 16 -blockdev driver=raw,node-name=d,cache.direct=on,file.driver=file,file.locking={locking},file.filename={file} \
              -device virtio-blk-pci,drive=d"
         )
     };
@@ -269,6 +295,9 @@ fn a_machine_with_a_tpm_migrates_between_mounts_that_hand_over_and_survives_a_fa
         (Machine::with_options(&c, &qemu, name, &options), tpm)
     };
     let incoming = |name: &str| {
+        for image in ["/vm.raw", "/tpm.raw"].into_iter().filter(|_| locking == "off") {
+            c.admin(&["volume", "announce", image]);
+        }
         let uri = format!("unix:{}", c.dir.path(name));
         (format!("-incoming {uri} -S"), uri)
     };
@@ -296,7 +325,8 @@ fn a_machine_with_a_tpm_migrates_between_mounts_that_hand_over_and_survives_a_fa
         qemu.path("usr/share/seabios").display(),
         disk(&hosts[1])
     );
-    run_command(Command::new("timeout").args(["60", "sh", "-c", &second])).refused(&["lock"]);
+    let refused = run_command(Command::new("timeout").args(["60", "sh", "-c", &second]));
+    assert!(["Failed to lock", "busy"].iter().any(|why| refused.text.contains(why)), "{}", refused.text);
     source.ask(json!({ "execute": "cont" }));
     let (waits, uri) = incoming("moving");
     let (mut target, _target_tpm) = start("target", &hosts[1], true, &waits);
@@ -324,10 +354,13 @@ fn is_write_locked(image: &fs::File) -> bool {
     lock.l_type != F_UNLCK as i16
 }
 
-/// Ends both machines.
 /// Sends the commands of the guide's page.
 #[test]
 fn a_guest_moves_in_from_qcow2_and_back() {
+    LOCKING.into_iter().for_each(moves_in_and_back);
+}
+
+fn moves_in_and_back(locking: &str) {
     let qemu = match Debian::with(&["qemu-system-x86", "qemu-utils"]) {
         Ok(qemu) => qemu,
         Err(why) => return skipped(&format!("QEMU can't be fetched: {why}")),
@@ -343,6 +376,7 @@ fn a_guest_moves_in_from_qcow2_and_back() {
     c.admin(&["volume", "create", "/moved.raw", "1G"]);
     let page = include_str!("../../../docs/admin-guide/coming-from-other-storage.md");
     let page = page.replace("/mnt/pcs1", &c.dir.path("mnt")).replace("/var/lib/images/", &c.dir.path(""));
+    let page = page.replace(r#""filename""#, &format!(r#""locking": "{locking}", "filename""#));
     let commands = page.lines().filter(|line| line.starts_with(r#"{"execute""#));
     let commands: Vec<Value> = commands.map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(commands.len(), 8);

@@ -15,7 +15,6 @@ use nix::sys::signal::Signal;
 use shards::Buf;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -142,8 +141,8 @@ fn a_guest_that_only_reads_keeps_writers_out_while_paused_and_is_fenced_by_one()
 }
 
 #[test]
-fn a_failed_migration_resumes_on_the_source_and_a_target_notices_a_rollback() {
-    let c = cluster("owner-migration", 2000);
+fn a_failed_migration_resumes_on_the_source_and_a_paused_target_keeps_the_disk() {
+    let c = cluster("owner-migration", 10_000);
     let (source, target) = (Server::start(&c, "source", &[]), Server::start(&c, "target", &[]));
     let (mut driver, data) = (source.connect(), pattern(1, 1));
     assert_eq!(write(&mut driver.queues[0], 0, &data), S_OK);
@@ -162,10 +161,9 @@ fn a_failed_migration_resumes_on_the_source_and_a_target_notices_a_rollback() {
     let ended = driver.move_to(&target.socket).unwrap();
     roll_back(&c).refused(&["/disk"]);
     drop(ended);
-    roll_back_when_free(&c);
+    roll_back(&c).refused(&["reserved"]);
     driver.start_at(&bases).unwrap();
-    expect_fenced(&target, &mut driver, 1);
-    assert_eq!(first_block(&c), [0; BLOCK]);
+    assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
 }
 
 #[test]
@@ -233,8 +231,9 @@ fn an_nbd_client_continues_under_the_next_server_unless_its_disk_has_changed() {
     roll_back_when_free(&c);
     for _ in 0..2 {
         let server = serve();
-        let greeting = std::io::Read::read(&mut UnixStream::connect(&socket).unwrap(), &mut [0; 18]);
-        assert_eq!(greeting.ok(), Some(0), "this process is refused");
+        let mut raw = Raw::connect(&socket).0;
+        raw.send(1, 0, BLOCK as u32, &[7; BLOCK]);
+        assert_eq!(raw.try_reply().unwrap(), (1, 5), "this process gets EIO");
         assert!(fs::read_to_string(c.dir.path("nbd.errors")).unwrap().contains("is fenced"));
         // `--resize` is a client too, and a new process.
         c.admin(&["nbd", "/disk", "--socket", &socket, "--resize", "32M"]);
@@ -324,11 +323,13 @@ fn a_file_without_locks_moves_at_the_first_write_but_not_from_a_busy_writer_or_a
     assert_eq!((put(&source, 5), first_block(&c)), (Err(EIO), vec![4; BLOCK]));
     drop((source, target));
 
-    // The target is fenced by a writer that comes between the two.
-    let (source, target) = (open(&a), open(&b));
+    // Nobody comes between the two.
+    let source = open(&a);
+    put(&source, 5).unwrap();
+    let target = open(&b);
     drop(source);
-    roll_back_when_free(&c);
-    assert_eq!((put(&target, 6), first_block(&c)), (Err(EIO), vec![0; BLOCK]));
+    roll_back(&c).refused(&["/disk"]);
+    assert_eq!((put(&target, 6), first_block(&c)), (Ok(()), vec![6; BLOCK]));
 }
 
 #[test]

@@ -79,7 +79,7 @@ impl<'a> Daemon<'a> {
         wait_until("it is reaped", TIMEOUT, || !Path::new(&format!("/proc/{pid}")).exists());
     }
 
-    fn upgrade(&self) {
+    pub fn upgrade(&self) {
         let before = self.serving_pid();
         run("pstorage-volumed", &["-c", "local", "-r", &self.c.dir.path(self.name), "--upgrade"]).ok();
         assert_ne!(self.serving_pid(), before);
@@ -113,7 +113,7 @@ impl Drop for Daemon<'_> {
 /// A client of NBD, with one request at a time.
 pub struct Nbd {
     pub stream: UnixStream,
-    size: u64,
+    pub size: u64,
 }
 
 impl Nbd {

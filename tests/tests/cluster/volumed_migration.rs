@@ -3,6 +3,7 @@
 use crate::common::{Bare, Running, pattern, wait_until};
 use crate::volumed::{Daemon, Nbd, cluster, create};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +18,7 @@ fn arrive(target: &Daemon) -> Nbd {
 }
 
 #[test]
-fn a_target_reads_beside_the_source_writes_after_it_and_then_owns_the_disk() {
+fn a_target_reads_beside_the_source_and_takes_the_disk_with_its_first_write() {
     let c = cluster("incoming", "1");
     c.admin(&["set-config", "mds.lease.timeout=600000"]);
     create(&c, "a");
@@ -34,10 +35,10 @@ fn a_target_reads_beside_the_source_writes_after_it_and_then_owns_the_disk() {
         source.write(0, &pattern(seed, 1));
         assert!(target.read(0, BYTES) == pattern(seed, 1));
     }
-    target.begin_write(0, &pattern(4, 1));
-    assert!(!target.answers_within(A_WHILE) && source.read(0, BYTES) == pattern(3, 1));
+    target.write(0, &pattern(4, 1));
+    source.begin_write(0, &pattern(5, 1));
+    assert_ne!(source.errno(), 0);
     drop(source);
-    assert_eq!(target.errno(), 0);
     from.ask(&["detach", "/a"]).ok();
 
     let socket = to.attach("a", "--nbd");
@@ -52,11 +53,13 @@ fn a_target_reads_beside_the_source_writes_after_it_and_then_owns_the_disk() {
 fn the_write_of_a_target_that_has_gone_never_lands_and_the_next_guest_does_not_stand_by() {
     let c = cluster("incoming-gone", "1");
     create(&c, "a");
-    let (from, mut to) = (Daemon::start(&c, "from"), Daemon::start(&c, "to"));
-    let mut source = Nbd::connect(&from.attach("a", "--nbd")).unwrap();
-    source.write(0, &pattern(1, 1));
+    let mut to = Daemon::start(&c, "to");
+    // A plain mount does not give way, so the target's write waits.
+    let source = fs::File::options().write(true).open(c.mnt("a")).unwrap();
+    source.write_all_at(&pattern(1, 1), 0).unwrap();
+    let socket = to.attach_with("a", "--nbd", &["--incoming"]);
     for how in ["crash", "restart", "disconnect"] {
-        let mut target = arrive(&to);
+        let mut target = Nbd::connect(&socket).expect("it stays the target");
         target.begin_write(0, &pattern(2, 1));
         assert!(!target.answers_within(A_WHILE / 3), "{how}");
         match how {
@@ -68,11 +71,10 @@ fn the_write_of_a_target_that_has_gone_never_lands_and_the_next_guest_does_not_s
             _ => {}
         }
     }
-    let socket = to.attach("a", "--nbd");
     let mut next = std::thread::scope(|threads| {
         let next = threads.spawn(|| Nbd::connect(&socket).unwrap());
         wait_until("the next guest waits", TIMEOUT, || to.log().contains("open for writing on"));
-        source.write(BYTES as u64, &pattern(3, 1));
+        source.write_all_at(&pattern(3, 1), BYTES as u64).unwrap();
         drop(source);
         next.join().unwrap()
     });
@@ -83,12 +85,18 @@ fn the_write_of_a_target_that_has_gone_never_lands_and_the_next_guest_does_not_s
 }
 
 #[test]
-fn a_target_is_fenced_by_a_writer_between_the_source_and_itself() {
+fn a_target_keeps_writers_away_once_the_source_has_ended_and_is_fenced_by_a_revocation() {
     let c = cluster("incoming-fenced", "1");
     create(&c, "a");
     let (from, to) = (Daemon::start(&c, "from"), Daemon::start(&c, "to"));
     let (source, mut target) = (Nbd::connect(&from.attach("a", "--nbd")).unwrap(), arrive(&to));
     drop(source);
+    let writer = crate::small_files::other(&c);
+    assert_eq!(
+        client::Volume::open(&writer, "a", false).err().map(|why| why.errno()),
+        Some(nix::libc::EBUSY)
+    );
+    c.admin(&["revoke", "/a"]);
     fs::write(c.mnt("a"), pattern(1, 1)).unwrap();
     target.begin_write(0, &pattern(2, 1));
     assert_ne!(target.errno(), 0);

@@ -6,7 +6,6 @@
 
 use super::{explain, make, services, stat};
 use crate::conf::Conf;
-use crate::process::Process;
 use crate::{Context, Outcome, parse_replicas};
 use indicatif::{ProgressBar, ProgressStyle};
 use mds::control::{MdsControl, MdsPeer};
@@ -16,6 +15,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shards::host::random_hex;
 use shards::plural;
+use shards::process::Process;
 use shards::text::{hex, parse_size};
 use std::fs::{self, File};
 use std::io::{Read, Write};

@@ -1,30 +1,19 @@
 //! `nbd`: a file of the cluster as a block device for qemu and others, without a mount.
 
-pub(crate) mod guests;
-
-use self::guests::Guests;
 use super::snapshot::reference;
-use crate::process::Process;
 use crate::{Context, Outcome, Paths};
 use clap::Args;
-use client::nbd::server::Stream;
-use client::nbd::{Export, serve};
-use client::owner::{Generation, OwnerClaim, Verdict};
+use client::nbd::Export;
 use client::wait::{OnNoSpace, Termination, parse_timeout};
 use client::{Cluster, Volume};
 use shards::text::parse_size;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use volumed::single::{NbdSocket, SingleDisk};
 use wire::license::size_text;
-
-/// How much later than this host the master may notice that the last server has exited.
-const SEEN_TO_EXIT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub struct Arguments {
@@ -95,46 +84,30 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     if !is_snapshot && !arguments.bitmaps.is_empty() {
         return Err(format!("/{path} is in no snapshot: --bitmap needs PATH@SNAPSHOT or DIR@SNAPSHOT/FILE"));
     }
-    let guests = arguments.socket.as_deref().map(Guests::load);
     let failed = |error: client::ClientError| format!("/{path}: {error}");
     let volume = Volume::standby(&cluster, path, read_only).map_err(failed)?;
-    let generation = own(&volume, guests.as_ref().and_then(Guests::newest_generation)).map_err(failed)?;
     let mut export = Export::of(volume.clone(), path);
     for old in &arguments.bitmaps {
         let added = dirty_ranges(&cluster, path, old).and_then(|dirty| export.add_bitmap(old, &dirty));
         added.map_err(|e| format!("--bitmap {old}: {e}"))?;
     }
-    let (export, listener) = (Arc::new(export), Listener::new(arguments)?);
-    announce_disk(context, name, path, export.offer().size_bytes, read_only, &listener.uri(path));
-    let connections = Arc::new(Connections { guests: guests.zip(generation), ..Connections::default() });
-    listener.accept(&export, &connections);
+    let (socket, uri) = socket_of(arguments, path)?;
+    let disk = SingleDisk::nbd(volume.clone(), export, socket)?;
+    announce_disk(context, name, path, volume.size(), read_only, &uri);
     termination.wait();
-    drop(listener);
-    connections.end();
-    let guest_stays = connections.guests.as_ref().is_some_and(|(guests, generation)| guests.has(*generation));
-    if guest_stays && (read_only || volume.offer().is_ok()) {
-        // The session keeps the disk for the next server.
-        return Ok(std::mem::forget((volume, cluster)));
-    }
-    let export = Arc::into_inner(export);
-    let closed = export.map_or(Ok(()), Export::close);
-    closed.and_then(|()| cluster.close()).map_err(failed)
+    disk.stop(cluster).map_err(failed)
 }
 
-/// Takes the lease: for the guests of the last server if their generation is still the disk's, and else for new ones.
-fn own(volume: &Volume, last: Option<Generation>) -> client::Result<Option<Generation>> {
-    let began = std::time::Instant::now();
-    loop {
-        match volume.own(last.map(OwnerClaim::Restarted)) {
-            Ok(Verdict::Owned(generation)) => return Ok(generation),
-            Ok(Verdict::Fenced) => return own(volume, None),
-            // A new master has not seen the last server exit, so its lease has to expire. Each attempt waits at the master.
-            Err(why) if last.is_some() && why.status() == Some(wire::Status::HolderAway) => {}
-            Err(why)
-                if last.is_some() && why.errno() == nix::libc::EBUSY && began.elapsed() < SEEN_TO_EXIT => {}
-            Err(why) => return Err(why),
-        }
-    }
+/// With the URI of the export.
+fn socket_of<'a>(arguments: &'a Arguments, file: &str) -> Outcome<(NbdSocket<'a>, String)> {
+    let Some(addr) = arguments.listen else {
+        let socket = arguments.socket.as_deref().ok_or("specify a --socket")?;
+        return Ok((NbdSocket::Unix(socket), unix_uri(file, socket)));
+    };
+    let failed = |error| format!("listening on {addr}: {}", shards::text::cause(&error));
+    let listener = TcpListener::bind(addr).map_err(failed)?;
+    let uri = format!("nbd://{}/{}", listener.local_addr().map_err(failed)?, escaped(file.as_bytes()));
+    Ok((NbdSocket::Tcp(listener), uri))
 }
 
 /// Says that a disk is served at `address`, a URI or the path of a socket.
@@ -221,70 +194,6 @@ fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {
     }
 }
 
-pub(super) enum Listener {
-    Unix(UnixListener, PathBuf),
-    Tcp(TcpListener),
-}
-
-impl Listener {
-    fn new(arguments: &Arguments) -> Outcome<Listener> {
-        if let Some(addr) = arguments.listen {
-            let listener = TcpListener::bind(addr)
-                .map_err(|e| format!("listening on {addr}: {}", shards::text::cause(&e)))?;
-            return Ok(Listener::Tcp(listener));
-        }
-        Listener::unix(arguments.socket.as_deref().ok_or("specify a --socket")?)
-    }
-
-    pub(super) fn unix(path: &Path) -> Outcome<Listener> {
-        let failed = shards::text::at(path);
-        let listener = UnixListener::bind(path).map_err(|e| match e.kind() {
-            std::io::ErrorKind::AddrInUse => format!(
-                "{} already exists: specify another --socket, or remove it if no server uses it",
-                path.display()
-            ),
-            _ => failed(e),
-        })?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
-        Ok(Listener::Unix(listener, path.into()))
-    }
-
-    fn uri(&self, file: &str) -> String {
-        match self {
-            Listener::Unix(_, path) => unix_uri(file, path),
-            Listener::Tcp(listener) => {
-                let addr = listener.local_addr().map_or_else(|_| "?".into(), |addr| addr.to_string());
-                format!("nbd://{addr}/{}", escaped(file.as_bytes()))
-            }
-        }
-    }
-
-    /// On a thread that ends with the process.
-    fn accept(&self, export: &Arc<Export>, connections: &Arc<Connections>) {
-        match self {
-            Listener::Unix(listener, _) => {
-                let listener = listener.try_clone();
-                accept(
-                    listener.map(|l| move || l.accept().map(|(stream, _)| (Guests::peer(&stream), stream))),
-                    export,
-                    connections,
-                );
-            }
-            Listener::Tcp(listener) => {
-                let listener = listener.try_clone();
-                let next = listener.map(|l| {
-                    move || {
-                        let (stream, _) = l.accept()?;
-                        stream.set_nodelay(true)?;
-                        Ok((None, stream))
-                    }
-                });
-                accept(next, export, connections);
-            }
-        }
-    }
-}
-
 pub(super) fn unix_uri(file: &str, socket: &Path) -> String {
     format!(
         "nbd+unix:///{}?socket={}",
@@ -299,85 +208,6 @@ fn escaped(path: &[u8]) -> String {
     path.iter()
         .map(|&byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
         .collect()
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        if let Listener::Unix(_, socket) = self {
-            let _ = std::fs::remove_file(socket); // Somebody may have removed it.
-        }
-    }
-}
-
-fn accept<S: Stream>(
-    next: std::io::Result<impl Fn() -> std::io::Result<(Option<Process>, S)> + Send + 'static>,
-    export: &Arc<Export>,
-    connections: &Arc<Connections>,
-) {
-    let (export, connections) = (Arc::downgrade(export), connections.clone());
-    let Ok(next) = next else { return };
-    serve_each(next, move |(peer, stream)| {
-        if let Some(export) = export.upgrade() {
-            connections.start(export, peer, stream);
-        }
-    });
-}
-
-/// Accepts connections on a thread that ends with the process. `start` must not wait.
-pub(crate) fn serve_each<S>(
-    accept: impl Fn() -> std::io::Result<S> + Send + 'static,
-    start: impl Fn(S) + Send + 'static,
-) {
-    std::thread::spawn(move || {
-        loop {
-            match accept() {
-                Ok(stream) => start(stream),
-                // Perhaps too many open files. Some may be closed later.
-                Err(_) => std::thread::sleep(Duration::from_millis(100)),
-            }
-        }
-    });
-}
-
-/// Open connections: what ends each, and its thread.
-#[derive(Default)]
-struct Connections {
-    all: Mutex<Vec<(Box<dyn Fn() + Send>, std::thread::JoinHandle<()>)>>,
-    /// With the generation in which this server has the disk.
-    guests: Option<(Guests, Generation)>,
-    is_ending: AtomicBool,
-}
-
-impl Connections {
-    fn start<S: Stream>(self: &Arc<Self>, export: Arc<Export>, peer: Option<Process>, stream: S) {
-        let (Ok(other), connections) = (stream.try_clone(), self.clone()) else { return };
-        if let Some(((guests, generation), peer)) = self.guests.as_ref().zip(peer)
-            && let Err(why) = guests.admit(peer, *generation)
-        {
-            return eprintln!("pstorage nbd: a connection is refused: {why}");
-        }
-        let mut all = self.all.lock().expect("no panic under this lock");
-        all.retain(|(_, thread)| !thread.is_finished());
-        let thread = std::thread::spawn(move || {
-            if let Err(error) = serve(&export, stream) {
-                eprintln!("pstorage nbd: a connection ended: {error}");
-            }
-            if let Some(((guests, _), peer)) = connections.guests.as_ref().zip(peer)
-                && !connections.is_ending.load(Ordering::SeqCst)
-            {
-                guests.dismiss(peer);
-            }
-        });
-        all.push((Box::new(move || other.stop_reading()), thread));
-    }
-
-    /// Ends all, and waits until the requests in progress are answered.
-    fn end(&self) {
-        self.is_ending.store(true, Ordering::SeqCst);
-        let all = std::mem::take(&mut *self.all.lock().expect("no panic under this lock"));
-        all.iter().for_each(|(end, _)| end());
-        all.into_iter().for_each(|(_, thread)| drop(thread.join()));
-    }
 }
 
 /// Checks the address or socket before the cluster is asked.

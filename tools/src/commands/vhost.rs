@@ -1,14 +1,14 @@
 //! `vhost-user-blk`: a file of the cluster as a virtio disk of a virtual machine, without a mount.
 
-use super::nbd::{Listener, announce_disk, connect, serve_each};
+use super::nbd::{announce_disk, connect};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::Volume;
 use client::wait::{OnNoSpace, Termination, parse_timeout};
 use shards::text::{at, parse_size};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use vhost::blk::SECTOR_BYTES;
+use volumed::single::SingleDisk;
 use wire::license::size_text;
 
 #[derive(Args)]
@@ -83,33 +83,10 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     };
     let volume = volume.map_err(failed)?;
     let size = volume.size() / SECTOR_BYTES * SECTOR_BYTES;
-    let server = vhost::Server::new(volume, arguments.queues).map_err(|e| e.to_string())?;
-    let (server, listener) = (Arc::new(server), Listener::unix(socket)?);
-    if owner.is_some() {
-        std::os::unix::fs::lchown(socket, owner, None).map_err(at(socket))?;
-    }
+    let disk = SingleDisk::vhost_user(volume, path, socket, owner, arguments.queues)?;
     announce_disk(context, name, path, size, read_only, &socket.to_string_lossy());
-    let Listener::Unix(sockets, _) = &listener else { unreachable!("it was made so") };
-    let (sockets, serving) = (sockets.try_clone().map_err(at(socket))?, server.clone());
-    serve_each(
-        move || sockets.accept(),
-        move |(stream, _)| {
-            let server = serving.clone();
-            std::thread::spawn(move || {
-                if let Err(why) = server.serve(stream) {
-                    eprintln!("pstorage vhost-user-blk: a connection ended: {why}");
-                }
-            });
-        },
-    );
     termination.wait();
-    // Before the frontend is disconnected, so that it reconnects only to the next server.
-    drop(listener);
-    if server.shut_down() {
-        // The session keeps the disk for the next server.
-        return Ok(std::mem::forget((server, cluster)));
-    }
-    cluster.close().map_err(failed)
+    disk.stop(cluster).map_err(failed)
 }
 
 pub(super) fn user_id(user: &str) -> Outcome<u32> {

@@ -6,7 +6,10 @@ use crate::mds_link::MdsLink;
 use crate::tables::Mood;
 use serde::Serialize;
 use std::collections::{HashMap, HashSet};
-use wire::mds_api::{AttachedVolume, MdsReply, MdsRequest, VolumeInfo, VolumePage, is_volume_size};
+use wire::mds_api::{
+    AttachedVolume, AttachmentRecord, AttachmentState, MdsReply, MdsRequest, VolumeInfo, VolumePage,
+    is_volume_size,
+};
 use wire::usage::{UsageReply, UsageRequest};
 use wire::{FileId, ROOT};
 
@@ -45,15 +48,46 @@ pub struct Volume {
     pub mirror_lag_s: Option<u64>,
     pub backup_age_s: Option<u64>,
     pub backup_overdue: bool,
+    /// As the metadata records them, so those of a dead host too.
+    pub attachments: Vec<Attachment>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct Attachment {
+    pub host: String,
+    pub frontend: String,
+    pub socket: Option<String>,
+    pub read_only: bool,
+    pub state: &'static str,
+}
+
+impl From<&AttachmentRecord> for Attachment {
+    fn from(record: &AttachmentRecord) -> Attachment {
+        Attachment {
+            host: record.host.clone(),
+            frontend: record.frontend.to_string(),
+            socket: Some(record.socket.clone()).filter(|socket| !socket.is_empty()),
+            read_only: record.is_read_only,
+            state: record.state.into(),
+        }
+    }
 }
 
 impl Volume {
-    fn new(top: &str, info: VolumeInfo, attachments: &[AttachedVolume]) -> Volume {
+    fn new(
+        top: &str,
+        info: VolumeInfo,
+        attachments: &[AttachedVolume],
+        records: &[AttachmentRecord],
+    ) -> Volume {
         let health = info.health();
         let mut hosts = info.hosts;
-        for attached in attachments {
-            if !hosts.contains(&attached.host) {
-                hosts.push(attached.host.clone());
+        let current = records.iter().filter(|record| record.state != AttachmentState::TakenOver);
+        for host in
+            attachments.iter().map(|attached| &attached.host).chain(current.map(|record| &record.host))
+        {
+            if !hosts.contains(host) {
+                hosts.push(host.clone());
             }
         }
         let report = attachments.first().map(|attached| &attached.report);
@@ -91,6 +125,7 @@ impl Volume {
             mirror_lag_s: info.mirror.map(|mirror| mirror.lag_s),
             backup_age_s: info.backup.age_s,
             backup_overdue: info.backup.is_overdue,
+            attachments: records.iter().map(Attachment::from).collect(),
         }
     }
 
@@ -104,7 +139,7 @@ impl Volume {
 }
 
 /// An absolute path, without empty names.
-fn join(top: &str, below: &str) -> String {
+pub fn join(top: &str, below: &str) -> String {
     let names = top.split('/').chain(below.split('/')).filter(|name| !matches!(*name, "" | "."));
     format!("/{}", names.collect::<Vec<_>>().join("/"))
 }
@@ -158,10 +193,14 @@ fn with_attachments(
     for attached in crate::attached::list(link, top).map_err(|why| Error::of_link(link, why))? {
         attachments.entry(attached.report.file).or_default().push(attached);
     }
+    let recorded = super::volumes::records(link, top, "")?;
+    let records: HashMap<FileId, _> =
+        recorded.into_iter().map(|volume| (volume.file, volume.records)).collect();
     let volumes = infos.into_iter().filter(|info| info.path.is_empty() || is_volume_size(info.size_bytes));
     let join = |info: VolumeInfo| {
         let attached = attachments.get(&info.file).map_or(&[][..], Vec::as_slice);
-        Volume::new(path, info, attached)
+        let records = records.get(&info.file).map_or(&[][..], Vec::as_slice);
+        Volume::new(path, info, attached, records)
     };
     Ok(volumes.map(join).collect())
 }

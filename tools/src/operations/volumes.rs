@@ -4,7 +4,7 @@ use super::{Created, Error, Result, listing, refuse, resolve_file};
 use crate::mds_link::MdsLink;
 use client::Cluster;
 use wire::license::size_text;
-use wire::mds_api::{Export, HostReply, HostRequest, MdsReply};
+use wire::mds_api::{Export, HostReply, HostRequest, MdsReply, RecordedVolume, recorded_volumes};
 use wire::mds_api::{FileKind, LeaseMode, MIN_VOLUME_BYTES, VOLUME_SECTOR_BYTES, is_volume_size};
 use wire::{FileId, Status};
 
@@ -114,7 +114,12 @@ pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
         );
     }
     if let Some(host) = volume.host {
-        return refuse(Status::FileBusy, format!("{path} is in use on {host}: detach or close it first"));
+        return refuse(
+            Status::FileBusy,
+            format!(
+                "{path} is in use on {host}: detach or close it first. If that host is gone, use 'volume detach --lost-host'"
+            ),
+        );
     }
     if volume.snapshots > 0 {
         return refuse(Status::NotPermitted, format!("{path} has snapshots: delete them first"));
@@ -133,4 +138,13 @@ pub fn unserved(link: &mut MdsLink, file: wire::FileId) -> Result<Vec<Export>> {
         Err(error) if error.status() == Some(wire::Status::NotSupported) => Ok(Vec::new()),
         Err(error) => Err(error),
     }
+}
+
+/// The recorded attachments at or below `top`: those of one host, unless that is empty. None below their feature level.
+pub fn records(link: &mut MdsLink, top: FileId, host: &str) -> Result<Vec<RecordedVolume>> {
+    if link.has_answered_below(wire::Feature::RecordedOwners.level()) {
+        return Ok(Vec::new());
+    }
+    recorded_volumes(top, host, |request| super::Metadata::request(link, request))?
+        .map_or_else(super::unexpected, Ok)
 }

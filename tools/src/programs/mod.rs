@@ -3,4 +3,3 @@
 pub mod hwflush_check;
 pub mod license;
 pub mod pstorage;
-pub mod volumed;

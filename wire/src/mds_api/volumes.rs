@@ -17,42 +17,23 @@ pub const MAX_VOLUME_TEXT_BYTES: usize = 200;
 pub enum VolumeRequest {
     /// All disks that a daemon serves, and the files that it has attached for writing, served or not. Answered by
     /// [`VolumeReply::Resizes`].
-    Report {
-        client: ClientId,
-        volumes: Vec<VolumeReport>,
-        writable: Vec<FileId>,
-    },
+    Report { client: ClientId, volumes: Vec<VolumeReport>, writable: Vec<FileId> },
     /// The attachments of `top` and of the files below it, in order of their files, from the one behind `after` on.
     /// Answered by [`VolumeReply::Attached`].
-    List {
-        top: FileId,
-        after: FileId,
-    },
+    List { top: FileId, after: FileId },
     /// Has the daemon that serves the file grow it. `id` is random; repeat the request while it is answered by
     /// [`VolumeReply::Growing`]. It fails if the daemon has refused.
-    Grow {
-        file: FileId,
-        size_bytes: u64,
-        id: u64,
-    },
+    Grow { file: FileId, size_bytes: u64, id: u64 },
 
     // Protocol 9.
-/// Sent with each `Report`: the disks that the daemon does not serve because they have crashed it. Answered by an empty
-/// [`VolumeReply::Resizes`].
-Quarantined { client: ClientId, files: Vec<FileId> },
-/// Answered by `Done`.
-Change {
-        client: ClientId,
-        file: FileId,
-        change: Box<AttachmentChange>,
-    },
+    /// Sent with each `Report`: the disks that the daemon does not serve because they have crashed it. Answered by an empty
+    /// [`VolumeReply::Resizes`].
+    Quarantined { client: ClientId, files: Vec<FileId> },
+    /// Answered by `Done`.
+    Change { client: ClientId, file: FileId, change: Box<AttachmentChange> },
     /// As `List`, for the recorded attachments: those of one `host`, unless that is empty. Answered by
     /// [`VolumeReply::Records`].
-    Records {
-        top: FileId,
-        after: FileId,
-        host: String,
-    },
+    Records { top: FileId, after: FileId, host: String },
 }
 
 impl From<VolumeRequest> for MdsRequest {

@@ -84,7 +84,9 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
         R::Volumes(request) => match &mut **request {
-            VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } | VolumeRequest::Change { client, .. } => Some(client),
+            VolumeRequest::Report { client, .. }
+            | VolumeRequest::Quarantined { client, .. }
+            | VolumeRequest::Change { client, .. } => Some(client),
             VolumeRequest::List { .. } | VolumeRequest::Records { .. } | VolumeRequest::Grow { .. } => None,
         },
         _ => None,

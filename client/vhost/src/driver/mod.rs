@@ -9,7 +9,7 @@ pub use device::{Device, Storage};
 pub use ring::{GUEST_BASE, NO_STATUS, QUEUE_SIZE, Ring, USER_BASE, Used};
 
 use crate::blk::{F_EVENT_IDX, F_RO, SECTOR_BYTES};
-use crate::inflight::{GuestRecord, Stored};
+use crate::inflight::GuestRecord;
 use crate::memory::LOG_PAGE_BYTES;
 use crate::message::{self, *};
 use nix::errno::Errno;
@@ -283,10 +283,7 @@ impl Driver {
     pub fn generation(&self) -> Option<u64> {
         let (_, region) = self.inflight.as_ref()?;
         let mapping = Mapping::new(region, 0, region.metadata().ok()?.len()).ok()?;
-        match GuestRecord::new(Arc::new(mapping))?.load()? {
-            Stored::Owner(generation) => Some(generation.0),
-            Stored::Fenced => None,
-        }
+        GuestRecord::new(Arc::new(mapping))?.load()?.generation().map(|generation| generation.0)
     }
 
     /// The files of the guest's memory and of the inflight region.

@@ -7,17 +7,17 @@
 //! - a session lists exactly the files on which it has a lease;
 //! - a client that ends leaves no lease, lock or holding.
 
-mod fences;
 mod attachments;
 mod claimants;
+mod fences;
 mod holdings;
 mod rows;
 mod tool_answers;
 mod verify;
 
-pub use fences::{Fence, Fences};
 pub use claimants::Standby;
 pub(super) use claimants::{Announcement, Migration, Suspension};
+pub use fences::{Fence, Fences};
 pub(super) use holdings::Holder;
 pub use holdings::Obstacle;
 pub(super) use rows::{SessionRow, from_head, load, write};

@@ -115,7 +115,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
             let control = dir.join(shards::control::FILE);
             std::fs::remove_file(&control).map_err(at(&control))?;
         }
-        crate::create_public_dir(&setup.base_dir)?;
+        shards::host::create_public_dir(&setup.base_dir)?;
         make_mds::create_first_mds(context, addr, &dir, Some(&password), None)
     })?;
     Ok(dir)

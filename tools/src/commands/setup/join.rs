@@ -177,7 +177,7 @@ fn add_mds(
     make_mds::check_added_mds(addr, &dir)?;
     let mut is_surplus = false;
     let created = setup.steps.run(&member::create_text(&dir, addr), || {
-        crate::create_public_dir(&setup.base_dir)?;
+        shards::host::create_public_dir(&setup.base_dir)?;
         let id = make_mds::create_added_mds(&setup.context, addr, &dir, &token.mds, max_count)?;
         is_surplus = id.is_none();
         id.ok_or_else(String::new)

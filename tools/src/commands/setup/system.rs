@@ -102,7 +102,7 @@ impl System {
 
     /// Mounts an entry of fstab. `directly` does it without systemd.
     pub fn mount(&self, entry: &Entry, directly: impl FnOnce() -> Outcome) -> Outcome {
-        crate::create_public_dir(&entry.dir)?;
+        shards::host::create_public_dir(&entry.dir)?;
         if !self.has_units {
             return directly();
         }

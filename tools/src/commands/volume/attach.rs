@@ -1,19 +1,18 @@
 //! `volume attach` and `volume detach`: commands for this host's `pstorage-volumed`.
 
+use super::moves;
 use crate::commands::nbd::unix_uri;
 use crate::commands::vhost::user_id;
-use crate::volumed::PROGRAM;
-use crate::volumed::control::{self, Action, Attached, Command};
-use crate::volumed::default_dir;
-use crate::volumed::store::{Attachment, Endpoint, Options};
 use crate::{Context, Outcome, Paths};
 use clap::{ArgGroup, Args};
 use quick_xml::escape::escape;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use volumed::control::{self, Action, Attached, Command};
+use volumed::default_dir;
+use volumed::store::{Attachment, Endpoint, Options};
 use wire::license::size_text;
-use wire::mds_api::{Export, HostRequest};
 
 /// The length of `sun_path`, without its terminator.
 const MAX_SOCKET_BYTES: usize = 107;
@@ -24,7 +23,8 @@ pub struct Attach {
     #[command(flatten)]
     pub paths: Paths,
     /// The disk: on a mount, or its path inside the cluster. A snapshot is attached read-only.
-    pub path: String,
+    #[arg(required_unless_present = "from_host")]
+    pub path: Option<String>,
     /// Serve it as a virtio disk on this Unix socket: the fastest way for a virtual machine.
     #[arg(long, value_name = "SOCKET", group = "frontend")]
     vhost_user: Option<PathBuf>,
@@ -34,12 +34,22 @@ pub struct Attach {
     /// Make it a block device of this host, /dev/ublkbN. Needs Linux 6.5 with the module ublk_drv.
     #[arg(long, group = "frontend")]
     ublk: bool,
+    /// Attach all disks of this host, which is dead or fenced, as they were attached there. With PATH: those at or below it.
+    #[arg(long, value_name = "HOST", group = "frontend", value_parser = clap::builder::NonEmptyStringValueParser::new(),
+          conflicts_with_all = ["read_only", "incoming", "socket_owner", "queues", "xml", "shared", "allow_resize"])]
+    from_host: Option<String>,
     /// Refuse changes. Several guests and hosts can then use the disk at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
-    /// The next guest comes by a live migration: it reads at once, and its first write waits until the source has left the disk.
+    /// The next guest comes by a live migration: it reads at once, and its first write takes the disk from the source.
     #[arg(long)]
     incoming: bool,
+    /// With --nbd: let several processes write through the socket. Otherwise all but the first can only read.
+    #[arg(long, conflicts_with_all = ["vhost_user", "ublk"])]
+    shared: bool,
+    /// With --nbd: let the socket's owner grow the disk, and not only root.
+    #[arg(long, conflicts_with_all = ["vhost_user", "ublk"])]
+    allow_resize: bool,
     /// Give the socket or the device to this user, such as libvirt-qemu.
     #[arg(long, value_name = "USER")]
     socket_owner: Option<String>,
@@ -63,7 +73,7 @@ pub struct Detach {
     pub paths: Paths,
     /// The disk: on a mount, or its path inside the cluster.
     pub path: String,
-    /// Of a read-only disk that is attached several times: only the attachment at this socket.
+    /// Only the attachment at this socket or device, as of a read-only disk that is attached several times.
     #[arg(long, value_name = "SOCKET")]
     socket: Option<PathBuf>,
     /// Detach it although a guest uses it. The guest loses its disk.
@@ -77,17 +87,24 @@ pub struct Detach {
 }
 
 #[derive(Args)]
-struct Daemon {
+pub(super) struct Daemon {
     /// The directory of the daemon, as in its option -r. [default: /var/lib/pstorage/volumed/CLUSTER]
     #[arg(long = "daemon", value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
 impl Daemon {
-    fn ask<T: DeserializeOwned>(&self, context: &Context, path: &str, action: Action) -> Outcome<T> {
-        let cluster = context.cluster()?.to_string();
-        let dir = self.dir.clone().unwrap_or_else(|| default_dir(&cluster));
-        control::ask(&dir, &Command { cluster, path: path.into(), action })
+    fn dir(&self, cluster: &str) -> PathBuf {
+        self.dir.clone().unwrap_or_else(|| default_dir(cluster))
+    }
+
+    /// Its name in the records of attachments.
+    pub fn name(&self, cluster: &str) -> String {
+        volumed::program_name(&self.dir(cluster), cluster)
+    }
+
+    pub fn ask<T: DeserializeOwned>(&self, cluster: &str, path: &str, action: Action) -> volumed::Result<T> {
+        control::ask(&self.dir(cluster), &Command { cluster: cluster.into(), path: path.into(), action })
     }
 }
 
@@ -110,16 +127,20 @@ fn socket_path(socket: &Path) -> Outcome<PathBuf> {
 }
 
 pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
+    let path = normalized(arguments.path.as_deref().unwrap_or("/"));
+    if let Some(host) = &arguments.from_host {
+        return moves::take_over(context, &arguments.daemon, &path, host);
+    }
     let endpoint = match (&arguments.vhost_user, &arguments.nbd) {
         (Some(socket), _) => Endpoint::VhostUser(socket_path(socket)?),
         (_, Some(socket)) => Endpoint::Nbd(socket_path(socket)?),
         _ => Endpoint::Ublk,
     };
     let owner = arguments.socket_owner.as_deref().map(user_id).transpose()?;
-    let options = Options { endpoint, read_only: arguments.read_only, owner, queues: arguments.queues };
-    let path = normalized(&arguments.path);
+    let &Attach { read_only, queues, shared, allow_resize, .. } = arguments;
+    let options = Options { endpoint, read_only, owner, queues, shared, allow_resize };
     let action = if arguments.incoming { Action::AttachIncoming } else { Action::Attach };
-    let attached: Attached = arguments.daemon.ask(context, &path, action(options))?;
+    let attached: Attached = arguments.daemon.ask(context.cluster()?, &path, action(options))?;
     let Attached {
         attachment: Attachment { options, path: export, .. },
         size_bytes,
@@ -186,30 +207,14 @@ fn libvirt_xml(Attached { attachment, address, link, .. }: &Attached, target: &s
     lines.join("\n")
 }
 
-/// If the host comes back after all, its daemon attaches the disk again.
-fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
-    let mut link = context.link()?;
-    let file = link.resolve(path)?.file;
-    let lost: Vec<Export> = crate::operations::volumes::unserved(&mut link, file)?
-        .into_iter()
-        .filter(|export| export.host == host && export.program.starts_with(PROGRAM))
-        .collect();
-    for export in lost.iter().cloned() {
-        link.ask(&HostRequest::SetExport { file, export, is_started: false }.into())?;
-    }
-    let state = if lost.is_empty() { "was not waiting for" } else { "no longer waits for" };
-    context
-        .tell(json!({ "path": path, "detached": lost.len() }), &format!("{path} {state} a daemon on {host}."))
-}
-
 pub fn detach(context: &Context, arguments: &Detach) -> Outcome {
     if let Some(host) = &arguments.lost_host {
-        return forget_host(context, &arguments.path, host);
+        return moves::forget_host(context, &arguments.path, host);
     }
     let (path, socket) =
         (normalized(&arguments.path), arguments.socket.as_deref().map(socket_path).transpose()?);
     let removed: Vec<Attachment> =
-        arguments.daemon.ask(context, &path, Action::Detach { socket, force: arguments.force })?;
+        arguments.daemon.ask(context.cluster()?, &path, Action::Detach { socket, force: arguments.force })?;
     let state = if removed.is_empty() { "was not attached here" } else { "is detached" };
     context.tell(json!({ "path": path, "detached": removed.len() }), &format!("{path} {state}."))
 }
@@ -221,8 +226,14 @@ mod tests {
     #[test]
     fn names_can_not_add_markup_to_the_xml() {
         let (socket, path) = (PathBuf::from("/run/a'/><x"), "/<b>&'".to_string());
-        let options =
-            Options { endpoint: Endpoint::Nbd(socket.clone()), read_only: true, owner: None, queues: None };
+        let options = Options {
+            endpoint: Endpoint::Nbd(socket.clone()),
+            read_only: true,
+            owner: None,
+            queues: None,
+            shared: false,
+            allow_resize: false,
+        };
         let attachment = Attachment { file: 26, path, options };
         let xml = libvirt_xml(
             &Attached { attachment, size_bytes: 0, address: socket, link: None, can_grow: true },

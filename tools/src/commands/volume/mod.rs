@@ -1,6 +1,7 @@
 //! `volume`: the disks of virtual machines. Paths are those inside the cluster.
 
 mod attach;
+mod moves;
 
 use crate::operations::listing::{self, Listing};
 use crate::operations::volumes::{self, VolumeSize};
@@ -35,6 +36,10 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume detach /vms/web1.raw
     Detach(attach::Detach),
+    /// Announces the live migration of an image on a mount with -o handover=announced.
+    ///
+    /// Example: pstorage -c pcs1 volume announce /vms/web1.raw
+    Announce(moves::Announce),
     /// Grows a volume. If it is attached, on whichever host, its guest sees the new size at once.
     ///
     /// Example: pstorage -c pcs1 volume resize /vms/web1.raw 40G
@@ -73,7 +78,7 @@ pub struct List {
     /// Sorts by columns, KEY or KEY=inv, with commas between them.
     #[arg(short = 'S', long, value_name = "KEYS")]
     sort: Option<String>,
-    /// Only the volumes that this host has attached or open.
+    /// Only the volumes that this host has attached or open, also if it is dead.
     #[arg(long)]
     host: Option<String>,
     /// Only the volumes that are not healthy.
@@ -96,8 +101,10 @@ impl Action {
             Action::Create { volume: PathAndSize { paths, path, .. }, .. }
             | Action::Resize(PathAndSize { paths, path, .. })
             | Action::Delete { paths, path, .. } => (paths, vec![path]),
-            Action::List(List { paths, path, .. }) => (paths, path.iter_mut().collect()),
-            Action::Attach(attach::Attach { paths, path, .. })
+            Action::List(List { paths, path, .. }) | Action::Attach(attach::Attach { paths, path, .. }) => {
+                (paths, path.iter_mut().collect())
+            }
+            Action::Announce(moves::Announce { paths, path, .. })
             | Action::Detach(attach::Detach { paths, path, .. }) => (paths, vec![path]),
         }
     }
@@ -108,6 +115,7 @@ pub fn volume(context: &Context, action: Action) -> Outcome {
         Action::Create { volume, parents } => create(context, &volume, parents),
         Action::List(arguments) => list(context, &arguments),
         Action::Attach(arguments) => attach::attach(context, &arguments),
+        Action::Announce(arguments) => moves::announce(context, &arguments),
         Action::Detach(arguments) => attach::detach(context, &arguments),
         Action::Resize(PathAndSize { path, size, .. }) => {
             let former = volumes::grow(&mut context.link()?, &path, size)?;

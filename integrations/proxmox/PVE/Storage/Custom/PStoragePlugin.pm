@@ -13,17 +13,21 @@ use File::Basename qw(dirname);
 use File::Path     qw(make_path);
 use IPC::Open3     qw(open3);
 use JSON::PP       qw(decode_json);
-use List::Util     qw(min);
+use List::Util     qw(any min);
 
 use base qw(PVE::Storage::Plugin);
 
 our $SEARCH_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
 
+# The configurations of all nodes' guests, and the link 'local' to this node's.
+our $CONFIG_DIR = '/etc/pve';
+
 my $NEWEST_API = 15;
 
 # Requests wait through an outage without a limit: an I/O error would turn the guests' file systems read-only.
-# The target of a migration opens disks and the TPM's state for writing while the source still has them.
-my $DEFAULT_OPTIONS = 'timeout=forever,connect_timeout=15,handover';
+# The target of a migration opens disks and the TPM's state for writing while the source still has them. Proxmox's
+# QEMU takes no locks, so only an announcement tells it from a second machine.
+my $DEFAULT_OPTIONS = 'timeout=forever,connect_timeout=15,handover=announced';
 
 # pvestatd activates all storages in turn, so none may hang.
 my $ANSWER_SECONDS = 5;
@@ -68,7 +72,7 @@ sub try_run {
     open(my $output, '+>', undef)       or die "a temporary file: $!\n";
     open(my $errors, '+>', undef)       or die "a temporary file: $!\n";
     my $pid = eval { open3('<&' . fileno($input), '>&' . fileno($output), '>&' . fileno($errors), @words) }
-        or die "can't run $words[0]: $!\n";
+        or die "can't run $words[0]: " . ($@ =~ s/[ ]at[ ].*//xsr) . "\n";
     my $succeeded = waitpid($pid, 0) == $pid && $? == 0;
     local $/ = undef;
     return ($succeeded, map { seek($_, 0, 0); readline($_) // '' } $output, $errors);
@@ -200,6 +204,50 @@ sub activate_storage {
 sub deactivate_storage {
     my ($class, $storeid, $scfg) = @_;
     run('umount', '--no-canonicalize', mount_point($scfg)) if is_mounted($scfg);
+    return;
+}
+
+# Whether the guest of this configuration migrates with the volume. Its snapshots follow in sections of their own.
+sub migrates_with {
+    my ($config, $volid) = @_;
+    open(my $file, '<', $config) or return 0;
+    my $current = join('', readline($file)) =~ s/^\[.*//xmsr;
+    close($file);
+    return $current =~ /^lock:\s*migrate\s*$/xm && $current =~ /[\s=]\Q$volid\E(?:,|$)/xm;
+}
+
+# While the target of a migration starts, the guest's configuration still belongs to the source's node.
+sub is_migration_target {
+    my ($class, $storeid, $volname) = @_;
+    my ($vtype, $owner, $format) = ($class->parse_volname($volname))[0, 2, 6];
+    return 0 if $vtype ne 'images' || $format eq 'subvol';
+    my $here    = abs_path("$CONFIG_DIR/local") // return 0;
+    my @configs = grep { index($_, "$here/") != 0 } glob(abs_path($CONFIG_DIR) . '/nodes/*/qemu-server/*.conf');
+
+    # A guest can also use a volume that is named after another one.
+    my @of_owner = grep { m{/$owner[.]conf\z}x } @configs;
+    return any { migrates_with($_, "$storeid:$volname") } @of_owner, @configs;
+}
+
+sub announce {
+    my ($class, $storeid, $scfg, $volname, @options) = @_;
+    return if !$class->is_migration_target($storeid, $volname);
+    pstorage($scfg, 'volume', 'announce', @options, '--', scalar $class->filesystem_path($scfg, $volname));
+    return;
+}
+
+sub activate_volume {
+    my ($class, @arguments) = @_;
+    my ($storeid, $scfg, $volname, $snapshot) = @arguments;
+    $class->SUPER::activate_volume(@arguments);
+    $class->announce($storeid, $scfg, $volname) if !length($snapshot);
+    return;
+}
+
+# Proxmox calls this on the target of a migration that has failed, perhaps before its QEMU has opened the volume.
+sub deactivate_volume {
+    my ($class, $storeid, $scfg, $volname, $snapshot) = @_;
+    $class->announce($storeid, $scfg, $volname, '--cancel') if !length($snapshot);
     return;
 }
 

@@ -19,6 +19,12 @@ sub activate_storage {
     return;
 }
 
+sub activate_volume {
+    my ($class, $storeid, $scfg, $volname, $snapshot) = @_;
+    die "volume '$storeid:$volname' does not exist\n" if !-e $class->filesystem_path($scfg, $volname, $snapshot);
+    return;
+}
+
 sub status {
     my ($class, $storeid, $scfg) = @_;
     return "status of $scfg->{path}";

@@ -1,28 +1,27 @@
-//! A disk as a block device of this host. It holds its lease from the attach to the detach.
+//! A disk as a block device of this host. The device is its guest, from the attach to the detach.
 //!
 //! The device outlasts the daemon: its requests wait until the next one has claimed the disk in the stored generation.
 //!
-//! Invariant: the generation is stored before the device starts, except on the target of a migration; and a device whose
-//! claim fails gets only errors.
+//! Invariant: the device's standing is stored before it starts, and a device whose claim fails gets only errors.
 
-use super::disk::{Frontend, Lanes, Stop, grow_held};
+use super::frontend::{Frontend, Lanes, Stop};
+use super::guest_file::{parse_standing, standing_text};
+use super::lock;
 use super::store::Options;
 use super::ublk_queues::{Commands, Worker, await_first_block};
-use super::{incoming, lock, spawn};
-use crate::Outcome;
-use client::Volume;
-use client::owner::{Generation, OwnerClaim, Verdict};
+use crate::error::{Error, Result, at};
+use client::owner::{Activity, KeptVolume, Standing};
+use client::{ClientError, Volume};
 use sha2::{Digest, Sha256};
-use shards::text::{at, none_if_missing, read_if_there};
+use shards::text::{none_if_missing, read_if_there};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use ublk::{Device, SECTOR_BYTES};
 use wire::FileId;
 
 pub(super) struct Server {
-    volume: Volume,
+    kept: Arc<KeptVolume>,
     device: Device,
     commands: Arc<Commands>,
     link: PathBuf,
@@ -36,7 +35,7 @@ fn link_of(dir: &Path, file: FileId) -> PathBuf {
 }
 
 /// Marks a device as that of this daemon and this file.
-fn cookie_of(dir: &Path, file: FileId) -> Outcome<u64> {
+fn cookie_of(dir: &Path, file: FileId) -> Result<u64> {
     let identity = super::identity(&dir.metadata().map_err(at(dir))?);
     let digest = Sha256::digest(format!("{identity}:{}", file.0));
     Ok(u64::from_le_bytes(digest[..8].try_into().expect("eight bytes")))
@@ -56,92 +55,76 @@ pub(super) fn remove_orphan(dir: &Path, file: FileId) {
     remove_names(&link_of(dir, file));
 }
 
-fn store(path: &Path, Generation(generation): Generation) -> Outcome {
-    shards::ring::replace_file(path, format!("{generation}\n").as_bytes()).map_err(at(path))
+fn store(path: &Path, standing: Standing) -> Result {
+    shards::ring::replace_file(path, format!("{}\n", standing_text(standing)).as_bytes()).map_err(at(path))
 }
 
-/// Claims the disk in the generation at `stored`, and stores the one that it gets.
-fn own(volume: &Volume, stored: &Path, is_new_device: bool) -> Outcome {
-    let known = read_if_there(stored)?.and_then(|text| text.trim().parse().ok()).map(Generation);
-    let own = |claim: Option<Generation>| {
-        volume.own(claim.map(OwnerClaim::Restarted)).map_err(|why| why.to_string())
-    };
-    // A new device relies on nothing, and its claim only ends the lease of a daemon that was killed.
-    let verdict = match own(known)? {
-        Verdict::Fenced if is_new_device => own(None)?,
-        verdict => verdict,
-    };
-    match verdict {
-        Verdict::Owned(generation) => generation.map_or(Ok(()), |generation| store(stored, generation)),
-        Verdict::Fenced => {
-            tracing::error!(file = %volume.file(), "ublk_device_fenced: the disk had another writer: attach it anew");
-            Ok(())
+/// Makes one attempt to get the disk, and stores the device's standing from then on.
+fn take_disk(kept: &KeptVolume, standing: Standing, stored: PathBuf) -> Result {
+    store(&stored, standing)?;
+    let file = kept.volume().file();
+    let mut last = standing;
+    kept.observe(Box::new(move |standing| {
+        if standing == Some(Standing::Fenced) {
+            tracing::error!(%file, "ublk_device_fenced: the disk had another writer: attach it anew");
         }
+        if let Some(standing) =
+            standing.filter(|standing| std::mem::replace(&mut last, *standing) != *standing)
+            && let Err(error) = store(&stored, standing)
+        {
+            tracing::warn!(%error, "ublk_generation_not_stored");
+        }
+    }));
+    kept.guest_came(standing, Activity::Unknown);
+    match kept.wait() {
+        Ok(()) | Err(ClientError::LeaseLost { .. }) => Ok(()),
+        Err(why) => Err(why.into()),
     }
 }
 
-/// Opens the disk on the target of a migration, and stores its generation once it has the lease.
-fn stand_by(volume: &Volume, stored: PathBuf) -> Outcome {
-    none_if_missing(std::fs::remove_file(&stored)).map_err(at(&stored))?;
-    volume.stand_by().map_err(|why| why.to_string())?;
-    let volume = volume.clone();
-    spawn("incoming", move || {
-        while volume.is_held() {
-            match incoming::generation_if_owned(&volume).map(|generation| store(&stored, generation)) {
-                None => std::thread::sleep(Duration::from_millis(incoming::LOOK_EVERY_MS.into())),
-                Some(Ok(())) => return,
-                Some(Err(why)) => return tracing::warn!(why, "ublk_generation_not_stored"),
-            }
-        }
-    })
+fn release(kept: &KeptVolume) {
+    kept.guest_ended();
+    kept.stop();
 }
 
 impl Server {
     /// Continues a predecessor's device, or adds one.
     pub fn start(
-        volume: Volume,
+        kept: Arc<KeptVolume>,
         options: &Options,
         dir: &Path,
         lanes: Lanes,
-        is_incoming: bool,
-    ) -> Outcome<Server> {
-        let (link, cookie) = (link_of(dir, volume.file()), cookie_of(dir, volume.file())?);
-        let (stored, failed) = (link.with_extension("generation"), |why: ublk::Error| why.to_string());
-        let mut found = Device::find(cookie).map_err(failed)?;
+        of_new_device: impl FnOnce() -> Result<Standing>,
+    ) -> Result<Server> {
+        let volume = kept.volume();
+        let link = link_of(dir, volume.file());
+        let cookie = cookie_of(dir, volume.file())?;
+        let stored = link.with_extension("generation");
+        let mut found = Device::find(cookie)?;
         if let Some(unstarted) = found.take_if(|device| !device.was_started()) {
-            unstarted.delete().map_err(failed)?;
+            unstarted.delete()?;
         }
         let is_new = found.is_none();
         if is_new {
             // After a reboot it may lead to another disk's device.
             none_if_missing(std::fs::remove_file(&link)).map_err(at(&link))?;
         }
-        crate::create_public_dir(&dir.join("devices"))?;
-        let started = match is_new && is_incoming {
-            true => stand_by(&volume, stored),
-            false => own(&volume, &stored, is_new),
+        shards::host::create_public_dir(&dir.join("devices"))?;
+        let standing = match is_new {
+            true => of_new_device()?,
+            false => read_if_there(&stored)?.map_or(Standing::New, |text| parse_standing(text.trim())),
         };
         let commands = Arc::default();
-        let started = started
-            .and_then(|()| run_device(found, cookie, &volume, options, lanes, &commands).map_err(failed));
-        let (device, queues_ended) = started.inspect_err(|_| drop(volume.release()))?;
-        let server = Server { volume, device, commands, link, queues_ended: Mutex::new(queues_ended) };
+        let started = take_disk(&kept, standing, stored)
+            .and_then(|()| Ok(run_device(found, cookie, volume, options, lanes, &commands)?));
+        let (device, queues_ended) = started.inspect_err(|_| release(&kept))?;
+        let server = Server { kept, device, commands, link, queues_ended: Mutex::new(queues_ended) };
         // Only now: a program that found the link earlier would create a plain file in the device's place.
         server.publish(options.owner).inspect_err(|_| _ = is_new.then(|| server.stop(Stop::Detach)))?;
         Ok(server)
     }
 
-    fn stands_by(&self) -> bool {
-        self.volume.is_owner() == Ok(false)
-    }
-
-    fn release(&self) {
-        if let Err(error) = self.volume.release() {
-            tracing::warn!(%error, "ublk_release_failed");
-        }
-    }
-
-    fn publish(&self, owner: Option<u32>) -> Outcome {
+    fn publish(&self, owner: Option<u32>) -> Result {
         let path = self.device.path();
         std::os::unix::fs::chown(&path, owner, None).map_err(at(&path))?;
         if self.link.read_link().is_ok_and(|target| target == path) {
@@ -159,7 +142,7 @@ fn run_device(
     options: &Options,
     lanes: Lanes,
     commands: &Arc<Commands>,
-) -> Result<(Device, Receiver<()>), ublk::Error> {
+) -> std::result::Result<(Device, Receiver<()>), ublk::Error> {
     let handles = volume.cluster().lanes(lanes.count).map_err(std::io::Error::other)?;
     let (queues, is_new) = (options.queues.unwrap_or(u16::MAX).min(lanes.count as u16), found.is_none());
     let device = match found {
@@ -184,6 +167,11 @@ fn run_device(
 }
 
 impl Frontend for Server {
+    fn standing(&self) -> Option<Standing> {
+        self.kept.check_lease();
+        self.kept.standing()
+    }
+
     fn has_guest(&self) -> bool {
         self.device.is_open()
     }
@@ -192,20 +180,15 @@ impl Frontend for Server {
         self.device.can_grow()
     }
 
-    fn grow(&self, size_bytes: u64) -> Outcome {
+    fn grow(&self, size_bytes: u64) -> Result {
         if size_bytes % SECTOR_BYTES != 0 {
-            return Err(format!("{size_bytes} is not a multiple of {SECTOR_BYTES} bytes"));
+            return Err(Error::PartialSector(size_bytes));
         }
         if !self.can_grow() {
-            return Err(
-                "growing a ublk device needs Linux 6.16: detach it, resize it, and attach it again".into()
-            );
+            return Err(Error::FixedSize);
         }
-        if self.stands_by() {
-            return Err(incoming::AWAITED.into());
-        }
-        grow_held(&self.volume, size_bytes)?;
-        self.device.set_size(size_bytes).map_err(|why| why.to_string())
+        self.kept.grow(size_bytes)?;
+        Ok(self.device.set_size(size_bytes)?)
     }
 
     fn stop(&self, why: Stop) -> bool {
@@ -213,10 +196,10 @@ impl Frontend for Server {
         if why == Stop::Exit && self.device.is_open() {
             return true;
         }
-        remove_names(&self.link);
-        if self.stands_by() {
+        let _ = std::fs::remove_file(&self.link); // It may not exist.
+        if self.kept.volume().is_owner() == Ok(false) {
             // The device would wait for a write that waits for the other host.
-            self.release();
+            release(&self.kept);
         }
         let removed = self.commands.stop(&self.device).and_then(|()| {
             let _ = lock(&self.queues_ended).recv();
@@ -225,7 +208,8 @@ impl Frontend for Server {
         if let Err(error) = removed {
             tracing::warn!(%error, "ublk_device_not_removed");
         }
-        self.release();
+        release(&self.kept);
+        remove_names(&self.link);
         false
     }
 

@@ -5,12 +5,13 @@
 
 use super::disk::Host;
 use super::quarantine::Quarantine;
+use super::records::Recorder;
 use super::report::Reporter;
 use super::store::Store;
 use super::table::Table;
-use super::{PROGRAM, control, identity, program_name, spawn, ublk_queues};
-use crate::Outcome;
-use crate::programs::volumed::Arguments;
+use super::{PROGRAM, control, identity, spawn, ublk_queues};
+use crate::error::{Error, Result, at};
+use crate::program::Arguments;
 use clap::Parser;
 use client::ledger::Ledger;
 use client::wait::{FOREVER, OnNoSpace, Termination};
@@ -19,7 +20,6 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use shards::service::ServiceManager;
 use shards::supervisor::{self, Link};
-use shards::text::at;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -36,7 +36,7 @@ const LOCK: &str = "lock";
 const CONTROL: &str = "control";
 const LEDGER: &str = "ledger";
 
-/// How long a predecessor's leases wait for their guests: as long as they would without a successor.
+/// How long a predecessor's leases wait for guests whose processes are not known: as long as without a successor.
 const INHERIT_FOR: Duration = Duration::from_secs(10);
 
 /// The files that outlast this process.
@@ -60,7 +60,7 @@ impl Kept {
         let _ = self.link.send("keep", &[name.as_ref()], &[]);
     }
 
-    fn take_or_keep(&self, name: &str, make: impl FnOnce() -> Outcome<File>) -> Outcome<File> {
+    fn take_or_keep(&self, name: &str, make: impl FnOnce() -> Result<File>) -> Result<File> {
         self.take(name).map_or_else(|| make().inspect(|file| self.keep(name, file)), Ok)
     }
 
@@ -93,24 +93,22 @@ pub fn serve() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let is_first = kept.is_empty();
-    let ended = Arguments::try_parse_from(words).map_err(|why| why.to_string()).and_then(|arguments| {
-        shards::service::start_log(None, "info")?;
-        let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
-        let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
-        run(arguments, kept, is_first, termination)
-    });
+    let ended = Arguments::try_parse_from(words).map_err(|why| Error::Reported(why.to_string())).and_then(
+        |arguments| {
+            shards::service::start_log(None, "info")?;
+            let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
+            let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
+            run(arguments, kept, is_first, termination)
+        },
+    );
     let Err(why) = ended else { return ExitCode::SUCCESS };
     eprintln!("{PROGRAM}: {why}");
-    link.say("failed", &why);
+    link.say("failed", &why.to_string());
     ExitCode::from(if is_first { 1 } else { supervisor::TRY_AGAIN })
 }
 
 /// Shows that this program can serve, while the old one still does. Returns when that one has exited.
-fn prepare(
-    arguments: &Arguments,
-    kept: Vec<(OsString, File)>,
-    link: &Link,
-) -> Outcome<Vec<(OsString, File)>> {
+fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> Result<Vec<(OsString, File)>> {
     for (_, ledger) in kept.iter().filter(|(name, _)| name == LEDGER) {
         Ledger::check(ledger).map_err(|why| why.to_string())?;
     }
@@ -120,14 +118,14 @@ fn prepare(
     let _ = probe.close(); // Nothing was written, and the session expires by itself.
     link.say("prepared", "");
     let told = link.receive_kept().and_then(|kept| link.wait_for("go").map(|_| kept));
-    told.map_err(|why| format!("the supervisor has exited: {why}"))
+    told.map_err(Error::NoSupervisor)
 }
 
-fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Termination) -> Outcome {
+fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Termination) -> Result {
     let credentials = Credentials::load(&arguments.etc, &arguments.cluster)?;
     arguments.metrics.check().map_err(|why| why.to_string())?;
     let dir = std::path::absolute(arguments.dir()).map_err(|why| format!("-r: {why}"))?;
-    crate::create_public_dir(&dir)?;
+    shards::host::create_public_dir(&dir)?;
     let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
     let door = if is_first { arguments.metrics.listen().map_err(|why| why.to_string())? } else { None };
     let store = Store::new(&dir, &arguments.cluster);
@@ -137,12 +135,15 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
 
     let (link, name) = (kept.link.clone(), identity(&dir.metadata().map_err(at(&dir))?));
     let quarantine = Quarantine::open(&dir).map_err(at(&dir))?;
-    let host = Arc::new(Host::new(dir, kept, quarantine, arguments.threads()));
+    let host = Arc::new(Host::new(dir, &arguments.cluster, kept, quarantine, arguments.threads()));
     let (reporter, events) = Reporter::new();
-    let table = Arc::new(Table::new(&arguments.cluster, store, attachments, host.clone(), events.clone())?);
+    let (recorder, requests) = Recorder::new();
+    let table =
+        Arc::new(Table::new(&arguments.cluster, store, attachments, host.clone(), events.clone(), requests)?);
     host.kept.forget_the_rest();
     termination.defer();
-    control::serve(UnixListener::from(OwnedFd::from(commands)), table.clone());
+    control::serve(UnixListener::from(OwnedFd::from(commands)), table.clone())?;
+    recorder.start(table.clone(), host.clone())?;
     reporter.start(table.clone(), host.clone(), &arguments, door)?;
     link.say("serving", &name);
     ServiceManager::of_this_process().look(&[]);
@@ -163,14 +164,20 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     })?;
     let (connecting, disks) = (host.clone(), table.clone());
     spawn("connect", move || {
-        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, events) {
+        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, &disks, events) {
             eprintln!("{PROGRAM}: {why}");
-            link.say("failed", &why);
+            link.say("failed", &why.to_string());
             std::process::exit(if is_first { 1 } else { supervisor::TRY_AGAIN.into() });
         }
         std::thread::sleep(INHERIT_FOR);
-        connecting.disinherit();
-        disks.disks().iter().filter_map(|disk| disk.volume()).for_each(|volume| volume.disinherit());
+        connecting.disinherit_unless(|file| disks.disks().iter().any(|disk| disk.attachment.file() == file));
+        disks
+            .disks()
+            .iter()
+            .filter(|disk| !disk.may_have_guest())
+            .filter_map(|disk| disk.volume())
+            .for_each(|volume| volume.disinherit());
+        tracing::info!("takeover_ended");
     })?;
 
     termination.wait();
@@ -179,20 +186,17 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     ublk_queues::prepare_exit();
     // An open session keeps the disks for the guests' next daemon.
     match (is_kept, host.cluster()) {
-        (false, Some(cluster)) => cluster.clone().close().map_err(|why| why.to_string()),
+        (false, Some(cluster)) => Ok(cluster.clone().close()?),
         _ => Ok(()),
     }
 }
 
 /// The supervisor shares the lock, so it lasts until both have exited.
-fn lock_directory(dir: &Path) -> Outcome<File> {
+fn lock_directory(dir: &Path) -> Result<File> {
     let (file, began) = (shards::host::open_lock(dir).map_err(at(dir))?, Instant::now());
     while file.try_lock().is_err() {
         if began.elapsed() > Duration::from_secs(3) {
-            return Err(format!(
-                "another {PROGRAM} uses {}: specify another directory with -r",
-                dir.display()
-            ));
+            return Err(Error::DirectoryInUse(dir.into()));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -200,14 +204,14 @@ fn lock_directory(dir: &Path) -> Outcome<File> {
 }
 
 /// The predecessor's ledger if its session can be adopted, and else a new one.
-fn open_ledger(kept: &Kept) -> Outcome<Ledger> {
+fn open_ledger(kept: &Kept) -> Result<Ledger> {
     let inherited = kept.take(LEDGER).and_then(|file| Ledger::open(file).ok());
     if let Some(ledger) = inherited.filter(|ledger| adoption::servers(ledger).is_some()) {
         return Ok(ledger);
     }
     let made =
         Ledger::new().and_then(|ledger| ledger.file().map(|file| kept.keep(LEDGER, &file)).map(|()| ledger));
-    made.map_err(|why| format!("creating the ledger: {why}"))
+    made.map_err(at(Path::new(LEDGER)))
 }
 
 /// Returns when the cluster is reached, however long that takes.
@@ -216,15 +220,15 @@ fn connect(
     credentials: Credentials,
     ledger: Ledger,
     host: &Host,
+    table: &Table,
     events: super::report::Events,
-) -> Outcome {
+) -> Result {
     let mut config = match adoption::servers(&ledger) {
         // Discovery can take seconds, and the predecessor knew the servers.
         Some(servers) => ClientConfig::new(&arguments.cluster, credentials, servers),
         None => setup::load_within(&arguments.etc, &arguments.cluster, FOREVER)?,
     };
-    (config.host, config.mount_point, config.io_timeout) =
-        (shards::host::host_name(), program_name(&host.dir, &arguments.cluster), FOREVER);
+    (config.host, config.mount_point, config.io_timeout) = (host.name.clone(), host.daemon.clone(), FOREVER);
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
     let prepare = |core: client::ClientCore| {
         let core = core.with_keys(keyring).awaiting_handovers();
@@ -232,6 +236,9 @@ fn connect(
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;
     tracing::info!(inherited_leases = leases.len(), "cluster_reached");
+    if let Some(identity) = cluster.stamp()?.id {
+        table.belongs_to(identity)?;
+    }
     host.connected(cluster, leases);
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! The socket `DIR/control`, which only the daemon's user can reach. A connection carries one command and its answer, each
 //! a line of JSON. Every command can be repeated, so a client that loses its daemon in a takeover asks again.
 
+use super::listener::ACCEPT_AGAIN_AFTER;
+use super::spawn;
 use super::store::{Attachment, Options};
 use super::table::Table;
-use super::{PROGRAM, spawn};
-use crate::Outcome;
+use crate::error::{Error, Result, at};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shards::text::at;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
@@ -74,7 +74,7 @@ fn receive<T: DeserializeOwned>(stream: &UnixStream, max_bytes: u64, within: Dur
 }
 
 /// The caller has the directory's lock, so nobody else listens there.
-pub(super) fn listen(dir: &Path) -> Outcome<UnixListener> {
+pub(super) fn listen(dir: &Path) -> Result<UnixListener> {
     let bind = |socket: &Path| {
         shards::text::none_if_missing(std::fs::remove_file(socket))?;
         UnixListener::bind(socket)
@@ -83,38 +83,40 @@ pub(super) fn listen(dir: &Path) -> Outcome<UnixListener> {
 }
 
 /// Answers commands until the process ends.
-pub(super) fn serve(listener: UnixListener, table: Arc<Table>) {
-    crate::commands::nbd::serve_each(
-        move || listener.accept(),
-        move |(stream, _)| {
+pub(super) fn serve(listener: UnixListener, table: Arc<Table>) -> Result {
+    spawn("control", move || {
+        for stream in listener.incoming() {
             let table = table.clone();
-            // Without a thread the connection closes, and the client asks again.
-            let _ = spawn("command", move || _ = answer(&stream, &table));
-        },
-    );
+            match stream {
+                // Without a thread the connection closes, and the client asks again.
+                Ok(stream) => drop(spawn("command", move || _ = answer(&stream, &table))),
+                Err(_) => std::thread::sleep(ACCEPT_AGAIN_AFTER),
+            }
+        }
+    })
+}
+
+/// An error travels as its text.
+fn reply<T: Serialize>(stream: &UnixStream, answer: Result<T>) -> io::Result<()> {
+    send(stream, &answer.map_err(String::from))
 }
 
 fn answer(stream: &UnixStream, table: &Table) -> io::Result<()> {
-    let refuse = |why: String| send(stream, &Outcome::<()>::Err(why));
-    match receive(stream, MAX_COMMAND_BYTES, COMMAND_WITHIN) {
-        Err(why) => refuse(format!("the daemon does not understand the command ({why}): upgrade it")),
-        Ok(Command { cluster, .. }) if cluster != table.cluster_name() => refuse(format!(
-            "that daemon serves cluster '{}': specify another with --daemon",
-            table.cluster_name()
-        )),
-        Ok(Command { path, action: Action::Attach(options), .. }) => {
-            send(stream, &table.attach(&path, options, false))
+    let Command { cluster, path, action } = match receive(stream, MAX_COMMAND_BYTES, COMMAND_WITHIN) {
+        Ok(command) => command,
+        Err(why) => return reply::<()>(stream, Err(Error::BadCommand(why))),
+    };
+    match action {
+        _ if cluster != table.cluster_name() => {
+            reply::<()>(stream, Err(Error::OtherCluster(table.cluster_name().into())))
         }
-        Ok(Command { path, action: Action::AttachIncoming(options), .. }) => {
-            send(stream, &table.attach(&path, options, true))
-        }
-        Ok(Command { path, action: Action::Detach { socket, force }, .. }) => {
-            send(stream, &table.detach(&path, socket.as_deref(), force))
-        }
+        Action::Attach(options) => reply(stream, table.attach(&path, options, false)),
+        Action::AttachIncoming(options) => reply(stream, table.attach(&path, options, true)),
+        Action::Detach { socket, force } => reply(stream, table.detach(&path, socket.as_deref(), force)),
     }
 }
 
-fn connect(dir: &Path, cluster: &str) -> Outcome<UnixStream> {
+fn connect(dir: &Path, cluster: &str) -> Result<UnixStream> {
     let began = Instant::now();
     loop {
         match with_socket(dir, |socket| UnixStream::connect(socket)) {
@@ -123,27 +125,22 @@ fn connect(dir: &Path, cluster: &str) -> Outcome<UnixStream> {
                 return Err(at(dir)(why));
             }
             Err(_) if began.elapsed() < CONNECT_WITHIN => std::thread::sleep(Duration::from_millis(50)),
-            Err(_) => {
-                return Err(format!(
-                    "no {PROGRAM} runs in {}: start it with 'systemctl enable --now {PROGRAM}@{cluster}', or specify \
-                     its directory with --daemon",
-                    dir.display()
-                ));
-            }
+            Err(_) => return Err(Error::NoDaemon { dir: dir.into(), cluster: cluster.into() }),
         }
     }
 }
 
 /// Sends a command to the daemon of a directory.
-pub fn ask<T: DeserializeOwned>(dir: &Path, command: &Command) -> Outcome<T> {
+pub fn ask<T: DeserializeOwned>(dir: &Path, command: &Command) -> Result<T> {
     for _ in 0..MAX_TRIES {
         let stream = connect(dir, &command.cluster)?;
         match send(&stream, command).and_then(|()| receive(&stream, MAX_ANSWER_BYTES, ANSWER_WITHIN)) {
-            Ok(answer) => return answer,
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(why)) => return Err(Error::Reported(why)),
             Err(why) if why.kind() == ErrorKind::WouldBlock => break,
             Err(why) if why.kind() == ErrorKind::InvalidData => return Err(at(dir)(why)),
             Err(_) => {}
         }
     }
-    Err(format!("the daemon of {} does not answer: see its log, and repeat the command", dir.display()))
+    Err(Error::NoAnswer(dir.into()))
 }

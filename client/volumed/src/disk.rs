@@ -1,30 +1,35 @@
 //! One attachment. Its thread binds the socket, waits for the cluster, starts the front end, and then accepts connections.
 //! A step that fails is tried again, because the attachment is stored.
 
-use super::incoming::Incoming;
+use super::frontend::{Frontend, Lanes, Stop, keep};
+use super::guests::{Guests, Sharing};
+use super::listener::Listener;
 use super::process::Kept;
 use super::quarantine::Quarantine;
+use super::sockets::{Protocol, SocketServer};
 use super::store::{Attachment, Endpoint};
-use super::{lock, nbd, spawn, ublk};
-use crate::Outcome;
+use super::{lock, program_name, records, spawn, ublk};
+use crate::error::{Error, Result};
+use client::nbd::Export;
+use client::owner::Standing;
 use client::{Cluster, Volume};
-use nix::sys::socket::{Shutdown, shutdown};
+use nix::unistd::User;
 use shards::faults::working_for;
-use shards::text::at;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
-use wire::mds_api::VolumeResize;
+use wire::mds_api::{AttachmentRecord, AttachmentState, VolumeResize};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Keeps one disk from using up the threads and descriptors of the daemon.
-const MAX_CONNECTIONS: usize = 512;
 
 /// What all disks share.
 pub(super) struct Host {
+    /// The names of the host and of this daemon, as the session has them.
+    pub name: String,
+    pub daemon: String,
     pub dir: PathBuf,
     pub kept: Kept,
     pub quarantine: Quarantine,
@@ -36,8 +41,10 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(dir: PathBuf, kept: Kept, quarantine: Quarantine, lanes: usize) -> Host {
+    pub fn new(dir: PathBuf, cluster: &str, kept: Kept, quarantine: Quarantine, lanes: usize) -> Host {
         Host {
+            name: shards::host::host_name(),
+            daemon: program_name(&dir, cluster),
             dir,
             kept,
             quarantine,
@@ -57,8 +64,9 @@ impl Host {
         self.cluster.get()
     }
 
-    pub fn disinherit(&self) {
-        lock(&self.leases).clear();
+    /// A disk in quarantine keeps its lease, because its guest waits.
+    pub fn disinherit_unless(&self, is_attached: impl Fn(wire::FileId) -> bool) {
+        lock(&self.leases).retain(|lease| is_attached(lease.handle().file));
     }
 
     fn volume(&self, attachment: &Attachment) -> Volume {
@@ -70,60 +78,22 @@ impl Host {
     }
 }
 
-/// The lanes of one disk. Most guests use one queue at a time, so the disks begin with different lanes.
-#[derive(Clone, Copy)]
-pub(super) struct Lanes {
-    pub count: usize,
-    pub first: usize,
-}
-
-/// Why a front end stops.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stop {
-    Detach,
-    /// The daemon ends, and guests wait for the next one.
-    Exit,
-}
-
-pub(super) trait Frontend: Send + Sync {
-    /// Returns when the connection has ended.
-    fn serve(&self, _connection: UnixStream) -> Outcome {
-        Ok(())
-    }
-    fn has_guest(&self) -> bool;
-    fn can_grow(&self) -> bool {
-        true
-    }
-    fn grow(&self, size_bytes: u64) -> Outcome;
-    /// Returns when no request is in flight. True: the disk is reserved for a guest that will reconnect.
-    fn stop(&self, why: Stop) -> bool;
-    /// The block device, and the link to it.
-    fn device(&self) -> Option<(PathBuf, PathBuf)> {
-        None
-    }
-}
-
-impl Frontend for vhost::Server {
-    fn serve(&self, connection: UnixStream) -> Outcome {
-        vhost::Server::serve(self, connection)
-    }
-
-    fn has_guest(&self) -> bool {
-        self.has_frontend()
-    }
-
-    fn grow(&self, size_bytes: u64) -> Outcome {
-        vhost::Server::grow(self, size_bytes)
-    }
-
-    fn stop(&self, _: Stop) -> bool {
-        self.shut_down()
-    }
+/// Why a disk is to be served.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Origin {
+    /// The daemon has found it in its store.
+    #[default]
+    Stored,
+    Attach,
+    AttachIncoming,
 }
 
 pub(super) struct Disk {
     pub attachment: Attachment,
-    pub incoming: Incoming,
+    /// The guest of an earlier process may still run.
+    is_restart: bool,
+    /// The name of the socket's owner.
+    owner: OnceLock<Option<String>>,
     host: Arc<Host>,
     state: Mutex<State>,
     changed: Condvar,
@@ -131,29 +101,95 @@ pub(super) struct Disk {
 
 #[derive(Default)]
 struct State {
-    listener: Option<Arc<UnixListener>>,
+    origin: Origin,
+    /// A command has asked for it, and the metadata does not know that yet.
+    is_requested: bool,
+    listener: Option<Arc<Listener>>,
     volume: Option<Volume>,
     frontend: Option<Arc<dyn Frontend>>,
     /// Why the last attempt to start has failed.
-    failure: Option<String>,
+    failure: Option<Arc<Error>>,
     /// The thread is making a front end, which may take a lease.
     is_starting: bool,
     is_closed: bool,
     resize: Resize,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 enum Resize {
     #[default]
     None,
     Running,
-    Ended(u64, Outcome),
+    Ended(u64, Result),
 }
 
 impl Disk {
-    pub fn new(attachment: Attachment, host: Arc<Host>) -> Arc<Disk> {
-        let (incoming, state, changed) = Default::default();
-        Arc::new(Disk { attachment, incoming, host, state, changed })
+    pub fn new(attachment: Attachment, host: Arc<Host>, origin: Origin) -> Arc<Disk> {
+        let is_restart = origin == Origin::Stored;
+        let state = Mutex::new(State { origin, is_requested: !is_restart, ..State::default() });
+        Arc::new(Disk {
+            attachment,
+            is_restart,
+            owner: OnceLock::new(),
+            host,
+            state,
+            changed: Condvar::new(),
+        })
+    }
+
+    /// The command that has attached it was repeated. That counts for more than another host's takeover.
+    pub fn request(&self, origin: Origin) {
+        let mut state = lock(&self.state);
+        state.origin = origin;
+        state.is_requested = true;
+        state.failure = None;
+    }
+
+    pub fn is_requested(&self) -> bool {
+        lock(&self.state).is_requested
+    }
+
+    pub fn take_request(&self) -> bool {
+        std::mem::take(&mut lock(&self.state).is_requested)
+    }
+
+    pub fn has_guest(&self) -> bool {
+        self.frontend().is_some_and(|frontend| frontend.has_guest())
+    }
+
+    /// Whether a guest has it, or may turn out to when it is served.
+    pub fn may_have_guest(&self) -> bool {
+        let state = lock(&self.state);
+        let is_unknown = state.frontend.is_none() && state.failure.is_none();
+        drop(state);
+        is_unknown || self.has_guest()
+    }
+
+    pub fn state(&self) -> AttachmentState {
+        match self.frontend().and_then(|frontend| frontend.standing()) {
+            None | Some(Standing::New | Standing::Offered(_)) => AttachmentState::Attached,
+            Some(Standing::Incoming | Standing::Target(_)) => AttachmentState::Incoming,
+            Some(Standing::Owner(_)) => AttachmentState::Owned,
+            Some(Standing::Fenced) => AttachmentState::Fenced,
+        }
+    }
+
+    pub fn record(&self) -> AttachmentRecord {
+        let options = &self.attachment.options;
+        let name_of =
+            |uid: u32| User::from_uid(uid.into()).ok().flatten().map_or(uid.to_string(), |user| user.name);
+        AttachmentRecord {
+            host: self.host.name.clone(),
+            daemon: self.host.daemon.clone(),
+            frontend: options.endpoint.frontend(),
+            socket: options.endpoint.socket().map(|socket| socket.display().to_string()).unwrap_or_default(),
+            is_read_only: options.read_only,
+            socket_owner: self.owner.get_or_init(|| options.owner.map(name_of)).clone(),
+            queues: options.queues,
+            is_shared: options.shared,
+            allows_resize: options.allow_resize,
+            state: self.state(),
+        }
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -178,34 +214,27 @@ impl Disk {
     }
 
     /// Does nothing if it listens already, or has no socket.
-    pub fn listen(&self) -> Outcome {
+    pub fn listen(&self) -> Result {
         let mut state = lock(&self.state);
         let Some(socket) = self.attachment.options.endpoint.socket() else { return Ok(()) };
         if state.listener.is_none() && !state.is_closed {
             let inherited = self.host.kept.take(socket).filter(|_| socket.exists());
-            let inherited = inherited.map(|file| UnixListener::from(OwnedFd::from(file)));
+            let inherited =
+                inherited.map(|file| Listener::unix(UnixListener::from(OwnedFd::from(file)), socket));
             state.listener = Some(Arc::new(inherited.map_or_else(|| self.bind(socket), Ok)?));
         }
         Ok(())
     }
 
-    fn bind(&self, socket: &Path) -> Outcome<UnixListener> {
+    fn bind(&self, socket: &Path) -> Result<Listener> {
         // A reboot empties /run.
-        socket.parent().map_or(Ok(()), crate::create_public_dir)?;
-        shards::host::remove_stale_socket(socket)?;
-        let listener = UnixListener::bind(socket).map_err(|why| match why.kind() {
-            std::io::ErrorKind::AddrInUse => format!("{} exists, and is not a socket", socket.display()),
-            _ => at(socket)(why),
-        })?;
-        if let Err(why) = std::os::unix::fs::lchown(socket, self.attachment.options.owner, None) {
-            let _ = std::fs::remove_file(socket); // Otherwise it stays as a stale socket.
-            return Err(at(socket)(why));
-        }
+        socket.parent().map_or(Ok(()), shards::host::create_public_dir)?;
+        let listener = Listener::bind(socket, self.attachment.options.owner)?;
         self.host.kept.keep(socket, &listener);
         Ok(listener)
     }
 
-    pub fn start(self: &Arc<Disk>) -> Outcome {
+    pub fn start(self: &Arc<Disk>) -> Result {
         let disk = self.clone();
         spawn("disk", move || {
             let file = disk.attachment.file();
@@ -220,14 +249,18 @@ impl Disk {
         })
     }
 
-    fn failed(&self, why: String) {
-        if self.change(|state| state.failure.replace(why.clone())).as_ref() != Some(&why) {
-            tracing::warn!(path = self.attachment.path, why, "disk_not_served: trying again");
+    fn failed(&self, why: Error) {
+        let text = why.to_string();
+        if self
+            .change(|state| state.failure.replace(Arc::new(why)))
+            .is_none_or(|last| last.to_string() != text)
+        {
+            tracing::warn!(path = self.attachment.path, why = text, "disk_not_served: trying again");
         }
         std::thread::sleep(RETRY_AFTER);
     }
 
-    fn start_frontend(&self) -> Outcome {
+    fn start_frontend(&self) -> Result {
         let volume = self.volume().unwrap_or_else(|| self.host.volume(&self.attachment));
         let is_open = self.change(|state| {
             (state.volume, state.is_starting) = (Some(volume.clone()), !state.is_closed);
@@ -243,65 +276,76 @@ impl Disk {
         })
     }
 
-    fn make_frontend(&self, volume: Volume) -> Outcome<Arc<dyn Frontend>> {
-        volume.refresh_size().map_err(|why| why.to_string())?;
+    fn make_frontend(&self, volume: Volume) -> Result<Arc<dyn Frontend>> {
+        volume.refresh_size()?;
         let (Attachment { path, options, .. }, count) = (&self.attachment, self.host.lanes);
         let lanes = Lanes { count, first: self.host.next_lane.fetch_add(1, Ordering::Relaxed) % count };
-        Ok(match &options.endpoint {
+        let kept = keep(volume.clone())?;
+        let (sharing, protocol) = match &options.endpoint {
             Endpoint::VhostUser(_) => {
-                let server = vhost::Server::new(volume, options.queues).map_err(|why| why.to_string())?;
-                Arc::new(server.on_lanes(lanes.count, lanes.first))
+                let server = vhost::Server::new(kept.clone(), options.queues)?;
+                (Sharing::Refused, Protocol::VhostUser(server.on_lanes(lanes.count, lanes.first)))
             }
-            Endpoint::Nbd(socket) => {
-                Arc::new(nbd::Server::new(volume, path, socket, lanes, self.incoming.clone()))
+            Endpoint::Nbd(_) => {
+                let export =
+                    Export::of(volume, path).on_lanes(lanes.count, lanes.first).for_reconnecting_clients();
+                let sharing =
+                    if options.shared || options.read_only { Sharing::Writes } else { Sharing::Reads };
+                (sharing, Protocol::Nbd { export: Arc::new(export), allows_resize: options.allow_resize })
             }
-            Endpoint::Ublk => Arc::new(ublk::Server::start(
-                volume,
-                options,
-                &self.host.dir,
-                lanes,
-                self.incoming.is_announced(),
-            )?),
-        })
+            Endpoint::Ublk => {
+                let of_new_device = || self.standing_of_new_device(volume.cluster());
+                return Ok(Arc::new(ublk::Server::start(
+                    kept,
+                    options,
+                    &self.host.dir,
+                    lanes,
+                    of_new_device,
+                )?));
+            }
+        };
+        let guests = Guests::start(kept, options.endpoint.socket(), sharing, self.is_restart)?;
+        if lock(&self.state).origin == Origin::AttachIncoming {
+            guests.announce()?;
+        }
+        Ok(Arc::new(SocketServer { guests, protocol }))
     }
 
-    fn accept(&self) {
-        let Some((listener, frontend)) =
-            self.change(|state| state.listener.clone().zip(state.frontend.clone()))
-        else {
-            return;
-        };
-        let file = self.attachment.file();
-        while !lock(&self.state).is_closed {
-            // Each connection's thread holds the front end. Further clients wait in the socket's backlog.
-            if Arc::strong_count(&frontend) > MAX_CONNECTIONS {
-                std::thread::sleep(Duration::from_millis(100));
-                continue;
-            }
-            let (frontend, path) = (frontend.clone(), self.attachment.path.clone());
-            let served = listener.accept().map_err(|why| why.to_string()).and_then(|(connection, _)| {
-                spawn("connection", move || {
-                    let _subject = working_for(file.0);
-                    if let Err(why) = frontend.serve(connection) {
-                        tracing::warn!(path, why, "connection_ended");
-                    }
-                })
-            });
-            if served.is_err() {
-                // Perhaps too many open files. Some may be closed later.
-                std::thread::sleep(Duration::from_millis(100));
+    /// A block device takes its disk at once, so after a reboot the metadata decides whether it still may.
+    fn standing_of_new_device(&self, cluster: &Cluster) -> Result<Standing> {
+        let origin = lock(&self.state).origin;
+        match origin {
+            Origin::AttachIncoming => Ok(Standing::Incoming),
+            Origin::Attach => Ok(Standing::New),
+            Origin::Stored => {
+                let recorded = records::read(cluster, &self.host, self.attachment.file())?;
+                let is_taken_over =
+                    recorded.values().any(|record| record.state == AttachmentState::TakenOver);
+                if is_taken_over { Err(Error::TakenOver) } else { Ok(Standing::New) }
             }
         }
     }
 
+    fn accept(&self) {
+        if let Some((listener, frontend)) =
+            self.change(|state| state.listener.clone().zip(state.frontend.clone()))
+        {
+            listener.serve(&frontend, self.attachment.file(), &self.attachment.path);
+        }
+    }
+
     /// Waits until the disk is served, or an attempt has failed.
-    pub fn wait_until_served(&self, within: Duration) -> Outcome<Arc<dyn Frontend>> {
+    pub fn wait_until_served(&self, within: Duration) -> Result<Arc<dyn Frontend>> {
         let waits =
             |state: &mut State| state.frontend.is_none() && state.failure.is_none() && !state.is_closed;
         let waited = self.changed.wait_timeout_while(lock(&self.state), within, waits);
         let (state, _) = waited.expect("a panic ends the process");
-        let why =
-            || state.failure.clone().unwrap_or("the cluster does not answer: see 'pstorage health'".into());
+        let why = || {
+            Error::Volume(
+                self.attachment.path.clone(),
+                state.failure.clone().unwrap_or(Arc::new(Error::Unreachable)),
+            )
+        };
         state.frontend.clone().ok_or_else(why)
     }
 
@@ -312,8 +356,7 @@ impl Disk {
             state.listener.take()
         });
         if let Some((listener, socket)) = listener.zip(self.attachment.options.endpoint.socket()) {
-            let _ = std::fs::remove_file(socket); // Somebody may have removed it.
-            let _ = shutdown(listener.as_raw_fd(), Shutdown::Both); // This ends the thread's `accept`.
+            listener.close();
             self.host.kept.forget(socket);
         }
     }
@@ -328,7 +371,10 @@ impl Disk {
             ublk::remove_orphan(&self.host.dir, self.attachment.file());
         }
         let is_kept = frontend.is_some_and(|frontend| frontend.stop(why));
-        let Some(volume) = volume else { return false };
+        let Some(volume) = volume else {
+            self.host.disinherit_unless(|file| file != self.attachment.file());
+            return false;
+        };
         if why == Stop::Exit {
             return is_kept || volume.is_inherited();
         }
@@ -356,7 +402,12 @@ impl Disk {
         let disk = self.clone();
         let begun = spawn("resize", move || {
             let grown = frontend.grow(size_bytes);
-            tracing::info!(path = disk.attachment.path, size_bytes, refusal = grown.as_ref().err(), "resize");
+            tracing::info!(
+                path = disk.attachment.path,
+                size_bytes,
+                refusal = grown.as_ref().err().map(Error::to_string),
+                "resize"
+            );
             disk.change(|state| state.resize = Resize::Ended(id, grown));
         });
         state.resize = begun.map_or_else(|why| Resize::Ended(id, Err(why)), |()| Resize::Running);
@@ -364,18 +415,8 @@ impl Disk {
 
     pub fn refused_resize(&self) -> Option<(u64, String)> {
         match &lock(&self.state).resize {
-            Resize::Ended(id, Err(why)) => Some((*id, why.clone())),
+            Resize::Ended(id, Err(why)) => Some((*id, why.to_string())),
             _ => None,
         }
-    }
-}
-
-/// Grows a volume that holds its lease.
-pub(super) fn grow_held(volume: &Volume, size_bytes: u64) -> Outcome {
-    match volume.size() {
-        size if size_bytes < size => {
-            Err(format!("the disk has {size} bytes, and can only grow while it is attached"))
-        }
-        _ => volume.resize(size_bytes).map_err(|why| why.to_string()),
     }
 }

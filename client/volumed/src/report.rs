@@ -3,8 +3,8 @@
 use super::disk::{Disk, Host};
 use super::table::Table;
 use super::{lock, spawn};
-use crate::Outcome;
-use crate::programs::volumed::Arguments;
+use crate::error::Result;
+use crate::program::Arguments;
 use client::core::OnVolumeCounts;
 use client::{Call, ClientError, VolumeCounts};
 use metrics::{Door, Figures, Histogram};
@@ -116,7 +116,7 @@ impl Reporter {
         host: Arc<Host>,
         arguments: &Arguments,
         door: Option<Door>,
-    ) -> Outcome {
+    ) -> Result {
         let (options, labels) = (arguments.metrics, vec![("cluster", arguments.cluster.clone())]);
         let (disks, client, histories) = (table.clone(), host.clone(), self.histories.clone());
         let source = Box::new(move |timeout| figures(&disks, &client, &histories, timeout));

@@ -1,10 +1,9 @@
-//! `pstorage-volumed`: the command line, and the supervisor. Its child, [`crate::volumed`], serves the disks.
+//! `pstorage-volumed`: the command line, and the supervisor. Its child, [`crate::process`], serves the disks.
 
-use crate::Outcome;
-use crate::volumed::{self, PROGRAM};
+use crate::PROGRAM;
+use crate::error::{Result, at};
 use clap::Parser;
 use shards::supervisor;
-use shards::text::at;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -17,7 +16,7 @@ use std::process::ExitCode;
 /// Example: pstorage-volumed -c pcs1 -r /var/lib/pstorage/volumed/pcs1
 #[derive(Parser)]
 #[command(name = PROGRAM, version)]
-pub(crate) struct Arguments {
+pub struct Arguments {
     /// Name of the cluster.
     #[arg(short, long, env = "PSTORAGE_NAME", value_name = "NAME")]
     pub cluster: String,
@@ -40,7 +39,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     pub fn dir(&self) -> PathBuf {
-        self.dir.clone().unwrap_or_else(|| volumed::default_dir(&self.cluster))
+        self.dir.clone().unwrap_or_else(|| crate::default_dir(&self.cluster))
     }
 
     pub fn threads(&self) -> usize {
@@ -52,7 +51,7 @@ impl Arguments {
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     if words.len() == 2 && words[1] == supervisor::SERVE {
-        return volumed::serve();
+        return crate::process::serve();
     }
     let arguments = shards::output::parse_arguments(words.clone(), Arguments::try_parse_from)
         .unwrap_or_else(|error| error.exit());
@@ -62,12 +61,12 @@ pub fn main() -> ExitCode {
     })
 }
 
-fn run(arguments: &Arguments, words: &[OsString]) -> Outcome<ExitCode> {
+fn run(arguments: &Arguments, words: &[OsString]) -> Result<ExitCode> {
     wire::check_cluster_name(&arguments.cluster)?;
     if arguments.upgrade {
         let dir = arguments.dir();
         let (found, shown) = (dir.metadata().map_err(at(&dir))?, format!("The daemon of {}", dir.display()));
-        let pid = supervisor::upgrade_daemon(&volumed::identity(&found), found.uid(), &shown)?;
+        let pid = supervisor::upgrade_daemon(&crate::identity(&found), found.uid(), &shown)?;
         println!("{shown} is served by process {pid}, version {}.", env!("CARGO_PKG_VERSION"));
         return Ok(ExitCode::SUCCESS);
     }
@@ -76,5 +75,5 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Outcome<ExitCode> {
     // When memory runs out, guests should end first. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
     shards::service::start_log(None, "info")?;
-    supervisor::run_as(PROGRAM, words, false)
+    Ok(supervisor::run_as(PROGRAM, words, false)?)
 }

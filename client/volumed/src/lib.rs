@@ -1,14 +1,16 @@
-//! The serving process of `pstorage-volumed`: all disks of a host on one client (docs/internals/volumed.md).
+//! Serves disks to guests: all those of a host in `pstorage-volumed`, or one in a command (docs/internals/volumed.md).
 //!
 //! | file | subject |
 //! |---|---|
+//! | [`program`] | the daemon's command line and supervisor |
 //! | [`process`] | the start, the takeover from a predecessor, and the end |
 //! | [`control`] | the socket for `pstorage volume attach` and `detach` |
-//! | [`store`] | the attachments on the host's disk |
+//! | [`store`], [`records`] | the attachments on the host's disk, and in the metadata |
 //! | [`table`] | the attached disks, and the rules for adding and removing one |
 //! | [`disk`] | one attachment: its socket and its thread |
-//! | [`nbd`], [`ublk`] | the leases of these front ends; the crate `vhost` keeps its own |
-//! | [`incoming`] | their disks on the target of a live migration |
+//! | [`single`] | the one disk of a command |
+//! | [`frontend`], [`sockets`], [`ublk`] | the front ends; [`client::owner`] keeps their disks |
+//! | [`listener`], [`guests`], [`guest_file`] | a socket, and which of its processes are the guest |
 //! | [`ublk_queues`] | the requests of a block device, and the commands that wait for them |
 //! | [`quarantine`] | disks that have crashed the daemon |
 //! | [`report`] | each disk's counters, for the master and for Prometheus |
@@ -17,17 +19,24 @@
 
 pub mod control;
 mod disk;
-mod incoming;
-mod nbd;
+mod error;
+mod frontend;
+pub mod guest_file;
+mod guests;
+mod listener;
 mod process;
+pub mod program;
 mod quarantine;
+mod records;
 mod report;
+pub mod single;
+mod sockets;
 pub mod store;
 mod table;
 mod ublk;
 mod ublk_queues;
 
-pub use process::serve;
+pub use error::{Error, Result};
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -41,7 +50,7 @@ pub fn default_dir(cluster: &str) -> PathBuf {
 }
 
 /// The daemon's name among the clients of its host. It outlasts a reboot, and has no blank.
-fn program_name(dir: &Path, cluster: &str) -> String {
+pub fn program_name(dir: &Path, cluster: &str) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
     if default_dir(cluster).canonicalize().is_ok_and(|default| default == dir) {
         return PROGRAM.into();
@@ -52,7 +61,7 @@ fn program_name(dir: &Path, cluster: &str) -> String {
 }
 
 /// Names the daemon of a directory among all on this host, by whatever path it was reached.
-pub fn identity(dir: &Metadata) -> String {
+fn identity(dir: &Metadata) -> String {
     format!("volumed:{}:{}", dir.dev(), dir.ino())
 }
 
@@ -61,7 +70,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Runs `work` on a thread that nobody waits for.
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> crate::Outcome {
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
-    spawned.map(drop).map_err(|error| format!("starting a thread: {error}"))
+    Ok(spawned.map(drop)?)
 }

@@ -1,12 +1,14 @@
 //! `DIR/attachments.json`: the disks that the daemon serves after each start (docs/formats.md).
 
-use crate::Outcome;
+use crate::error::{Error, Result, at};
+use crate::lock;
 use serde::{Deserialize, Serialize};
-use shards::text::{at, read_if_there};
+use shards::text::read_if_there;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use wire::FileId;
+use std::sync::Mutex;
 use wire::mds_api::{MAX_ATTACHMENTS, VolumeFrontend};
+use wire::{ClusterId, FileId};
 
 const FORMAT: u32 = 1;
 
@@ -51,6 +53,12 @@ pub struct Options {
     /// The user who gets the socket or the device.
     pub owner: Option<u32>,
     pub queues: Option<u16>,
+    /// NBD: several processes may write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    /// NBD: any user of the socket may grow the disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_resize: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -73,52 +81,96 @@ impl Attachment {
 struct Contents {
     format: u32,
     cluster: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<ClusterId>,
     attachments: Vec<Attachment>,
+}
+
+const REMEDY: &str = "correct it, or remove it and attach the disks again";
+
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error("{0}: {REMEDY}")]
+    Syntax(#[from] serde_json::Error),
+    #[error("it has format {0}, and this program reads format {FORMAT}")]
+    Format(u64),
+    #[error("these are disks of cluster '{0}': specify another directory with -r")]
+    OtherCluster(String),
+    #[error("it has more than {MAX_ATTACHMENTS} attachments: {REMEDY}")]
+    TooMany,
+    #[error("the file or the socket of {0} is there twice: {REMEDY}")]
+    Twice(String),
 }
 
 pub struct Store {
     path: PathBuf,
     cluster: String,
+    /// Of the cluster in which the files have their numbers.
+    identity: Mutex<Option<ClusterId>>,
 }
 
 impl Store {
     pub fn new(dir: &Path, cluster: &str) -> Store {
-        Store { path: dir.join("attachments.json"), cluster: cluster.into() }
+        Store { path: dir.join("attachments.json"), cluster: cluster.into(), identity: Mutex::new(None) }
     }
 
-    pub fn load(&self) -> Outcome<Vec<Attachment>> {
+    pub fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
+    pub fn load(&self) -> Result<Vec<Attachment>> {
         let Some(text) = read_if_there(&self.path)? else { return Ok(Vec::new()) };
-        self.parse(&text).map_err(|why| format!("{}: {why}", self.path.display()))
+        let contents = self.contents_of(&text).map_err(|why| Error::Store(self.path.clone(), why))?;
+        *lock(&self.identity) = contents.cluster_id;
+        Ok(contents.attachments)
     }
 
-    pub fn parse(&self, text: &str) -> Outcome<Vec<Attachment>> {
-        let damaged =
-            |why: &dyn fmt::Display| format!("{why}: correct it, or remove it and attach the disks again");
-        let value: serde_json::Value = serde_json::from_str(text).map_err(|why| damaged(&why))?;
+    pub fn parse(&self, text: &str) -> std::result::Result<Vec<Attachment>, StoreError> {
+        self.contents_of(text).map(|contents| contents.attachments)
+    }
+
+    fn contents_of(&self, text: &str) -> std::result::Result<Contents, StoreError> {
+        let value: serde_json::Value = serde_json::from_str(text)?;
         if let Some(format) = value["format"].as_u64().filter(|format| *format != u64::from(FORMAT)) {
-            return Err(format!("it has format {format}, and this program reads format {FORMAT}"));
+            return Err(StoreError::Format(format));
         }
-        let Contents { cluster, attachments, .. } =
-            serde_json::from_value(value).map_err(|why| damaged(&why))?;
-        if cluster != self.cluster {
-            return Err(format!("these are disks of cluster '{cluster}': specify another directory with -r"));
+        let contents: Contents = serde_json::from_value(value)?;
+        if contents.cluster != self.cluster {
+            return Err(StoreError::OtherCluster(contents.cluster));
         }
-        if attachments.len() > MAX_ATTACHMENTS {
-            return Err(damaged(&format_args!("it has more than {MAX_ATTACHMENTS} attachments")));
+        if contents.attachments.len() > MAX_ATTACHMENTS {
+            return Err(StoreError::TooMany);
         }
         // Two front ends in one client would share the lease.
-        for (index, one) in attachments.iter().enumerate() {
-            if attachments[..index].iter().any(|other| one.conflicts_with(other)) {
-                return Err(damaged(&format_args!("the file or the socket of {} is there twice", one.path)));
+        for (index, one) in contents.attachments.iter().enumerate() {
+            if contents.attachments[..index].iter().any(|other| one.conflicts_with(other)) {
+                return Err(StoreError::Twice(one.path.clone()));
             }
         }
-        Ok(attachments)
+        Ok(contents)
+    }
+
+    /// For the next [`Store::save`]. Returns the identity that the file has.
+    pub(crate) fn replace_identity(&self, identity: ClusterId) -> Option<ClusterId> {
+        lock(&self.identity).replace(identity)
+    }
+
+    /// Keeps a copy of the file, and returns its path.
+    pub(crate) fn set_aside(&self, identity: ClusterId) -> Result<PathBuf> {
+        let copy = self.path.with_extension(format!("{identity}.json"));
+        std::fs::copy(&self.path, &copy).map_err(at(&copy))?;
+        Ok(copy)
     }
 
     /// Durable when it returns.
-    pub fn save(&self, attachments: Vec<Attachment>) -> Outcome {
-        let contents = Contents { format: FORMAT, cluster: self.cluster.clone(), attachments };
-        let text = serde_json::to_string_pretty(&contents).map_err(|why| why.to_string())? + "\n";
+    pub fn save(&self, attachments: Vec<Attachment>) -> Result {
+        let contents = Contents {
+            format: FORMAT,
+            cluster: self.cluster.clone(),
+            cluster_id: *lock(&self.identity),
+            attachments,
+        };
+        let text = serde_json::to_string_pretty(&contents).map_err(std::io::Error::from)? + "\n";
         shards::ring::replace_file(&self.path, text.as_bytes()).map_err(at(&self.path))
     }
 }
@@ -144,7 +196,7 @@ mod tests {
         {"file":8,"path":"/b","endpoint":{"nbd":"/run/b"},"read_only":true,"owner":null,"queues":null},
         {"file":8,"path":"/b","endpoint":"ublk","read_only":true,"owner":null,"queues":null}]}"#;
 
-    fn parse(text: &str) -> Outcome<Vec<Attachment>> {
+    fn parse(text: &str) -> std::result::Result<Vec<Attachment>, StoreError> {
         Store::new(Path::new("/"), "pcs1").parse(text)
     }
 
@@ -152,7 +204,7 @@ mod tests {
     fn format_1_is_read_and_written() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::new(dir.path(), "pcs1");
-        assert_eq!(store.load(), Ok(Vec::new()));
+        assert_eq!(store.load().unwrap(), []);
         store.save(parse(FORMAT_1).unwrap()).unwrap();
         let written = std::fs::read_to_string(&store.path).unwrap();
         assert_eq!(
@@ -170,7 +222,10 @@ mod tests {
             (r#""file":7"#, r#""file":8"#, "twice"),
             ("]}", "", "correct it"),
         ] {
-            assert!(parse(&FORMAT_1.replace(from, to)).is_err_and(|said| said.contains(why)), "{to}");
+            assert!(
+                parse(&FORMAT_1.replace(from, to)).is_err_and(|said| said.to_string().contains(why)),
+                "{to}"
+            );
         }
     }
 

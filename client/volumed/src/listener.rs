@@ -1,0 +1,112 @@
+//! The socket of a disk. Each connection gets a thread, on which its front end serves it.
+
+use crate::error::{Error, Result, at};
+use crate::frontend::Frontend;
+use crate::spawn;
+use nix::sys::socket::{Shutdown, shutdown};
+use shards::faults::working_for;
+use std::fs::{self, Permissions};
+use std::io;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::{PermissionsExt, lchown};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+use wire::FileId;
+
+/// Keeps one disk from using up the threads and descriptors of the daemon.
+const MAX_CONNECTIONS: usize = 512;
+/// After an `accept` that has failed, perhaps for too many open files. Some may be closed by then.
+pub(crate) const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+pub(crate) enum Connection {
+    Unix(UnixStream),
+    Tcp(TcpStream),
+}
+
+enum Socket {
+    Unix(UnixListener, PathBuf),
+    Tcp(TcpListener),
+}
+
+pub(crate) struct Listener {
+    socket: Socket,
+    is_closed: AtomicBool,
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match &self.socket {
+            Socket::Unix(listener, _) => listener.as_fd(),
+            Socket::Tcp(listener) => listener.as_fd(),
+        }
+    }
+}
+
+impl Listener {
+    pub fn unix(listener: UnixListener, path: &Path) -> Listener {
+        Listener { socket: Socket::Unix(listener, path.into()), is_closed: AtomicBool::new(false) }
+    }
+
+    pub fn tcp(listener: TcpListener) -> Listener {
+        Listener { socket: Socket::Tcp(listener), is_closed: AtomicBool::new(false) }
+    }
+
+    /// Only its `owner`, or else this process's user, can connect.
+    pub fn bind(path: &Path, owner: Option<u32>) -> Result<Listener> {
+        shards::host::remove_stale_socket(path)?;
+        let bound = UnixListener::bind(path).map_err(|why| match why.kind() {
+            io::ErrorKind::AddrInUse => Error::NotASocket(path.into()),
+            _ => at(path)(why),
+        });
+        let listener = Listener::unix(bound?, path);
+        let given =
+            fs::set_permissions(path, Permissions::from_mode(0o600)).and_then(|()| lchown(path, owner, None));
+        given.inspect_err(|_| listener.close()).map_err(at(path))?;
+        Ok(listener)
+    }
+
+    fn accept(&self) -> io::Result<Connection> {
+        match &self.socket {
+            Socket::Unix(listener, _) => Ok(Connection::Unix(listener.accept()?.0)),
+            Socket::Tcp(listener) => {
+                let (stream, _) = listener.accept()?;
+                stream.set_nodelay(true).map(|()| Connection::Tcp(stream))
+            }
+        }
+    }
+
+    /// Returns when it is closed.
+    pub fn serve(&self, frontend: &Arc<dyn Frontend>, file: FileId, path: &str) {
+        while !self.is_closed.load(SeqCst) {
+            // Each connection's thread holds the front end. Further clients wait in the socket's backlog.
+            if Arc::strong_count(frontend) > MAX_CONNECTIONS
+                || self.serve_next(frontend.clone(), file, path.into()).is_err()
+            {
+                std::thread::sleep(ACCEPT_AGAIN_AFTER);
+            }
+        }
+    }
+
+    fn serve_next(&self, frontend: Arc<dyn Frontend>, file: FileId, path: String) -> Result {
+        let connection = self.accept()?;
+        spawn("connection", move || {
+            let _subject = working_for(file.0);
+            if let Err(why) = frontend.serve(connection) {
+                tracing::warn!(path, %why, "connection_ended");
+            }
+        })
+    }
+
+    /// Takes no more connections, and removes the socket.
+    pub fn close(&self) {
+        self.is_closed.store(true, SeqCst);
+        if let Socket::Unix(_, path) = &self.socket {
+            let _ = fs::remove_file(path); // Somebody may have removed it.
+        }
+        let _ = shutdown(self.as_fd().as_raw_fd(), Shutdown::Both); // This ends the `accept`.
+    }
+}

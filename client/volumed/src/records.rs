@@ -1,0 +1,132 @@
+//! Keeps the metadata's records of this daemon's attachments equal to its disks. A daemon also detaches disks while the
+//! cluster is down, so it compares the two instead of sending each command's result.
+//!
+//! In one case the record decides: a disk that another host has taken over is detached here, once it has no guest.
+
+use crate::disk::{Disk, Host};
+use crate::error::Result;
+use crate::spawn;
+use crate::table::Table;
+use client::Cluster;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::time::{Duration, Instant};
+use wire::mds_api::{AttachmentChange, AttachmentRecord, AttachmentState, recorded_volumes};
+use wire::{Feature, FileId, ROOT};
+
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+/// Other hosts, and a recovery of the metadata, change the records too.
+const READ_EVERY: Duration = Duration::from_secs(15);
+/// How long a command waits until its result is recorded.
+const RECORD_WITHIN: Duration = Duration::from_secs(5);
+
+/// By file, socket, and whether it is read-only.
+type Records = BTreeMap<(FileId, String, bool), AttachmentRecord>;
+
+/// The records of this daemon at or below `top`. There are none below the feature level that has them.
+pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
+    let mut records = Records::new();
+    if cluster.stamp()?.level.has(Feature::RecordedOwners) {
+        for volume in recorded_volumes(top, &host.name, |request| cluster.mds(request))?.unwrap_or_default() {
+            for record in volume.records.into_iter().filter(|record| record.daemon == host.daemon) {
+                records.insert((volume.file, record.socket.clone(), record.is_read_only), record);
+            }
+        }
+    }
+    Ok(records)
+}
+
+/// A command's way to the [`Recorder`].
+pub(crate) struct Requests(Sender<SyncSender<()>>);
+
+impl Requests {
+    pub fn record_now(&self) {
+        let (tell, hear) = sync_channel(0);
+        let _ = self.0.send(tell); // The recorder ends only with the process.
+        let _ = hear.recv_timeout(RECORD_WITHIN);
+    }
+}
+
+pub(crate) struct Recorder {
+    /// Each is dropped when the records are current.
+    waiters: Receiver<SyncSender<()>>,
+    known: Records,
+    read_at: Option<Instant>,
+}
+
+impl Recorder {
+    pub fn new() -> (Recorder, Requests) {
+        let (requests, waiters) = channel();
+        (Recorder { waiters, known: Records::new(), read_at: None }, Requests(requests))
+    }
+
+    pub fn start(mut self, table: Arc<Table>, host: Arc<Host>) -> Result {
+        spawn("record", move || {
+            loop {
+                let first = self.waiters.recv_timeout(COMPARE_EVERY);
+                let waiters: Vec<_> = first.into_iter().chain(self.waiters.try_iter()).collect();
+                self.read_at = self.read_at.filter(|at| waiters.is_empty() && at.elapsed() < READ_EVERY);
+                if let Some(cluster) = host.cluster()
+                    && let Err(error) = self.reconcile(cluster, &table, &host)
+                {
+                    tracing::debug!(%error, "attachments_not_recorded");
+                    self.read_at = None;
+                }
+            }
+        })
+    }
+
+    fn reconcile(&mut self, cluster: &Cluster, table: &Table, host: &Host) -> Result {
+        // A daemon that has lost its directory leaves the records, from which an administrator can attach the disks again.
+        if !cluster.stamp()?.level.has(Feature::RecordedOwners) || !table.is_authoritative() {
+            return Ok(());
+        }
+        let disks: Vec<_> = table.disks().into_iter().map(|disk| (disk.take_request(), disk)).collect();
+        if self.read_at.is_none() || disks.iter().any(|(is_requested, _)| *is_requested) {
+            self.known = read(cluster, host, ROOT)?;
+            self.read_at = Some(Instant::now());
+        }
+        let mut stale = std::mem::take(&mut self.known);
+        for (is_requested, disk) in disks {
+            let file = disk.attachment.file();
+            let mut record = disk.record();
+            let key = (file, record.socket.clone(), record.is_read_only);
+            let known = stale.get(&key);
+            match known.map(|known| known.state) {
+                Some(AttachmentState::TakenOver) if is_requested => {
+                    send(cluster, file, AttachmentChange::Remove(record.clone()))?
+                }
+                Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
+                    tracing::warn!(path = disk.attachment.path, "disk_taken_over: another host has it now");
+                    table.remove(&[disk])?;
+                    continue;
+                }
+                // Its guest is not known yet.
+                Some(state) if disk.frontend().is_none() => record.state = state,
+                _ => {}
+            }
+            if stale.remove(&key).as_ref() != Some(&record) {
+                send(cluster, file, AttachmentChange::Put(record.clone()))?;
+            }
+            self.known.insert(key, record);
+        }
+        stale
+            .into_iter()
+            .try_for_each(|((file, ..), record)| send(cluster, file, AttachmentChange::Remove(record)))
+    }
+}
+
+fn is_unused(disk: &Disk, record: &AttachmentRecord) -> bool {
+    let has_claim =
+        matches!(record.state, AttachmentState::Owned | AttachmentState::Incoming) && !record.is_read_only;
+    !has_claim && !disk.is_requested() && !disk.may_have_guest()
+}
+
+/// A refusal, as for a file that was deleted, must not hold up the other disks. The next reading repeats the change.
+fn send(cluster: &Cluster, file: FileId, change: AttachmentChange) -> Result {
+    match cluster.mds(change.request(file)) {
+        Err(why) if why.status().is_none() => Err(why.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,98 @@
+//! A disk on a socket, by vhost-user-blk or by NBD.
+
+use crate::error::{Error, Result};
+use crate::frontend::{Frontend, Stop};
+use crate::guests::{Guests, Role};
+use crate::listener::Connection;
+use client::nbd::server::Stream;
+use client::nbd::{Access, Export};
+use client::owner::Standing;
+use shards::descriptors::is_peer_privileged;
+use std::sync::Arc;
+
+pub(crate) enum Protocol {
+    VhostUser(vhost::Server),
+    Nbd {
+        export: Arc<Export>,
+        /// Also for users other than root and the server's own.
+        allows_resize: bool,
+    },
+}
+
+pub(crate) struct SocketServer {
+    pub guests: Arc<Guests>,
+    pub protocol: Protocol,
+}
+
+impl SocketServer {
+    /// The client gets no greeting until it can have the disk.
+    fn serve_nbd(&self, export: &Arc<Export>, allows_resize: bool, stream: impl Stream) -> Result {
+        let mut admission = self.guests.admit(&stream)?;
+        if !admission.await_disk() {
+            return Ok(());
+        }
+        let path = &export.offer().name;
+        let pid = admission.process.map(|process| process.pid.as_raw());
+        match admission.role {
+            Role::Guest => {}
+            Role::Reader => tracing::warn!(
+                path,
+                pid,
+                "nbd_client_read_only: another process has the disk: see 'volume attach --shared'"
+            ),
+            Role::Fenced => {
+                tracing::error!(
+                    path,
+                    pid,
+                    "nbd_guest_fenced: the process is fenced by another writer, a rollback or a revocation"
+                );
+                return Ok(client::nbd::serve_fenced(export, stream)?);
+            }
+        }
+        let may_resize = allows_resize || is_peer_privileged(&stream);
+        Ok(client::nbd::serve_with(
+            export,
+            stream,
+            Access { may_write: admission.role == Role::Guest, may_resize },
+        )?)
+    }
+}
+
+impl Frontend for SocketServer {
+    fn serve(&self, connection: Connection) -> Result {
+        match (&self.protocol, connection) {
+            (Protocol::Nbd { export, allows_resize }, Connection::Unix(stream)) => {
+                self.serve_nbd(export, *allows_resize, stream)
+            }
+            (Protocol::Nbd { export, allows_resize }, Connection::Tcp(stream)) => {
+                self.serve_nbd(export, *allows_resize, stream)
+            }
+            (Protocol::VhostUser(server), Connection::Unix(stream)) => server
+                .serve(stream, |socket| self.guests.admit(socket).inspect(|admission| admission.served())),
+            (Protocol::VhostUser(_), Connection::Tcp(_)) => unreachable!("vhost-user needs a Unix socket"),
+        }
+    }
+
+    fn standing(&self) -> Option<Standing> {
+        self.guests.kept.standing().or_else(|| self.guests.is_announced().then_some(Standing::Incoming))
+    }
+
+    fn has_guest(&self) -> bool {
+        self.guests.has_guest()
+    }
+
+    fn announce(&self) -> Result {
+        self.guests.announce()
+    }
+
+    fn grow(&self, size_bytes: u64) -> Result {
+        match &self.protocol {
+            Protocol::VhostUser(server) => server.grow(size_bytes).map_err(Error::Reported),
+            Protocol::Nbd { .. } => Ok(self.guests.kept.grow(size_bytes)?),
+        }
+    }
+
+    fn stop(&self, why: Stop) -> bool {
+        self.guests.stop(why == Stop::Exit)
+    }
+}
