@@ -1,7 +1,7 @@
 //! Tells from the processes at a socket when a disk's guest comes and ends, and passes that on to the keeper.
 //!
-//! A guest ends when it closes its connections, or when its process does. A connection that a server has ended by stopping
-//! or crashing proves nothing, so the next server awaits that guest.
+//! A guest ends when it closes its connections, or when its process does. A connection that its server has ended proves
+//! nothing, so that server or the next one awaits the guest.
 //!
 //! Invariants:
 //! - a process is in the [`GuestFile`] before its first request;
@@ -59,7 +59,7 @@ struct Connection {
 #[derive(Default)]
 struct Users {
     connections: Vec<Connection>,
-    /// Processes of the guest that the last server has served, and this one has not.
+    /// Processes of the guest that have yet to reconnect.
     awaited: Vec<Process>,
     /// Processes that still run, and have had the disk before the present guest.
     former: Vec<(Process, Standing)>,
@@ -134,7 +134,7 @@ pub(crate) struct Guests {
 
 /// A connection's admission. Drop it when none of its requests is in flight.
 pub(crate) struct Admission<'a> {
-    guests: &'a Guests,
+    guests: &'a Arc<Guests>,
     socket: Arc<OwnedFd>,
     pub process: Option<Process>,
     pub role: Role,
@@ -175,8 +175,7 @@ impl Guests {
             guests.guest_came(standing);
         }
         for process in awaited {
-            let guests = guests.clone();
-            spawn("await-guest", move || guests.await_process(process))?;
+            guests.watch(process)?;
         }
         Ok(guests)
     }
@@ -196,6 +195,11 @@ impl Guests {
         }
         self.guest_came(Standing::New);
         self.kept.wait()
+    }
+
+    fn watch(self: &Arc<Self>, awaited: Process) -> Result {
+        let guests = self.clone();
+        spawn("await-guest", move || guests.await_process(awaited))
     }
 
     fn await_process(&self, process: Process) {
@@ -263,7 +267,7 @@ impl Guests {
                 && self.kept.standing() != Some(Standing::Fenced)
     }
 
-    pub fn admit(&self, socket: &impl AsFd) -> Result<Admission<'_>> {
+    pub fn admit(self: &Arc<Self>, socket: &impl AsFd) -> Result<Admission<'_>> {
         let peer = getsockopt(socket, PeerCredentials).ok();
         let process = peer.and_then(|peer| Process::running(Pid::from_raw(peer.pid())));
         let socket = Arc::new(socket.as_fd().try_clone_to_owned()?);
@@ -369,7 +373,8 @@ impl Guests {
 impl Admission<'_> {
     /// Waits until the disk can be served, or the process turns out to be fenced. False: the connection was closed.
     pub fn await_disk(&mut self) -> bool {
-        while self.role != Role::Fenced {
+        // A permanent server never takes the disk again, so after its loss the requests fail by themselves.
+        while self.role != Role::Fenced && self.guests.sharing != Sharing::Permanent {
             match self.guests.kept.wait_for(LOOK_EVERY) {
                 _ if is_closed(&self.socket) => return false,
                 Some(Ok(())) => break,
@@ -407,6 +412,15 @@ impl Drop for Admission<'_> {
     fn drop(&mut self) {
         let mut users = lock(&self.guests.users);
         users.connections.retain(|connection| !Arc::ptr_eq(&connection.socket, &self.socket));
+        // This server ends the connection, as after a fault in the guest's memory. The guest has not left.
+        let stays = self.role == Role::Guest
+            && !is_closed(&self.socket)
+            && matches!(self.guests.kept.standing(), Some(Standing::Owner(_)));
+        if let Some(process) = self.process.filter(|_| stays)
+            && self.guests.watch(process).is_ok()
+        {
+            users.awaited.push(process);
+        }
         self.guests.update(&mut users);
         self.guests.connection_ended.notify_all();
     }

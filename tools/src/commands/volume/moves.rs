@@ -100,9 +100,10 @@ struct Takeover<'a> {
 impl Takeover<'_> {
     /// The master lists the snapshot `PATH@NAME` as `PATH/@NAME`, which can also be an ordinary path.
     fn path_of(&mut self, file: FileId, listed: String) -> String {
-        match operations::resolve(&mut self.link, &listed) {
-            Ok(attr) if attr.file == file => listed,
-            _ => format!("/{}", listed[1..].replace("/@", "@")),
+        let of_snapshot = format!("/{}", listed[1..].replace("/@", "@"));
+        match operations::resolve(&mut self.link, &of_snapshot) {
+            Ok(attr) if attr.file == file => of_snapshot,
+            _ => listed,
         }
     }
 
