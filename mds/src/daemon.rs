@@ -147,8 +147,7 @@ fn publish(control: &MdsControl) -> Option<Published> {
 /// One server per directory. The lock ends with the process, however it ends.
 fn lock(dir: &Path) -> Result<Flock<File>, String> {
     let path = dir.join("lock");
-    let file = shards::host::open_lock(dir).map_err(shards::text::at(&path))?;
-    shards::host::lock_within(file, shards::host::LOCK_WITHIN).ok_or_else(|| {
+    shards::predecessor::lock_directory(dir).map_err(shards::text::at(&path))?.ok_or_else(|| {
         format!(
             "another pstorage-mdsd runs in this directory (it holds {}): stop that one first",
             path.display()

@@ -10,6 +10,7 @@ pub mod closer;
 pub mod faults;
 pub mod journald;
 pub mod posts;
+pub mod predecessor;
 pub mod ring;
 pub mod service;
 pub mod shared_frames;

@@ -7,11 +7,14 @@
 use crate::output::{LogWriter, one_line};
 use crate::ring::Pulse;
 use host::text::at;
+use nix::sys::signal::Signal;
 use sd_notify::NotifyState;
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
@@ -52,14 +55,57 @@ pub fn retry_at_boot<T, E>(within: Duration, mut step: impl FnMut() -> Result<T,
     let until = Instant::now() + within;
     let mut outcome = step();
     if outcome.is_err() && has_manager() {
-        let _ = nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGTERM).thread_unblock();
-        while outcome.is_err() && Instant::now() < until {
-            std::thread::sleep(Duration::from_secs(1));
-            outcome = step();
-        }
-        host::machine::block_termination_signals();
+        ending_on_signals(|| {
+            while outcome.is_err() && Instant::now() < until {
+                std::thread::sleep(Duration::from_secs(1));
+                outcome = step();
+            }
+        });
     }
     outcome
+}
+
+/// Lets SIGTERM and SIGINT end the process during a wait. Call this before any thread starts.
+pub(crate) fn ending_on_signals<T>(wait: impl FnOnce() -> T) -> T {
+    let _ = (Signal::SIGTERM | Signal::SIGINT).thread_unblock();
+    let outcome = wait();
+    host::machine::block_termination_signals();
+    outcome
+}
+
+/// A wait during the start is logged after the first time, and again after each of the second.
+const LOG_WAIT_AFTER: Duration = Duration::from_secs(1);
+const LOG_WAIT_EVERY: Duration = Duration::from_secs(20);
+
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Polls during the start for as long as it takes, and says what for. Fails if the server is told to stop.
+pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> std::io::Result<T> {
+    let began = Instant::now();
+    let mut log_after = LOG_WAIT_AFTER;
+    loop {
+        if let Some(outcome) = poll() {
+            return Ok(outcome);
+        }
+        if IS_STOPPING.load(Relaxed) {
+            return Err(std::io::Error::other(format!("stopped while waiting for {what}")));
+        }
+        let waited = began.elapsed();
+        if waited >= log_after {
+            log_after = waited + LOG_WAIT_EVERY;
+            let text = format!("{STARTING}: waiting for {}", one_line(what));
+            if tracing::enabled!(tracing::Level::WARN) {
+                tracing::warn!(waited_s = waited.as_secs(), "{text}");
+            } else {
+                // The log begins only when the server's directory is locked.
+                let _ = writeln!(std::io::stderr(), "{text}");
+            }
+            // A restart by the manager would only begin the same wait again.
+            let extension = NotifyState::ExtendTimeoutUsec(3 * LOG_WAIT_EVERY.as_micros() as u32);
+            tell(&[NotifyState::Status(&text), NotifyState::Watchdog, extension]);
+        }
+        std::thread::sleep((waited / 4).clamp(Duration::from_micros(100), Duration::from_millis(200)));
+    }
 }
 
 /// Gives the network some time to get a server's address. If it does not, listening fails and says why.
@@ -155,6 +201,7 @@ impl ServiceManager {
     pub fn at_termination(stop: impl FnOnce() + Send + 'static) {
         std::thread::spawn(move || {
             host::machine::wait_for_termination();
+            IS_STOPPING.store(true, Relaxed);
             tell(&[NotifyState::Stopping]);
             stop();
         });

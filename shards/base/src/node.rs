@@ -229,8 +229,8 @@ pub trait Io {
         let _ = segments; // By default files have no limit.
         self.open(path, how)
     }
-    /// Locks an open file against other processes. If this one is killed, the lock lasts until its last disk operation
-    /// has ended. Only while starting, because it blocks: for a while if the file is locked.
+    /// Locks an open file against other processes. On return, no write of an earlier holder to the node's files is in
+    /// flight. Only while starting, because it blocks: for a killed holder as long as it takes.
     fn lock(&mut self, file: FileHandle) -> io::Result<()> {
         let _ = file; // By default there are no other processes.
         Ok(())

@@ -2,6 +2,7 @@
 
 use super::disk::DiskSlot;
 use super::is_off;
+use super::locks::{self, LateWrites};
 use super::read_batches::ReadBatches;
 use base::{BLOCK_BYTES, FileHandle, OpenHow, Segments};
 use io_uring::Submitter;
@@ -9,19 +10,14 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::Whence;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
 
 /// Maximum number of files to register with the ring, so that the kernel need not look them up for every operation.
 pub(super) const MOST_REGISTERED: u32 = 64;
-
-/// How long to wait for a locked file. If a server was killed, its last write still has to end: on a busy disk that
-/// takes many seconds.
-const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
 
 #[derive(Default)]
 pub(super) struct Files {
@@ -32,10 +28,22 @@ pub(super) struct Files {
     registered: usize,
     /// The kernel refused to register files, so don't try again.
     refused: bool,
+    /// Descriptors that only hold a lock.
+    locks: Vec<File>,
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        if !self.locks.is_empty() {
+            locks::release_after_thread(std::mem::take(&mut self.locks));
+        }
+    }
 }
 
 struct Segment {
     file: File,
+    path: PathBuf,
+    has_direct_writes: bool,
     /// Index in [`Files::disks`].
     disk: usize,
     of: Segments,
@@ -100,24 +108,25 @@ impl Files {
             self.disks.push(Disk { device, reads });
             self.disks.len() - 1
         });
-        Ok(Segment { file, disk, of })
+        let has_direct_writes = how.direct && !how.read_only;
+        if has_direct_writes && !is_new && !self.locks.is_empty() {
+            locks::await_writes(&file, &full)?;
+        }
+        Ok(Segment { file, path: full, has_direct_writes, disk, of })
     }
 
-    /// Registered files stay open, and so locked, until all operations of the ring have ended.
-    pub fn lock(&self, file: FileHandle) -> io::Result<()> {
-        let began = Instant::now();
-        while let Err(error) = self.open[file.0 as usize].file.try_lock() {
-            if let TryLockError::Error(error) = error {
-                return Err(error);
-            }
-            if began.elapsed() > UNLOCKED_WITHIN {
-                let why = "another process has locked it. Stop that process; if it was killed, its last writes are \
-                           still under way, so try again later";
-                return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
-            }
-            std::thread::sleep(Duration::from_millis(20));
+    /// The lock of one file guards all files of the loop.
+    pub fn lock(&mut self, file: FileHandle) -> io::Result<()> {
+        let Segment { file, path, .. } = &self.open[file.0 as usize];
+        let written = || self.open.iter().filter(|segment| segment.has_direct_writes);
+        if written().any(|segment| LateWrites::of(&segment.file) == LateWrites::Unknown) {
+            // Registered files stay open, and so locked, until all operations of the ring have ended.
+            return locks::lock(file, path);
         }
-        Ok(())
+        let unregistered = File::open(path)?;
+        locks::lock(&unregistered, path)?;
+        self.locks.push(unregistered);
+        written().try_for_each(|segment| locks::await_writes(&segment.file, &segment.path))
     }
 
     pub fn segment_count(&self, file: FileHandle) -> usize {
@@ -192,6 +201,7 @@ impl Files {
     pub fn unregister(&mut self, submitter: &Submitter) {
         let none = vec![-1; std::mem::take(&mut self.registered)];
         let _ = submitter.register_files_update(0, &none); // The end of the ring frees them too.
+        self.locks.clear();
     }
 }
 

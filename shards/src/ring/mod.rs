@@ -17,6 +17,7 @@ mod files;
 mod guest;
 mod huge_pages;
 mod local;
+mod locks;
 mod mailbox;
 mod net;
 mod queues;

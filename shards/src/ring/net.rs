@@ -17,13 +17,14 @@ use crate::shared_frames::SharedFrames;
 use crate::tls::{Channel, Tls};
 use base::node::{ConnId, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{
     self, AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrLike, SockaddrStorage,
 };
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{IntoRawFd, RawFd};
+use std::os::fd::{AsRawFd, IntoRawFd, RawFd};
 use std::time::{Duration, Instant};
 
 /// A payload from this size on is worth a receive of its own, and the notification of a zero-copy send.
@@ -54,6 +55,9 @@ const LISTEN_AGAIN: Duration = Duration::from_millis(100);
 const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Listener {
+    /// The ring waits for this, which does not keep the socket open. An operation on the socket itself would keep the
+    /// address of a killed server in use until the kernel has closed the files of all dead rings before it.
+    readiness: Epoll,
     fd: RawFd,
     /// For a Unix socket: the TCP address it belongs to.
     local: Option<(SocketAddr, Flavor)>,
@@ -189,47 +193,56 @@ pub(super) fn shutdown(fd: RawFd) {
     let _ = socket::shutdown(fd, Shutdown::Both);
 }
 
+const ACCEPTS_PER_TURN: usize = 64;
+
 impl World {
     pub fn start_listening(&mut self, at: SocketAddr) -> io::Result<SocketAddr> {
         let (fd, bound) = when_free(|| listen(at))
             .map_err(|e| io::Error::new(e.kind(), format!("cannot listen on {at}: {e}")))?;
-        self.listen_on(Listener { fd, local: None });
+        self.listen_on(fd, None)?;
         for flavor in [Flavor::Plain, Flavor::Shared] {
             match when_free(|| Ok(local::listen(bound, flavor)?)) {
-                Ok(fd) => self.listen_on(Listener { fd, local: Some((bound, flavor)) }),
+                Ok(fd) => self.listen_on(fd, Some((bound, flavor)))?,
                 Err(error) => tracing::debug!(%bound, ?flavor, %error, "no_local_socket"),
             }
         }
         Ok(bound)
     }
 
-    fn listen_on(&mut self, listener: Listener) {
-        closer::hold(listener.fd);
-        self.listeners.push(listener);
+    fn listen_on(&mut self, fd: RawFd, local: Option<(SocketAddr, Flavor)>) -> io::Result<()> {
+        let readiness = watch_listener(fd).inspect_err(|_| close(fd))?;
+        closer::hold(fd);
+        self.listeners.push(Listener { fd, local, readiness });
         self.arm_accept(self.listeners.len() - 1);
+        Ok(())
     }
 
     fn arm_accept(&mut self, listener: usize) {
-        let entry = opcode::AcceptMulti::new(types::Fd(self.listeners[listener].fd))
-            .flags(libc::SOCK_CLOEXEC)
-            .build();
-        self.submit(Operation::Accept(listener), entry);
+        let readiness = types::Fd(self.listeners[listener].readiness.0.as_raw_fd());
+        self.submit(
+            Operation::Accept(listener),
+            opcode::PollAdd::new(readiness, libc::POLLIN as u32).build(),
+        );
     }
 
     #[cold]
-    pub fn accepted(&mut self, listener: usize, user_data: u64, result: i32, flags: u32) {
-        if cqueue::more(flags) {
-            self.keep(user_data, Operation::Accept(listener));
-        } else if result >= 0 {
-            self.arm_accept(listener);
-        } else if result != -libc::EINVAL {
-            self.deaf.push((Instant::now(), listener)); // Without free descriptors, it would fail again at once.
+    pub fn accept_waiting(&mut self, listener: usize) {
+        for _ in 0..ACCEPTS_PER_TURN {
+            match socket::accept4(self.listeners[listener].fd, SockFlag::SOCK_CLOEXEC) {
+                Ok(fd) => self.accepted(listener, fd),
+                Err(nix::errno::Errno::EAGAIN) => break,
+                Err(error) => {
+                    tracing::warn!(%error, "accept failed");
+                    // Without free descriptors, it would fail again at once.
+                    return self.deaf.push((Instant::now(), listener));
+                }
+            }
         }
-        if result < 0 {
-            tracing::warn!(error = %io::Error::from_raw_os_error(-result), "accept failed");
-            return;
-        }
-        let (fd, local) = (result, self.listeners[listener].local);
+        self.arm_accept(listener);
+    }
+
+    fn accepted(&mut self, listener: usize, fd: RawFd) {
+        let local = self.listeners[listener].local;
         let peer = match local {
             Some((beside, _)) => {
                 local::tune(fd);
@@ -654,8 +667,18 @@ fn tune(fd: RawFd) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 10_000);
 }
 
-/// Binds an address. The kernel cleans up the io_urings of a killed process in the background, so its ports become free
-/// a little later. Therefore a port in use is tried again for a while.
+/// Makes a listening socket non-blocking, and returns a descriptor that is readable while connections wait there.
+fn watch_listener(fd: RawFd) -> nix::Result<Epoll> {
+    // SAFETY: the caller owns the socket, which stays open during this call.
+    let listener = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
+    nix::fcntl::fcntl(listener, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
+    let readiness = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+    readiness.add(listener, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
+    Ok(readiness)
+}
+
+/// Binds an address. The ports of a killed process become free a little after its locks, so one that is in use is tried
+/// again for a while.
 fn when_free<T>(mut bind: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let began = Instant::now();
     loop {

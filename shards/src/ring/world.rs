@@ -265,7 +265,7 @@ impl World {
     fn complete_operation(&mut self, user_data: u64, result: i32, flags: u32) {
         let Some(operation) = self.operations.take(user_data) else { return };
         match operation {
-            Operation::Accept(listener) => self.accepted(listener, user_data, result, flags),
+            Operation::Accept(listener) => self.accept_waiting(listener),
             Operation::Connect { conn, .. } => self.connect_done(conn, Flavor::Plain, result),
             Operation::Joined(conn, flavor) => self.connect_done(conn, flavor, result),
             Operation::Offer(receive) => self.offered(receive, result),

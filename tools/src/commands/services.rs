@@ -8,8 +8,8 @@ use crate::mds_link::MdsLink;
 use crate::tables::{cs_status, mds_status, table};
 use crate::{Context, Outcome};
 use shards::input::{self, Line, TextFile};
+use shards::predecessor::holder;
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use wire::mds_api::{ClusterStat, MdsRequest};
@@ -127,18 +127,6 @@ pub struct Service {
     /// What the cluster says of it; empty if it was not asked.
     pub in_cluster: String,
     pub path: PathBuf,
-}
-
-/// The process that holds the lock on `file`. `locks` is the contents of /proc/locks.
-fn holder(locks: &str, file: &std::fs::Metadata) -> Option<u32> {
-    let (major, minor) = (nix::sys::stat::major(file.dev()), nix::sys::stat::minor(file.dev()));
-    let name = format!("{major:02x}:{minor:02x}:{}", file.ino());
-    // 1: FLOCK  ADVISORY  WRITE 17258 fe:00:6399696 0 EOF
-    locks.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let held = words.get(1) == Some(&"FLOCK") && words.get(5) == Some(&name.as_str());
-        held.then(|| words[4].parse().ok())?
-    })
 }
 
 /// The process of the server in `dir`, if it runs.
