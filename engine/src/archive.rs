@@ -174,6 +174,9 @@ impl ArchiveFiles {
             match command {
                 ArchiveCommand::List => self.list(conn, None),
                 ArchiveCommand::ListWithRoster => self.list(conn, Some(roster.clone())),
+                ArchiveCommand::Write { ref bytes, .. } if !has_space_for(bytes.len(), io) => {
+                    self.replies.push((conn, failure(&io::ErrorKind::StorageFull.into())))
+                }
                 command => match self.begin(command, io) {
                     Some(step) => self.running = Some((conn, step)),
                     None => self.replies.push((conn, refusal("there is no such place in the archive"))),
@@ -228,6 +231,11 @@ impl ArchiveFiles {
             ArchiveCommand::List | ArchiveCommand::ListWithRoster => None,
         }
     }
+}
+
+/// The reserve of the file system is for overwrites and for acknowledged data, which rank above the archive.
+fn has_space_for(bytes: usize, io: &mut dyn Io) -> bool {
+    io.disk_space().ok().is_none_or(|(_, free)| free >= crate::store::DISK_RESERVE_BYTES + bytes as u64)
 }
 
 fn refusal(detail: &str) -> ArchiveReply {

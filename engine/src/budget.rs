@@ -40,6 +40,10 @@ impl Account {
         Account { budget, published: 0 }
     }
 
+    pub fn grow(&mut self, capacity_bytes: u64) {
+        self.budget.share_extents = capacity_bytes / self.budget.shards / EXTENT_BYTES;
+    }
+
     pub fn shards(&self) -> u64 {
         self.budget.shards
     }

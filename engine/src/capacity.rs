@@ -1,4 +1,4 @@
-//! Fits a chunk server to its file system at each start: the capacity grows with the file system, and `data` is spread over
+//! Fits a chunk server to its file system: the capacity grows with the file system, and `data` is spread over
 //! several files if one can't hold it (on ext4 a file ends at 16 TiB).
 //!
 //! Invariants:
@@ -52,6 +52,24 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
     // After a failure the file may have either contents.
     *control = crate::control::read(dir)?;
     Ok(())
+}
+
+/// For a running server: `control` with the capacity that a grown file system adds, or `None` if it has not grown. What
+/// needs further files is left to the next start.
+pub fn growth(dir: &Path, control: &CsControl) -> std::io::Result<Option<CsControl>> {
+    let (total_bytes, _) = shards::host::space(dir)?;
+    if control.file_system_bytes.is_none_or(|known| total_bytes <= known) {
+        return Ok(None);
+    }
+    let limit = shards::host::max_file_bytes(&dir.join("lock"))?;
+    let mut larger = grown(control, total_bytes);
+    let wanted = std::mem::replace(&mut larger.capacity_bytes, control.capacity_bytes);
+    raise(&mut larger, wanted, limit);
+    // Shards that have started without a common budget must keep to their shares.
+    if control.max_shard_bytes.is_some() {
+        larger.max_shard_bytes = max_shard_bytes(&larger, limit).max(control.max_shard_bytes);
+    }
+    Ok(Some(larger))
 }
 
 /// Raises the capacity towards `wanted`, as far as the present files hold it if each ends at `limit` bytes. The rest is

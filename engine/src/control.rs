@@ -212,12 +212,20 @@ pub fn create(dir: &Path, control: &CsControl) -> Result<(), String> {
 /// `wait`: how long the one before may take to end.
 pub fn lock(dir: &Path, wait: Duration) -> Result<Flock<File>, String> {
     let file = shards::host::open_lock(dir).map_err(shards::text::at(&dir.join("lock")))?;
-    shards::host::lock_within(file, wait).ok_or_else(|| {
-        let dir = dir.display();
-        format!(
-            "a pstorage-csd or configure-cs is running in {dir} (it holds {dir}/lock): stop it first, then repeat this"
-        )
-    })
+    shards::host::lock_within(file, wait).ok_or_else(|| in_use(dir))
+}
+
+/// Like [`lock`], but waits for a killed server as long as it takes.
+pub(crate) fn lock_for_server(dir: &Path) -> Result<Flock<File>, String> {
+    let lock = shards::predecessor::lock_directory(dir).map_err(shards::text::at(&dir.join("lock")))?;
+    lock.ok_or_else(|| in_use(dir))
+}
+
+fn in_use(dir: &Path) -> String {
+    let dir = dir.display();
+    format!(
+        "a pstorage-csd or configure-cs is running in {dir} (it holds {dir}/lock): stop it first, then repeat this"
+    )
 }
 
 pub fn read(dir: &Path) -> Result<CsControl, String> {

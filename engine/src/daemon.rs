@@ -2,6 +2,7 @@
 
 use crate::budget::Budget;
 use crate::control::{self, CsControl};
+use crate::disk_time::DiskTime;
 use crate::{CsShard, CsShardConfig, HeartbeatBoard, ShardMessage, cores};
 use clap::Parser;
 use metrics::Figures;
@@ -24,6 +25,7 @@ const DISCOVER_WITHIN: Duration = Duration::from_secs(35);
 const ADMITTED_AFTER: Duration = Duration::from_secs(60);
 /// Pause after the control file could not be written.
 const RECORD_RETRY: Duration = Duration::from_secs(5);
+const CHECK_SPACE_EVERY: Duration = Duration::from_secs(2);
 
 /// Chunk server of a pstorage cluster. Ends cleanly on SIGTERM.
 ///
@@ -79,7 +81,8 @@ pub fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<(), String> {
     control::read(&args.dir)?;
-    let _lock = control::lock(&args.dir, shards::host::LOCK_WITHIN)?;
+    let _lock = control::lock_for_server(&args.dir)?;
+    crate::ballast::release_if_full(&args.dir);
     // Read it again: configure-cs may have replaced it before this process held the lock.
     let mut control = control::read(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
@@ -102,7 +105,8 @@ fn run(args: &Args) -> Result<(), String> {
         "csd_begins"
     );
     shards::closer::start();
-    let mut running = Vec::new();
+    let mut running: Vec<RunningShard<ShardMessage>> = Vec::new();
+    let disk_time = DiskTime::default();
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
     let heartbeats = HeartbeatBoard::of(control.shards);
     let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
@@ -113,12 +117,17 @@ fn run(args: &Args) -> Result<(), String> {
         let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
         ring.short_events = true;
         ring.arena_bytes = (ARENA_BYTES / usize::from(control.shards)).clamp(4 << 20, 16 << 20);
+        let disk_time = disk_time.clone();
         let make = move || {
             core.into_iter().for_each(cores::pin);
-            CsShard::new(config)
+            CsShard::new(config).sharing(disk_time)
         };
-        let thread = ring::spawn(ring, make).map_err(|e| format!("starting a thread: {e}"))?;
-        running.push(thread);
+        // The shards compare their timestamps in `DiskTime`.
+        let thread = match running.first() {
+            Some(first) => ring::spawn_beside(&first.mailbox(), ring, make),
+            None => ring::spawn(ring, make),
+        };
+        running.push(thread.map_err(|e| format!("starting a thread: {e}"))?);
     }
     let mailboxes: Vec<_> = running.iter().map(RunningShard::mailbox).collect();
     let first = mailboxes[0].clone();
@@ -134,6 +143,7 @@ fn run(args: &Args) -> Result<(), String> {
     // If a shard fails, the whole server stops: the cluster then notices it and uses other replicas.
     let mut manager = ServiceManager::of_this_process();
     let mut record_at = Instant::now();
+    let mut check_space_at = Instant::now();
     loop {
         std::thread::sleep(Duration::from_millis(50));
         if control.stamp().level < wire::FeatureLevel::NEWEST
@@ -148,6 +158,11 @@ fn run(args: &Args) -> Result<(), String> {
         {
             tracing::warn!(why, "host_id_not_recorded");
         }
+        let is_serving = running.iter().all(|shard| shard.pulse().serves);
+        if is_serving && record_host_at.is_none() && Instant::now() >= check_space_at {
+            check_space_at = Instant::now() + CHECK_SPACE_EVERY;
+            follow_file_system(&args.dir, &mut control, &running);
+        }
         manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
         if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
             let path = args.dir.join(MADE);
@@ -160,6 +175,24 @@ fn run(args: &Args) -> Result<(), String> {
                 return Ok(());
             }
         }
+    }
+}
+
+fn follow_file_system(dir: &Path, control: &mut CsControl, running: &[RunningShard<ShardMessage>]) {
+    if let Err(error) = crate::ballast::restore(dir, control.capacity_bytes) {
+        tracing::debug!(%error, "ballast_not_made");
+    }
+    // The shards report a file system whose size is unknown.
+    let Ok(Some(larger)) = crate::capacity::growth(dir, control) else { return };
+    // The file comes first, because a start refuses extents beyond its capacity.
+    if let Err(why) = shards::control::write(dir, &larger) {
+        return tracing::warn!(why, "capacity_not_fitted");
+    }
+    *control = larger;
+    tracing::info!(control.capacity_bytes, "capacity_fitted");
+    let shard_bytes = control.store_config(0).capacity_bytes;
+    for shard in running {
+        shard.mailbox().send(ShardMessage::Grow { shard_bytes, server_bytes: control.capacity_bytes });
     }
 }
 

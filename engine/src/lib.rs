@@ -1,6 +1,7 @@
 //! The chunk server: chunk store on a journal, and the replication protocol.
 
 pub mod archive;
+mod ballast;
 pub mod budget;
 pub mod cache;
 pub mod capacity;
@@ -8,6 +9,7 @@ mod coding;
 pub mod control;
 pub mod cores;
 pub mod daemon;
+pub mod disk_time;
 pub mod drives;
 pub mod handle;
 pub mod journal_move;

@@ -88,6 +88,11 @@ pub enum ShardMessage {
     Figures(FiguresRequest),
     /// For the master.
     Drives(Box<wire::drive::ServerDrives>),
+    /// The new capacities, after the file system has grown.
+    Grow {
+        shard_bytes: u64,
+        server_bytes: u64,
+    },
 }
 
 /// Settings of a shard.
@@ -383,6 +388,13 @@ impl CsShard {
             spare_outcomes: Vec::new(),
             disk_waits: IoWait::default(),
         }
+    }
+
+    /// Makes this shard divide the share of copies with the others on its disk, which must have the same clock.
+    pub fn sharing(mut self, disk: crate::disk_time::DiskTime) -> CsShard {
+        self.replication.share_disk(disk.clone());
+        self.coding.share_disk(disk);
+        self
     }
 
     /// The store, for checkers in tests.
@@ -1004,6 +1016,11 @@ impl Node for CsShard {
             }
             Event::Message(ShardMessage::Figures(request)) => self.tell_figures(request, io),
             Event::Message(ShardMessage::Drives(drives)) => self.drives.update(drives),
+            Event::Message(ShardMessage::Grow { shard_bytes, server_bytes }) => {
+                if let Some(store) = &mut self.store {
+                    store.grow(io, shard_bytes, server_bytes);
+                }
+            }
             Event::Frame { conn, frame } => match Frame::decode(frame) {
                 Ok(frame) => self.on_frame(io, conn, frame),
                 Err(error) => {

@@ -393,6 +393,14 @@ pub enum CsCommand {
     },
     /// Level 8.
     Probe(Box<crate::progress::Probe>),
+    /// Level 8. Follows the order to backfill this chunk, or to rebuild this fragment.
+    CopyShare {
+        chunk: ChunkId,
+        /// Of the time of a disk that clients use.
+        percent: u8,
+        /// So many copies go to the receiver's disk, and divide that share.
+        copies: u16,
+    },
 }
 
 /// All that some log entries mean for one shard's forks and new chunks.

@@ -15,6 +15,7 @@ use super::rebuild::Rebuild;
 use super::seal::Seal;
 use super::stats::{CodingStats, JobStep};
 use super::table::Table;
+use crate::disk_time::Share;
 use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
 use std::net::SocketAddr;
@@ -195,7 +196,8 @@ enum Activity {
 struct Job {
     number: u64,
     epoch: Epoch,
-    is_urgent: bool,
+    /// `None`: no data is at risk, so it only trickles beside clients.
+    share: Option<Share>,
     paused_until: Timestamp,
     work: Work,
     activity: Activity,
@@ -263,8 +265,17 @@ impl Jobs {
                 .report(CodingReport::Ended { job: number, end: JobEnd::Failed("a malformed job".into()) });
         };
         let activity = Activity::Resting { since: Timestamp(0) };
+        let share = is_urgent.then_some(Share::ALL);
         self.by_subject
-            .insert(subject, Job { number, epoch, is_urgent, paused_until: Timestamp(0), work, activity });
+            .insert(subject, Job { number, epoch, share, paused_until: Timestamp(0), work, activity });
+    }
+
+    pub fn set_share(&mut self, fragment: ChunkId, share: Share) {
+        if let Some(job) =
+            self.by_subject.get_mut(&fragment).filter(|job| matches!(job.work, Work::Rebuild(_)))
+        {
+            job.share = Some(share);
+        }
     }
 
     pub fn pause(&mut self, chunk: ChunkId, now: Timestamp) {
@@ -289,13 +300,16 @@ impl Jobs {
         let is_alone = self.by_subject.values().all(|job| matches!(job.activity, Activity::Resting { .. }));
         let may_go_on = |(subject, job): (&ChunkId, &Job)| match job.activity {
             Activity::Resting { since }
-                if now >= job.paused_until && self.pace.may_begin(job.is_urgent, is_alone, now) =>
+                if now >= job.paused_until && self.pace.may_begin(job.share, is_alone, now) =>
             {
                 Some((since, *subject))
             }
             _ => None,
         };
         let Some((_, subject)) = self.by_subject.iter().filter_map(may_go_on).min() else { return false };
+        if self.by_subject[&subject].share.is_some() {
+            self.pace.disk.take_turn(now);
+        }
         self.step(&mut tools, subject, now, 0, Vec::new());
         true
     }

@@ -32,6 +32,7 @@ pub use calls::{Action, OWN};
 pub use stats::{CodingStats, JobStep};
 pub use table::Table as BaseTable;
 
+use crate::disk_time::{DiskTime, Share};
 use bases::Bases;
 use calls::{Calls, Waiter};
 use gather::Gathers;
@@ -65,6 +66,14 @@ impl Coding {
 
     pub fn count_direct_read(&mut self) {
         self.calls.stats.direct_reads += 1;
+    }
+
+    pub fn share_disk(&mut self, disk: DiskTime) {
+        self.jobs.pace.disk = disk;
+    }
+
+    pub fn set_share(&mut self, fragment: ChunkId, share: Share) {
+        self.jobs.set_share(fragment, share);
     }
 
     /// Limits the rate of jobs; 0: no limit.
@@ -138,7 +147,7 @@ impl Coding {
         self.jobs.clear();
     }
 
-    /// Called about every 20 ms. `clients_work`: at this shard.
+    /// Called about every 20 ms. `clients_work`: at any shard of this disk.
     pub fn on_tick(&mut self, clients_work: bool, now: Timestamp) {
         self.calls.now = now;
         if clients_work {

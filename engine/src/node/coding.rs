@@ -55,6 +55,9 @@ impl CsShard {
     pub(super) fn command_coding(&mut self, io: &mut dyn Io, command: CsCommand) -> Option<CsCommand> {
         match &command {
             CsCommand::Fork { set, .. } => self.coding.yield_to_fork(set.chunk, io.now()),
+            &CsCommand::CopyShare { chunk, percent, copies } => {
+                self.coding.set_share(chunk, crate::disk_time::Share { percent, copies })
+            }
             CsCommand::Delete { chunks } => self.coding.forget(chunks),
             _ => {}
         }

@@ -13,8 +13,10 @@ use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::set::ReplicaSet;
 use super::sharing::Offer;
+use crate::disk_time::Share;
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
+use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use smallvec::smallvec;
 use std::net::SocketAddr;
@@ -115,6 +117,7 @@ pub(super) struct Backfill {
     is_blocked: bool,
     /// The sequence of the stamp that follows the last piece.
     stamp: Option<u64>,
+    last_turn: Timestamp,
 }
 
 impl Backfill {
@@ -244,7 +247,8 @@ impl Backfill {
         while let Some(next) = self.pieces.last().filter(|_| in_flight < COPIES_AT_ONCE) {
             let now = cx.io.now();
             // Below the minimum, writes wait until one more replica is in sync.
-            if !self.is_blocked && !cx.pace.may_copy(set.lacks_minimum(), now) {
+            let share = if set.lacks_minimum() { Share::ALL } else { set.share };
+            if !self.is_blocked && !cx.pace.may_copy(share, self.last_turn, now) {
                 cx.agenda.paced.insert(set.chunk);
                 return false;
             }
@@ -254,7 +258,8 @@ impl Backfill {
             }
             assert!(self.stamp.is_none(), "a piece follows the stamp of its backfill");
             let Piece { blocks, to } = self.pieces.pop().expect("just seen");
-            cx.pace.copied(blocks.len() as u64 * BLOCK_BYTES as u64, now);
+            self.last_turn =
+                cx.pace.copied(blocks.len() as u64 * BLOCK_BYTES as u64, share, self.last_turn, now);
             copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill { began: now });
             in_flight += 1;
         }

@@ -75,6 +75,7 @@ pub use stats::{Latencies, Stats};
 pub use version::Doubt;
 pub(crate) use version::version_of;
 
+use crate::disk_time::{DiskTime, Share};
 use crate::scrub::{Piece, Scrubbed};
 use crate::store::{Done, Outcome, Pass, Store, StoreError};
 use chain::Chains;
@@ -199,6 +200,10 @@ impl Replication {
 
     pub fn set_doubt(&mut self, doubt: Doubt) {
         self.rules.doubt = doubt;
+    }
+
+    pub fn share_disk(&mut self, disk: DiskTime) {
+        self.pace.disk = disk;
     }
 
     /// Limits the rate of copies to learners; 0: no limit.
@@ -554,6 +559,11 @@ impl Replication {
                     primary.relatives = relatives;
                 }
             }
+            CsCommand::CopyShare { chunk, percent, copies } => {
+                if let Some(primary) = self.chunks.primary_mut(chunk) {
+                    primary.set.share = Share { percent, copies };
+                }
+            }
             CsCommand::Ancestors { chunk, ancestors } => self.verify.offer_ancestors(chunk, ancestors),
             CsCommand::FindDataEnds(chunks) => {
                 chunks.into_iter().for_each(|chunk| data_end::begin(context!(self, store, io), chunk))
@@ -748,9 +758,11 @@ impl Replication {
         if !self.forks.is_empty() {
             self.forks.start(cx, chunks);
         }
-        while !cx.agenda.paced.is_empty() && cx.pace.may_copy(false, cx.io.now()) {
-            if let Some(primary) = cx.agenda.paced.pop_first().and_then(|chunk| chunks.primary_mut(chunk)) {
-                primary.pump(cx);
+        if !cx.agenda.paced.is_empty() && cx.pace.take_retry(cx.io.now()) {
+            for chunk in std::mem::take(&mut cx.agenda.paced) {
+                if let Some(primary) = chunks.primary_mut(chunk) {
+                    primary.pump(cx);
+                }
             }
         }
         resume_activations(cx, chunks);

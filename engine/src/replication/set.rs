@@ -1,6 +1,7 @@
 //! The replica set of a chunk at one epoch, with what the metadata service has added to it.
 
 use super::flights::Peers;
+use crate::disk_time::Share;
 use crate::handle::ChunkHandle;
 use std::net::SocketAddr;
 use wire::cs_api::{ChunkReport, ChunkSet};
@@ -16,6 +17,8 @@ pub(super) struct ReplicaSet {
     in_sync: u8,
     /// The set came from the metadata service, not only from a client or another primary.
     pub is_from_mds: bool,
+    /// For the backfill of its learners.
+    pub share: Share,
     /// The last epoch at which each missing replica was in sync.
     in_sync_until: Vec<(CsId, Epoch)>,
     /// No write was acknowledged at or after this epoch.
@@ -31,6 +34,7 @@ impl ReplicaSet {
             in_sync: grant.in_sync().count() as u8,
             grant,
             is_from_mds: false,
+            share: Share::default(),
             in_sync_until: Vec::new(),
             below_minimum_since: None,
         }

@@ -88,9 +88,10 @@ use recovery::{Findings, Recovery};
 use request::{Ended, Lock, Request, Suspended};
 use shards::journal::{Checkpoint, Outcome as JournalOutcome};
 use shards::{Buf, Io, OpId, TimerId, Timestamp};
-use space::admission::{Admission, Needs, Verdict};
+pub(crate) use space::admission::DISK_RESERVE_BYTES;
 #[cfg(test)]
-pub(crate) use space::admission::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY};
+pub(crate) use space::admission::LOOK_AT_DISK_EVERY;
+use space::admission::{Admission, Needs, Verdict};
 use space::leak_scan::LeakScan;
 use space::{Space, punch};
 use std::io;
@@ -216,12 +217,11 @@ impl Store {
             Some(Err(why)) => outcomes.push(Outcome::CacheLost(why)),
             None => {}
         }
-        let total_extents = (config.capacity_bytes / EXTENT_BYTES).clamp(1, u64::from(u32::MAX) - 1) as u32;
         Ok(Store {
             phase: Phase::Recovering(Box::default()),
             disk,
             chunks: Chunks::default(),
-            space: Space::new(total_extents),
+            space: Space::new(extents_in(config.capacity_bytes)),
             admission: Admission::new(config.sharers),
             pages: PageCache::default(),
             suspended: Suspended::default(),
@@ -556,6 +556,15 @@ impl Store {
     /// Right after [`Store::open`]: new data must also fit into this capacity, which other shards draw on too.
     pub fn draw_on(&mut self, budget: crate::budget::Budget) {
         self.admission.draw_on(budget);
+    }
+
+    /// Raises the capacity of this store, and that of its server. The next start must have at least these.
+    pub fn grow(&mut self, io: &mut dyn Io, capacity_bytes: u64, server_bytes: u64) {
+        self.space.extents.grow(extents_in(capacity_bytes));
+        self.admission.grow_budget(server_bytes);
+        if self.is_ready() {
+            self.writeback.mark_dirty(io);
+        }
     }
 
     /// Whether a write there needs additional space, as far as is known.
@@ -928,7 +937,8 @@ impl Store {
         if findings.damaged_deltas {
             self.outcomes.push(Outcome::Repaired(self.disk.path(PageKind::Deltas)));
         }
-        if findings.may_merge {
+        // The witness is written after the commit, so after a kill it may be that of the checkpoint before.
+        if findings.may_merge || self.space.has_any_orphan() {
             self.defrag.start_scan(parts!(self, io));
         }
         punch::start(io, &self.disk, &mut self.space.extents);
@@ -1491,6 +1501,10 @@ pub fn decode_for_fuzzer(bytes: &[u8]) {
     let mut block = [&[0; pages::BODY_AT], bytes].concat();
     block.resize(BLOCK_BYTES, 0);
     let _ = (pages::deltas::format::decode(&block), record::Record::decode(bytes));
+}
+
+fn extents_in(capacity_bytes: u64) -> u32 {
+    (capacity_bytes / EXTENT_BYTES).clamp(1, u64::from(u32::MAX) - 1) as u32
 }
 
 fn copy_of(error: &io::Error) -> io::Error {

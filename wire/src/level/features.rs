@@ -75,6 +75,8 @@ features! {
     L8 ChunkBatches "making several forks and new chunks with one log entry";
     L8 CommitNotes "sending the watermarks of several chunks together";
     L8 HostFences "fencing a host";
+    L8 CopyShares "giving each copy a share of the disks by its risk";
+    L8 EarlyExpiry "emptying the trash of a full cluster";
     L8 LeadFollowsWriter "moving the lead of a chunk to the host of its writer";
     L8 PendingDiscards "a discard in a fork that no checkpoint has yet";
     L8 ProgressReports "reporting overdue requests and probing their servers";

@@ -110,7 +110,7 @@ crate::variant_levels! {
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
-        L8: Ancestors, NewChunks, RevokeFenced, Probe;
+        L8: Ancestors, NewChunks, RevokeFenced, Probe, CopyShare;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,

@@ -105,6 +105,12 @@ impl Admission {
         self.account = Some(Account::new(budget));
     }
 
+    pub fn grow_budget(&mut self, capacity_bytes: u64) {
+        if let Some(account) = &mut self.account {
+            account.grow(capacity_bytes);
+        }
+    }
+
     /// Lets the other shards see what this one uses.
     #[inline]
     pub fn publish_use(&mut self, space: &Space) {

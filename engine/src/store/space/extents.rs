@@ -70,6 +70,19 @@ impl Extents {
         }
     }
 
+    /// Adds free extents at the end.
+    pub fn grow(&mut self, total: u32) {
+        assert!(total >= self.total, "a store shrinks");
+        for page in self.total.div_ceil(EXTENTS_PER_PAGE)..total.div_ceil(EXTENTS_PER_PAGE) {
+            self.pages.touch(page);
+        }
+        for bitmap in [&mut self.taken, &mut self.referenced, &mut self.holes] {
+            bitmap.resize(total.div_ceil(64) as usize, 0);
+        }
+        self.free += total - self.total;
+        self.total = total;
+    }
+
     pub fn total(&self) -> u32 {
         self.total
     }

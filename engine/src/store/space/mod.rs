@@ -81,6 +81,11 @@ impl Space {
         place.base.is_some_and(|base| self.owners(base.extent) == 0)
     }
 
+    /// Reads the counts of all bases, so it is only for the start.
+    pub fn has_any_orphan(&self) -> bool {
+        self.bases.counts.extents().any(|base| self.owners(base) == 0)
+    }
+
     /// The references to an extent have changed.
     pub fn check_orphan(&mut self, extent: u32) {
         if self.owners(extent) == 0 {

@@ -43,6 +43,14 @@ impl Shares {
         counts.and_then(Option::as_ref).map_or(0, |counts| counts[(extent % PER_PAGE) as usize])
     }
 
+    /// The extents whose count is not zero.
+    pub fn extents(&self) -> impl Iterator<Item = u32> {
+        let pages = (0..).zip(&self.counts).filter_map(|(page, counts)| Some((page, counts.as_ref()?)));
+        pages.flat_map(|(page, counts)| {
+            (0..PER_PAGE).filter(|nth| counts[*nth as usize] > 0).map(move |nth| page * PER_PAGE + nth)
+        })
+    }
+
     /// Whether another map page may name the extent.
     pub fn can_add(&self, extent: u32) -> bool {
         self.of(extent) < u16::MAX

@@ -70,3 +70,19 @@ fn shards_that_write_small_blocks_at_once_fill_the_capacity_and_hardly_exceed_it
     let used: u64 = shards.iter().map(|b| b.store.used_bytes()).sum();
     assert!(refused > 0 && (63 * MIB..=68 * MIB).contains(&used), "{used} used, {refused} refused");
 }
+
+#[test]
+fn a_store_grows_while_it_runs() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 1 << 20, ..config() });
+    b.put(1, 0, &[1; 192], 1);
+    let refused = b.write(2, 0, &[2; 192], 1);
+    assert!(matches!(b.result_of(refused), Err(StoreError::NoSpace)));
+    b.config.capacity_bytes = 8 << 30;
+    b.store.grow(&mut b.io, 8 << 30, 8 << 30);
+    assert!(b.read_back().is_empty(), "the new pages of the bitmap are no damage");
+    b.put(2, 0, &[2; 192], 2);
+    b.apply();
+    let mut b = b.crash(1);
+    assert_eq!(b.read(2, 0, 192).unwrap(), [2; 192]);
+    b.check_extents(0);
+}

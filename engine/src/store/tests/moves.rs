@@ -124,6 +124,26 @@ fn the_space_of_a_deleted_snapshot_returns_also_on_a_busy_store_and_across_resta
     }
 }
 
+#[test]
+fn orphans_are_merged_after_a_crash_at_any_step_of_the_checkpoint_that_records_them() {
+    for steps in 0.. {
+        let mut b = with_partial_extents();
+        b.rest(5);
+        b.delete(2);
+        b.pass(CHECKPOINT_AFTER);
+        let is_cut_short = (0..steps).all(|_| b.step(false));
+        for seed in 1..=3 {
+            let disk = b.io.crash_copy(CrashKind::Power, seed);
+            let mut restarted = Bench::open(TestIo::with_disk(disk, seed), &config());
+            restarted.rest(20);
+            assert_eq!(restarted.used_extents(), 10, "after {steps} steps, seed {seed}");
+        }
+        if !is_cut_short {
+            break;
+        }
+    }
+}
+
 /// Chunks 1, 3 and 4 share the partial extents, and the snapshot that had their bases is gone.
 fn with_shared_partial_extents() -> Bench {
     let mut b = with_partial_extents();
