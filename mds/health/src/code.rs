@@ -98,6 +98,8 @@ codes! {
         "add chunk servers in other failure domains, or set a narrower encoding (set-attr -R)";
     NoSpace "NO_SPACE" Error
         "start missing chunk servers, add more, or delete files; fstrim in virtual machines frees unused space";
+    NoRoomForRebuild "NO_ROOM_FOR_REBUILD" Warning
+        "add disks on other hosts, or delete files; 'pstorage what-if --lose HOST' shows what would not be rebuilt";
     NewDataRefused "NEW_DATA_REFUSED" Error
         "start or add chunk servers, free space on them, or lower the minimum of replicas (set-attr)";
     IoWaiting "IO_WAITING" Warning

@@ -1,5 +1,6 @@
 //! What bears on a cluster's health and is not in its `stat`.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::archive::ArchiveStat;
@@ -40,6 +41,7 @@ pub struct Facts {
     pub drives: Vec<(CsId, ServerDrives)>,
     /// How many chunk servers take new chunks.
     pub accepting: Option<usize>,
+    pub rooms: BTreeMap<CsId, crate::Room>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
     pub policies: Vec<(ReplicaPolicy, String)>,
     /// Each encoding that is set, with the failure domain and the path of a file or directory that has it.

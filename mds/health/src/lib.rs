@@ -5,10 +5,12 @@
 //! the [`Facts`] beyond that.
 //!
 //! A condition is a fault that exists now. A mere risk, such as a cluster with one metadata server, is left to `doctor`.
+//! The exception is a lack of room for a rebuild, which comes about while nobody changes anything.
 
 mod cause;
 mod code;
 mod facts;
+mod headroom;
 mod journal;
 mod policy;
 mod rules;
@@ -16,6 +18,7 @@ mod rules;
 pub use cause::Cause;
 pub use code::Code;
 pub use facts::{Backup, ClockOwner, Facts, Placed};
+pub use headroom::{Loss, MAX_REPLICA_BYTES, Room, worst_loss};
 pub use journal::Journal;
 pub use policy::{why_uncodable, why_unmet};
 pub use rules::{MAX_NAMED, access_denied, judge, without_master};

@@ -57,7 +57,7 @@ pub fn why_uncodable(
 
 /// Servers without a location count as standing together. Without their identities, hosts count as different unless both
 /// name and address are the same.
-fn domain_of(cs: &CsInfo, domain: FailureDomain, facts: &Facts) -> String {
+pub(crate) fn domain_of(cs: &CsInfo, domain: FailureDomain, facts: &Facts) -> String {
     let names = match (domain, facts.placed(cs.cs)) {
         (FailureDomain::Disk, _) => return cs.cs.to_string(),
         (FailureDomain::Host, Some(placed)) => return u128::from_le_bytes(placed.host_id).to_string(),

@@ -303,6 +303,9 @@ impl Rules<'_> {
                 "no space is allocatable: new data gets too few replicas, or is refused",
             );
         }
+        if let Some(loss) = crate::headroom::unfit_loss(stat, facts) {
+            self.raise(Code::NoRoomForRebuild, &loss.to_string());
+        }
         let may_accept = |cs: &&CsInfo| cs.status == CsStatus::Active && !cs.draining && cs.free_bytes > 0;
         let accepting = facts.accepting.unwrap_or_else(|| stat.cs.iter().filter(may_accept).count());
         let root = (stat.default_policy, "/".to_string());

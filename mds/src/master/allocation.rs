@@ -26,7 +26,8 @@ pub fn place(
     let place_one = |&index: &u32| {
         let near = topology.on_host(host);
         let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
-        let replicas = placed.or_else(|| place_in_maintenance(topology.pool(), registry, &policy, cx))?;
+        let mut replicas = placed.or_else(|| place_in_maintenance(topology.pool(), registry, &policy, cx))?;
+        placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
         for cs in &replicas {
             topology.add_load(*cs);
             registry.given(*cs);

@@ -1,6 +1,7 @@
 //! What the master does periodically: ends silent sessions, watches chunk servers, repairs, writes the event log,
 //! repeats what was not confirmed.
 
+use super::placement::Claim;
 use super::repair::{Action, World};
 use super::scheduler::{Limits, Scheduler};
 use super::{Master, access, nodes, quorum, removal, upgrade};
@@ -66,6 +67,9 @@ impl Master {
         removal::drop_drained(cx);
         removal::forget_deletions(cx);
         super::trash::expire(cx);
+        if !self.registry.is_old_copy() && !self.registry.in_grace(now) {
+            self.early_expiry.step(self.topology.pool(), &self.repair, cx);
+        }
         super::volume_list::advance_census(self, cx);
         // A snapshot of a file that the recovery has yet to judge would lack its mark.
         if super::recovery::may_serve(cx).is_ok() {
@@ -112,7 +116,16 @@ impl Master {
         }
         self.topology.catch_up(servers);
         let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
-        self.repair.make_room(view, &world, &mut || cx.io.random())
+        self.repair.make_room(view, &world, &mut || cx.io.random()) || self.frees_space(view.in_sync(), cx)
+    }
+
+    /// Whether duplicates or the trash are giving way on one of these servers, so that a writer should wait.
+    pub(super) fn frees_space(&self, servers: impl Iterator<Item = CsId>, cx: &Context<'_>) -> bool {
+        let pool = self.topology.pool();
+        let trash_yields = self.early_expiry.may_free(cx.state);
+        let mut full =
+            servers.filter_map(|cs| pool.servers().get(&cs)).filter(|view| view.is_full_for(Claim::Repair));
+        full.any(|view| pool.is_well(view) && (trash_yields || self.repair.frees(view.cs)))
     }
 
     fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
@@ -129,6 +142,7 @@ impl Master {
                 Action::Fill { conn, view } => {
                     cx.command_cs(conn, &CsCommand::Repair { set: self.registry.chunk_set(&view, state) });
                     super::forks::tell_relatives(&view, conn, cx);
+                    super::risk::tell_primary(&view, &self.repair, conn, cx);
                 }
             }
         }

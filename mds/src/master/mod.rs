@@ -56,6 +56,7 @@ pub mod registry;
 mod removal;
 pub mod repair;
 mod requests;
+mod risk;
 mod salvage;
 pub mod scheduler;
 mod schedules;
@@ -127,6 +128,7 @@ pub struct Master {
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
+    early_expiry: trash::EarlyExpiry,
     coding: coding::Coding,
     evacuations: Evacuations,
     stop_grants: hosts::StopGrants,

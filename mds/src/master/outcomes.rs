@@ -243,6 +243,7 @@ impl Master {
             let command = CsCommand::Repair { set: self.registry.chunk_set(view, cx.state) };
             cx.command_cs(conn, &command);
             forks::tell_relatives(view, conn, cx);
+            super::risk::tell_primary(view, &self.repair, conn, cx);
         }
     }
 

@@ -7,9 +7,11 @@
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
 
+pub mod claims;
 mod copysets;
 mod pool;
 
+pub use claims::{Claim, Missing};
 pub use pool::{Availability, Pool, Random};
 
 use shards::sorted::{SortedMap, SortedSet};
@@ -38,9 +40,9 @@ pub struct CsView {
 }
 
 impl CsView {
-    /// Bytes that new replicas may take.
+    /// Bytes that new chunks may take.
     pub fn room_bytes(&self) -> u64 {
-        self.free_bytes.saturating_sub(self.margin_bytes)
+        self.room_for(Claim::NewData)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::coding::needs::Needs;
 use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
-use super::placement::{self, CsView};
+use super::placement::{self, Claim, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
@@ -233,7 +233,7 @@ fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Ref
     let leaving = leaving.map(|(other, _)| bytes_to_move(servers, other));
     let (used, shared) = leaving.fold((0, 0), |sum, of_one| (sum.0 + of_one.0, sum.1 + of_one.1));
     let moving = used + shared;
-    let room: u64 = others.iter().map(CsView::room_bytes).sum();
+    let room: u64 = others.iter().map(|view| view.room_for(Claim::Repair)).sum();
     if servers.state.chunks().replica_count(cs) == 0 || moving <= room {
         return Ok(());
     }

@@ -28,9 +28,10 @@ mod progress;
 mod queue;
 mod rebalancer;
 mod round;
+mod space;
 mod spread;
 
-use crate::master::placement::{self, CsView, Deviation, Pool};
+use crate::master::placement::{self, Claim, CsView, Deviation, Missing, Pool};
 use crate::master::registry::CsRegistry;
 use crate::master::scheduler::{Priority, Scheduler, Source};
 use crate::master::servers::{Servers, up_in_maintenance};
@@ -47,6 +48,7 @@ use roaring::RoaringTreemap;
 use round::Round;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
+use space::FreeSpace;
 use std::collections::VecDeque;
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
@@ -347,6 +349,7 @@ pub struct Repair {
     progress: Progress,
     rebalancer: Rebalancer,
     leads: Leads,
+    space: FreeSpace,
     turns: Turns,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
@@ -373,6 +376,8 @@ enum Plan {
         source: Source,
         target: CsId,
         urgency: Urgency,
+        /// `None` if it takes little space: a stale replica returns, or it is an overlay.
+        claim: Option<Claim>,
     },
     Fill(ChunkView),
 }
@@ -485,6 +490,15 @@ impl Repair {
         self.rebalancer.make_room(view, world, random)
     }
 
+    /// Whether a server that is short of space gets some by dropping duplicates.
+    pub fn frees(&self, cs: CsId) -> bool {
+        self.space.frees(cs)
+    }
+
+    pub fn copies_to(&self, cs: CsId) -> usize {
+        self.space.copies_to(cs)
+    }
+
     /// Replicated chunks that are known to be on other servers than those of a copyset.
     pub fn outside_copysets(&self) -> u64 {
         self.rebalancer.outside_copysets()
@@ -594,12 +608,22 @@ impl Repair {
             let plan = self.plan(chunk, world, random);
             actions.extend(self.begin(chunk, plan, world));
         }
+        self.drop_duplicates(world, &mut actions);
         self.occupy(scheduler);
         self.hand_out_slots(world, scheduler, random, &mut actions);
         self.rebalance(world, scheduler, random, &mut actions);
         self.move_leads(world, &mut actions);
         self.progress.set_busy(!self.is_idle(), world.now);
         actions
+    }
+
+    fn drop_duplicates(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+        let is_changing = |chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
+        for change in self.space.step(world, &is_changing) {
+            self.queue.remove(change.chunk);
+            self.proposed.insert(change.chunk, None);
+            actions.push(Action::Propose(change));
+        }
     }
 
     fn rebalance(
@@ -619,6 +643,9 @@ impl Repair {
         for (chunk, cs) in copies {
             let view = view_of(chunk);
             let slots = source_of(&view, world.registry).zip(self.rebalancer.moves().priority(chunk));
+            if let Some(primary) = view.primary() {
+                self.space.copy_begins(chunk, primary, cs, world);
+            }
             self.proposed.insert(chunk, slots.map(|(source, priority)| (source, cs, priority)));
             actions.push(Action::Propose(SetChange {
                 chunk,
@@ -728,6 +755,7 @@ impl Repair {
             }
             Plan::Homeless => {
                 self.homeless.insert(chunk.0);
+                self.space.note_homeless(&world.state.chunk(chunk)?, world);
                 None
             }
             Plan::Change(change) => {
@@ -788,10 +816,12 @@ impl Repair {
                     continue;
                 };
                 match self.plan(chunk, world, random) {
-                    Plan::Copy { change, source: from, target, urgency: now }
+                    Plan::Copy { change, source: from, target, urgency: now, claim }
                         if (from, now) == (source, urgency) =>
                     {
-                        if scheduler.may_receive(target, priority) {
+                        let has_room = |claim| self.space.admits(&world.servers[&target], claim);
+                        if scheduler.may_receive(target, priority) && claim.is_none_or(has_room) {
+                            self.space.copy_begins(chunk, source.0, target, world);
                             scheduler.take(priority, Some(source), &[target]);
                             busy.add(chunk, priority, world.state);
                             self.turns.forget(chunk);
@@ -832,6 +862,7 @@ impl Repair {
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
             self.scanned = true;
+            self.space.retain(&self.homeless);
             self.homeless_round.begin(self.homeless.len() as usize);
         }
     }
@@ -1050,28 +1081,42 @@ fn first_guess(view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
     if in_sync < view.policy.normal { Urgency::Missing { in_sync } } else { Urgency::OtherTier }
 }
 
+/// Stale replicas on offline servers don't occupy a failure domain: they may never come back.
+fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
+    let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
+    world.views(view.replicas.iter().filter(remains).map(|r| r.0))
+}
+
+fn missing_replica<'a>(view: &'a ChunkView, beside: &'a [&'a CsView], world: &World<'_>) -> Missing<'a> {
+    Missing {
+        policy: &view.policy,
+        width: view.policy.normal.into(),
+        beside,
+        is_below_minimum: view.in_sync().count() < usize::from(view.policy.minimum),
+        bytes: view.primary().map_or(0, |cs| space::replica_bytes(cs, world)),
+    }
+}
+
 /// A server for one more replica, if the set has room for it.
 fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Option<CsId> {
     if view.replicas.len() >= MAX_REPLICAS {
         return None;
     }
-    // Stale replicas on offline servers don't occupy a failure domain: they may never come back.
-    let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
-    let beside = world.views(view.replicas.iter().filter(remains).map(|r| r.0));
+    let beside = remaining(view, world);
     let is_new = |c: &CsView| view.role_of(c.cs).is_none();
-    if let Some(chosen) =
-        world.pool.replacement(&view.policy, view.policy.normal.into(), &beside, &is_new, random)
-    {
-        return Some(families::place(view, chosen, &beside, &is_new, world));
+    let replica = missing_replica(view, &beside, world);
+    if let Some(chosen) = replica.place(world.pool, &is_new, random) {
+        let fits = |c: &CsView| is_new(c) && replica.fits_on(c, world.pool);
+        return Some(families::place(view, chosen, &beside, &fits, world));
     }
-    if view.in_sync().count() < usize::from(view.policy.minimum) {
+    if replica.is_below_minimum {
         let candidates = up_in_maintenance(world.state, world.pool, &|cs| world.live(cs));
         let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
         if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
             return chosen.pop();
         }
     }
-    // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
+    // A small overlay guards a whole base, so it may use the margin of free space.
     let link = world
         .state
         .chunks()
@@ -1097,7 +1142,10 @@ fn move_closer(
     let set = world.views(view.in_sync());
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
     let can_take = |c: &CsView| {
-        view.role_of(c.cs).is_none() && !is_unfillable(c.cs) && !world.registry.rests(c.cs, world.now)
+        view.role_of(c.cs).is_none()
+            && !is_unfillable(c.cs)
+            && !world.registry.rests(c.cs, world.now)
+            && c.room_for(Claim::Repair) > 0
     };
     if view.replicas.len() >= MAX_REPLICAS {
         let candidates: Vec<&CsView> =
@@ -1122,7 +1170,17 @@ fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) 
     let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
     let action = SetAction::AddLearner { cs: target };
     let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
-    Plan::Copy { change, source, target, urgency }
+    let link = world.state.chunks().coded().base_link(view.chunk);
+    let is_small =
+        view.role_of(target).is_some() || link.is_some_and(|link| link.stage == state::Stage::Coded);
+    let claim = (!is_small).then(|| match urgency {
+        Urgency::Missing { .. } => missing_replica(view, &remaining(view, world), world)
+            .claim_on(&world.servers[&target], world.pool),
+        _ => Claim::Repair,
+    });
+    let goes_last = claim == Some(Claim::Duplicate) && view.in_sync().count() > 1;
+    let urgency = if goes_last { Urgency::Duplicate } else { urgency };
+    Plan::Copy { change, source, target, urgency, claim }
 }
 
 /// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum

@@ -422,6 +422,14 @@ impl Master {
                 let request = MdsRequest::Allocate { client, file, lease, first, count };
                 self.await_servers(asker, request, deadline, cx);
             }
+            None if self.frees_space(self.topology.pool().servers().keys().copied(), cx) => {
+                // A client waits after this status, and fails the write after `NoSpace`.
+                cx.refuse(
+                    asker,
+                    Status::TooFewServers,
+                    "the chunk servers are full, and are freeing space".into(),
+                )
+            }
             None => allocation::refuse(&self.topology, &self.registry, &mut self.events, asker, file, cx),
         }
     }

@@ -4,9 +4,10 @@
 use super::Report;
 use super::counting::{Affected, Counts};
 use crate::master::hosts::services::Services;
+use crate::master::placement::{Claim, CsView};
 use crate::master::upgrade;
 use crate::state::{config, queries};
-use health::{Backup, ClockOwner, Facts, Placed};
+use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
@@ -25,9 +26,13 @@ impl Report<'_, '_> {
         let (cx, servers, watch) = (self.cx, self.servers, self.watch);
         let (registry, now) = (servers.registry, servers.now);
         let views = servers.views();
-        let placed = |view: &crate::master::placement::CsView| {
+        let placed = |view: &CsView| {
             let source = registry.conns_of(view.cs).first().and_then(|conn| cx.net.addr_of(*conn));
             Placed { cs: view.cs, host_id: view.host_id, source: source.map(|addr| addr.ip()) }
+        };
+        let room = |view: &CsView| Room {
+            for_repair: view.room_for(Claim::Repair),
+            for_duplicates: view.room_for(Claim::Duplicate),
         };
         let waiting = watch.waits.all();
         // Finding a path takes long in large directories.
@@ -52,6 +57,7 @@ impl Report<'_, '_> {
             drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
             accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
+            rooms: views.values().map(|view| (view.cs, room(view))).collect(),
             policies: watch.policies.in_use(cx.state, shows_paths),
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),

@@ -4,7 +4,7 @@
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 
 use super::space::allocatable_bytes;
-use crate::master::placement::{Availability, CsView, Deviation, Pool};
+use crate::master::placement::{Availability, CsView, Deviation, Missing, Pool};
 use crate::master::servers::{Margin, Servers};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};
@@ -207,7 +207,14 @@ impl<'a> Planner<'a> {
         let mut set: Vec<CsId> = all.iter().copied().filter(|cs| self.stays(*cs)).collect();
         let like = all.iter().copied().find(|cs| !self.stays(*cs)).unwrap_or(source);
         let bytes = self.replica_bytes(like);
-        self.rebuild(&mut set, &view.policy, view.policy.normal.into(), &[source], bytes);
+        self.rebuild(
+            &mut set,
+            &view.policy,
+            view.policy.normal.into(),
+            view.policy.minimum.into(),
+            &[source],
+            bytes,
+        );
         let is_enough = |count: usize| count >= view.policy.minimum.into();
         let is_up = |cs: &CsId| self.outlook(*cs) == Outlook::Up;
         match is_enough(set.iter().copied().filter(is_up).count()) && !self.page.is_rebuild_paused {
@@ -235,6 +242,7 @@ impl<'a> Planner<'a> {
                 &mut set,
                 policy,
                 width,
+                needed + 1,
                 &sources,
                 u64::from(sealed.stored_extents) * EXTENT_BYTES / width as u64,
             );
@@ -263,14 +271,16 @@ impl<'a> Planner<'a> {
         set: &mut Vec<CsId>,
         policy: &ReplicaPolicy,
         width: usize,
+        minimum: usize,
         sources: &[CsId],
         bytes: u64,
     ) {
         while set.len() < width {
             self.work += PLACEMENT_WORK;
             let random = &mut || splitmix(&mut self.seed);
-            let Some(to) = self.pool.replacement(policy, width, &self.pool.views(set), &|_| true, random)
-            else {
+            let beside = &self.pool.views(set);
+            let missing = Missing { policy, width, beside, is_below_minimum: set.len() < minimum, bytes };
+            let Some(to) = missing.place(&self.pool, &|_| true, random) else {
                 let has_other = self
                     .pool
                     .servers()

@@ -16,6 +16,8 @@ pub const COPIES_FROM_SHARD: &str = "mds.repl.max_fills";
 pub const COPIES_TO_SERVER: &str = "mds.repl.max_incoming";
 pub const MOVES: &str = "mds.repl.max_moves";
 pub const COPY_RATE_MB: &str = "mds.repl.max_rate";
+pub const COPY_SHARE_PERCENT: &str = "mds.repl.share";
+pub const TRASH_YIELDS: &str = "mds.trash.expire_when_full";
 pub const BALANCE_MARGIN_PERCENT: &str = "mds.balance.margin";
 pub const ENCRYPT: &str = "net.encrypt";
 pub const SILENCE_TIMEOUT_MS: &str = "net.silence.timeout";
@@ -184,6 +186,25 @@ pub(super) const KEYS: &[Key] = &[
         unit: "chunks",
         meaning: "Like max_fills and max_incoming, for chunks that are not degraded: draining, new attributes, \
         rebalancing.",
+    },
+    Key {
+        name: COPY_SHARE_PERCENT,
+        level: FeatureLevel::L8,
+        default: 25,
+        least: 1,
+        most: 100,
+        unit: "percent",
+        meaning: "A rebuild gets this share of the time of a disk that clients use: twice as much for a last replica, \
+        half for a move.",
+    },
+    Key {
+        name: TRASH_YIELDS,
+        level: FeatureLevel::L8,
+        default: 1,
+        least: 0,
+        most: 1,
+        unit: "1 = on, 0 = off",
+        meaning: "Files in the trash are deleted before their time when new data or repair needs their space.",
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,

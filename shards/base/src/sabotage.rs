@@ -233,6 +233,10 @@ pub enum Sabotage {
     FinishedRecoveryListsFiles,
     /// The master deletes entries of the trash before their time.
     TrashExpiresEarly,
+    /// Repair takes free space as new chunks do, also for a second replica in one failure domain, and gives none back.
+    RepairFillsCluster,
+    /// A second replica in one failure domain stays on a server that is short of space.
+    KeepDuplicates,
     /// The master deletes by its own clock alone.
     TrustOneClock,
     /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.

@@ -113,6 +113,11 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
     use Code::*;
     let faults: &[(Code, &str, &str, Change)] = &[
         (HealthUnknown, "unknown", "reported", |s, _| (s.status, s.chunks.offline) = ("unknown".into(), 9)),
+        (NoRoomForRebuild, "degraded", "host host2 holds", |s, _| {
+            s.cs[1].total_bytes = 1 << 50;
+            s.cs[1].free_bytes = 1 << 49;
+            s.cs[1].replicas = 1 << 30;
+        }),
         (HealthUnknown, "unknown", "counted", |_, f| f.is_counting = true),
         (MdsDown, "degraded", "4 of 5 metadata servers are up; down: MDS#2 (10.0.0.2:2510)", |s, _| {
             s.mds[1].available = false

@@ -7,7 +7,7 @@
 //! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far.
 
 use super::World;
-use crate::master::placement::{CsView, Deviation, Random};
+use crate::master::placement::{Claim, CsView, Deviation, Random};
 use crate::master::scheduler::{Priority, Scheduler};
 use crate::state::config;
 use shards::Timestamp;
@@ -124,7 +124,7 @@ impl Balance {
             return None;
         }
         if pool.is_outside_copysets(policy, set) {
-            let has_room = |to: &CsView| to.room_bytes() > bytes && self.above_mean(to) <= 1.0;
+            let has_room = |to: &CsView| to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= 1.0;
             if let Some(target) = pool.nearest_copyset(policy, set, &has_room, random) {
                 return pool.steps(policy, set, &target).first().copied();
             }
@@ -137,7 +137,12 @@ impl Balance {
             if copysets.is_none() || from.room_bytes() == 0 || self.above_mean(from) > FAR_ABOVE {
                 targets.extend(self.emptiest.get(&from.tier).into_iter().flatten());
             }
-            for to in pool.views(&targets).into_iter().filter(|to| pool.is_open(to) && !set.contains(&to.cs))
+            // What leaves a full server makes room for new data.
+            let claim = if from.room_bytes() == 0 { Claim::NewData } else { Claim::Rebalance };
+            for to in pool
+                .views(&targets)
+                .into_iter()
+                .filter(|to| pool.is_well(to) && to.room_for(claim) > 0 && !set.contains(&to.cs))
             {
                 let difference = self.level(from) - self.level(to);
                 let size = bytes as f64 / from.total_bytes.min(to.total_bytes).max(1) as f64;

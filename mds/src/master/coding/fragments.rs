@@ -9,7 +9,8 @@
 use super::balance::Balance;
 use super::jobs::{Jobs, Task};
 use super::{World, is_up, placed};
-use crate::master::placement::{self, CsView, Deviation};
+use crate::master::placement::{self, CsView, Deviation, Missing};
+use crate::master::risk::{self, Risk};
 use crate::master::scheduler::{Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::server::Context;
@@ -428,7 +429,7 @@ fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
             || subject.spare <= 0 && !servers.state.cluster().in_maintenance(cs))
 }
 
-/// A server for a lost fragment. Unlike new data, it may use the margin of free space: a full cluster still rebuilds.
+/// A server for a lost fragment. If its base can lose no other, it may use the margin of free space.
 fn new_place(
     subject: &Subject<'_>,
     id: ChunkId,
@@ -442,15 +443,22 @@ fn new_place(
         servers.filter(|cs| !is_lost(subject, *cs, world)).filter_map(|cs| world.view(cs)).collect();
     let (state, policy, random) = (cx.state, &subject.policy, &mut || cx.io.random());
     let is_free = |view: &CsView| !subject.uses(view.cs) && !state.chunks().deletions().contains(view.cs, id);
-    let chosen = world.pool.replacement(policy, subject.record.fragments.len(), &beside, &is_free, random);
-    let within_margins = || {
-        let has_space = |view: &CsView| view.free_bytes > 2 * subject.bytes_of_fragment() && !view.leaving;
+    let missing = Missing {
+        policy,
+        width: subject.record.fragments.len(),
+        beside: &beside,
+        is_below_minimum: subject.spare <= 0,
+        bytes: 2 * subject.bytes_of_fragment(),
+    };
+    let chosen = missing.place(world.pool, &is_free, random);
+    let on_restricted = || {
+        let has_space = |view: &CsView| missing.fits_on(view, world.pool) && !view.leaving;
         let all = world.pool.servers().values();
         let candidates: Vec<&CsView> =
             all.filter(|view| is_free(view) && has_space(view) && world.is_up(view.cs)).collect();
         placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
     };
-    let chosen = chosen.or_else(within_margins).ok_or(Outlook::Done)?;
+    let chosen = chosen.or_else(on_restricted).ok_or(Outlook::Done)?;
     if scheduler.may_receive(chosen, Priority::Repair) { Ok(chosen) } else { Err(Outlook::Again) }
 }
 
@@ -478,5 +486,9 @@ fn start(
     let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
     let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
     jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority }), command, cx);
+    if priority == Priority::Repair && !is_urgent {
+        // The receiver runs all rebuilds to its disk, so it divides their share itself.
+        risk::tell_share(id, Risk::Degraded, 1, conn, cx);
+    }
     true
 }

@@ -6,7 +6,7 @@
 //! - failure domains, the tier and free space matter more than copysets: no choice fails for want of a copyset.
 
 use super::copysets::{Copysets, overlap};
-use super::{CsView, Deviation, are_together, choose, pick, weight, without};
+use super::{Claim, CsView, Deviation, are_together, choose, pick, weight, without};
 use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -396,7 +396,9 @@ impl Pool {
         if best.0 == Deviation::default() {
             return None;
         }
-        let is_new = |view: &CsView| set.iter().all(|member| member.cs != view.cs) && accepts(view);
+        let is_new = |view: &CsView| {
+            set.iter().all(|member| member.cs != view.cs) && view.room_for(Claim::Repair) > 0 && accepts(view)
+        };
         for leaver in 0..set.len() {
             let mut moved = without(set, leaver);
             let to = self.replacement(policy, set.len(), &moved, &is_new, random)?;

@@ -300,7 +300,7 @@ impl Offer {
             }
             false => {
                 let crosses_mean = source.least_share() > self.mean && self.ends_below_mean(cost);
-                target.fits(0.0, 1.0) && (crosses_mean || self.is_neighbour && is_downhill)
+                target.fits_rebalancing(0.0) && (crosses_mean || self.is_neighbour && is_downhill)
             }
         };
         has_reason && difference > WORTH_IT * cost.taken / source.total.min(target.total)

@@ -79,7 +79,7 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     let has_room = |to: &CsView| {
         levels.get(to.cs).is_some_and(|level| {
             let ceiling = (levels.mean(level.tier) + world.balance_margin) * level.total;
-            level.fits(cost.taken, 1.0) && level.most + cost.taken / 2.0 <= ceiling
+            level.fits_rebalancing(cost.taken) && level.most + cost.taken / 2.0 <= ceiling
         })
     };
     let Some(target) = world.pool.nearest_copyset(&view.policy, &set, &has_room, planner.random) else {

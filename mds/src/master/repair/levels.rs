@@ -5,6 +5,7 @@
 
 use super::World;
 use super::moves::{Flow, Hop};
+use crate::master::placement::Claim;
 use crate::state::Liveness;
 use shards::sorted::SortedMap;
 use wire::CsId;
@@ -17,6 +18,8 @@ pub struct Level {
     pub most: f64,
     pub total: f64,
     pub margin: f64,
+    /// What rebalancing leaves free.
+    pub floor: f64,
 }
 
 impl Level {
@@ -36,6 +39,10 @@ impl Level {
     /// Whether less than this part of its margin is free.
     pub fn is_short(&self, part: f64) -> bool {
         self.least + self.margin * part > self.total
+    }
+
+    pub fn fits_rebalancing(&self, bytes: f64) -> bool {
+        self.most + bytes + self.floor <= self.total
     }
 
     /// Whether this part of its margin stays free if it takes so much.
@@ -64,7 +71,8 @@ impl Levels {
             *sums = (sums.0 + used as f64, sums.1 + total);
             let (least, most) =
                 (used.saturating_sub(flow.freed_bytes) as f64, (used + flow.taken_bytes) as f64);
-            (view.cs, Level { tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
+            let floor = view.floor_bytes(Claim::Rebalance) as f64;
+            (view.cs, Level { floor, tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
         });
         Levels { servers: servers.collect(), tiers }
     }

@@ -13,6 +13,8 @@ use wire::ChunkId;
 pub enum Urgency {
     /// Replicas are missing; this many are in sync.
     Missing { in_sync: u8 },
+    /// A replica is missing, and would share a failure domain with one of several others.
+    Duplicate,
     /// Replicas share a failure domain.
     Shared,
     /// A replica is on a server that is being removed.
@@ -24,7 +26,7 @@ pub enum Urgency {
 impl Urgency {
     pub fn priority(self) -> Priority {
         match self {
-            Urgency::Missing { .. } => Priority::Repair,
+            Urgency::Missing { .. } | Urgency::Duplicate => Priority::Repair,
             Urgency::Shared | Urgency::Leaving | Urgency::OtherTier => Priority::Drain,
         }
     }

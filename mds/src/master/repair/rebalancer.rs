@@ -20,6 +20,7 @@ use super::planner::{Planner, has_set};
 use super::spread::Spread;
 use crate::master::placement::{Availability, CsView, Random};
 use crate::master::scheduler::Priority;
+use crate::master::trash;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -110,10 +111,10 @@ impl Rebalancer {
             || self.awaits_reports(view, full, world)
     }
 
-    /// Whether the server that has refused a write may not have reported yet that it is full, and others have room.
+    /// Whether the server that has refused a write may not have reported yet that it is full, and room can be made.
     fn awaits_reports(&mut self, view: &ChunkView, fullest: &CsView, world: &World<'_>) -> bool {
         let others_have_room = world.pool.candidates().any(|other| view.role_of(other.cs).is_none());
-        if !others_have_room || fullest.room_bytes() == 0 {
+        if !(others_have_room || trash::may_yield(world.state)) || fullest.room_bytes() == 0 {
             return false;
         }
         self.unexplained.retain(|_, since| world.now.since(*since) < 10 * REPORT_DELAY);

@@ -242,7 +242,8 @@ impl Layout {
         let levels = &planner.levels;
         let target = [self.limit / 4, self.limit / 2, self.limit * 3 / 4].into_iter().find_map(|most| {
             let fits = |to: &CsView| {
-                self.count(to.cs) <= most && levels.get(to.cs).is_some_and(|to| to.fits(cost.taken, 1.0))
+                self.count(to.cs) <= most
+                    && levels.get(to.cs).is_some_and(|to| to.fits_rebalancing(cost.taken))
             };
             world.pool.relocation(&view.policy, &set, &leavers, &fits, planner.random)
         });
@@ -357,5 +358,5 @@ fn stays_balanced(from: CsId, to: CsId, cost: Cost, levels: &Levels, world: &Wor
     let (Some(from), Some(to)) = (levels.get(from), levels.get(to)) else { return false };
     let (source, target) = ((from.least - cost.freed) / from.total, (to.most + cost.taken) / to.total);
     let (mean, slack) = (levels.mean(to.tier), world.balance_margin / 2.0);
-    to.fits(cost.taken, 1.0) && (target <= source || target <= mean + slack && source >= mean - slack)
+    to.fits_rebalancing(cost.taken) && (target <= source || target <= mean + slack && source >= mean - slack)
 }

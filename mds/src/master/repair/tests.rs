@@ -5,6 +5,7 @@ mod held_up;
 mod leads;
 mod maintenance;
 mod rebalancing;
+mod space;
 
 use super::*;
 use crate::master::registry::Registration;

@@ -36,7 +36,7 @@ impl Trash {
         self.records.get(&file)
     }
 
-    pub(in crate::state) fn contains(&self, file: FileId) -> bool {
+    pub fn contains(&self, file: FileId) -> bool {
         self.records.contains_key(&file)
     }
 
@@ -54,6 +54,15 @@ impl Trash {
     /// The entry that expires first, behind the time at which it does.
     pub(in crate::state) fn first_to_expire(&self) -> Option<(u64, FileId)> {
         self.by_expiry.get_min().copied()
+    }
+
+    /// The entries from this one on, in the order in which they expire.
+    pub fn expiring_from(&self, first: (u64, FileId)) -> impl Iterator<Item = (u64, FileId)> {
+        self.by_expiry.range(first..).copied()
+    }
+
+    pub fn used_bytes_of(&self, file: FileId) -> u64 {
+        self.get(file).map_or(0, |record| record.used_bytes)
     }
 
     pub(in crate::state) fn after(&self, file: FileId) -> impl Iterator<Item = (&FileId, &Trashed)> {
@@ -74,7 +83,7 @@ impl Trash {
         self.files_removed_from(directory, FileId(0)).map(|file| &self.records[&file])
     }
 
-    pub(in crate::state) fn totals(&self) -> TrashTotals {
+    pub fn totals(&self) -> TrashTotals {
         TrashTotals { files: self.records.len() as u64, used_bytes: self.used_bytes }
     }
 

@@ -124,7 +124,7 @@ pub fn judge(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
     findings.extend(one_host_of_mds(stat));
     findings.push(replicas(stat));
     findings.extend(domains(stat));
-    findings.extend(room_for_repair(stat));
+    findings.extend(room_for_repair(stat, health));
     findings
 }
 
@@ -138,6 +138,7 @@ fn check_of(condition: &HealthCondition) -> &'static str {
             ChunksOffline | ChunksBlocked | ChunksLossy | ChunksDegraded | FailureDomainShared
             | ChunksMisplaced | FragmentsLost,
         ) => "chunks",
+        Some(NoRoomForRebuild) => "room for repair",
         Some(NoSpace) => "free space",
         Some(LicenseGrace | LicenseInvalid) => "license",
         _ => "health",
@@ -341,29 +342,22 @@ fn space(stat: &ClusterStat) -> Finding {
 }
 
 /// Whether the other failure domains have space for the data of the largest one.
-fn room_for_repair(stat: &ClusterStat) -> Option<Finding> {
-    let kind = stat.default_policy.domain;
-    let mut by_place: BTreeMap<String, (u64, u64)> = BTreeMap::new();
-    for cs in there(stat) {
-        let (used, free) = by_place.entry(domain_of(cs, kind)).or_default();
-        *used += cs.total_bytes.saturating_sub(cs.free_bytes);
-        *free += cs.free_bytes;
+fn room_for_repair(stat: &ClusterStat, health: &Health) -> Option<Finding> {
+    let code = Code::NoRoomForRebuild;
+    if let Some(raised) = health.conditions.iter().find(|condition| condition.code == code.name()) {
+        return Some(of_conditions("room for repair", &[raised]));
     }
-    // `domains` reports it if there are too few places.
-    if by_place.len() <= usize::from(stat.default_policy.normal) {
-        return None;
-    }
-    let all_free: u64 = by_place.values().map(|(_, free)| free).sum();
-    let (place, (used, free)) = by_place.into_iter().max_by_key(|(_, (used, _))| *used)?;
-    let left = all_free - free;
-    let found = format!("{} {place} holds {}, the others have {} free", kind, human(used), human(left));
-    if used > left {
-        let todo = format!(
-            "add capacity elsewhere: if this {kind} fails, the cluster can't rebuild all of its replicas"
-        );
-        return Some(Finding::warning("room for repair", "", found, todo));
-    }
-    Some(Finding::ok("room for repair", "", found))
+    // The master does not judge the loss of a single disk, and that of an older release judges none.
+    let policy = &stat.default_policy;
+    let loss = health::worst_loss(policy.domain, policy, stat, &health::Facts::default())?;
+    Some(match loss.fits() {
+        true => Finding::ok(
+            "room for repair",
+            "",
+            format!("the data of any {} fits on the others", policy.domain),
+        ),
+        false => Finding::warning("room for repair", "", loss.to_string(), code.remedy()),
+    })
 }
 
 /// Disks that return damaged data, or are far slower than the others of their tier.
@@ -422,6 +416,7 @@ mod tests {
             cs.location = String::new();
             (cs.total_bytes, cs.free_bytes) = (1 << 40, 800 << 30);
             cs.io_latency = Default::default();
+            cs.replicas = 10_000;
         }
         stat
     }

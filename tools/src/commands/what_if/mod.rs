@@ -145,7 +145,7 @@ fn about(seconds: u64) -> String {
 pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     let added = targets::added(&arguments.add)?;
     let mut link = context.link()?;
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let (stat, health) = super::health::ask_with_stat(&mut link)?;
     link.stamp().level.require(Feature::WhatIf)?;
     let loss = targets::lost(&arguments.lose, &stat)?;
     let MdsReply::Config { settings } = link.ask(&MdsRequest::GetConfig)? else { return unexpected_answer() };
@@ -210,7 +210,7 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
         ));
     }
     for (bytes, why) in [
-        (sums.without_room_bytes, "the other servers are full"),
+        (sums.without_room_bytes, "the other servers are too full"),
         (sums.without_server_bytes, "too few servers remain"),
     ] {
         lines.extend((bytes > 0).then(|| format!("  {} DO NOT FIT: {why}", size_text(bytes))));
@@ -227,6 +227,9 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     }
     let [before, after] = [stat.fs.available_bytes, sums.allocatable_bytes].map(size_text);
     lines.push(format!("Allocatable space: {after} afterwards, {before} at present"));
+    let no_room = health::Code::NoRoomForRebuild.name();
+    let warning = health.conditions.iter().find(|condition| condition.code == no_room);
+    lines.extend(warning.map(|warning| format!("Warning at present: {no_room}: {}", warning.cause)));
     lines.push("Nothing was changed.".into());
 
     let fates = [Fate::WritesWait, Fate::WritesStall, Fate::Unavailable, Fate::Lost];
@@ -241,6 +244,7 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
         "without_room_bytes": sums.without_room_bytes, "without_server_bytes": sums.without_server_bytes,
         "sharing_chunks": sums.sharing_chunks, "rebalance_bytes": sums.rebalance_bytes,
         "allocatable_bytes": sums.allocatable_bytes,
+        "warnings": Vec::from_iter(warning.map(|warning| &warning.code)),
     });
     context.tell_page(facts, &lines.join("\n"))
 }

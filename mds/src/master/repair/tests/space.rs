@@ -1,0 +1,48 @@
+//! The claims of repair on free space. A server holds 400 replicas, and its margin is 20 of them.
+
+use super::*;
+
+fn bench(hosts: &[u8], replicas: &str) -> (Bench, Vec<CsId>) {
+    let mut b = Bench::new();
+    b.replica_bytes = Some(GB / 4);
+    b.balance_margin = 0.0;
+    let servers = hosts.iter().map(|host| b.server(*host, "")).collect();
+    b.set(ROOT, "replicas", replicas);
+    (b, servers)
+}
+
+fn count(b: &Bench, cs: CsId) -> u64 {
+    b.state.chunks().replica_count(cs)
+}
+
+#[test]
+fn repair_leaves_room_for_new_data_unless_writes_wait_for_it() {
+    for (replicas, filled_to) in [("2:1", 370), ("2:2", 390)] {
+        let (mut b, cs) = bench(&[1, 2, 3], replicas);
+        b.file("kept", &vec![vec![cs[0], cs[1]]; 300]);
+        b.file("hit", &vec![vec![cs[0], cs[2]]; 90]);
+        b.disconnect(cs[2]);
+        b.turns(1200);
+        assert_eq!(count(&b, cs[1]), filled_to, "{replicas}");
+    }
+}
+
+#[test]
+fn a_full_server_drops_duplicates_but_no_replica_that_a_chunk_needs() {
+    for (hosts, replicas, width, drops) in [
+        ([1, 1, 2], "3:2", 3, true),
+        ([1, 1, 2], "3:1", 3, true),
+        ([1, 1, 2], "3:3", 3, false),
+        ([1, 1, 1], "3:2", 3, false),
+        ([1, 1, 2], "2:1", 2, false),
+    ] {
+        let (mut b, cs) = bench(&hosts, replicas);
+        b.file("f", &vec![cs[..width].to_vec(); 390]);
+        cs[width..].iter().for_each(|unused| b.disconnect(*unused));
+        b.turns(700);
+        let left = if drops { 359 } else { 390 };
+        assert_eq!([count(&b, cs[0]), count(&b, cs[1])], [left; 2], "{hosts:?} {replicas}");
+        assert_eq!((count(&b, cs[width - 1]), b.copies()), (390, 0));
+        assert!(b.views().iter().all(|view| view.in_sync().count() >= 2));
+    }
+}
