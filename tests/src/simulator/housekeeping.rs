@@ -248,7 +248,7 @@ impl Cluster {
             .ok_or("no quota".into())
     }
 
-    fn has_condition(&mut self, code: &str) -> Result<bool, String> {
+    pub(super) fn has_condition(&mut self, code: &str) -> Result<bool, String> {
         let MdsReply::Health(health) = self.ask(MdsRequest::Health)? else { return Err("no health".into()) };
         Ok(health.conditions.iter().any(|condition| condition.code == code))
     }

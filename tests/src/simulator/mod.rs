@@ -22,6 +22,7 @@ mod disasters;
 mod fences;
 mod filler;
 mod first_writes;
+mod full_cluster;
 mod guests;
 mod hard_disks;
 mod heartbeats;

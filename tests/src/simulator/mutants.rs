@@ -46,6 +46,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (CacheIgnoresWrites, Quick, Usual, 1),
     (WriteToShared, Quick, Usual, 4),
     (KeepSharedUnits, Quick, Usual, 4),
+    (RepairFillsCluster, Quick, Scenario(super::full_cluster::rack_of_a_full_cluster_is_lost), 1),
+    (KeepDuplicates, Quick, Scenario(super::full_cluster::rack_of_a_full_cluster_is_lost), 1),
     (UnboundedCheckpoints, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (ForksWaitForBacklog, Quick, Scenario(super::hard_disks::clones_beside_a_flood), 1),
     (KeepBaseBlocks, Quick, Scenario(super::hard_disks::clones_beside_a_flood), 1),

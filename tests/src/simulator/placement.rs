@@ -37,7 +37,13 @@ pub(super) fn create(cluster: &mut Cluster, name: &str) -> Result<FileId, String
     Ok(cluster.admin("create", create)?.attr.file)
 }
 
-fn write(cluster: &mut Cluster, file: FileId, offset: usize, len: usize, byte: u8) -> Result<(), String> {
+pub(super) fn write(
+    cluster: &mut Cluster,
+    file: FileId,
+    offset: usize,
+    len: usize,
+    byte: u8,
+) -> Result<(), String> {
     let (offset, data, how) = (offset as u64, Buf::from_slice(&vec![byte; len]), WriteHow::default());
     cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
 }

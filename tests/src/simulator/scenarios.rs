@@ -87,6 +87,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clones-are-trimmed", super::placement::clones_are_trimmed),
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
+    ("rack-of-a-full-cluster-is-lost", super::full_cluster::rack_of_a_full_cluster_is_lost),
+    ("trash-yields-to-new-data", super::full_cluster::trash_yields_to_new_data),
     ("forks-share-entries", super::first_writes::forks_share_entries),
     ("discard-follows-fork", super::first_writes::discard_follows_fork),
     ("forks-amid-faults", super::first_writes::forks_amid_faults),

@@ -11,15 +11,16 @@ use std::time::Duration;
 const MB: u64 = 1 << 20;
 const LONG: Duration = Duration::from_secs(60);
 
+fn server(b: &Bare) -> serde_json::Value {
+    serde_json::from_str::<serde_json::Value>(b.admin(&["--json", "stat"]).ok()).unwrap()["cs"][0].take()
+}
+
 fn capacity_mb(b: &Bare, cs: &str) -> u64 {
     let running = Running::start("pstorage-csd", &["-r", cs, "--etc", &b.dir.path("etc")]);
-    let server = || {
-        serde_json::from_str::<serde_json::Value>(b.admin(&["--json", "stat"]).ok()).unwrap()["cs"][0].take()
-    };
-    wait_until("the server is active", LONG, || server()["status"] == "active");
-    let total_bytes = server()["total_bytes"].as_u64().unwrap();
+    wait_until("the server is active", LONG, || server(b)["status"] == "active");
+    let total_bytes = server(b)["total_bytes"].as_u64().unwrap();
     drop(running);
-    wait_until("the server is missed", LONG, || server()["status"] != "active");
+    wait_until("the server is missed", LONG, || server(b)["status"] != "active");
     total_bytes / MB
 }
 
@@ -34,8 +35,14 @@ fn a_grown_file_system_is_used() {
     if mount("size=400M").code != 0 || !shards::host::supports_direct_io(disk.as_ref()).unwrap() {
         return skipped("no tmpfs with direct I/O here");
     }
-    b.admin(&["make-cs", "-r", &cs, "--shards", "1", "--journal-size", "4M"]).ok();
+    b.admin(&["make-cs", "-r", &cs, "--shards", "2", "--journal-size", "8M"]).ok();
     assert!((360..400).contains(&capacity_mb(&b, &cs)));
+    let running = Running::start("pstorage-csd", &["-r", &cs, "--etc", &b.dir.path("etc")]);
+    wait_until("the server is active", LONG, || server(&b)["status"] == "active");
+    mount("remount,size=2500M").ok();
+    wait_until("the running server grows", LONG, || server(&b)["free_bytes"].as_u64() > Some(2200 * MB));
+    drop(running);
+    wait_until("the server is missed", LONG, || server(&b)["status"] != "active");
     mount("remount,size=5000M").ok();
     assert!((4600..5000).contains(&capacity_mb(&b, &cs)));
 
@@ -44,7 +51,7 @@ fn a_grown_file_system_is_used() {
     configure("6G").refused(&["has space for", "not for 6144 MB"]);
     configure("4800M").ok();
     mount("remount,size=9000M").ok();
-    assert!((4750..=4800).contains(&capacity_mb(&b, &cs)), "a capacity that was given stays");
+    assert!((4700..=4800).contains(&capacity_mb(&b, &cs)), "a capacity that was given stays");
     assert!(configure("auto").ok().contains("grows with the file system"));
     assert!((8400..9000).contains(&capacity_mb(&b, &cs)));
 }
