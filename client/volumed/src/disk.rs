@@ -169,7 +169,11 @@ impl Disk {
         match self.frontend().and_then(|frontend| frontend.standing()) {
             None | Some(Standing::New | Standing::Offered(_)) => AttachmentState::Attached,
             Some(Standing::Incoming | Standing::Target(_)) => AttachmentState::Incoming,
-            Some(Standing::Owner(_)) => AttachmentState::Owned,
+            Some(Standing::Owner(_)) if self.volume().is_some_and(|volume| volume.is_held()) => {
+                AttachmentState::Owned
+            }
+            // Its claim has yet to be judged.
+            Some(Standing::Owner(_)) => AttachmentState::Attached,
             Some(Standing::Fenced) => AttachmentState::Fenced,
         }
     }
@@ -287,8 +291,9 @@ impl Disk {
                 (Sharing::Refused, Protocol::VhostUser(server.on_lanes(lanes.count, lanes.first)))
             }
             Endpoint::Nbd(_) => {
-                let export =
-                    Export::of(volume, path).on_lanes(lanes.count, lanes.first).for_reconnecting_clients();
+                let export = Export::of(volume.clone(), path)
+                    .on_lanes(lanes.count, lanes.first)
+                    .for_reconnecting_clients();
                 let sharing =
                     if options.shared || options.read_only { Sharing::Writes } else { Sharing::Reads };
                 (sharing, Protocol::Nbd { export: Arc::new(export), allows_resize: options.allow_resize })
@@ -304,7 +309,9 @@ impl Disk {
                 )?));
             }
         };
-        let guests = Guests::start(kept, options.endpoint.socket(), sharing, self.is_restart)?;
+        let awaits_guest =
+            self.is_restart && (volume.is_inherited() || !self.is_taken_over(volume.cluster())?);
+        let guests = Guests::start(kept, options.endpoint.socket(), sharing, awaits_guest)?;
         if lock(&self.state).origin == Origin::AttachIncoming {
             guests.announce()?;
         }
@@ -317,13 +324,14 @@ impl Disk {
         match origin {
             Origin::AttachIncoming => Ok(Standing::Incoming),
             Origin::Attach => Ok(Standing::New),
-            Origin::Stored => {
-                let recorded = records::read(cluster, &self.host, self.attachment.file())?;
-                let is_taken_over =
-                    recorded.values().any(|record| record.state == AttachmentState::TakenOver);
-                if is_taken_over { Err(Error::TakenOver) } else { Ok(Standing::New) }
-            }
+            Origin::Stored if self.is_taken_over(cluster)? => Err(Error::TakenOver),
+            Origin::Stored => Ok(Standing::New),
         }
+    }
+
+    fn is_taken_over(&self, cluster: &Cluster) -> Result<bool> {
+        let recorded = records::read(cluster, &self.host, self.attachment.file())?;
+        Ok(recorded.values().any(|record| record.state == AttachmentState::TakenOver))
     }
 
     fn accept(&self) {

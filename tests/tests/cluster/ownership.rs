@@ -408,6 +408,10 @@ fn a_volume_moves_at_its_first_write_once_its_holder_allows_that() {
     assert_eq!(found, Ok(Outcome::Data(Buf::from_slice(&[1; BLOCK]))));
     put(&source, 3).expect("a read moves no lease");
     put(&target, 4).unwrap();
+    assert!(
+        source.call(Request::Read { offset: 0, len: BLOCK }).is_err(),
+        "the source does not see the change"
+    );
     target.allow_handover(true).unwrap();
     assert_eq!((put(&source, 5), put(&target, 6), first_block(&c)), (Err(EIO), Ok(()), vec![6; BLOCK]));
 }

@@ -37,6 +37,7 @@ fn a_second_process_on_an_nbd_socket_only_reads_unless_the_disk_is_shared() {
         };
         let mut guest = Nbd::connect(&socket).unwrap();
         guest.write(0, &[1; 512]);
+        assert_eq!(fs::remove_file(c.mnt(disk)).unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
         assert!(second("-r -c 'read -P 1 0 512'"));
         assert_eq!(second("-c 'write -P 2 0 512'"), disk == "shared");
         assert_eq!(guest.read(0, 512) == [1; 512], disk == "alone");
@@ -116,13 +117,14 @@ fn the_disks_of_a_dead_daemon_are_listed_and_taken_over_and_it_returns_without_t
     dead.attach("a@s", "--nbd");
     heir.ask(&["attach", "--from-host", &host]).refused(&["still serves"]);
     dead.end("-TERM");
+    heir.ask(&["attach", "--from-host", "mistyped"]).refused(&["host list"]);
 
     let listed = || c.json(&["volume", "list", "--host", &host])["volumes"].take();
     wait_until("the daemon's report has gone", TIMEOUT, || listed()[1]["frontend"].is_null());
     assert_eq!(listed()[1]["attachments"][0]["socket"].as_str(), socket.to_str());
     c.try_admin(&["volume", "delete", "-y", "/b"]).refused(&["--lost-host"]);
     for _ in 0..2 {
-        heir.ask(&["attach", "--from-host", &host]).ok();
+        heir.ask(&["attach", "--from-host", &host.to_uppercase()]).ok();
         assert_eq!(stored(&c, "heir"), stored(&c, "dead"));
     }
     c.wait_healthy();

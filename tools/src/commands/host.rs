@@ -76,6 +76,16 @@ fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
     }
 }
 
+/// Refuses a mistyped name. A node that may not list the hosts is believed.
+pub(super) fn check_known(link: &mut MdsLink, host: &str) -> Outcome {
+    match list(link) {
+        Ok(hosts) if !hosts.iter().any(|known| known.host.eq_ignore_ascii_case(host)) => {
+            Err(format!("the cluster knows no host '{host}': see 'pstorage host list'"))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn find(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
     let known = list(link)?.into_iter().find(|known| known.host.eq_ignore_ascii_case(host));
     Ok(known.unwrap_or_else(|| KnownHost { host: host.into(), ..KnownHost::default() }))

@@ -1,7 +1,7 @@
 //! A program's read, at any offset.
 
 use super::{Ended, Kind, Step, Task, done};
-use super::{attributes, cache, limits, write};
+use super::{attributes, cache, handover, limits, write};
 use crate::call::Handle;
 use crate::core::context::Context;
 use crate::core::transfers::BLOCK;
@@ -10,6 +10,7 @@ use shards::{Buf, Timestamp};
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::FileId;
+use wire::mds_api::{OwnerAction, OwnerClaim};
 
 pub struct Read {
     pub file: FileId,
@@ -20,6 +21,8 @@ pub struct Read {
     started: Timestamp,
     /// The size within which it reads.
     size: u64,
+    /// What a former owner has read, until it is known that the new one had changed nothing by then.
+    unconfirmed: Option<Box<Buf>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -30,11 +33,12 @@ pub enum Wait {
     /// Acknowledged writes of its blocks, or those of a killed program.
     EarlierWrites,
     Data,
+    Generation,
 }
 
 impl Read {
     pub fn new(file: FileId, offset: u64, len: usize) -> Read {
-        Read { file, offset, len, losses: 0, started: Timestamp(0), size: 0 }
+        Read { file, offset, len, losses: 0, started: Timestamp(0), size: 0, unconfirmed: None }
     }
 
     /// Programs read whole buffers at the end of a file.
@@ -147,7 +151,21 @@ impl Kind for Read {
                 }
                 cx.counters.read_ended(count, cx.io.now().since(self.started));
                 let (data, from) = (ended.result::<Buf>()?, (self.offset % BLOCK) as usize);
-                done(if count == data.len() as u64 { data } else { data.slice(from..from + count as usize) })
+                let data =
+                    if count == data.len() as u64 { data } else { data.slice(from..from + count as usize) };
+                if !matches!(cx.files[self.file].handover.claim(), Some(OwnerClaim::Owner(_))) {
+                    return done(data);
+                }
+                self.unconfirmed = Some(Box::new(data));
+                handover::ask(cx, task, self.file, OwnerAction::Get, Wait::Generation)
+            }
+            Wait::Generation => {
+                let found = handover::ownership(ended)?;
+                if cx.files[self.file].handover.claim().is_some_and(|claim| !claim.is_valid(&found)) {
+                    handover::fence(cx, self.file);
+                }
+                self.check_handle(cx)?;
+                done(*self.unconfirmed.take().expect("it was stored before the wait"))
             }
         }
     }

@@ -101,6 +101,9 @@ pub fn known_hosts(state: &State) -> Vec<KnownHost> {
     for (_, export) in queries::exports(state) {
         entry(&mut hosts, &export.host);
     }
+    for record in state.leases().attachments().after(wire::FileId(0)).flat_map(|(_, records)| records) {
+        entry(&mut hosts, &record.host);
+    }
     for (host, fence) in state.leases().fences().iter() {
         let info =
             FenceInfo { since_ms: fence.since_ms, by: fence.by.clone(), is_complete: fence.is_complete };

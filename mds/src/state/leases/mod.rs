@@ -196,6 +196,14 @@ impl Leases {
         self.sessions.get(&client).map(|session| &*session.host).filter(|host| !host.is_empty())
     }
 
+    /// Whether the session is that of a daemon which has the file attached for writing.
+    pub(in crate::state) fn has_attached(&self, client: ClientId, file: FileId) -> bool {
+        self.sessions.get(&client).is_some_and(|session| {
+            let mut writers = self.attachments.of(file).iter().filter(|record| !record.is_read_only);
+            writers.any(|record| record.host == session.host && record.daemon == session.mount_point)
+        })
+    }
+
     pub fn clients(&self) -> Vec<ClientInfo> {
         let info = |(client, s): (&ClientId, &Session)| ClientInfo {
             client: *client,

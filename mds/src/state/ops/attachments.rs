@@ -51,5 +51,10 @@ pub(in crate::state) fn change_attachment(
 }
 
 pub(super) fn announcement_for<'a>(leases: &'a Leases, file: FileId, host: &str) -> Option<&'a Announcement> {
-    leases.claimants().migration(file)?.announcement.as_ref().filter(|announcement| announcement.host == host)
+    leases
+        .claimants()
+        .migration(file)?
+        .announcement
+        .as_ref()
+        .filter(|announcement| announcement.host.eq_ignore_ascii_case(host))
 }

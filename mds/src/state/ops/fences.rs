@@ -4,7 +4,6 @@
 //! - from `Begin` on, no entry of the host's sessions changes anything, and the host gets no new session;
 //! - the sessions keep other hosts from their files until `Complete`, or until their time is over.
 
-use super::leases::revoke;
 use super::sessions::end_session;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
@@ -98,7 +97,11 @@ fn revoke_writes(
                 && namespace.inode(file).is_ok_and(|inode| inode.kind() == FileKind::File)
             {
                 revoked.insert(lease.id);
-                revoke(namespace, leases, file, effects).expect("the file exists");
+                leases.begin_revoking([(file, lease)], effects);
+                // That fences the host's guest. The target of its migration, where it may run already, keeps its claim.
+                if leases.generations_of(file).is_some() {
+                    leases.advance_generation(file);
+                }
                 // A client that is cut off until the fence has ended must not reclaim the lease, and repeat its writes.
                 namespace.inode_mut(file).expect("the file exists").set_version(leases.take_id());
             }

@@ -14,7 +14,7 @@ use crate::state::cluster::Cluster;
 use crate::state::command::{Op, Placement};
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, Inode, Namespace, Runs, acl};
-use crate::state::queries::check_removable;
+use crate::state::queries::{check_not_owned, check_removable};
 use crate::state::snapshots::Snapshots;
 use wire::mds_api::{ChangedDirectory, FileKind, LeaseMode, MdsReply};
 use wire::{ClientId, CsId, Feature, FileId, ROOT, Status};
@@ -148,6 +148,7 @@ pub(in crate::state) fn unlink(
         _ => {}
     }
     check_removable(namespace, snapshots, file, name)?;
+    check_not_owned(namespace, leases, file, name)?;
     keep_in_trash(namespace, file, parent, name, now);
     let ctime_was_ns = namespace.remove_name(parent, name, now);
     unlinked(namespace, chunks, leases, snapshots, cluster, file, now, effects);
@@ -244,6 +245,7 @@ pub(in crate::state) fn rename_op(
             _ => {}
         }
         check_removable(namespace, snapshots, over, to.1)?;
+        check_not_owned(namespace, leases, over, to.1)?;
         keep_in_trash(namespace, over, to.0, to.1, now);
         namespace.remove_name(to.0, to.1, now);
         unlinked(namespace, chunks, leases, snapshots, cluster, over, now, effects);

@@ -44,8 +44,13 @@ pub(super) fn attachment_query(state: &State, request: &VolumeRequest) -> Result
     let mut volumes = Vec::new();
     let mut count = 0;
     let mut next = None;
-    for (file, all) in state.leases().attachments().after(*after) {
-        let mut meant = all.iter().filter(|record| host.is_empty() || record.host == *host).peekable();
+    let (after, last) = match scope.prefix {
+        Some(_) => (*after, FileId(u64::MAX)),
+        None => (FileId(after.0.max(top.0 - 1)), *top),
+    };
+    for (file, all) in state.leases().attachments().after(after).take_while(|(file, _)| *file <= last) {
+        let mut meant =
+            all.iter().filter(|record| host.is_empty() || record.host.eq_ignore_ascii_case(host)).peekable();
         if meant.peek().is_none() || !scope.has(file) {
             continue;
         }

@@ -54,7 +54,7 @@ pub use name_walk::NameWalk;
 pub use owners::{
     check_generation, check_inheritance, first_standby, judged_claim, standby_against, standbys,
 };
-pub(super) use owners::{holder_of, refuse_while_suspended, suspension};
+pub(super) use owners::{check_not_owned, holder_of, refuse_while_suspended, suspension};
 pub(super) use recovery::{KNOWS_DELETIONS, lost_found, numbered};
 pub use recovery::{
     contradicts_binding, is_used_since_recovery, knows_deletions, lacks_binding, lost_chunk_count,

@@ -63,6 +63,24 @@ pub(in crate::state) fn holder_of(namespace: &Namespace, leases: &Leases, file: 
     writer.map(|lease| lease.client).or(leases.reserved_by(file))
 }
 
+/// Refuses to take the last name of a disk that a daemon keeps for a guest. The file would end with the daemon's lease.
+pub(in crate::state) fn check_not_owned(
+    namespace: &Namespace,
+    leases: &Leases,
+    file: FileId,
+    name: &str,
+) -> Result<(), Refusal> {
+    let keeper = holder_of(namespace, leases, file).or_else(|| first_standby(leases, file));
+    match keeper.filter(|client| leases.has_attached(*client, file)).and_then(|client| leases.host_of(client))
+    {
+        Some(host) if namespace.attr(file)?.links == 1 => refuse(
+            Status::FileBusy,
+            format!("'{name}' has a guest on {host}: stop it, or run 'volume detach --force' there"),
+        ),
+        _ => Ok(()),
+    }
+}
+
 /// Refuses unless the source's guest has ended, and this session is next.
 pub fn check_inheritance(
     namespace: &Namespace,

@@ -200,7 +200,7 @@ pub(super) fn add_records_of_level_8(state: &mut State) {
 fn owned_at_level_8() -> (Bench, FileId, LeaseId, Generation, ClientId) {
     let (mut b, file, lease, generation) = owned();
     raise_level(&mut b.state, wire::FeatureLevel::L8);
-    let third = b.state.leases.open_session("third", "/mnt", 99);
+    let third = b.state.leases.open_session("third", "/mnt", 99).unwrap();
     (b, file, lease, generation, third)
 }
 
@@ -236,7 +236,7 @@ fn a_target_inherits_from_a_guest_that_has_ended_but_not_from_a_silent_one() {
         assert_eq!(arrivals, [false, true, false]);
         assert_eq!(b.owner(target, file, Inherit(generation)), Err(Status::FileBusy));
         if has_ended {
-            _ = b.release(A, file, lease, None)
+            b.release(A, file, lease, None)
         } else {
             b.expire(A)
         }
@@ -271,4 +271,16 @@ fn a_block_device_stays_taken_over_whatever_its_host_reports_without_the_lease()
     put(old, VolumeFrontend::Ublk);
     assert_eq!(put(A, VolumeFrontend::Nbd), [AttachmentState::TakenOver, AttachmentState::Owned]);
     assert_eq!(put(old, VolumeFrontend::Ublk), [AttachmentState::TakenOver, AttachmentState::Owned]);
+}
+
+#[test]
+fn fencing_the_source_of_a_migration_leaves_the_disk_to_its_target() {
+    let (mut b, file, _, generation, target) = owned_at_level_8();
+    b.owner(target, file, StandByAsTarget(generation)).unwrap();
+    let host = b.state.leases().host_of(A).unwrap().into();
+    let begin = crate::state::FenceOp::Begin { host, by: "third".into() };
+    b.apply(Command::internal(1, Internal::Fence(Box::new(begin))));
+    b.expire(A);
+    assert_eq!(b.owner(target, file, Take(Owner(generation))), Err(Status::LeaseLost));
+    b.owner(target, file, Take(Successor(generation))).unwrap();
 }

@@ -155,7 +155,10 @@ fn list(context: &Context, arguments: &List) -> Outcome {
         arguments.sort.as_deref().map(|wish| tables::volumes::grid(&[], true).order(wish)).transpose()?;
     let Listing { mut volumes, totals } = listing::all(&mut context.link()?, path)?;
     volumes.retain(|volume| {
-        arguments.host.as_ref().is_none_or(|host| volume.hosts.contains(host))
+        arguments
+            .host
+            .as_ref()
+            .is_none_or(|host| volume.hosts.iter().any(|its| its.eq_ignore_ascii_case(host)))
             && (!arguments.unhealthy || volume.mood() != Mood::Plain)
     });
     let mut grid = tables::volumes::grid(&volumes, true);

@@ -1,6 +1,7 @@
 //! Disks that change hosts: `volume announce`, `volume attach --from-host` and `volume detach --lost-host`.
 
 use super::attach::Daemon;
+use crate::commands::host::check_known;
 use crate::commands::vhost::user_id;
 use crate::mds_link::MdsLink;
 use crate::operations::{self, Metadata, listing, volumes};
@@ -31,6 +32,7 @@ pub struct Announce {
 }
 
 pub fn announce(context: &Context, Announce { path, host, cancel, .. }: &Announce) -> Outcome {
+    let is_named = host.is_some();
     let host = host.clone().unwrap_or_else(shards::host::host_name);
     let mut link = context.link()?;
     let file = operations::resolve_file(&mut link, path)?.file;
@@ -38,6 +40,9 @@ pub fn announce(context: &Context, Announce { path, host, cancel, .. }: &Announc
     let facts = json!({ "path": path, "host": host, "announced": is_recorded && !cancel });
     if !is_recorded {
         return context.tell(facts, "Until 'pstorage upgrade --finalize', mounts need no announcement.");
+    }
+    if is_named && !cancel {
+        check_known(&mut link, &host)?;
     }
     let (text, change) = match cancel {
         true => (
@@ -137,6 +142,7 @@ pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> O
     let mut link = context.link()?;
     let file = link.resolve(top)?.file;
     link.stamp().level.require(Feature::RecordedOwners).map_err(|why| why.to_string())?;
+    check_known(&mut link, host)?;
     let recorded = volumes::records(&mut link, file, host)?;
     let served = crate::attached::list(&mut link, file)?;
     let mut takeover = Takeover { link, daemon, cluster: context.cluster()?, served };
@@ -175,7 +181,7 @@ pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> O
 /// `health` no longer misses the host's daemons for this file. Returns how many it has missed.
 fn end_exports(link: &mut MdsLink, file: FileId, host: &str) -> operations::Result<usize> {
     let mut lost = volumes::unserved(link, file)?;
-    lost.retain(|export| export.host == host && export.program.starts_with(PROGRAM));
+    lost.retain(|export| export.host.eq_ignore_ascii_case(host) && export.program.starts_with(PROGRAM));
     for export in lost.iter().cloned() {
         link.request(HostRequest::SetExport { file, export, is_started: false }.into())?;
     }
@@ -190,7 +196,9 @@ pub fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
     let recorded = volumes::records(&mut link, file, host)?.into_iter().find(|volume| volume.file == file);
     let mut lost = recorded.map(|volume| volume.records).unwrap_or_default();
     lost.retain(|record| {
-        record.host == host && record.state != AttachmentState::TakenOver && !is_served(&served, file, record)
+        record.host.eq_ignore_ascii_case(host)
+            && record.state != AttachmentState::TakenOver
+            && !is_served(&served, file, record)
     });
     let count = lost.len().max(end_exports(&mut link, file, host)?);
     for record in lost {
