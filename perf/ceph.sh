@@ -27,15 +27,27 @@ prepare_ceph() {
 
 in_ceph() { chroot "$ceph" "$@"; }
 
-# A monitor, three OSDs, and a pool `rbd` of size 3. All else has Ceph's defaults, except that clients have no cache.
+# start_osd NUMBER: a new OSD.
+start_osd() {
+    local number=$1 uuid launch=(nsenter "--net=/run/netns/host$1" chroot "$ceph")
+    uuid=$(cat /proc/sys/kernel/random/uuid)
+    mkdir "$work/disk$number/osd"
+    in_ceph ceph osd new "$uuid" "$number"
+    "${launch[@]}" ceph-osd -i "$number" --mkfs --osd-uuid "$uuid" 2>> "$work/osd$number.log"
+    start "osd$number" "${launch[@]}" ceph-osd -f -i "$number" --public-addr "10.77.1.$number"
+}
+
+# start_ceph [HOST...]: monitors on the first host and on these, three OSDs, and a pool `rbd` of size 3.
+# All else has Ceph's defaults, except that clients have no cache.
+# shellcheck disable=SC2120
 start_ceph() {
-    local number uuid fsid server=(nsenter --net=/run/netns/servers chroot "$ceph")
+    local number fsid monitors=()
     fsid=$(cat /proc/sys/kernel/random/uuid)
-    mkdir -p "$work"/etc/{run,mon}
+    mkdir -p "$work/etc/run"
     cat > "$work/etc/ceph.conf" << END
 [global]
 fsid = $fsid
-mon host = v2:10.77.1.1:3300
+mon host = $(printf 'v2:10.77.1.%s:3300 ' 1 "$@")
 public network = 10.77.1.0/24
 auth cluster required = none
 auth service required = none
@@ -44,23 +56,20 @@ osd crush chooseleaf type = 0
 osd class dir = $(cd "$ceph" && echo usr/lib/*/rados-classes | sed 's,^,/,')
 run dir = /work/etc/run
 log file = /work/etc/\$name.log
-mon data = /work/etc/mon
+mon data = /work/etc/\$name
 mon data avail warn = 1
 mon data avail crit = 1
 osd data = /work/disk\$id/osd
 bluestore block size = $((${DISK_MIB:-6000} * 4 / 5 << 20))
 rbd cache = false
 END
-    in_ceph monmaptool --create --fsid "$fsid" --addv a '[v2:10.77.1.1:3300]' /work/etc/monmap
-    "${server[@]}" ceph-mon --mkfs -i a --monmap /work/etc/monmap
-    start mon "${server[@]}" ceph-mon -f -i a
-    for number in 1 2 3; do
-        uuid=$(cat /proc/sys/kernel/random/uuid)
-        mkdir "$work/disk$number/osd"
-        in_ceph ceph osd new "$uuid" "$number"
-        "${server[@]}" ceph-osd -i "$number" --mkfs --osd-uuid "$uuid" 2>> "$work/osd$number.log"
-        start "osd$number" "${server[@]}" ceph-osd -f -i "$number" --public-addr "10.77.1.$number"
+    for number in 1 "$@"; do monitors+=(--addv "m$number" "[v2:10.77.1.$number:3300]"); done
+    in_ceph monmaptool --create --fsid "$fsid" "${monitors[@]}" /work/etc/monmap
+    for number in 1 "$@"; do
+        on_host "$number" chroot "$ceph" ceph-mon --mkfs -i "m$number" --monmap /work/etc/monmap
+        start "mon${number#1}" nsenter "--net=/run/netns/host$number" chroot "$ceph" ceph-mon -f -i "m$number"
     done
+    for number in 1 2 3; do start_osd "$number"; done
     in_ceph ceph osd pool create rbd 64
     await sh -c "chroot '$ceph' ceph osd stat | grep -q '3 up'"
     in_ceph rbd pool init rbd

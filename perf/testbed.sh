@@ -30,12 +30,16 @@ make_network() {
     ip link add client type veth peer name servers netns servers
     ip address add 10.77.1.10/24 dev client
     for number in 1 2 3; do ip -netns servers address add "10.77.1.$number/24" dev servers; done
+    for number in 1 2 3; do ln -s servers "/run/netns/host$number"; done
     for name in lo client; do ip link set "$name" up; done
     for name in lo servers; do ip -netns servers link set "$name" up; done
     export PSTORAGE_LOCAL_SOCKETS=off
 }
 
 on_servers() { nsenter --net=/run/netns/servers "$@"; }
+
+# on_host NUMBER COMMAND...
+on_host() { nsenter "--net=/run/netns/host$1" "${@:2}"; }
 
 # start NAME COMMAND...: runs a process until stop_all, and adds it to $pids for pcs-bench.
 start() {
@@ -61,6 +65,13 @@ await() {
     return 1
 }
 
+# start_cs PROGRAMS NUMBER: a new chunk server.
+start_cs() {
+    local bin=$1 number=$2
+    on_host "$number" "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" --shards 1 --journal-size 256M
+    start "cs$number" nsenter "--net=/run/netns/host$number" "$bin/pstorage-csd" -r "$work/disk$number/cs" --etc "$work/etc$number"
+}
+
 # start_pstorage PROGRAMS: three hosts with a chunk server each, three replicas, and a mount at $work/mnt.
 start_pstorage() {
     local bin=$1 number
@@ -70,8 +81,7 @@ start_pstorage() {
     for number in 1 2 3; do
         mkdir "$work/etc$number"
         cp -r "$work/etc/clusters" "$work/etc$number"
-        on_servers "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" --shards 1 --journal-size 256M
-        start "cs$number" nsenter --net=/run/netns/servers "$bin/pstorage-csd" -r "$work/disk$number/cs" --etc "$work/etc$number"
+        start_cs "$bin" "$number"
     done
     await sh -c "[ \$('$bin/pstorage' --json stat | grep -c '\"active\"') = 3 ]"
     "$bin/pstorage" set-attr / replicas=3:2
