@@ -76,7 +76,9 @@ impl<T> Reads<T> {
             let later = std::mem::replace(&mut self.queued, flying.reads);
             self.queued.extend(later);
         }
-        if self.flying.is_some() || self.queued.is_empty() && !self.is_in_doubt() {
+        // A quorum of one answers at once, before anybody has called `end_doubt`.
+        let needs_proof = self.doubt.is_some_and(|first| first > self.last_proved);
+        if self.flying.is_some() || self.queued.is_empty() && !needs_proof {
             return None;
         }
         let number = self.next_number;
@@ -113,6 +115,18 @@ impl<T> Reads<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_answer_ends_the_questions_after_a_pause() {
+        let mut reads = Reads::<()>::default();
+        let later = Timestamp(0).after(2 * LONGEST_PAUSE);
+        reads.notice_pause(Timestamp(0));
+        reads.notice_pause(later);
+        assert_eq!(reads.launch(later), Some(1));
+        reads.proved(1, 10);
+        assert_eq!(reads.launch(later), None);
+        assert!(reads.end_doubt());
+    }
 
     #[test]
     fn reads_go_in_batches_and_wait_for_the_state() {
