@@ -244,6 +244,10 @@ impl Keeper {
         }
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.running.is_none() && !self.has_task()
+    }
+
     pub fn has_task(&self) -> bool {
         self.wanted().is_some()
     }

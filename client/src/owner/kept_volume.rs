@@ -144,6 +144,12 @@ impl KeptVolume {
         outcome(&waited.expect(NO_PANIC).0)
     }
 
+    /// Waits until the keeper has done what it can for a guest that does not run yet, or for the `timeout`.
+    pub fn wait_until_idle(&self, timeout: Duration) {
+        let is_busy = |state: &mut State| !state.keeper.is_idle() && state.failure.is_none();
+        drop(self.shared.changed.wait_timeout_while(lock(&self.shared.state), timeout, is_busy));
+    }
+
     /// Fences the guest if the client has lost the file. It does not wait for the cluster.
     pub fn check_lease(&self) {
         let volume = self.volume();

@@ -282,7 +282,8 @@ impl Disk {
 
     fn make_frontend(&self, volume: Volume) -> Result<Arc<dyn Frontend>> {
         volume.refresh_size()?;
-        let (Attachment { path, options, .. }, count) = (&self.attachment, self.host.lanes);
+        let Attachment { path, options, .. } = &self.attachment;
+        let count = self.host.lanes;
         let lanes = Lanes { count, first: self.host.next_lane.fetch_add(1, Ordering::Relaxed) % count };
         let kept = keep(volume.clone())?;
         let (sharing, protocol) = match &options.endpoint {
@@ -373,7 +374,8 @@ impl Disk {
     pub fn stop(&self, why: Stop) -> bool {
         let is_busy = |state: &mut State| state.is_starting || matches!(state.resize, Resize::Running);
         let state = self.changed.wait_while(lock(&self.state), is_busy).expect("a panic ends the process");
-        let (volume, frontend) = (state.volume.clone(), state.frontend.clone());
+        let volume = state.volume.clone();
+        let frontend = state.frontend.clone();
         drop(state);
         if frontend.is_none() && why == Stop::Detach && self.attachment.options.endpoint == Endpoint::Ublk {
             ublk::remove_orphan(&self.host.dir, self.attachment.file());

@@ -362,7 +362,11 @@ impl Guests {
             .for_each(|connection| _ = shutdown(connection.socket.as_raw_fd(), Shutdown::Read));
         drop(self.connection_ended.wait_while(users, |users| !users.connections.is_empty()));
         self.kept.check_lease();
-        lock(&self.stored).socket = None;
+        let socket = lock(&self.stored).socket.take();
+        // Only an NBD client needs the file if its disk is attached again: a vhost-user guest has its own record.
+        if let Some(socket) = socket.filter(|_| !may_keep && self.sharing == Sharing::Refused) {
+            warn_unless_stored(GuestFile::default().save(&socket));
+        }
         if !(may_keep && guest_stays) {
             self.kept.guest_ended();
         }

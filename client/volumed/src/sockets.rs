@@ -9,6 +9,10 @@ use client::nbd::{Access, Export};
 use client::owner::Standing;
 use shards::descriptors::is_peer_privileged;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A QEMU that has started has its disk protected, unless the cluster takes longer than this.
+const PROTECT_WITHIN: Duration = Duration::from_secs(2);
 
 pub(crate) enum Protocol {
     VhostUser(vhost::Server),
@@ -67,8 +71,12 @@ impl Frontend for SocketServer {
             (Protocol::Nbd { export, allows_resize }, Connection::Tcp(stream)) => {
                 self.serve_nbd(export, *allows_resize, stream)
             }
-            (Protocol::VhostUser(server), Connection::Unix(stream)) => server
-                .serve(stream, |socket| self.guests.admit(socket).inspect(|admission| admission.served())),
+            (Protocol::VhostUser(server), Connection::Unix(stream)) => server.serve(stream, |socket| {
+                let admission = self.guests.admit(socket)?;
+                admission.served();
+                self.guests.kept.wait_until_idle(PROTECT_WITHIN);
+                Ok(admission)
+            }),
             (Protocol::VhostUser(_), Connection::Tcp(_)) => unreachable!("vhost-user needs a Unix socket"),
         }
     }

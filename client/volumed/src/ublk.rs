@@ -144,7 +144,8 @@ fn run_device(
     commands: &Arc<Commands>,
 ) -> std::result::Result<(Device, Receiver<()>), ublk::Error> {
     let handles = volume.cluster().lanes(lanes.count).map_err(std::io::Error::other)?;
-    let (queues, is_new) = (options.queues.unwrap_or(u16::MAX).min(lanes.count as u16), found.is_none());
+    let queues = options.queues.unwrap_or(u16::MAX).min(lanes.count as u16);
+    let is_new = found.is_none();
     let device = match found {
         Some(device) => device.begin_recovery().map(|()| device)?,
         None => {

@@ -5,6 +5,7 @@ use serde_json::Value;
 use shards::text::at;
 use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -92,7 +93,9 @@ impl Site {
 
     fn remove(&self) -> Result<(), String> {
         let _alone = self.changing.lock().expect("no panic under this lock");
-        let mut sockets = fs::read_dir(&self.sockets).into_iter().flatten().flatten();
+        let entries = fs::read_dir(&self.sockets).into_iter().flatten().flatten();
+        // The daemon keeps a file beside each socket.
+        let mut sockets = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()));
         let detached = sockets.try_for_each(|socket| self.detach(socket.file_name()));
         let _ = fs::remove_dir(&self.sockets); // Only a fleet on the daemon has it.
         let removed = || {

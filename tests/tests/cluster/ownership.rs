@@ -161,7 +161,7 @@ fn a_failed_migration_resumes_on_the_source_and_a_paused_target_keeps_the_disk()
     let ended = driver.move_to(&target.socket).unwrap();
     roll_back(&c).refused(&["/disk"]);
     drop(ended);
-    roll_back(&c).refused(&["reserved"]);
+    roll_back(&c).refused(&["(client "]);
     driver.start_at(&bases).unwrap();
     assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
 }

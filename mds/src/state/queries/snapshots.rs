@@ -42,6 +42,10 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
         }
         // Neither a mark nor the wrapping of a key is part of the contents.
         MdsRequest::Marks(_) | MdsRequest::Keys(_) => return Vec::new(),
+        // Nor is the record of an attachment.
+        MdsRequest::Volumes(request) if matches!(**request, wire::mds_api::VolumeRequest::Change { .. }) => {
+            return Vec::new();
+        }
         // These only end leases.
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}
