@@ -58,8 +58,7 @@ impl Replay {
                 && base.state.stamp().id == Some(head.history)
                 && base.index >= head.snapshot_index
         };
-        let stage =
-            base.filter(continues).map_or(Stage::Envelope, |base| Stage::Log(Box::new(base.duplicate())));
+        let stage = base.filter(continues).map_or(Stage::Envelope, |base| Stage::Log(Box::new(base.clone())));
         let mut keyring = keyring.clone();
         base.into_iter().for_each(|base| keyring.learn(&base.state));
         Replay { head, keyring, key: None, records: Records::default(), stage }

@@ -198,7 +198,7 @@ impl Site {
 
     fn backup(&self) -> MetadataCopy {
         let meta = SnapshotMeta { index: self.state.applied(), term: self.term, ..SnapshotMeta::default() };
-        MetadataCopy::of_snapshot(meta, self.state.duplicate(), None, 1)
+        MetadataCopy::of_snapshot(meta, self.state.clone(), None, 1)
     }
 
     /// Whether a server's generation gives exactly the master's state.
@@ -292,7 +292,7 @@ fn deletions_pass_a_failing_archive_only_if_all_servers_are_full() {
 fn a_new_master_continues_a_generation_and_a_deposed_one_leaves_it_alone() {
     let mut site = Site::new(&[1]);
     site.run(1);
-    let deposed = site.state.duplicate();
+    let deposed = site.state.clone();
     site.make_directories(3);
     site.elect();
     site.make_directories(3);
@@ -354,7 +354,7 @@ fn only_those_who_could_get_the_authority_open_the_archive() {
         assert_eq!(site.restores(1, &keyring, None), Err(ArchiveError::Locked));
     }
     site.restores(1, &with_password("the second"), None).unwrap();
-    site.restores(1, &Keyring::default(), Some(backup.duplicate())).unwrap();
+    site.restores(1, &Keyring::default(), Some(backup.clone())).unwrap();
 
     site.admin(Op::Rights(Box::new(RightsOp::Change(RightsChange::SetPassword { rights }))));
     site.run(2);

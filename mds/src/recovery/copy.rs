@@ -18,6 +18,7 @@ use wire::auth::Credentials;
 /// A file in the directory of a server that has learned of a recovery without it. That server does not start again.
 pub const SUPERSEDED: &str = "superseded";
 
+#[derive(Clone)]
 pub struct MetadataCopy {
     pub state: State,
     /// The last log entry and its term. Of two copies, the one with the higher term, or else the higher index, is newer.
@@ -55,7 +56,7 @@ impl MetadataCopy {
     ) -> MetadataCopy {
         let SnapshotMeta { index, term, removed, .. } = meta;
         MetadataCopy {
-            committed: state.duplicate(),
+            committed: state.clone(),
             state,
             index,
             term,
@@ -112,16 +113,11 @@ impl MetadataCopy {
     }
 
     fn commit(&mut self) {
-        (self.committed, self.commit_index) = (self.state.duplicate(), self.index);
+        (self.committed, self.commit_index) = (self.state.clone(), self.index);
     }
 
     pub(crate) fn is_committed(&self) -> bool {
         self.commit_index == self.index
-    }
-
-    pub(crate) fn duplicate(&self) -> MetadataCopy {
-        let (state, committed) = (self.state.duplicate(), self.committed.duplicate());
-        MetadataCopy { state, committed, removed: self.removed.clone(), ..*self }
     }
 
     /// Applies the next entries, from the archive. [`MetadataCopy::in_place_of`] must follow the last ones.

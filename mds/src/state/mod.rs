@@ -102,11 +102,6 @@ impl State {
         state
     }
 
-    /// Another state with the same contents, at next to no cost for its files and chunks.
-    pub fn duplicate(&self) -> State {
-        self.clone()
-    }
-
     /// A copy of the current state, to be written while the state goes on.
     pub fn snapshot(&self) -> StateWriter {
         StateWriter::new(self, Layout::AsHeld)

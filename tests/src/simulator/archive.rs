@@ -41,7 +41,7 @@ impl Cluster {
     pub(super) fn archive_has_the_state(&mut self) -> Result<(), String> {
         let until = self.world.now().after(CATCH_UP_WITHIN);
         loop {
-            let state = self.newest_state().ok_or("no metadata server runs")?.duplicate();
+            let state = self.newest_state().ok_or("no metadata server runs")?.clone();
             if !state.level().has(Feature::MetadataArchive) {
                 return Ok(());
             }
@@ -211,7 +211,7 @@ impl Site {
         self.cluster.run_for(OUTAGE)?;
         let fetched = self.cluster.fetch(base)?;
         let copy = fetched.copy.ok_or_else(|| format!("no archive: {:?}", fetched.unusable))?;
-        let restored = copy.state.duplicate();
+        let restored = copy.state.clone();
         self.cluster.recover(0, copy, true);
         self.cluster.run_for(Duration::from_secs(6))?;
         let mut back = BTreeSet::new();

@@ -275,6 +275,19 @@ impl Leases {
         !self.revoking.contains_key(&lease) && namespace.get(file).is_some_and(is_his)
     }
 
+    pub(in crate::state) fn check_holds(
+        &self,
+        namespace: &Namespace,
+        client: ClientId,
+        file: FileId,
+        lease: LeaseId,
+    ) -> Result<(), Refusal> {
+        match self.holds(namespace, client, file, lease) {
+            true => Ok(()),
+            false => refuse(Status::LeaseLost, format!("lease {lease} of file {file}")),
+        }
+    }
+
     /// Whether a client holds the write lease of a file.
     pub(in crate::state) fn writes(&self, namespace: &Namespace, client: ClientId, file: FileId) -> bool {
         namespace
@@ -453,9 +466,7 @@ impl Leases {
         lease: LeaseId,
         lock: Option<LeaseMode>,
     ) -> Result<MdsReply, Refusal> {
-        if !self.holds(namespace, client, file, lease) {
-            return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
-        }
+        self.check_holds(namespace, client, file, lease)?;
         if let Some(holder) = self.locked_against(namespace, client, file, lock) {
             let host = self.sessions.get(&holder).map_or("a client", |s| &s.host);
             return refuse(Status::FileBusy, format!("locked on {host} (client {holder})"));

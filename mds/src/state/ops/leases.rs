@@ -137,9 +137,7 @@ pub(in crate::state) fn extend_file(
     size_bytes: u64,
     mtime_ns: i64,
 ) -> Answered {
-    if !leases.holds(namespace, client, file, lease) {
-        return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
-    }
+    leases.check_holds(namespace, client, file, lease)?;
     note_written(namespace, file, size_bytes, Some(mtime_ns))?;
     Ok(MdsReply::Done)
 }
@@ -172,9 +170,7 @@ pub(in crate::state) fn settle(
     settled: &ReleasedLease,
 ) -> Result<MdsReply, Refusal> {
     let ReleasedLease { file, lease, size_bytes, mtime_ns } = *settled;
-    if !leases.holds(namespace, client, file, lease) {
-        return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
-    }
+    leases.check_holds(namespace, client, file, lease)?;
     if size_bytes.is_some() || mtime_ns.is_some() {
         note_written(namespace, file, size_bytes.unwrap_or(0), mtime_ns)?;
     }

@@ -97,9 +97,7 @@ pub fn missing_chunks(
     };
     // Then it may get its lease back.
     leases.check_session(client)?;
-    if !leases.holds(namespace, client, file, lease) {
-        return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
-    }
+    leases.check_holds(namespace, client, file, lease)?;
     if count > 1024 {
         return refuse(Status::InvalidArgument, "at most 1,024 chunks at once");
     }

@@ -82,7 +82,7 @@ fn a_wrong_row_breaks_its_rule() {
     ];
     assert_eq!(b.state.verify(), []);
     for (block, rule) in cases {
-        let mut state = b.state.duplicate();
+        let mut state = b.state.clone();
         load(&mut state, [block]);
         assert!(rules(&state).contains(&rule), "{rule:?} is not among {:?}", rules(&state));
     }
@@ -125,7 +125,7 @@ fn a_mutant_in_each_part_is_found_there() {
         (Sabotage::FinishedRecoveryListsFiles, Part::Recovery, &recovered, steps.map(step).into()),
     ] {
         for chosen in [Some(mutant), None] {
-            let mut state = start.duplicate();
+            let mut state = start.clone();
             choose(chosen);
             for op in ops.clone() {
                 state.apply(state.applied() + 1, &Command::Client { client: ME, request: 0, time_ms: 9, op });
