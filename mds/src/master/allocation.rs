@@ -3,7 +3,7 @@
 use super::events::{COMPLAIN_AGAIN, Events};
 use super::placement::{self, CsView, Pool};
 use super::registry::CsRegistry;
-use super::servers::up_in_maintenance;
+use super::servers::last_resorts;
 use super::topology::Topology;
 use crate::server::{Asker, Context};
 use crate::state::{Liveness, Placement};
@@ -26,7 +26,8 @@ pub fn place(
     let place_one = |&index: &u32| {
         let near = topology.on_host(host);
         let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
-        let mut replicas = placed.or_else(|| place_in_maintenance(topology.pool(), registry, &policy, cx))?;
+        let mut replicas =
+            placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
         placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
         for cs in &replicas {
             topology.add_load(*cs);
@@ -37,8 +38,8 @@ pub fn place(
     missing.iter().map(place_one).collect()
 }
 
-/// The minimum of replicas, if only servers in maintenance can complete it. They come last, so that they do not lead.
-fn place_in_maintenance(
+/// The minimum of replicas, if only [`last_resorts`] can complete it. They come last, so that they do not lead.
+fn place_on_last_resorts(
     pool: &Pool,
     registry: &CsRegistry,
     policy: &ReplicaPolicy,
@@ -49,7 +50,7 @@ fn place_in_maintenance(
         return None;
     }
     let servers = registry.servers(cx);
-    let spare = up_in_maintenance(cx.state, pool, &|cs| servers.liveness(cs));
+    let spare = last_resorts(servers, pool, &|cs| servers.liveness(cs));
     let open: Vec<&CsView> = pool.candidates().collect();
     let added = placement::choose(&spare, policy, lacking, lacking, &open, &mut || cx.io.random())?;
     Some(open.iter().map(|view| view.cs).chain(added).collect())

@@ -34,7 +34,7 @@ mod spread;
 use crate::master::placement::{self, Claim, CsView, Deviation, Missing, Pool};
 use crate::master::registry::CsRegistry;
 use crate::master::scheduler::{Priority, Scheduler, Source};
-use crate::master::servers::{Servers, up_in_maintenance};
+use crate::master::servers::{Servers, last_resorts};
 use crate::state::{
     self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config, queries,
 };
@@ -1110,7 +1110,9 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
         return Some(families::place(view, chosen, &beside, &fits, world));
     }
     if replica.is_below_minimum {
-        let candidates = up_in_maintenance(world.state, world.pool, &|cs| world.live(cs));
+        let servers =
+            super::servers::Servers { state: world.state, registry: world.registry, now: world.now };
+        let candidates = last_resorts(servers, world.pool, &|cs| world.live(cs));
         let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
         if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
             return chosen.pop();

@@ -59,15 +59,16 @@ pub fn availability(
     }
 }
 
-/// The last resort for a chunk below its minimum: a maintenance can last for hours while its host runs, and writes must not
-/// wait for its end.
-pub fn up_in_maintenance<'a>(
-    state: &State,
+/// The servers that only a chunk below its minimum may use: those that run during their maintenance, and those that are slow
+/// but make progress. Either can last for long, and writes must not wait for its end.
+pub fn last_resorts<'a>(
+    Servers { state, registry, now }: Servers<'_>,
     pool: &'a Pool,
     live: &dyn Fn(CsId) -> Liveness,
 ) -> Vec<&'a CsView> {
-    let servers = state.cluster().maintenance().iter().flat_map(|host| &host.cs);
-    let views = servers.filter(|cs| live(**cs) == Liveness::Active).filter_map(|cs| pool.servers().get(cs));
+    let is_avoided = |cs| state.cluster().in_maintenance(cs) || registry.is_slow(cs, now);
+    let is_up = |cs| live(cs) == Liveness::Active && !registry.is_stalled(cs);
+    let views = pool.servers().values().filter(|view| is_avoided(view.cs) && is_up(view.cs));
     views.filter(|view| !view.leaving && view.room_bytes() > 0).collect()
 }
 

@@ -952,6 +952,22 @@ fn a_slow_server_leads_nothing_that_can_do_without_it() {
 }
 
 #[test]
+fn a_slow_server_gets_a_replica_only_to_complete_the_minimum() {
+    for (replicas, in_sync) in [("2:1", 1), ("2:2", 2)] {
+        let mut b = Bench::new();
+        let cs: Vec<CsId> = (1..=2).map(|host| b.server(host, "")).collect();
+        b.set(ROOT, "replicas", replicas);
+        b.file("disk", &[cs[..1].to_vec()]);
+        b.registry.found_slow(cs[1], Duration::from_secs(600), b.now);
+        b.repair.look_at_server(cs[0], &b.state);
+        for _ in 0..50 {
+            b.turn();
+        }
+        assert_eq!(b.views()[0].in_sync().count(), in_sync, "{replicas}");
+    }
+}
+
+#[test]
 fn one_that_missed_nothing_goes_before_all_others_even_if_it_is_to_leave() {
     let mut b = Bench::new();
     let cs: Vec<CsId> = (1..=5).map(|host| b.server(host, "")).collect();
