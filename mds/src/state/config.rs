@@ -222,7 +222,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 1_000,
         most: 3_600_000,
         unit: "ms",
-        meaning: "A slow chunk server is avoided for this long where it can be spared; longer if it is slow again.",
+        meaning: "A slow chunk server is avoided for this long where it can be spared; longer if it is slow again. \
+                  One with a hung disk or a bad port must be well for a sixth of this.",
     },
     Key {
         name: OFFLINE_TIMEOUT_MS,

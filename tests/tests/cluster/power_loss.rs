@@ -122,20 +122,26 @@ fn a_bad_disk_under_one_server_costs_repairs_and_never_data() {
     let c = lossy.c();
     c.admin(&["set-config", "cs.scrub.period=0"]);
     let mut images = Vec::new();
-    for (n, fault) in [
-        "write lost 8 2 cs2/shard-000/data",
-        "write misdirect 4 1 cs2/shard-000/data",
-        "write flip 6 1 cs2/shard-000/data",
-        "any stall-700 5 3 cs2/shard-000/",
-        "write eio 1 1 cs2/shard-000/data",
-    ]
-    .iter()
-    .enumerate()
-    {
-        lossy.command(&format!("fault {fault}"));
-        let (path, seed) = (c.mnt(&format!("image{n}")), n as u64 + 1);
+    let mut write_image = || {
+        let seed = images.len() as u64 + 1;
+        let path = c.mnt(&format!("image{seed}"));
         write_synced(&path, &pattern(seed, 1024));
         images.push((path, seed));
+        images.iter().for_each(|(path, seed)| assert_holds(path, *seed, 1024));
+    };
+    for silent in ["lost 8 2", "misdirect 4 1", "flip 6 1"] {
+        lossy.command(&format!("fault write {silent} cs2/shard-000/data"));
+        write_image();
+    }
+    // The damage must be found now: the next faults take the server out, and its backfill would cover the damage.
+    wait_until("the damage to be reported", Duration::from_secs(60), || {
+        write_image();
+        c.try_admin(&["check", "--repair"]);
+        c.admin(&["get-event"]).contains("CS#2 has reported hard error")
+    });
+    for loud in ["any stall-700 5 3 cs2/shard-000/", "write eio 1 1 cs2/shard-000/data"] {
+        lossy.command(&format!("fault {loud}"));
+        write_image();
     }
     // Small writes too: their write-back meets the remaining faults and a full disk. (A large write would get an
     // error.) New data would be refused, so the load writes all its blocks once before.
@@ -152,8 +158,6 @@ fn a_bad_disk_under_one_server_costs_repairs_and_never_data() {
         c.try_admin(&["check", "--repair"]).code == 0
     });
     c.wait_healthy();
-    let events = c.admin(&["get-event"]);
-    assert!(events.contains("CS#2 has reported hard error"), "{events}");
     load.close();
     // Repaired data must be whole on the disk, without help from other replicas.
     c.down();
