@@ -2,8 +2,8 @@
 //! socket's guests, which reads the same when it is written again.
 #![no_main]
 
-use volumed::guest_file::GuestFile;
 use libfuzzer_sys::fuzz_target;
+use volumed::guest_file::GuestFile;
 use volumed::store::Store;
 
 fuzz_target!(|text: &str| {
