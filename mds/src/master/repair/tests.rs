@@ -955,14 +955,15 @@ fn a_slow_server_leads_nothing_that_can_do_without_it() {
 fn a_slow_server_gets_a_replica_only_to_complete_the_minimum() {
     for (replicas, in_sync) in [("2:1", 1), ("2:2", 2)] {
         let mut b = Bench::new();
-        let cs: Vec<CsId> = (1..=2).map(|host| b.server(host, "")).collect();
+        let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
         b.set(ROOT, "replicas", replicas);
-        b.file("disk", &[cs[..1].to_vec()]);
-        b.registry.found_slow(cs[1], Duration::from_secs(600), b.now);
-        b.repair.look_at_server(cs[0], &b.state);
-        for _ in 0..50 {
-            b.turn();
-        }
+        b.file("disk", &[cs[..2].to_vec()]);
+        b.registry.found_slow(cs[2], Duration::from_secs(600), b.now);
+        b.disconnect(cs[1]);
+        let ChunkView { chunk, epoch, .. } = b.views()[0];
+        b.change(vec![SetChange { chunk, epoch, action: SetAction::Remove { cs: cs[1], force: true } }]);
+        assert_eq!(b.views()[0].in_sync().count(), 1);
+        b.turns(50);
         assert_eq!(b.views()[0].in_sync().count(), in_sync, "{replicas}");
     }
 }
