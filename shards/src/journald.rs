@@ -1,5 +1,6 @@
 //! Priorities for systemd's journal, which takes them from a prefix of each line (sd-daemon(3)).
 
+use crate::log_thread::LogThread;
 use crate::output::LogWriter;
 use std::io::Write;
 use std::sync::LazyLock;
@@ -27,27 +28,27 @@ pub fn prefix(level: Level) -> &'static str {
     }
 }
 
-pub(crate) struct Journald;
+pub(crate) struct Journald(pub LogThread);
 
 /// Gets one record in each write.
-pub(crate) struct Record(Level);
+pub(crate) struct Record(Level, LogThread);
 
 impl MakeWriter<'_> for Journald {
     type Writer = Record;
 
     fn make_writer(&self) -> Record {
-        Record(Level::INFO)
+        Record(Level::INFO, self.0.clone())
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> Record {
-        Record(*event.level())
+        Record(*event.level(), self.0.clone())
     }
 }
 
 impl Write for Record {
     fn write(&mut self, record: &[u8]) -> std::io::Result<usize> {
         let line = [prefix(self.0).as_bytes(), record.trim_ascii_start()].concat();
-        LogWriter(std::io::stderr()).write_all(&line).map(|()| record.len())
+        LogWriter(&mut self.1).write_all(&line).map(|()| record.len())
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

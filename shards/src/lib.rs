@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod closer;
 pub mod faults;
 pub mod journald;
+mod log_thread;
 pub mod posts;
 pub mod predecessor;
 pub mod ring;

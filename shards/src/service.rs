@@ -4,6 +4,7 @@
 //! Without NOTIFY_SOCKET nothing is sent. If one shard hangs, the process sends no more keep-alives, so the manager
 //! restarts it (WatchdogSec); meanwhile the cluster uses other servers.
 
+use crate::log_thread::LogThread;
 use crate::output::{LogWriter, one_line};
 use crate::ring::Pulse;
 use host::text::at;
@@ -13,7 +14,6 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -119,20 +119,20 @@ pub fn start_log(path: Option<&Path>, level: &str) -> Result<(), String> {
     let filter: Targets =
         given.map_or_else(|| level.parse(), Ok).map_err(|e| format!("the log level: {e}"))?;
     let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_ansi(false);
-    // It would report a log that can't be written on standard error, and panic if that is the log.
-    let builder = builder.log_internal_errors(false);
-    let Some(path) = path else {
-        if crate::journald::is_stderr() {
-            // The journal has its own times.
-            builder.without_time().with_writer(crate::journald::Journald).finish().with(filter).init();
-            return Ok(());
+    let log = match path {
+        Some(path) => {
+            let file = File::options().create(true).append(true).open(path);
+            LogThread::start(file.map_err(|e| format!("the log {}", at(path)(e)))?)
         }
-        builder.with_writer(|| LogWriter(std::io::stderr())).finish().with(filter).init();
-        return Ok(());
+        None => LogThread::start(std::io::stderr()),
     };
-    let file = File::options().create(true).append(true).open(path);
-    let file = file.map_err(|e| format!("the log {}", at(path)(e)))?;
-    builder.with_writer(Mutex::new(LogWriter(file))).finish().with(filter).init();
+    let log = log.map_err(|e| format!("the log: {e}"))?;
+    if path.is_none() && crate::journald::is_stderr() {
+        // The journal has its own times.
+        builder.without_time().with_writer(crate::journald::Journald(log)).finish().with(filter).init();
+    } else {
+        builder.with_writer(move || LogWriter(log.clone())).finish().with(filter).init();
+    }
     Ok(())
 }
 
