@@ -82,7 +82,7 @@ pub fn main() -> ExitCode {
 fn run(args: &Args) -> Result<(), String> {
     control::read(&args.dir)?;
     let _lock = control::lock_for_server(&args.dir)?;
-    crate::ballast::release_if_full(&args.dir);
+    crate::ballast::FOR_START.release_if_full(&args.dir);
     // Read it again: configure-cs may have replaced it before this process held the lock.
     let mut control = control::read(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
@@ -179,6 +179,7 @@ fn run(args: &Args) -> Result<(), String> {
 }
 
 fn follow_file_system(dir: &Path, control: &mut CsControl, running: &[RunningShard<ShardMessage>]) {
+    crate::ballast::FOR_CHECKPOINT.release_if_full(dir);
     if let Err(error) = crate::ballast::restore(dir, control.capacity_bytes) {
         tracing::debug!(%error, "ballast_not_made");
     }

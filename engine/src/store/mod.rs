@@ -1021,7 +1021,8 @@ impl Store {
             && let Some(pressure) = self.pressure()
         {
             let (id, Lock { blocks, .. }) = request.lock();
-            let cost = pressure.cost(&self.chunks[id], self.chunks.pending.contains(id), &blocks);
+            let is_all_small = self.chunks.pending.contains(id) || !self.admission.has_room_for_overwrites();
+            let cost = pressure.cost(&self.chunks[id], is_all_small, &blocks);
             if let Some(turn) = self.throttle.charge(io.now(), pressure, op.stamp.lease, cost) {
                 let id = self.suspended.wait_for_throttle(parts!(self, io), request);
                 return self.throttle.hold(io, turn, id);
@@ -1151,14 +1152,20 @@ impl Store {
 
     /// Starts a write if there is space for it.
     fn admit(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp, blocks: &Range<u32>) {
-        let needs = match self.chunks.pending.contains(op.chunk.id) {
+        let mut needs = match self.chunks.pending.contains(op.chunk.id) {
             true => Needs::of_pending(blocks),
             false => Needs::of(&self.chunks[op.chunk], blocks, &self.space),
         };
-        match self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks) {
+        let mut verdict = self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks);
+        // Another program has taken the reserve for overwrites, so there are no new extents to replace the old ones.
+        if verdict == Verdict::NoSpace && !needs.is_new && write::fits_journal(&op, &self.disk) {
+            needs = Needs::in_place(&self.chunks[op.chunk], blocks, &self.space);
+            verdict = self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks);
+        }
+        match verdict {
             Verdict::Fits => {
                 self.admission.admit(&needs);
-                self.writes.start_write(parts!(self, io), ticket, op, needs.small_extents);
+                self.writes.start_write(parts!(self, io), ticket, op, &needs);
             }
             Verdict::Later => {
                 self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));

@@ -12,13 +12,11 @@ use super::chunks::overlay::Held;
 use super::read::Want;
 use super::request::{Lock, Request};
 use super::space::admission::Admission;
+use super::write::fits_journal;
 use super::{Parts, Stamp};
 use crate::ranges::overlaps;
 use shards::sabotage::{Sabotage, on};
 use wire::{BlockCrc, ChunkId, Epoch, Feature, FeatureLevel};
-
-/// All records of a write must fit into the journal together, so it may fill at most this part of it.
-const JOURNAL_PARTS: u64 = 8;
 
 /// The stamp for the record of a clone. `None` if the clone has to wait for a checkpoint.
 pub(super) fn stamp_of_clone(
@@ -57,7 +55,7 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, level: FeatureLevel
             is_clone || is_original || relatives.any(|relative| chunks.pending.contains(relative.chunk))
         }
         Request::Write(_, op) if is_clone => {
-            op.payload.len() as u64 > parts.disk.journal.total_bytes() / JOURNAL_PARTS
+            !fits_journal(op, parts.disk)
                 || !admission.has_plenty(lock.blocks.len() as u64, parts.space, chunks)
         }
         Request::Read(.., want) => chunks

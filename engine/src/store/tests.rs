@@ -1389,6 +1389,32 @@ fn a_file_system_that_is_nearly_full_takes_no_new_data_but_overwrites() {
 }
 
 #[test]
+fn a_file_system_that_another_program_has_filled_takes_overwrites_of_whole_extents() {
+    let mut b = Bench::new();
+    b.put(1, 0, &[1; 64], 1);
+    b.apply();
+    let allocated = b.io.disk().allocated(DATA);
+    b.io.disk().set_capacity(DISK_RESERVE_BYTES / 2);
+    b.io.advance(LOOK_AT_DISK_EVERY);
+    // Several times as much as the journal holds.
+    for byte in 2..=200 {
+        b.write(1, 15, &[byte; 18], byte.into());
+        b.pass(Duration::from_millis(100));
+        b.settle();
+    }
+    b.apply();
+    assert!(b.finished.drain(..).all(|(_, result)| result.is_ok()));
+    b.put(1, 16, &[201; 16], 201);
+    let new = b.write(1, 56, &[9; 24], 202);
+    b.settle();
+    assert!(matches!(b.finished.iter().find(|f| f.0 == new), Some((_, Err(StoreError::NoSpace)))));
+    let mut b = b.crash(1);
+    b.apply();
+    assert_eq!(b.read(1, 14, 20).unwrap(), [&[1, 200][..], &[201; 16], &[200, 1]].concat());
+    assert_eq!(b.io.disk().allocated(DATA), allocated);
+}
+
+#[test]
 fn the_first_write_to_a_file_system_that_has_filled_up_reads_its_map_page_and_is_refused() {
     let mut b = Bench::new();
     b.write(1, 0, &[1; 3], 1);

@@ -78,8 +78,8 @@ impl Pressure {
     }
 
     /// The time of the disk that a write adds to the backlog. Whole extents add none.
-    pub fn cost(&self, chunk: &Chunk, is_pending_clone: bool, blocks: &Range<u32>) -> Duration {
-        let whole = if is_pending_clone { blocks.start..blocks.start } else { whole_extents(blocks) };
+    pub fn cost(&self, chunk: &Chunk, is_all_small: bool, blocks: &Range<u32>) -> Duration {
+        let whole = if is_all_small { blocks.start..blocks.start } else { whole_extents(blocks) };
         let of_piece = |piece: Range<u32>| {
             let is_apart = !chunk.overlay.has_any(piece.start.saturating_sub(1)..piece.end + 1);
             let is_free = if self.logs_deltas { chunk.awaited | chunk.pages.mask() } else { chunk.awaited };

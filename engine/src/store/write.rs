@@ -15,7 +15,7 @@ use super::order::Order;
 use super::pages::Place;
 use super::record::{Kind, Places, Record};
 use super::request::Lock;
-use super::space::admission::Admission;
+use super::space::admission::{Admission, Needs};
 use super::space::{Extents, Space};
 use super::{EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp};
 use crate::handle::ChunkHandle;
@@ -33,6 +33,9 @@ use wire::{BLOCK_BYTES, BlockCrcs, ChunkId, Sequence};
 const MAX_RECORD_BLOCKS: u32 = 256;
 /// The same for a small write. No range without a whole extent is longer.
 const MAX_SMALL_BLOCKS: u32 = 2 * (EXTENT_BLOCKS - 1);
+
+/// All records of a write must fit into the journal together, so it may fill at most this part of it.
+const JOURNAL_PARTS: u64 = 8;
 
 /// The place of a mutation in the table of those in progress. It is also the token of its records in the journal.
 pub(super) type WriteKey = usize;
@@ -178,15 +181,13 @@ impl Writes {
 
     // ---- starting ----
 
-    /// Starts a write that was admitted with `small_extents` promised to it.
+    /// Starts a write that was admitted with these needs.
     #[inline]
-    pub fn start_write(&mut self, parts: &mut Parts, ticket: Ticket, op: WriteOp, small_extents: u64) {
+    pub fn start_write(&mut self, parts: &mut Parts, ticket: Ticket, op: WriteOp, needs: &Needs) {
         let WriteOp { chunk, stamp, payload, crcs, .. } = op;
         let first = op.offset_bytes / BLOCK_BYTES as u32;
         let blocks = first..first + crcs.len() as u32;
-        // A pending clone has no map pages that could name new extents.
-        let whole =
-            if parts.chunks.pending.contains(chunk.id) { first..first } else { whole_extents(&blocks) };
+        let whole = if needs.is_all_small { first..first } else { whole_extents(&blocks) };
         let is_large = !whole.is_empty();
         let data = Data {
             payload,
@@ -195,7 +196,7 @@ impl Writes {
             whole,
             placed: Placed::new(),
             payloads_at: SmallVec::new(),
-            small_extents,
+            small_extents: needs.small_extents,
             data_writes_left: 0,
             found_no_space: false,
         };
@@ -602,6 +603,11 @@ fn take_runs(extents: &mut Extents, goal: Option<u32>, count: u32) -> SmallVec<[
         left -= count;
     }
     runs
+}
+
+/// Whether all of a write may go through the journal.
+pub(super) fn fits_journal(op: &WriteOp, disk: &Disk) -> bool {
+    op.payload.len() as u64 <= disk.journal.total_bytes() / JOURNAL_PARTS
 }
 
 /// The whole extents within a range of blocks, as blocks; empty if there are none.

@@ -3,6 +3,7 @@
 use crate::common::{Cluster, pattern, read, run_command, wait_until, write_synced};
 use pstorage_tests::real::Disk;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -40,10 +41,10 @@ fn a_loss_that_does_not_fit_is_announced_and_its_rebuild_leaves_room_for_guests(
 }
 
 #[test]
-fn a_server_whose_file_system_another_program_has_filled_starts_and_deletes() {
+fn a_server_whose_file_system_another_program_has_filled_overwrites_starts_and_deletes() {
     let c = Cluster::new("filled");
     let shape = ["--mds", "1", "--cs", "1", "--shards", "2", "--replicas", "1:1"];
-    c.up_with(&[&shape[..], &["--capacity", "256M", "--journal-size", "8M"]].concat());
+    c.up_with(&[&shape[..], &["--capacity", "256M", "--journal-size", "32M"]].concat());
     c.down();
     let dir = c.dir.0.join("cs1");
     fs::rename(&dir, c.dir.path("made")).unwrap();
@@ -53,13 +54,18 @@ fn a_server_whose_file_system_another_program_has_filled_starts_and_deletes() {
     let data = pattern(1, 16 << 8);
     ["first", "second", "kept"].iter().for_each(|name| write_synced(&c.mnt(name), &data));
     wait_until("the ballast", LONG, || {
-        fs::metadata(dir.join("ballast")).is_ok_and(|file| std::os::unix::fs::MetadataExt::blocks(&file) > 0)
+        fs::metadata(dir.join("ballast-checkpoint"))
+            .is_ok_and(|file| std::os::unix::fs::MetadataExt::blocks(&file) > 0)
     });
     let delete = |name: &str| {
         fs::remove_file(c.mnt(name)).unwrap();
         wait_until("the space returns", LONG, || shards::host::space(&dir).unwrap().1 > 15 << 20);
     };
     disk.fill(0);
+    let data = pattern(2, 16 << 8);
+    let kept = fs::File::options().write(true).open(c.mnt("kept")).unwrap();
+    kept.write_all_at(&data, 0).and_then(|()| kept.sync_all()).expect("an overwrite needs no space");
+    drop(kept);
     delete("first");
     c.kill("cs1");
     disk.fill(0);

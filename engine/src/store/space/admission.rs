@@ -28,6 +28,8 @@ pub const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
 pub struct Needs {
     /// It fills holes or writes to shared extents, which takes space for good. Otherwise new extents replace old ones.
     pub is_new: bool,
+    /// Its whole extents go through the journal too, like its small blocks.
+    pub is_all_small: bool,
     whole_extents: u64,
     /// Extents that its small blocks may need when they are written back.
     pub small_extents: u64,
@@ -36,16 +38,26 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// Of a write to a pending clone: all its blocks are small, and all extents will be shared.
+    /// Of a write to a pending clone. That has no map pages that could name new extents, and all its extents will be shared.
     pub fn of_pending(blocks: &Range<u32>) -> Needs {
         let touched = blocks.end.div_ceil(EXTENT_BLOCKS) - blocks.start / EXTENT_BLOCKS;
         let (small_extents, bytes) = (blocks.len() as u64, u64::from(touched) * EXTENT_BYTES);
-        Needs { is_new: true, whole_extents: 0, small_extents, bytes }
+        Needs { is_new: true, is_all_small: true, whole_extents: 0, small_extents, bytes }
     }
 
     #[inline]
     pub fn of(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
-        let mut needs = Needs { is_new: false, whole_extents: 0, small_extents: 0, bytes: 0 };
+        Needs::count(chunk, blocks, space, false)
+    }
+
+    /// Of a write that goes through the journal as a whole, so that write-back puts it into the extents that it has.
+    pub fn in_place(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
+        Needs::count(chunk, blocks, space, true)
+    }
+
+    #[inline(always)]
+    fn count(chunk: &Chunk, blocks: &Range<u32>, space: &Space, is_all_small: bool) -> Needs {
+        let mut needs = Needs { is_new: false, is_all_small, whole_extents: 0, small_extents: 0, bytes: 0 };
         for nth in blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS) {
             let all = blocks_of(nth);
             let written = all.start.max(blocks.start)..all.end.min(blocks.end);
@@ -54,7 +66,7 @@ impl Needs {
                 needs.is_new = true;
                 needs.bytes += EXTENT_BYTES;
             }
-            if written == all {
+            if written == all && !is_all_small {
                 // Single blocks are checked only if the chunk has no extent there.
                 needs.is_new |= place.is_none() && written.into_iter().any(|block| chunk.is_hole(block));
                 needs.whole_extents += 1;
