@@ -2,6 +2,7 @@
 //! Shards touch it at their ticks and for each piece of a copy, never for a client's request.
 
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -25,7 +26,7 @@ impl Share {
     pub const ALL: Share = Share { percent: 100, copies: 1 };
 
     pub fn yields(self) -> bool {
-        self.percent < 100
+        self.percent < 100 && !on(Sabotage::CopyIgnoresShare)
     }
 
     /// From the start of a piece that takes this long to the start of the next one on the same disk.

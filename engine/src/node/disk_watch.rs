@@ -94,7 +94,12 @@ impl DiskWatch {
             self.idle_windows = 0;
             self.service_time = busy.div_f64(completed as f64);
             self.slow_for = if self.slow_windows == 0 { busy } else { self.slow_for + busy };
-            self.slow_windows = if self.service_time >= limit { self.slow_windows + 1 } else { 0 };
+            // Write-back completes quickly into a slow disk's cache, so a window near the limit clears nothing.
+            if self.service_time >= limit {
+                self.slow_windows += 1;
+            } else if self.service_time < limit / 2 {
+                self.slow_windows = 0;
+            }
         }
     }
 

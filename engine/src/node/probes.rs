@@ -38,19 +38,24 @@ impl Path {
         );
     }
 
-    fn time_out(&mut self, io: &mut dyn Io) {
-        let state = match self.round_trips.len() {
-            0 => PathState::Unreachable,
-            passed => {
-                PathState::Loses { passed_bytes: PING_BYTES[passed - 1], lost_bytes: PING_BYTES[passed] }
-            }
-        };
-        self.end(io, state);
+    fn time_out(&mut self, io: &mut dyn Io, timeout: Duration) {
+        self.end(io, after_timeout(&self.round_trips, timeout));
     }
 
     fn end(&mut self, io: &mut dyn Io, state: PathState) {
         self.state = Some(state);
         io.close(self.dialer.conn());
+    }
+}
+
+/// What it means that a ping is late, after the smaller ones have taken these times.
+fn after_timeout(round_trips: &[Duration], timeout: Duration) -> PathState {
+    let passed = round_trips.len();
+    match round_trips.last() {
+        None => PathState::Unreachable,
+        // A port with little bandwidth or a long queue has delayed the smaller ping too. A wrong MTU has not.
+        Some(last) if *last >= timeout / 4 => PathState::Works { round_trip_us: timeout.as_micros() as u32 },
+        Some(_) => PathState::Loses { passed_bytes: PING_BYTES[passed - 1], lost_bytes: PING_BYTES[passed] },
     }
 }
 
@@ -150,7 +155,7 @@ impl Probes {
         }
         self.open_paths()
             .filter(|path| path.dialer.silent_for(now) > timeout)
-            .for_each(|path| path.time_out(io));
+            .for_each(|path| path.time_out(io, timeout));
         let has_ended = |probe: &mut Running| {
             probe.paths.iter().all(|path| path.state.is_some())
                 && (!probe.awaits_write || now.since(probe.began) > timeout)
@@ -162,5 +167,17 @@ impl Probes {
             ..*own
         };
         self.running.extract_if(.., has_ended).map(report).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_delays_all_sizes_is_slow_and_loses_none() {
+        let after = |ms: [u64; 3]| after_timeout(&ms.map(Duration::from_millis), Duration::from_millis(500));
+        assert_eq!(after([1, 1, 1]), PathState::Loses { passed_bytes: 1400, lost_bytes: 1600 });
+        assert_eq!(after([20, 380, 450]), PathState::Works { round_trip_us: 500_000 });
     }
 }

@@ -34,7 +34,7 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [bytes, room] = [self.bytes, self.room_bytes].map(size_text);
-        write!(f, "{} holds {bytes}, and the others have room to rebuild {room}", self.name)
+        write!(f, "{} has {bytes} in use, and the others have room to rebuild {room}", self.name)
     }
 }
 

@@ -203,7 +203,7 @@ impl Master {
             self.repair.has_rested(cs, cx.state);
         }
         for cs in rested {
-            cx.log_event("MDS", Severity::Info, format!("CS#{cs} was slow and is tried again"));
+            cx.log_event("MDS", Severity::Info, format!("CS#{cs} is no longer excluded, and is tried again"));
         }
     }
 }

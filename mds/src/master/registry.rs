@@ -69,7 +69,7 @@ struct SlowRest {
     ended: bool,
 }
 
-/// Probes have proved a fault of a server, which rests until they find it well.
+/// Probes have proved a fault of a server, which is excluded until they find it well.
 #[derive(Clone, Copy)]
 pub struct Exclusion {
     pub cause: health::Cause,
@@ -533,16 +533,16 @@ impl CsRegistry {
         self.found_slow_beside(cs, rest, |other| other == cs, now)
     }
 
-    /// The same for a fault that its neighbours may share, which therefore do not count against it.
+    /// The same, but servers that are exempt do not count towards the limit of excluded ones.
     pub fn found_slow_beside(
         &mut self,
         cs: CsId,
         rest: Duration,
-        is_neighbour: impl Fn(CsId) -> bool,
+        is_exempt: impl Fn(CsId) -> bool,
         now: Timestamp,
     ) -> SlowVerdict {
         let resting =
-            self.servers.keys().filter(|other| self.is_slow(**other, now) && !is_neighbour(**other)).count();
+            self.servers.keys().filter(|other| self.is_slow(**other, now) && !is_exempt(**other)).count();
         let most = (self.servers.len() / SLOW_SHARE).max(1);
         let Some(server) = self.servers.get_mut(&cs) else { return SlowVerdict::Needed };
         let times = match server.slow {
@@ -557,7 +557,7 @@ impl CsRegistry {
         SlowVerdict::Rests(rest)
     }
 
-    /// Lets a server that was found slow rest until [`CsRegistry::readmit`].
+    /// Excludes a server that was found slow, until [`CsRegistry::readmit`].
     pub fn exclude(&mut self, cs: CsId, exclusion: Exclusion) {
         self.set_exclusion(cs, Some(exclusion), Timestamp(u64::MAX));
     }

@@ -1110,8 +1110,7 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
         return Some(families::place(view, chosen, &beside, &fits, world));
     }
     if replica.is_below_minimum {
-        let servers =
-            super::servers::Servers { state: world.state, registry: world.registry, now: world.now };
+        let servers = Servers { state: world.state, registry: world.registry, now: world.now };
         let candidates = last_resorts(servers, world.pool, &|cs| world.live(cs));
         let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
         if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {

@@ -243,7 +243,8 @@ fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted(
 #[test]
 fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_outlives_a_close() {
     let committed = cluster();
-    let (mut state, chunk) = (committed.clone(), ChunkId(2));
+    let mut state = committed.clone();
+    let chunk = ChunkId(2);
     let placements = vec![Placement { index: 1, replicas: vec![CsId(1)] }];
     ask(&mut state, 1, Op::Allocate { file: FILE, lease: LeaseId(1), first: 1, count: 1, placements });
     let places = |state: &State| {
@@ -351,7 +352,8 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
             every_s: 0,
         };
         ask(&mut state, 0, Op::Frozen(Box::new(FrozenOp::Create(snapshot))));
-        let (addr, committed) = ("127.0.0.1:2510".parse().unwrap(), state.clone());
+        let addr = "127.0.0.1:2510".parse().unwrap();
+        let committed = state.clone();
         let rebirth = Rebirth {
             id: None,
             addr,
@@ -420,7 +422,8 @@ fn a_chunk_that_nobody_holds_was_never_written_if_the_archive_knows_all_deletion
     for (recoveries, is_marked) in
         [(&[true][..], false), (&[false], true), (&[false, true], true), (&[true, false], true)]
     {
-        let (mut state, mut master) = (before.clone(), Master::default());
+        let mut state = before.clone();
+        let mut master = Master::default();
         for &knows_deletions in recoveries {
             let rebirth = Rebirth {
                 id: None,

@@ -39,6 +39,8 @@ pub enum Sabotage {
     TrustSmallPings,
     /// A disk is blamed for a stall that those of the witnesses have too.
     BlameCommonStall,
+    /// A copy takes all of the time of disks that clients use.
+    CopyIgnoresShare,
     /// An overdue request stays with its server, although its map is outdated.
     KeepOverdueRequests,
     /// Only the master applies the commands of a log entry that follow the first.

@@ -70,6 +70,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (HideHungDisk, Quick, Scenario(super::progress::disk_hangs), 1),
     (KeepOverdueRequests, Quick, Scenario(super::progress::disk_hangs), 1),
     (TrustSmallPings, Quick, Scenario(super::progress::port_loses_packets), 1),
+    (CopyIgnoresShare, Quick, Scenario(super::progress::rebuild_keeps_its_share), 1),
     (BlameCommonStall, Quick, Scenario(super::progress::all_stall_alike), 1),
     (HoleIsDecrypted, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),
     (RetryEncryptsTwice, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),

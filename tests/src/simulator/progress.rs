@@ -11,6 +11,7 @@ use client::{Call, ClientConfig, ClientCore, WriteHow};
 use shards::sim::{CrashKind, Rng, Weather};
 use shards::{Buf, Timestamp};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use tracing_subscriber::filter::LevelFilter;
@@ -52,11 +53,15 @@ struct Guest {
 
 impl Guest {
     fn new(seed: u64, disks: DiskKind) -> Result<Guest, String> {
+        Guest::with_servers(seed, disks, 3..6)
+    }
+
+    fn with_servers(seed: u64, disks: DiskKind, servers: Range<u64>) -> Result<Guest, String> {
         let mut rng = Rng::new(seed);
         let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };
         let mut shape = Plan::of_seed(1, options.chaos).shape;
         shape.mds = 3;
-        shape.cs = 3 + rng.below(3) as usize;
+        shape.cs = (servers.start + rng.below(servers.end - servers.start)) as usize;
         shape.shards = 1 + rng.below(2) as u16;
         shape.files = 1;
         shape.disks = disks;
@@ -126,6 +131,22 @@ impl Guest {
         self.cluster
             .client_does(host, "open", |done| Call::Open { file, mode: LeaseMode::Read, done })
             .map(drop)
+    }
+
+    /// Writes all blocks behind the first one of each chunk, and of more chunks than a shard copies at a time.
+    fn fill_chunks(&mut self) -> Result<(), String> {
+        let data = Buf::from_slice(&vec![7; CHUNK_BYTES as usize - BLOCK_BYTES]);
+        (0..3 * CHUNKS as u64).try_for_each(|chunk| {
+            let offset = chunk * CHUNK_BYTES + BLOCK_BYTES as u64;
+            let write = |done| Call::Write {
+                file: self.file,
+                offset,
+                data: data.clone(),
+                how: WriteHow::default(),
+                done,
+            };
+            self.cluster.client_does(self.cluster.clients[0], "write", write)
+        })
     }
 
     fn maps(&mut self) -> Result<Vec<ChunkMap>, String> {
@@ -261,6 +282,65 @@ pub fn disk_hangs(seed: u64) -> Result<(), String> {
     if is_rebuilt { Ok(()) } else { Err("the replicas on the hung disk are not replaced".into()) }
 }
 
+/// The disks of two hosts hang at once. Both are named, and every chunk can be written again.
+pub fn two_disks_hang(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::with_servers(seed, DiskKind::Ssd, 4..7)?;
+    let victims = Vec::from_iter(guest.maps()?[0].grant.replicas[..2].iter().map(|replica| replica.cs));
+    for server in 0..guest.cluster.cs.len() {
+        if victims.contains(&guest.cluster.cs[server].id) {
+            guest.hang_disk(server, 3600 * SECOND);
+        }
+    }
+    // A chunk that had replicas on both waits for a copy.
+    guest.max_wait = 4 * MAX_WAIT;
+    guest.max_later_wait = 4 * MAX_WAIT;
+    guest.works_for(2 * FAULT_LASTS)?;
+    let mut verdicts = guest.cluster.events()?;
+    verdicts.retain(|event| event.contains("makes no progress: its disk hangs"));
+    let is_named = |cs| verdicts.iter().any(|event| event.starts_with(&format!("CS#{cs} ")));
+    if verdicts.len() == 2 && victims.iter().all(is_named) {
+        Ok(())
+    } else {
+        Err(format!("the victims are {victims:?}, and the verdicts {verdicts:?}"))
+    }
+}
+
+/// How long the rebuild of a lost server takes beside the guest.
+fn rebuild_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
+    let mut guest = Guest::with_servers(seed, DiskKind::Hard, 4..5)?;
+    guest.settled_at = guest.cluster.world.now();
+    guest.max_later_wait = MAX_WAIT;
+    guest.fill_chunks()?;
+    guest.cluster.configure("mds.repl.share", share_percent)?;
+    guest.cluster.configure("mds.wd.offline_tout", 1000)?;
+    guest.cluster.crash(Place::Cs(guest.victim), CrashKind::Process);
+    let lost = guest.cluster.cs[guest.victim].id;
+    let mut copying = Duration::ZERO;
+    for _ in 0..2000 {
+        guest.works_for(REQUEST_EVERY)?;
+        let maps = guest.cluster.maps()?;
+        if maps.iter().all(|map| map.grant.in_sync().filter(|replica| replica.cs != lost).count() == 3) {
+            return Ok(copying);
+        }
+        if maps.iter().flat_map(|map| &map.grant.replicas).any(|replica| replica.role == wire::Role::Learner)
+        {
+            copying += REQUEST_EVERY;
+        }
+    }
+    Err(format!("a rebuild with a share of {share_percent} % does not end"))
+}
+
+/// A rebuild ends with any share of the disks, and takes longer with a small one.
+pub fn rebuild_keeps_its_share(seed: u64) -> Result<(), String> {
+    let unpaced = rebuild_time(seed, 100)?;
+    let paced = rebuild_time(seed, 1)?;
+    if paced >= 2 * unpaced {
+        Ok(())
+    } else {
+        Err(format!("a rebuild takes {paced:?} with a share of 1 %, and {unpaced:?} with 100 %"))
+    }
+}
+
 /// A disk is a hundred times slower, under writes or under reads alone; or a port is slow.
 pub fn server_is_slow(seed: u64) -> Result<(), String> {
     let is_port = seed % 3 == 0;
@@ -286,7 +366,11 @@ pub fn server_is_slow(seed: u64) -> Result<(), String> {
     let found_within = if guest.only_reads { 25 * SECOND } else { 15 * SECOND };
     guest.settled_at = guest.cluster.world.now().after(found_within);
     guest.works_for(found_within + 3 * SECOND)?;
-    guest.expect_excluded(if is_port { "a ping to its network port takes" } else { "much slower" })
+    if is_port {
+        return guest.expect_excluded("a ping to its network port takes");
+    }
+    // Such a disk can take three seconds for one batch of the journal, which is what a hang means.
+    guest.expect_excluded("much slower").or_else(|_| guest.expect_excluded("its disk hangs"))
 }
 
 /// A port loses large packets, or all but those of the master, in one direction or in both.

@@ -29,7 +29,7 @@ use wire::{CsId, Feature, ShardIndex};
 const MAX_ROUNDS: usize = 64;
 /// In silence timeouts: probes that find nothing but silence, or nothing clear, end after this time.
 const GIVE_UP_AFTER: u32 = 20;
-/// A server returns when it has been well for this part of the time for which a slow one rests.
+/// A server returns when it has been well for this part of the time for which a slow one is excluded.
 const PROBATION_SHARE: u32 = 6;
 /// When clients are told to forget maps that name an excluded server, as its sets change over some time.
 const ANNOUNCE_AFTER_MS: [u64; 5] = [200, 1000, 4000, 15_000, 45_000];
@@ -173,11 +173,13 @@ impl ProgressWatch {
         let is_due = |suspect: &Suspect| {
             suspect.since.is_some() && suspect.round.is_none() && now >= suspect.next_round_at
         };
+        let doubtful_disks =
+            self.suspects.iter().filter(|(_, suspect)| suspect.doubts_disk).map(|(cs, _)| *cs).collect();
         let mut due = Vec::from_iter(self.suspects.iter_mut().filter(|(_, suspect)| is_due(suspect)));
         due.sort_by_key(|(_, suspect)| suspect.next_round_at);
         for (cs, suspect) in due.into_iter().take(MAX_ROUNDS - running) {
             let writes = suspect.doubts_disk && !registry.is_stalled(*cs);
-            suspect.round = Round::begin((*cs, suspect.shard), writes, registry, cx);
+            suspect.round = Round::begin((*cs, suspect.shard), writes, &doubtful_disks, registry, cx);
             suspect.next_round_at = now.after(overdue_after(registry.silence_timeout));
             if suspect.round.is_none() {
                 suspect.close();
@@ -233,9 +235,11 @@ impl Suspect {
     fn exclude(&mut self, cs: CsId, cause: Cause, registry: &mut CsRegistry, cx: &mut Context<'_>) -> bool {
         let now = cx.now();
         let rest = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
-        // A port, a controller or the SSD of the journals fails for all servers of a host.
-        let is_neighbour = |other| host_of(other, cx.state) == host_of(cs, cx.state);
-        let rest = match registry.found_slow_beside(cs, rest, is_neighbour, now) {
+        // A port, a controller or the SSD of the journals fails for all servers of a host. And a disk that completes
+        // nothing is of no use, however many others are excluded.
+        let is_exempt =
+            |other| cause == Cause::DiskHangs || host_of(other, cx.state) == host_of(cs, cx.state);
+        let rest = match registry.found_slow_beside(cs, rest, is_exempt, now) {
             SlowVerdict::Rests(rest) => rest,
             SlowVerdict::RestsAlready => rest,
             SlowVerdict::Needed => {

@@ -4,6 +4,7 @@ use super::evidence::Answers;
 use crate::master::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::State;
+use shards::sorted::SortedSet;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::CsCommand;
@@ -26,10 +27,12 @@ pub(super) fn host_of(cs: CsId, state: &State) -> Option<[u8; 16]> {
     state.cluster().cs(cs).map(|record| record.host_id)
 }
 
-/// Up to two servers that are well, on two other hosts unless all are on one. They take turns.
+/// Up to two servers that are well, on two other hosts unless all are on one. They take turns, and those with
+/// `doubtful_disks` come last: two hung disks would otherwise excuse each other.
 fn witnesses(
     suspect: CsId,
     turn: u64,
+    doubtful_disks: &SortedSet<CsId>,
     registry: &CsRegistry,
     cx: &Context<'_>,
 ) -> Vec<(CsId, ConnId, SocketAddr)> {
@@ -46,7 +49,9 @@ fn witnesses(
         hosts.push(host);
         Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
     };
-    ahead.iter().chain(behind).filter_map(choose).take(2).collect()
+    let mut in_turn = Vec::from_iter(ahead.iter().chain(behind));
+    in_turn.sort_by_key(|(cs, _)| doubtful_disks.contains(cs));
+    in_turn.into_iter().filter_map(choose).take(2).collect()
 }
 
 impl Round {
@@ -54,13 +59,14 @@ impl Round {
     pub fn begin(
         suspect: (CsId, ShardIndex),
         writes: bool,
+        doubtful_disks: &SortedSet<CsId>,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) -> Option<Round> {
         let target = registry.shard_addr(suspect.0, suspect.1)?;
         // A report for an earlier master must not count.
         let id = cx.io.random();
-        let witnesses = witnesses(suspect.0, id, registry, cx);
+        let witnesses = witnesses(suspect.0, id, doubtful_disks, registry, cx);
         for (cs, conn, _) in &witnesses {
             let other = witnesses.iter().filter(|other| other.0 != *cs).map(|other| other.2);
             let targets = [target].into_iter().chain(other).collect();
