@@ -15,6 +15,8 @@ const LONGEST_PIECE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// A shard without clients wakes only for its ticks, so it may use the turns that it has missed in this time.
 const TICK: Duration = Duration::from_millis(20);
+/// One slow piece raises the estimate by at most one part in so many.
+const RISE_PARTS: u32 = 8;
 const AT_NEXT_TICK: Timestamp = Timestamp(u64::MAX);
 
 /// A budget of bytes that fills with time and may be overdrawn by one piece, and the pauses for clients.
@@ -27,7 +29,7 @@ pub struct Pace {
     filled_at: Option<Timestamp>,
     clients_here_at: Option<Timestamp>,
     clients_there_at: Option<Timestamp>,
-    /// Recent mean time of a piece, from its start until the learner has stored it.
+    /// The time of the quicker recent pieces, from their start until the learner has stored them.
     piece: Duration,
     /// When the first of the copies that were held back may go on.
     retry_at: Timestamp,
@@ -114,9 +116,14 @@ impl Pace {
         last_turn.after(self.receiver_interval(share)).clamp(earliest, now)
     }
 
-    /// A piece was stored after this time.
+    /// A piece was stored after this time. Waiting behind other requests is no use of a disk, so the estimate follows
+    /// quick pieces at once, and slow ones only if they go on.
     pub fn took(&mut self, piece: Duration) {
-        self.piece = (self.piece + piece.min(LONGEST_PIECE)) / 2;
+        let piece = piece.min(LONGEST_PIECE);
+        self.piece = match piece.checked_sub(self.piece) {
+            Some(excess) if !self.piece.is_zero() => self.piece + excess.min(self.piece) / RISE_PARTS,
+            _ => (self.piece + piece) / 2,
+        };
     }
 }
 
@@ -187,6 +194,17 @@ mod tests {
             assert!(!pace.clients_work_here(now));
         };
         assert_near(pieces(1, Share { percent: 50, copies: 5 }, at_tick), 100);
+    }
+
+    #[test]
+    fn pieces_that_wait_in_a_queue_cost_little_but_a_slow_disk_counts_in_full() {
+        let mut pace = Pace::default();
+        let mut estimate_ms = |pieces_ms: &[u64]| {
+            pieces_ms.iter().cycle().take(80).for_each(|ms| pace.took(Duration::from_millis(*ms)));
+            pace.piece.as_millis()
+        };
+        assert_eq!(estimate_ms(&[1, 20]), 1);
+        assert_eq!(estimate_ms(&[20]), 19);
     }
 
     #[test]
