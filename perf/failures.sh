@@ -3,9 +3,9 @@
 #
 #   perf/failures.sh [DIR on a disk]
 #
-# As root, with fio and nft; it takes 18 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
+# As root, with fio and nft; it takes 9 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
 # Each row has a new cluster of three hosts. The guest reads and writes 4 KiB at random, 500 times a second each, at a depth of up to 16.
-# SYSTEMS="pstorage ceph" and FAULTS select columns and rows. A fault lasts SECONDS_EACH=60; the image has IMAGE_MIB=2048.
+# SYSTEMS="pstorage ceph" and FAULTS select columns and rows. A fault lasts SECONDS_EACH=60; the image has IMAGE_MIB=1024.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,7 +14,8 @@ ceph=$(realpath -m "${CEPH:-target/ceph}")
 systems=${SYSTEMS:-pstorage ceph}
 faults=${FAULTS:-none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart rebuild}
 seconds=${SECONDS_EACH:-60}
-image_mib=${IMAGE_MIB:-2048}
+image_mib=${IMAGE_MIB:-1024}
+DISK_MIB=${DISK_MIB:-$((3 * image_mib))}
 source perf/testbed.sh
 source perf/ceph.sh
 
@@ -110,6 +111,7 @@ pstorage_begin() {
     server=cs
     monitor=mds
     guest=(fio --ioengine=io_uring --filename="$work/mnt/image" --fallocate=truncate)
+    guest_work=$work
 }
 pstorage_is_whole() {
     [ "$(stat_of 'all(m["available"] and m["voter"] for m in stat["mds"]) and stat["chunks"]["healthy"] == stat["chunks"]["total"]')" = True ]
@@ -127,6 +129,7 @@ ceph_begin() {
     server=osd
     monitor=mon
     guest=(chroot "$ceph" fio --ioengine=rbd --pool=rbd --rbdname=image)
+    guest_work=/work
 }
 ceph_is_whole() { [[ $(in_ceph ceph osd stat) == *'3 up'* && $(in_ceph ceph health detail) != *MON_DOWN* ]]; }
 ceph_master() { echo 1; } # The monitor of the lowest rank leads.
@@ -170,9 +173,11 @@ measure() {
     guest+=(--name=guest --direct=1 --size="${image_mib}m" --thread)
     "${guest[@]}" --rw=write --bs=1m --iodepth=8 > /dev/null
     "${guest[@]}" --rw=randrw --bs=4k --iodepth=16 --rate_iops=500 --time_based --runtime=1h --continue_on_error=io \
+        --write_lat_log="$guest_work/guest" --log_unix_epoch=1 \
         --lat_percentiles=1 --unified_rw_reporting=1 --output-format=json > "$work/guest.json" &
     local fio=$!
     sleep 3
+    settled_ms=$(($(date +%s%3N) + 10000))
     strike "$1"
     sleep 5 # Requests that have waited for the whole fault must end, or fio would leave them out.
     kill -TERM $fio
@@ -184,17 +189,19 @@ make_disks
 make_hosts
 trap 'limit_disk bps 0' EXIT
 [[ $systems != *ceph* ]] || prepare_ceph
-echo "| fault | system | longest wait, ms | p99, ms | errors | rebuild, MiB/s |"
-echo "|---|---|---|---|---|---|"
+echo "| fault | system | longest wait, ms | after the first 10 s | p99, ms | errors | rebuild, MiB/s |"
+echo "|---|---|---|---|---|---|---|"
 for fault in $faults; do
     for system in $systems; do
         rate=
         measure "$fault"
+        # A line of the log has the end of a request in ms, and its time in ns.
+        later=$(awk -F, -v from="$settled_ms" '$1 - $2 / 1e6 >= from && $2 > max { max = $2 } END { if (max) printf "%.0f", max / 1e6 }' "$work/guest_lat.1.log")
         sed -n '/^{/,/^}/p' "$work/guest.json" | python3 -c '
 import json, sys
 job = json.load(sys.stdin)["jobs"][0]
 times = job["mixed"]["lat_ns"]
-cells = [*sys.argv[1:3], round(times["max"] / 1e6), round(times["percentile"]["99.000000"] / 1e6, 1), job["total_err"], sys.argv[3]]
-print("|", " | ".join(map(str, cells)), "|")' "${fault//_/ }" "$system" "$rate"
+cells = [*sys.argv[1:3], round(times["max"] / 1e6), sys.argv[4], round(times["percentile"]["99.000000"] / 1e6, 1), job["total_err"], sys.argv[3]]
+print("|", " | ".join(map(str, cells)), "|")' "${fault//_/ }" "$system" "$rate" "$later"
     done
 done
