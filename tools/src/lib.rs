@@ -1,6 +1,7 @@
 //! The administrator's command: pstorage.
 //!
-//! The commands are below [`commands`]; [`mds_link`] talks to the master metadata server, [`tables`] formats answers.
+//! The [`commands`] parse their arguments and print, with [`tables`]. The work that they share is in the crates below:
+//! [`admin`], [`transfer`], [`pstorage_http`] and [`backup`].
 
 // These shadow the macros of the standard library in all modules below, so that no name of a host, a mount or a file can
 // send a control character to a terminal. `println!` and `eprintln!` print exactly one line; see `print_page` for more.
@@ -16,22 +17,19 @@ macro_rules! eprintln {
     ($($words:tt)+) => { std::eprintln!("{}", shards::output::one_line(&format!($($words)+))) };
 }
 
-pub mod attached;
 pub mod commands;
 pub mod conf;
 mod help;
-pub mod mds_link;
-pub mod operations;
-pub mod poll;
 pub mod programs;
 mod retention;
-#[cfg(test)]
-mod sample;
 pub mod tables;
-pub mod transfer;
 mod typed;
 
-use discovery::{Found, System};
+pub use admin::{attached, mds_link, operations, poll};
+
+#[cfg(test)]
+use admin::sample;
+use discovery::Found;
 use shards::input::{self, TextFile};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -53,7 +51,7 @@ pub type Outcome<T = ()> = Result<T, String>;
 
 /// The error for a reply that does not fit the request.
 pub fn unexpected_answer<T>() -> Outcome<T> {
-    Err("unexpected reply from the metadata server".into())
+    Err(admin::Error::UnexpectedReply.into())
 }
 
 /// Replaces a small text file atomically.
@@ -72,11 +70,15 @@ impl Context {
     }
 
     pub fn cluster_dir(&self) -> Outcome<PathBuf> {
-        Ok(self.etc.join("clusters").join(self.cluster()?))
+        Ok(self.access()?.dir())
+    }
+
+    pub fn access(&self) -> Outcome<admin::Access> {
+        Ok(admin::Access { cluster: self.cluster()?.into(), etc: self.etc.clone() })
     }
 
     pub fn keyring(&self) -> Outcome<client::keys::Keyring> {
-        Ok(client::keys::Keyring::on_host(&self.etc, self.cluster()?))
+        Ok(self.access()?.keyring())
     }
 
     /// Metadata servers named in bs.list; none when there is no such file.
@@ -100,30 +102,28 @@ impl Context {
 
     /// The same, and how they were found.
     pub fn find(&self) -> Outcome<Found> {
-        discovery::find::mds_of(&mut System::new(&self.etc), self.cluster()?).map_err(|e| e.to_string())
+        Ok(self.access()?.find()?)
     }
 
     pub fn link(&self) -> Outcome<mds_link::MdsLink> {
-        self.link_by(&[])
+        Ok(self.access()?.link()?)
     }
 
     /// Connects through the metadata servers that the administrator named, if any.
     pub fn link_by(&self, named: &[SocketAddr]) -> Outcome<mds_link::MdsLink> {
-        let credentials = wire::auth::Credentials::load(&self.etc, self.cluster()?)?;
-        let known = self.mds_by(named)?;
-        Ok(mds_link::MdsLink::new(self.cluster()?, credentials, &known).without(self.taken_out()?))
+        if named.is_empty() {
+            return self.link();
+        }
+        Ok(self.access()?.link_to(&self.mds_by(named)?)?)
     }
 
     fn taken_out_path(&self) -> Outcome<PathBuf> {
-        Ok(self.cluster_dir()?.join("taken_out"))
+        Ok(self.access()?.revoked_nodes_path())
     }
 
     /// Nodes that were taken out of the cluster from this host. Servers can't be asked: they may run on such a node.
     fn taken_out(&self) -> Outcome<BTreeSet<NodeId>> {
-        let wrong =
-            |text: &str| format!("'{}' is not the number of a node: correct it", input::excerpt(text));
-        let node = |text: &str| text.parse().map(NodeId).map_err(|_| wrong(text));
-        Ok(TextFile::read_or_empty(&self.taken_out_path()?)?.values(node)?.into_iter().collect())
+        Ok(self.access()?.revoked_nodes()?)
     }
 
     /// From now on no command on this host talks to servers on this node.

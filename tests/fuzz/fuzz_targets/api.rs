@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pstorage_tools::commands::api::input::{self, ClusterPath, Query};
+use pstorage_http::api::input::{self, ClusterPath, Query};
 use std::collections::BTreeMap;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pstorage_tools::transfer::stream::{Reader, Record, Writer};
+use transfer::stream::{Reader, Record, Writer};
 
 fn check(stream: &[u8]) -> Option<()> {
     let (mut reader, mut again) = (Reader::begin(stream).ok()?, Vec::new());

@@ -190,7 +190,7 @@ fn grow(c: &Cluster, path: &str, size: u64) -> Result<bool, String> {
         pstorage_tools::Context { cluster: Some("local".into()), etc: c.dir.path("etc").into(), json: false };
     let mut link = context.link()?;
     let file = link.resolve(path)?.file;
-    pstorage_tools::attached::grow(&mut link, file, size)
+    Ok(pstorage_tools::attached::grow(&mut link, file, size)?)
 }
 
 /// Submits a write in each slot of each queue, and returns what the disk then begins with.

@@ -1,9 +1,10 @@
 //! `set-attr`, `get-attr`. Paths are those inside the cluster.
 
 use super::explain::states;
-use super::{coding, properties};
+use super::properties;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
+use admin::coding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use shards::plural_as;
@@ -46,14 +47,16 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     let mut wanted = (attr.replicas, attr.chunk_bytes);
     let mut attributes = Vec::new();
     let (mut changes, mut key) = (Vec::new(), None);
+    let mut warnings = Vec::new();
     for assignment in &arguments.assignments {
         let (name, value) = assignment
             .split_once('=')
             .ok_or(format!("'{assignment}' is not NAME=VALUE, such as replicas=3:2. Nothing was changed"))?;
         let refused = |why| format!("{path}: {why}. Nothing was changed");
-        if let Some(change) =
-            properties::Change::parse(name, value, &attr, arguments.recursive).map_err(refused)?
+        if let Some(change) = properties::Change::parse(name, value, &attr, arguments.recursive)
+            .map_err(|why| refused(why.to_string()))?
         {
+            warnings.extend(crate::retention::of_property(change.property().name, value));
             changes.push(change);
             continue;
         }
@@ -97,7 +100,6 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         check_encoding(&mut link, encoding, wanted, typed.is_some())
             .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
     }
-    let warnings: Vec<&String> = changes.iter().flat_map(|change| &change.warnings).collect();
     warnings.iter().for_each(|warning| shards::input::warn(warning));
     if !warnings.is_empty() && !arguments.dry_run {
         crate::confirm(arguments.yes, &format!("Set this on {path}?"))?;
@@ -142,7 +144,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let request = MdsRequest::SetPolicy { file, name: name.clone(), value: value.clone(), recursive };
         link.ask(&request).map_err(|e| format!("{path}: {e}"))?;
         if arguments.recursive && attr.kind == FileKind::Directory {
-            let below = set_below(file, &name, &value, |request| link.ask(request))
+            let below = set_below(file, &name, &value, |request| Ok(link.ask(request)?))
                 .map_err(|e| format!("{path}: {e}"))?;
             if !context.json {
                 let changed = plural_as(below + u64::from(differs), "entry", "entries");

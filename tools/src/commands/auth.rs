@@ -374,14 +374,14 @@ fn find_master<T>(
 
 /// Connects to a metadata server, and asks it for the salt and the address of the master.
 fn go_to(cluster: &str, addr: SocketAddr) -> Result<(AtGate, Option<SocketAddr>), Refused> {
-    let mut conn = connect_encrypted(addr, ANSWER).map_err(Refused::Perhaps)?;
+    let mut conn = connect_encrypted(addr, ANSWER).map_err(|error| Refused::Perhaps(error.into()))?;
     let reply = join::read_salt(&ask(&mut conn, &join::ask_salt(cluster), ANSWER)?)?;
     Ok((AtGate { conn, salt: reply.salt }, reply.master))
 }
 
 fn ask(conn: &mut BlockingConn, frame: &Frame, within: Duration) -> Result<Frame, Refused> {
     conn.send(&frame.encode()).map_err(|e| Refused::Perhaps(e.to_string()))?;
-    receive(conn, within).map_err(Refused::Perhaps)
+    receive(conn, within).map_err(|error| Refused::Perhaps(error.into()))
 }
 
 impl AtGate {

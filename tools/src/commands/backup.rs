@@ -2,7 +2,7 @@
 
 use super::recover::time_text;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, on_mount, unexpected_answer};
+use crate::{Context, Outcome, on_mount};
 use mds::recovery::{MetadataCopy, backup};
 use shards::plural;
 use shards::text::at;
@@ -23,7 +23,7 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     // Created with mode 0600, and first of all: a directory that can't be written must not cost the master a backup.
     let mut aside = tempfile::Builder::new().prefix(".pstorage-backup-").tempfile_in(dir).map_err(at(dir))?;
     let mut link = context.link()?.sealed();
-    let (bytes, copy) = download(cluster, &mut link)?;
+    let (bytes, copy) = download(cluster, &mut link).map_err(|error| error.to_string())?;
     aside.write_all(&bytes).and_then(|()| aside.as_file().sync_all()).map_err(at(file))?;
     aside.persist(&target).map_err(|failed| at(file)(failed.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
@@ -59,27 +59,36 @@ fn check_target(cluster: &str, file: &Path) -> Outcome<PathBuf> {
     file.canonicalize().or_else(|_| std::path::absolute(file)).map_err(at(file))
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DownloadError {
+    #[error(transparent)]
+    Request(#[from] admin::Error),
+    #[error("the master has changed during each attempt: try again later")]
+    MasterChanged,
+    #[error("the backup that the master sent is unusable: {reason}")]
+    Unusable { reason: String },
+}
+
 /// The master's metadata at one instant: as the file of a backup, and decoded.
-pub(super) fn download(cluster: &str, link: &mut MdsLink) -> Outcome<(Vec<u8>, MetadataCopy)> {
+pub(super) fn download(cluster: &str, link: &mut MdsLink) -> Result<(Vec<u8>, MetadataCopy), DownloadError> {
     let mut pieces = fetch(link)?;
     for _ in 1..ATTEMPTS {
         pieces = if pieces.is_some() { break } else { fetch(link)? };
     }
-    let bytes =
-        backup::encode(cluster, pieces.ok_or("the master has changed during each attempt: try again later")?);
-    let (_, copy) = backup::decode(&bytes)
-        .map_err(|why| format!("the backup that the master sent is unusable: {why}"))?;
+    let bytes = backup::encode(cluster, pieces.ok_or(DownloadError::MasterChanged)?);
+    let (_, copy) =
+        backup::decode(&bytes).map_err(|why| DownloadError::Unusable { reason: why.to_string() })?;
     Ok((bytes, copy))
 }
 
 /// All pieces of a backup; `None` if the master has changed meanwhile.
-fn fetch(link: &mut MdsLink) -> Outcome<Option<Vec<BackupPiece>>> {
+fn fetch(link: &mut MdsLink) -> admin::Result<Option<Vec<BackupPiece>>> {
     let id = u64::from_le_bytes(shards::host::random_bytes());
     let mut pieces: Vec<BackupPiece> = Vec::new();
     while pieces.last().is_none_or(|last| !last.bytes.is_empty()) {
         match link.ask(&MdsRequest::Backup { id, piece: pieces.len() as u64 }) {
             Ok(MdsReply::BackupPiece(piece)) => pieces.push(*piece),
-            Ok(_) => return unexpected_answer(),
+            Ok(_) => return Err(admin::Error::UnexpectedReply),
             Err(why) if pieces.is_empty() => return Err(why),
             Err(_) => return Ok(None),
         }

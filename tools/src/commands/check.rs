@@ -249,7 +249,7 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
 }
 
 fn path_of(link: &mut MdsLink, map: &ChunkMap) -> Option<String> {
-    match super::explain::ask(link, ExplainTarget::Chunk(map.chunk)) {
+    match link.explain(ExplainTarget::Chunk(map.chunk)) {
         Ok(Explanation::Chunk(story)) => Some(story.path),
         _ => None,
     }
@@ -384,7 +384,7 @@ fn have_backfilled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>)
                 }
             }
             Ok(other) => format!("CS#{cs}: unexpected answer {other:?}"),
-            Err(why) => why,
+            Err(why) => why.to_string(),
         });
     }
     told

@@ -3,9 +3,9 @@
 //!
 //! Invariant: the tool writes nothing. A repair is a request to the master, whose rebuild overwrites no good block.
 
-use super::coding;
 use crate::Outcome;
 use crate::mds_link::MdsLink;
+use admin::coding;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -196,7 +196,7 @@ fn fault(link: &mut MdsLink, base: &Base, info: &FragmentInfo) -> Option<Fault> 
         let blocks = first..end.min(first + WINDOW);
         let answer = match link.ask_shard(info.addr, &map.checksums_request(blocks.clone())) {
             Ok(answer) => answer,
-            Err(why) => return Some(Fault::Unreachable(why)),
+            Err(why) => return Some(Fault::Unreachable(why.into())),
         };
         match (answer.head.status, DataMeta::decode(&answer.meta)) {
             (Status::Ok, Ok(meta)) => crcs.extend(meta.crcs),

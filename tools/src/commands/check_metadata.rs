@@ -69,11 +69,11 @@ pub fn check_metadata(context: &Context, source: Option<&Path>) -> Outcome<ExitC
 
 fn fetch(context: &Context) -> Outcome<MetadataCopy> {
     let mut link = context.link()?.sealed();
-    let (_, copy) = backup::download(context.cluster()?, &mut link).map_err(|why| match link.refusal() {
-        Some(Status::NotSupported) => format!(
+    let (_, copy) = backup::download(context.cluster()?, &mut link).map_err(|error| match error {
+        backup::DownloadError::Request(why) if why.status() == Some(Status::NotSupported) => format!(
             "the master can't send a copy of its metadata: {why}. Until then, stop a metadata server and name its directory"
         ),
-        _ => why,
+        other => other.to_string(),
     })?;
     Ok(copy)
 }

@@ -24,7 +24,7 @@ pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
 }
 
 pub fn copy_with_key(context: &Context, from: &str, to: &str, key: &str) -> Outcome {
-    let size = crate::transfer::reencrypt::copy_with_key(context, from, to, key)?;
+    let size = transfer::reencrypt::copy_with_key(&context.access()?, from, to, key)?;
     let made = serde_json::json!({ "path": to, "size": size, "key": key });
     context.tell(made, &format!("{to} is a copy of {from}, encrypted with the key '{key}'."))
 }

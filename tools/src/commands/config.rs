@@ -57,7 +57,7 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
     }
     for (done, (key, value)) in changes.iter().cloned().enumerate() {
         link.ask(&MdsRequest::SetConfig { key, value }).map_err(|why| match &assignments[..done] {
-            [] => why,
+            [] => why.to_string(),
             set => format!("{why}. These settings were already changed: {}", set.join(" ")),
         })?;
     }

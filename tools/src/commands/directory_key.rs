@@ -47,8 +47,11 @@ impl Change {
         let (client, name) = (ClientId(0), KEY_XATTR.into());
         let Some(record) = &self.0 else {
             return match link.ask(&MdsRequest::RemoveXattr { client, file, name }) {
-                Err(_) if link.refusal() == Some(Status::NoAttribute) => warn_if_inherited(link, path, file),
-                removed => removed.and_then(|_| warn_if_inherited(link, path, file)),
+                Err(error) if error.status() == Some(Status::NoAttribute) => {
+                    warn_if_inherited(link, path, file)
+                }
+                Err(error) => Err(error.into()),
+                Ok(_) => warn_if_inherited(link, path, file),
             };
         };
         let (value, create_only, replace_only) = (record.encode(), false, false);
@@ -81,8 +84,8 @@ fn first_plain_file(link: &mut MdsLink, path: &str, top: FileId) -> Outcome<Opti
         let (entries, more) = match link.ask(&MdsRequest::ReadDir { directory, after, limit: 1000 }) {
             Ok(MdsReply::Entries { entries, more }) => (entries, more),
             Ok(_) => return unexpected_answer(),
-            Err(_) if link.refusal() == Some(Status::NotFound) => continue,
-            Err(why) => return Err(why),
+            Err(error) if error.status() == Some(Status::NotFound) => continue,
+            Err(why) => return Err(why.into()),
         };
         names += entries.len();
         left.extend(entries.last().filter(|_| more).map(|last| (path.clone(), directory, last.name.clone())));

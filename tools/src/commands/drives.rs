@@ -1,34 +1,16 @@
 //! `list-drives`, and the drives of the chunk servers for other commands.
 
-use crate::mds_link::MdsLink;
 use crate::tables::{cs_status, table};
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
+pub use admin::drives::{Known, ask};
 use serde::Serialize;
 use serde_json::json;
-use std::collections::BTreeMap;
-use wire::drive::{Drive, MAX_SERVERS_PER_PAGE, ServerDrives};
+use wire::Feature;
+use wire::drive::{Drive, ServerDrives};
 use wire::mds_api::{
-    ChunkCounts, ClientInfo, ClusterStat, CsInfo, CsStatus, FsStat, MdsInfo, MdsReply, MdsRequest,
-    RepairStat, ReplicaPolicy,
+    ChunkCounts, ClientInfo, ClusterStat, CsInfo, CsStatus, FsStat, MdsInfo, MdsRequest, RepairStat,
+    ReplicaPolicy,
 };
-use wire::{CsId, Feature};
-
-pub type Known = BTreeMap<CsId, ServerDrives>;
-
-/// After another request on this link, which tells the cluster's level. Empty before `upgrade --finalize`.
-pub fn ask(link: &mut MdsLink) -> Outcome<Known> {
-    let mut known = Known::new();
-    let mut has_more = link.stamp().level.has(Feature::DriveNames);
-    while has_more {
-        let after = known.last_key_value().map_or(CsId(0), |(cs, _)| *cs);
-        let MdsReply::Drives(page) = link.ask(&MdsRequest::Drives { after })? else {
-            return unexpected_answer();
-        };
-        has_more = page.len() == MAX_SERVERS_PER_PAGE;
-        known.extend(page);
-    }
-    Ok(known)
-}
 
 #[derive(Serialize)]
 struct WithDrive<'a> {

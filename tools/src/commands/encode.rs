@@ -2,9 +2,10 @@
 //!
 //! Each chunk is asked for once under each master. So the command ends although writers thaw chunks again.
 
-use super::{coding, properties};
+use super::properties;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
+use admin::coding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shards::{plural, plural_as};

@@ -1,9 +1,9 @@
 //! `explain FILE|CHUNK|CS`: prints what the metadata server says about it.
 
-use super::{coding, drives, explain_volume};
-use crate::mds_link::MdsLink;
+use super::{drives, explain_volume};
 use crate::tables::{chunk_states, human, table};
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
+use admin::coding;
 use mds::epoch_text;
 use shards::output::one_line;
 use shards::{plural, plural_as};
@@ -11,7 +11,6 @@ use wire::coding::{CodedChunk, CodingRequest, CodingStat, FragmentState};
 use wire::drive::ServerDrives;
 use wire::mds_api::{
     AttachedVolume, ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory,
-    MdsReply, MdsRequest,
 };
 use wire::{ChunkId, CsId};
 
@@ -44,13 +43,6 @@ pub fn is_file(what: &str) -> bool {
     !is_mds(what) && matches!(target_of(what), ExplainTarget::File { .. })
 }
 
-pub fn ask(link: &mut MdsLink, target: ExplainTarget) -> Outcome<Explanation> {
-    match link.ask(&MdsRequest::Explain { target })? {
-        MdsReply::Explained(story) => Ok(*story),
-        _ => unexpected_answer(),
-    }
-}
-
 pub fn explain(context: &Context, what: &str) -> Outcome {
     if what.is_empty() || is_mds(what) {
         return Err(format!(
@@ -59,13 +51,13 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
         ));
     }
     let mut link = context.link()?;
-    let mut story = ask(&mut link, target_of(what)).map_err(|e| match e.contains(what) {
-        true => e,
+    let mut story = link.explain(target_of(what)).map_err(|e| match e.to_string().contains(what) {
+        true => e.to_string(),
         false => format!("{what}: {e}"),
     })?;
     if let Explanation::File(file) = &mut story {
         while let Some(first) = file.next_first.take() {
-            let more = ask(&mut link, ExplainTarget::File { path: what.into(), first })?;
+            let more = link.explain(ExplainTarget::File { path: what.into(), first })?;
             if let Explanation::File(more) = more {
                 file.chunks.extend(more.chunks);
                 file.next_first = more.next_first;

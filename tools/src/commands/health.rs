@@ -1,13 +1,14 @@
 //! `health`: the conditions that keep the cluster from being healthy.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
-use health::{Code, Facts};
+use crate::{Context, Outcome};
+pub use admin::health::{ask, ask_with_stat, unanswered};
+use health::Code;
 use shards::output::{one_line, printable};
 use std::process::ExitCode;
 use wire::Feature;
 use wire::archive::ArchiveStat;
-use wire::mds_api::{ClusterStat, Health, HealthSeverity, MdsReply, MdsRequest};
+use wire::mds_api::{Health, HealthSeverity, MdsReply, MdsRequest};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -29,7 +30,7 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let (health, archive) = match context.link() {
         Ok(mut link) => match ask(&mut link) {
             Ok(health) => (health, context.json.then(|| ask_for_archive(&mut link)).flatten()),
-            Err(why) => (unanswered(&link, why), None),
+            Err(why) => (unanswered(&why), None),
         },
         Err(why) => (health::without_master(why), None),
     };
@@ -54,11 +55,6 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     }))
 }
 
-/// The health that is shown when a request on this link has failed.
-pub fn unanswered(link: &MdsLink, why: String) -> Health {
-    if link.is_denied() { health::access_denied(why) } else { health::without_master(why) }
-}
-
 /// The output for people.
 pub fn page(cluster: &str, health: &Health) -> String {
     let mut text = format!("Cluster '{cluster}': {}", one_line(&health.status));
@@ -75,15 +71,6 @@ pub fn codes(health: &Health) -> String {
     one_line(&health.conditions.iter().map(|c| c.code.as_str()).collect::<Vec<_>>().join(", ")).into()
 }
 
-pub fn ask(link: &mut MdsLink) -> Outcome<Health> {
-    match link.ask(&MdsRequest::Health) {
-        Ok(MdsReply::Health(health)) => Ok(*health),
-        Ok(_) => unexpected_answer(),
-        Err(_) if link.master_is_older_than(&MdsRequest::Health) => Ok(ask_with_stat(link)?.1),
-        Err(why) => Err(why),
-    }
-}
-
 /// `None` in a cluster whose feature level has no archive.
 fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
     link.stamp().level.require(Feature::MetadataArchive).ok()?;
@@ -91,27 +78,4 @@ fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
         Ok(MdsReply::ArchiveStat(stat)) => Some(stat),
         _ => None,
     }
-}
-
-/// The state of the cluster and its health, which agree on the status.
-pub fn ask_with_stat(link: &mut MdsLink) -> Outcome<(Box<ClusterStat>, Health)> {
-    let mut stat = link.stat(&MdsRequest::ClusterStat)?;
-    let health = if link.master_is_older_than(&MdsRequest::Health) {
-        // Such a master judges by its chunk servers alone. That of release 0.1 knows no versions either.
-        let versions = match link.ask(&MdsRequest::Versions) {
-            Ok(MdsReply::Versions(versions)) => Some(*versions),
-            _ => None,
-        };
-        health::judge(&stat, &Facts { versions, ..Facts::default() })
-    } else if stat.status == "healthy" {
-        Health { status: stat.status.clone(), conditions: Vec::new() }
-    } else {
-        match link.ask(&MdsRequest::Health) {
-            Ok(MdsReply::Health(health)) => *health,
-            // The master has changed or gone meanwhile: what it said before still stands.
-            _ => Health { status: stat.status.clone(), conditions: Vec::new() },
-        }
-    };
-    stat.status.clone_from(&health.status);
-    Ok((stat, health))
 }

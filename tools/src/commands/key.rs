@@ -298,7 +298,7 @@ fn rewrap_all(link: &mut MdsLink, name: &str, secrets: &Secrets) -> Outcome<u64>
         let new = old.map(|(user, record)| Ok((user.file, secrets.rewrap(record)?.encode())));
         let new: Vec<_> = new.collect::<Outcome<_>>()?;
         count += new.len() as u64;
-        if new.is_empty() { Ok(()) } else { link.ask(&KeyRequest::Rewrap(new).into()).map(drop) }
+        if new.is_empty() { Ok(()) } else { Ok(link.ask(&KeyRequest::Rewrap(new).into()).map(drop)?) }
     })?;
     Ok(count)
 }

@@ -247,7 +247,7 @@ impl Cluster {
 
     /// The state of the cluster. Does not wait for servers that don't answer.
     fn stat(&self) -> Outcome<Box<wire::mds_api::ClusterStat>> {
-        self.context.link()?.hasty().stat(&MdsRequest::ListServices)
+        Ok(self.context.link()?.hasty().stat(&MdsRequest::ListServices)?)
     }
 
     /// Waits until `ready`. Fails if one of the watched services ends.

@@ -191,8 +191,8 @@ fn add_member(
         Ok(MdsReply::Mds { id }) => Ok(id),
         Ok(_) => unexpected_answer(),
         // If an answer is lost, the request is repeated, and refused because the server is a member by then.
-        Err(why) if number(others).is_some() => Err(why),
-        Err(why) => link.members().ok().and_then(|members| number(&members)).ok_or(why),
+        Err(why) if number(others).is_some() => Err(why.into()),
+        Err(why) => link.members().ok().and_then(|members| number(&members)).ok_or(why.into()),
     }
 }
 

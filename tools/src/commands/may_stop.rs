@@ -103,6 +103,7 @@ fn await_leave(
         // An error comes only after the time of several elections.
         let looked = link
             .stat(&MdsRequest::ClusterStat)
+            .map_err(String::from)
             .and_then(|stat| Ok((risks(&mut link, &host, servers)?, stat)));
         let why = match looked {
             Ok((risks, _)) if risks.is_empty() => return Ok("it can spare them"),

@@ -11,7 +11,6 @@ mod check_coded;
 pub mod check_flush;
 pub mod check_metadata;
 pub mod clone;
-pub mod coding;
 pub mod config;
 pub mod configure;
 mod cores;

@@ -129,7 +129,7 @@ pub fn ask_list(link: &mut MdsLink, request: RightsRequest) -> Outcome<Option<Bo
         Ok(MdsReply::Rights(list)) => Ok(Some(list)),
         Ok(_) => unexpected_answer(),
         Err(_) if link.has_answered_below(FeatureLevel::L3) => Ok(None),
-        Err(why) => Err(why),
+        Err(why) => Err(why.into()),
     }
 }
 
@@ -143,7 +143,7 @@ fn link_for(context: &Context, command: &str) -> Outcome<(MdsLink, Box<RightsLis
 }
 
 fn change(link: &mut MdsLink, change: RightsChange) -> Outcome {
-    link.ask(&MdsRequest::Rights(Box::new(RightsRequest::Change(change)))).map(drop)
+    Ok(link.ask(&MdsRequest::Rights(Box::new(RightsRequest::Change(change)))).map(drop)?)
 }
 
 /// Standard output gets the token alone, so that it can go into a file or a pipe.

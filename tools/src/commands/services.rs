@@ -181,7 +181,7 @@ pub fn ask_clusters(
         let of = Context { cluster: Some(s.cluster.clone()), etc: context.etc.clone(), json: false };
         let stat = stats
             .entry(s.cluster.clone())
-            .or_insert_with(|| timeout(of.link()?).stat(&MdsRequest::ListServices));
+            .or_insert_with(|| Ok(timeout(of.link()?).stat(&MdsRequest::ListServices)?));
         s.in_cluster = stat.as_ref().map_or("unknown".into(), |stat| said_of(s, stat));
     }
     stats

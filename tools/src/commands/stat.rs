@@ -18,7 +18,7 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let mut link = context.link()?;
     let (s, health) = super::health::ask_with_stat(&mut link)?;
     let trash = super::trash::totals(&mut link);
-    let extras = Extras { trash, coding: super::coding::stat(&mut link) };
+    let extras = Extras { trash, coding: admin::coding::stat(&mut link) };
     if context.json {
         // The master may have gone meanwhile: what it said before still stands.
         let drives = super::drives::ask(&mut link).unwrap_or_default();
@@ -50,7 +50,7 @@ struct WithExtras<S> {
 }
 
 pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
-    context.link()?.stat(&MdsRequest::ClusterStat)
+    Ok(context.link()?.stat(&MdsRequest::ClusterStat)?)
 }
 
 /// The output for people.
@@ -76,7 +76,7 @@ fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras) -> O
         fs_line,
         io_line,
     ];
-    lines.extend(extras.coding.map(|coding| format!("Erasure coding: {}", super::coding::line(&coding))));
+    lines.extend(extras.coding.map(|coding| format!("Erasure coding: {}", admin::coding::line(&coding))));
     lines.extend(extras.trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
     let r = &s.repair;
     if r.waiting + r.copying + r.without_place > 0 {

@@ -99,7 +99,7 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
     let mut stories: Vec<(&PartTrace, Vec<Told>)> =
         median.parts.iter().map(|part| (part, ask_servers(&mut link, part))).collect();
     let reads = median.parts.iter().filter(|part| part.work == wire::Work::Read);
-    let coded = super::coding::describe(&mut link, &reads.map(|part| part.chunk).collect::<Vec<_>>());
+    let coded = admin::coding::describe(&mut link, &reads.map(|part| part.chunk).collect::<Vec<_>>());
     // Below level 5 the question is refused, and no chunk is coded.
     let coded = coded.unwrap_or_default();
     let is_coded =

@@ -118,7 +118,7 @@ pub fn describe(totals: TrashTotals) -> String {
 }
 
 fn ask(link: &mut MdsLink, request: TrashRequest) -> Outcome<MdsReply> {
-    link.ask(&MdsRequest::Trash(Box::new(request)))
+    Ok(link.ask(&MdsRequest::Trash(Box::new(request)))?)
 }
 
 fn ago_ms(seconds: u64) -> u64 {

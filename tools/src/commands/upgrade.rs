@@ -26,7 +26,7 @@ fn ask_versions(link: &mut MdsLink) -> Outcome<Versions> {
         Ok(MdsReply::Versions(versions)) => Ok(*versions),
         Ok(_) => unexpected_answer(),
         Err(_) if link.master_is_older_than(&MdsRequest::Versions) => ask_each_server(link),
-        Err(why) => Err(why),
+        Err(why) => Err(why.into()),
     }
 }
 

@@ -6,8 +6,6 @@ use super::health::{self, set_property};
 use super::upload::{Uploaded, upload};
 use super::{CENTURY_S, KeyFile, LONG_OUTAGE, describe_left_out};
 use crate::tables::human;
-use crate::transfer::site::{Site, about, plain_path};
-use crate::transfer::stream::Identity;
 use crate::{Context, Outcome, Paths};
 use backup::{Catalog, Key, Manifest, Repository, Summary};
 use clap::Args;
@@ -15,6 +13,8 @@ use shards::input::warn;
 use shards::plural;
 use shards::text::{hex, unhex};
 use std::time::{Duration, Instant};
+use transfer::site::{Site, about, plain_path};
+use transfer::stream::Identity;
 use wire::mds_api::{FileKind, SnapshotInfo};
 use wire::property::{self, BACKUP_MAX_AGE, LAST_BACKUP};
 use wire::{Feature, FileId};
@@ -47,7 +47,7 @@ pub struct Arguments {
 pub fn create(context: &Context, arguments: &Arguments) -> Outcome {
     let key = Key::read(&arguments.key.key_file).map_err(String::from);
     loop {
-        let site = Site::connect(context, "backup", Duration::from_secs(arguments.timeout_s))?;
+        let site = Site::connect(&context.access()?, "backup", Duration::from_secs(arguments.timeout_s))?;
         let why = match back_up(context, &site, &key, arguments) {
             Err(why) if site.identity().is_err() => why,
             ended => return ended,

@@ -1,9 +1,9 @@
 //! Tells a cluster about its backups. The master can't see a repository, so `health` reads these properties.
 
-use crate::transfer::site::{Site, about, if_found, unexpected};
 use crate::{Context, Outcome};
 use backup::{Catalog, Inventory, Manifest, Repository};
 use std::time::Duration;
+use transfer::site::{Site, about, if_found, unexpected};
 use wire::mds_api::{MdsReply, MdsRequest, SnapshotInfo};
 use wire::property::{BACKUP_FAULTS, BackupFaults, LAST_BACKUP, Property, PropertyRequest};
 use wire::{Feature, FileId, Status};
@@ -121,7 +121,7 @@ pub fn report(
     let own: Vec<_> =
         catalog.series.keys().filter(|(cluster, _)| context.cluster.as_ref() == Some(cluster)).collect();
     let tell = || -> Outcome {
-        let site = Site::connect(context, "backup", TIMEOUT)?;
+        let site = Site::connect(&context.access()?, "backup", TIMEOUT)?;
         for (cluster, path) in &own {
             if let Some(top) = if_found(site.resolve(path)).map_err(about(path))? {
                 let mut found = faults(repository, catalog, inventory, cluster, path);

@@ -2,11 +2,11 @@
 
 use super::{describe_left_out, health};
 use crate::tables::{self, human};
-use crate::transfer::progress_bar;
 use crate::{Context, Outcome};
 use backup::{Catalog, Inventory, Repository, Summary, Verified};
 use serde_json::json;
 use shards::plural;
+use transfer::progress_bar;
 
 fn state_of(backup: &Summary, inventory: &Inventory) -> &'static str {
     match () {

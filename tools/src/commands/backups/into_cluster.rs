@@ -5,11 +5,6 @@
 use super::health::{properties, set_property};
 use crate::Outcome;
 use crate::operations::split;
-use crate::transfer::apply::{Applier, Destination};
-use crate::transfer::policy::Policies;
-use crate::transfer::site::{Site, about, if_found};
-use crate::transfer::stream::{self, Attributes, Record};
-use crate::transfer::tree::join;
 use backup::Manifest;
 use backup::manifest::{Entry, Node};
 use backup::restore::{Checkpoint, Found, Losses, Restore, STAGING_PREFIX, Target, staging_name};
@@ -17,6 +12,11 @@ use shards::Buf;
 use shards::input::warn;
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use transfer::apply::{Applier, Destination};
+use transfer::policy::Policies;
+use transfer::site::{Site, about, if_found};
+use transfer::stream::{self, Attributes, Record};
+use transfer::tree::join;
 use wire::encryption::KEY_XATTR;
 use wire::mds_api::{FileKind, LeaseMode, MarkRequest, MdsReply, MdsRequest, Special};
 use wire::property;
@@ -99,7 +99,8 @@ pub fn discard(site: &Site, path: &str) -> Outcome {
     let (above, name) = split(path).map_err(|_| "name the path of the restore with --to")?;
     site.resolve(above)
         .and_then(|parent| Staging::open(site, parent.file, name)?.remove())
-        .map_err(about(path))
+        .map_err(about(path))?;
+    Ok(())
 }
 
 pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool) -> Outcome<Losses> {
@@ -138,7 +139,7 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
             let file = site.walk(top, &manifest.entries[*entry].path).map_err(at)?;
             mark(site, file).map_err(at)?;
         }
-        tree.applier.rename_to(directory.file, name).map(|()| losses).map_err(at)
+        Ok(tree.applier.rename_to(directory.file, name).map(|()| losses).map_err(at)?)
     });
     let shown = format!("{}/{}", above.trim_end_matches('/'), staging.name);
     match published {
@@ -167,7 +168,7 @@ struct Tree<'a> {
 
 impl Tree<'_> {
     fn failed(&self, error: client::ClientError) -> backup::Error {
-        backup::Error::Other(about(&join(self.path, self.applier.path()))(error))
+        backup::Error::Other(about(&join(self.path, self.applier.path()))(error).into())
     }
 
     fn apply(&mut self, record: Record) -> backup::Result<()> {

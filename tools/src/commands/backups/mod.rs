@@ -8,7 +8,6 @@ mod restore;
 mod upload;
 
 use crate::tables::human;
-use crate::transfer::tree::join;
 use crate::{Context, Outcome, Paths, confirm};
 use backup::manifest::LeftOut;
 use backup::{Catalog, Inventory, Key, Repository, Retention};
@@ -19,6 +18,7 @@ use shards::input::{seconds, warn};
 use shards::plural;
 use std::path::PathBuf;
 use std::time::Duration;
+use transfer::tree::join;
 
 const CENTURY_S: u64 = 100 * 365 * 86_400;
 /// How long an outage of the repository may last while somebody waits for the answer, and during a long job.

@@ -2,9 +2,6 @@
 
 use super::{Place, describe_left_out, into_cluster, keyring};
 use crate::tables::human;
-use crate::transfer::progress_bar;
-use crate::transfer::site::{Site, plain_path};
-use crate::transfer::tree::join;
 use crate::{Context, Outcome, Paths};
 use backup::restore::{Losses, Restore};
 use backup::{Catalog, Manifest, Pin, Repository};
@@ -14,6 +11,9 @@ use shards::input::{seconds, warn};
 use shards::plural;
 use std::path::PathBuf;
 use std::time::Duration;
+use transfer::progress_bar;
+use transfer::site::{Site, plain_path};
+use transfer::tree::join;
 
 /// The least time for which a request waits during an outage of the cluster.
 const CLUSTER_OUTAGE: Duration = Duration::from_secs(600);
@@ -65,7 +65,9 @@ pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
         None => plain_path(arguments.to.as_deref().unwrap_or(&manifest.path))?,
     };
     let _pin = Pin::for_reading(&repository, &manifest, &place);
-    let connect = || Site::connect(context, "backup restore", timeout.max(CLUSTER_OUTAGE));
+    let connect = || -> Outcome<Site> {
+        Ok(Site::connect(&context.access()?, "backup restore", timeout.max(CLUSTER_OUTAGE))?)
+    };
     if arguments.discard {
         match &arguments.to_file {
             Some(out) => backup::to_file::discard(out)?,

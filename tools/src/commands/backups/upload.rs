@@ -3,11 +3,6 @@
 //! Invariant: a file of the base's snapshot stands for its backup only if it still has the chunks that were backed up.
 
 use crate::Outcome;
-use crate::transfer::plan::{Plan, Purpose, list};
-use crate::transfer::progress_bar;
-use crate::transfer::site::{Site, about};
-use crate::transfer::stream::{self, Record};
-use crate::transfer::tree::{self, Tree, parent_of};
 use backup::manifest::{Contents, Entry, LeftOut, Node, Xattr};
 use backup::{Inventory, Manifest, Repository, Version, Writer};
 use client::ClientError;
@@ -15,6 +10,11 @@ use indicatif::ProgressBar;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::sync_channel;
+use transfer::plan::{Plan, Purpose, list};
+use transfer::progress_bar;
+use transfer::site::{Site, about};
+use transfer::stream::{self, Record};
+use transfer::tree::{self, Tree, parent_of};
 use wire::FileId;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, ReplicaPolicy, SnapshotInfo, Special};
 use wire::property::{self, BACKUP_FAULTS, BACKUP_MAX_AGE, LAST_BACKUP, PropertyRequest};

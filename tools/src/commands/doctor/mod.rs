@@ -4,10 +4,9 @@
 //! made on them. What can't be seen from here is reported as unknown, never as OK.
 
 mod boot;
-pub(crate) mod cluster;
 mod disks;
-pub(crate) mod finding;
 mod host;
+mod master;
 mod mounts;
 mod network;
 mod servers;
@@ -16,7 +15,7 @@ mod tree;
 use super::services;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
-use finding::{Finding, Verdict};
+use admin::finding::{self, Finding, Verdict};
 use shards::plural;
 use std::fmt;
 use std::path::PathBuf;
@@ -58,7 +57,7 @@ pub fn diagnose(context: &Context, dirs: &[PathBuf]) -> Diagnosis {
     let mut parts =
         vec![Part { of: "host", name: shards::host::host_name(), findings: of_host(context, dirs) }];
     if let Some(name) = &context.cluster {
-        parts.push(Part { of: "cluster", name: name.clone(), findings: cluster::look(context) });
+        parts.push(Part { of: "cluster", name: name.clone(), findings: master::look(context) });
     }
     let verdicts = parts.iter().flat_map(|part| &part.findings).map(|finding| finding.verdict);
     Diagnosis { verdict: verdicts.max().unwrap_or(Verdict::Ok), parts }
@@ -105,7 +104,9 @@ fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
             let stats =
                 services::ask_clusters(context, &mut services, |s| s.status != "unreadable", MdsLink::hasty);
             let unasked = stats.iter().filter(|(name, _)| context.cluster.as_ref() != Some(name));
-            findings.extend(unasked.filter_map(|(_, stat)| cluster::forgotten_replicas(stat.as_ref().ok()?)));
+            findings.extend(
+                unasked.filter_map(|(_, stat)| admin::checks::forgotten_replicas(stat.as_ref().ok()?)),
+            );
             findings.extend(services.iter().flat_map(|service| host::service(&tree, service, &list)));
             findings.extend(services.iter().filter_map(|service| boot::enabled(&tree, service)));
             findings.push(host::memory(&tree, services.iter().filter(|s| s.service == "cs").count() as u64));

@@ -87,10 +87,8 @@ pub fn salvage(context: &Context, arguments: &Arguments) -> Outcome {
     }
     let paths = paths_of(&mut link, &unreadable)?;
     let (mut findings, mut session) = (Vec::new(), Session::default());
-    let (bar, waits_until) = (
-        crate::transfer::progress_bar(unreadable.iter().map(length_of).sum()),
-        Instant::now() + OBSTACLES_END,
-    );
+    let (bar, waits_until) =
+        (transfer::progress_bar(unreadable.iter().map(length_of).sum()), Instant::now() + OBSTACLES_END);
     for mut chunk in unreadable {
         let losses = match arguments.yes {
             true => replace(&mut link, &mut session, &mut chunk, waits_until),

@@ -146,7 +146,7 @@ impl Copy {
                     return Err(format!("CS#{}: {status}", primary.cs));
                 }
                 Ok(status) => status.to_string(),
-                Err(why) => why,
+                Err(why) => why.to_string(),
             };
             if began.elapsed() > WRITE_TIMEOUT {
                 return Err(format!("the copy can't be written to CS#{}: {why}", primary.cs));

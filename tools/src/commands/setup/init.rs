@@ -125,7 +125,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
 fn set_replicas(setup: &Setup, (normal, minimum): (u8, u8)) -> Outcome {
     let what = |normal: u8, minimum: u8| format!("set replicas={normal}:{minimum}, on different hosts");
     let stat = setup.context.link().and_then(|link| {
-        if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)
+        Ok(if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)?)
     });
     match stat {
         Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY => {
@@ -137,7 +137,7 @@ fn set_replicas(setup: &Setup, (normal, minimum): (u8, u8)) -> Outcome {
         _ => setup.steps.ensure(false, &what(normal, minimum), || {
             let (name, value) = ("replicas".into(), format!("{normal}:{minimum}"));
             let request = MdsRequest::SetPolicy { file: wire::ROOT, name, value, recursive: true };
-            setup.context.link()?.ask(&request).map(drop)
+            Ok(setup.context.link()?.ask(&request).map(drop)?)
         }),
     }
 }

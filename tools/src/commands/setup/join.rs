@@ -168,7 +168,7 @@ fn add_mds(
     let is_wanted = max_count.is_none_or(|max| count < max);
     let dir = LocalMds::usual_dir(setup);
     if let Some((unborn, link)) = unborn.zip(link) {
-        let remove = || link.ask(&MdsRequest::RemoveMds { id: unborn.mds });
+        let remove = || Ok(link.ask(&MdsRequest::RemoveMds { id: unborn.mds })?);
         setup.steps.run(&format!("remove MDS#{}, which was never created", unborn.mds), remove)?;
     }
     if !is_wanted {

@@ -2,12 +2,6 @@
 
 use super::Of;
 use super::reference::{name_for, path_and_name, split_within};
-use crate::transfer::plan::{Plan, Purpose, list};
-use crate::transfer::progress_bar;
-use crate::transfer::send::{Unreadable, send as send_step};
-use crate::transfer::site::{Hold, Site, about, identity, if_found, plain_path};
-use crate::transfer::stream::{Header, Identity, Keys, Node, Record, Writer};
-use crate::transfer::tree::Tree;
 use crate::{Context, Outcome, tables};
 use clap::Args;
 use serde_json::{Value, json};
@@ -15,6 +9,12 @@ use sha2::{Digest, Sha256};
 use std::io::{BufWriter, IsTerminal};
 use std::os::fd::AsFd;
 use std::time::Duration;
+use transfer::plan::{Plan, Purpose, list};
+use transfer::progress_bar;
+use transfer::send::{Unreadable, send as send_step};
+use transfer::site::{Hold, Site, about, identity, if_found, plain_path};
+use transfer::stream::{Header, Identity, Keys, Node, Record, Writer};
+use transfer::tree::Tree;
 use wire::mds_api::{FileKind, MdsRequest};
 
 /// How long requests wait during an outage.
@@ -167,7 +167,7 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
     let failed = |error| format!("writing the stream: {}", shards::text::cause(&error));
     // The standard library's handle would search each byte for the end of a line.
     let out = std::fs::File::from(stdout.as_fd().try_clone_to_owned().map_err(failed)?);
-    let site = Site::connect(context, "snapshot send", TIMEOUT)?;
+    let site = Site::connect(&context.access()?, "snapshot send", TIMEOUT)?;
     let path = &arguments.of.path;
     let ends = Ends::find(&site, path, arguments.from.as_deref(), &arguments.name, Purpose::Stream)?;
     let (header, plan) = ends.plan(path)?;
@@ -179,7 +179,7 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
             writer.write(&record).map_err(SendError::Write)
         });
         sent.map_err(|error| match error {
-            SendError::Read(Unreadable { error, .. }) => about(step.path())(error),
+            SendError::Read(Unreadable { error, .. }) => about(step.path())(error).to_string(),
             SendError::Write(error) => failed(error),
         })?;
     }
@@ -200,7 +200,7 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
 
 pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
     let Diff { of: Of { path, .. }, old, new, .. } = arguments;
-    let site = Site::connect(context, "snapshot diff", TIMEOUT)?;
+    let site = Site::connect(&context.access()?, "snapshot diff", TIMEOUT)?;
     let ends = Ends::find(&site, path, Some(old), new, Purpose::Diff)?;
     let (header, plan) = ends.plan(path)?;
     let (mut files, mut lines) = (Vec::new(), Vec::new());

@@ -4,7 +4,7 @@ mod export;
 mod import;
 pub(super) mod reference;
 
-use crate::operations::{self, snapshots};
+use crate::operations::snapshots;
 use crate::{Context, Outcome, Paths, confirm, tables};
 use clap::{Args, Subcommand};
 use client::Cluster;
@@ -166,7 +166,7 @@ fn change(
     context: &Context,
     path: &str,
     name: &str,
-    operation: fn(&mut Cluster, wire::FileId, &str) -> operations::Result<SnapshotInfo>,
+    operation: fn(&mut Cluster, wire::FileId, &str) -> admin::Result<SnapshotInfo>,
 ) -> Outcome<SnapshotInfo> {
     let run = |cluster: &Cluster| Ok(operation(&mut cluster.clone(), cluster.stat(path)?.file, name));
     with_cluster(context, path, run)?.map_err(|error| format!("{path}: {error}"))
@@ -201,18 +201,8 @@ fn name_by_time() -> String {
     format!("{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
 }
 
-pub(crate) fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
-    json!({
-        "path": path,
-        "name": snapshot.name,
-        "id": snapshot.id.to_string(),
-        "created": snapshot.created_ms / 1000,
-        "created_ms": snapshot.created_ms,
-        "kind": if snapshot.is_directory { "directory" } else { "file" },
-        "files": snapshot.files,
-        "size": snapshot.size_bytes,
-        "schedule": (snapshot.every_s != 0).then_some(snapshot.every_s),
-    })
+fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
+    json!(snapshots::Snapshot::new(path, snapshot))
 }
 
 fn list(context: &Context, path: &str, only: Option<&str>, no_space: bool) -> Outcome {

@@ -1,9 +1,9 @@
 //! `PATH@SNAPSHOT` in the place of a path and a snapshot's name. A file's name may hold an `@`; a snapshot's can't.
 
 use super::export::TIMEOUT;
-use crate::transfer::site::{Site, about, if_found};
 use crate::{Context, Outcome};
 use std::path::Path;
+use transfer::site::{Site, about, if_found};
 use wire::mds_api::check_snapshot_name;
 
 /// [`split`] or [`split_within`].
@@ -45,7 +45,7 @@ pub fn path_and_name(path: &str, name: Option<&str>, split: Split) -> Outcome<(S
 
 /// Whether a file or directory has this very path.
 pub fn is_entry(context: &Context, path: &str) -> Outcome<bool> {
-    let site = Site::connect(context, "snapshot", TIMEOUT)?;
+    let site = Site::connect(&context.access()?, "snapshot", TIMEOUT)?;
     let exists = if_found(site.resolve(path)).map_err(about(path))?.is_some();
     Ok(exists && !site.cluster.is_in_snapshot(path).map_err(about(path))?)
 }

@@ -127,7 +127,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
         Line::from(fs_line),
         Line::from(io_line),
     ];
-    let coding = model.coding.as_ref().map(crate::commands::coding::line);
+    let coding = model.coding.as_ref().map(admin::coding::line);
     lines.extend(coding.map(|line| Line::from(format!("Erasure coding: {line}"))));
     let r = &stat.repair;
     if r.waiting + r.copying + r.without_place > 0 {

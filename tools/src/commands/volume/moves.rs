@@ -69,7 +69,7 @@ enum NotTaken {
     #[error(transparent)]
     Daemon(#[from] volumed::Error),
     #[error(transparent)]
-    Cluster(#[from] operations::Error),
+    Cluster(#[from] admin::Error),
 }
 
 fn is_served(served: &[AttachedVolume], file: FileId, record: &AttachmentRecord) -> bool {
@@ -179,7 +179,7 @@ pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> O
 }
 
 /// `health` no longer misses the host's daemons for this file. Returns how many it has missed.
-fn end_exports(link: &mut MdsLink, file: FileId, host: &str) -> operations::Result<usize> {
+fn end_exports(link: &mut MdsLink, file: FileId, host: &str) -> admin::Result<usize> {
     let mut lost = volumes::unserved(link, file)?;
     lost.retain(|export| export.host.eq_ignore_ascii_case(host) && export.program.starts_with(PROGRAM));
     for export in lost.iter().cloned() {

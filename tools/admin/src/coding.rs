@@ -1,0 +1,71 @@
+//! Questions to the master about coded chunks, and the words that several commands have for the answers.
+
+use crate::display::human;
+use crate::mds_link::MdsLink;
+use crate::{Error, Result};
+use shards::plural;
+use wire::coding::{CodedChunk, CodingReply, CodingRequest, CodingStat, DESCRIBED_CHUNKS, Progress};
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ChunkId, FeatureLevel};
+
+fn ask(link: &mut MdsLink, request: CodingRequest) -> Result<CodingReply> {
+    match link.ask(&MdsRequest::Coding(Box::new(request)))? {
+        MdsReply::Coding(reply) => Ok(*reply),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// Of the cluster. `None` if no chunk is coded, or the master does not tell.
+pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
+    if link.stamp().level < FeatureLevel::L5 {
+        return None;
+    }
+    match ask(link, CodingRequest::Stat) {
+        Ok(CodingReply::Stat(stat)) if !stat.is_empty() => Some(stat),
+        _ => None,
+    }
+}
+
+/// The answer to Encode or Progress.
+pub fn progress(link: &mut MdsLink, request: CodingRequest) -> Result<Progress> {
+    match ask(link, request)? {
+        CodingReply::Progress(progress) => Ok(progress),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// Those of the chunks that have a base, or are getting one.
+pub fn describe(link: &mut MdsLink, chunks: &[ChunkId]) -> Result<Vec<CodedChunk>> {
+    let mut all = Vec::new();
+    for page in chunks.chunks(DESCRIBED_CHUNKS) {
+        match ask(link, CodingRequest::Chunks(page.to_vec()))? {
+            CodingReply::Chunks(coded) => all.extend(coded),
+            _ => return Err(Error::UnexpectedReply),
+        }
+    }
+    Ok(all)
+}
+
+/// Such as `3 chunks coded, 1 sealing; 192.0MB of data in 289.1MB, overlays 1.0MB, saved 283.9MB`.
+pub fn line(stat: &CodingStat) -> String {
+    let mut line = format!("{} coded", plural(stat.coded, "chunk"));
+    for (count, stage) in [(stat.sealing, "sealing"), (stat.thawing, "thawing")] {
+        if count > 0 {
+            line += &format!(", {count} {stage}");
+        }
+    }
+    if stat.coded > 0 {
+        line += &format!("; {}", space(stat));
+    }
+    line
+}
+
+pub fn space(stat: &CodingStat) -> String {
+    let [data, stored, overlays, difference] =
+        [stat.data_bytes, stat.stored_bytes, stat.overlay_bytes, stat.saved_bytes.unsigned_abs()].map(human);
+    let saved = match stat.saved_bytes {
+        0.. => format!("saved {difference}"),
+        _ => format!("{difference} more than replicas"),
+    };
+    format!("{data} of data in {stored}, overlays {overlays}, {saved}")
+}

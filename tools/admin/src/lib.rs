@@ -1,0 +1,30 @@
+//! The link to the master, and the operations that the commands, the HTTP API and the dashboard share.
+//!
+//! | module | subject |
+//! |---|---|
+//! | [`Access`], [`mds_link`] | how this host finds a cluster, and the connection to its master |
+//! | [`operations`], [`attached`], [`properties`] | volumes, clones, snapshots, limits and quotas |
+//! | [`mod@health`], [`drives`], [`coding`], [`poll`] | the state of the cluster |
+//! | [`checks`], [`finding`] | the risks that follow from that state |
+//! | [`display`] | the words and colours that terminals and browsers have in common |
+//!
+//! An [`Error`] has the facts and the status of a failure. The caller turns it into a message or an HTTP status.
+
+mod access;
+pub mod attached;
+pub mod checks;
+pub mod coding;
+pub mod display;
+pub mod drives;
+mod error;
+pub mod finding;
+pub mod health;
+pub mod mds_link;
+pub mod operations;
+pub mod poll;
+pub mod properties;
+#[doc(hidden)]
+pub mod sample;
+
+pub use access::Access;
+pub use error::{ConnectError, Error, NoMaster, Result};

@@ -1,0 +1,539 @@
+//! A blocking connection to the master metadata server, and to any shard of a chunk server.
+
+use crate::{ConnectError, Error, NoMaster, Result};
+use client::ClientConfig;
+use mds::control::MdsPeer;
+use shards::blocking::BlockingConn;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use wire::auth::{Credentials, Member};
+use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
+use wire::mds_api::{
+    ChunkMap, ClusterStat, Event, ExplainTarget, Explanation, FileAttr, MdsReply, MdsRequest, Release,
+    mds_to_try,
+};
+use wire::rights::Rights;
+use wire::token::Token;
+use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, encode};
+
+const CONNECT: Duration = Duration::from_secs(2);
+const ANSWER: Duration = Duration::from_secs(10);
+/// How long to look for a master: an election takes about a second.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// So much longer for a request for which the master reads or changes all chunks of some servers.
+const LONG_WORK: Duration = Duration::from_secs(600);
+/// How long to wait for a file that another client has open, and how often to ask.
+const BUSY_WAIT: Duration = Duration::from_secs(1);
+const BUSY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a clone waits for the writer of the file to finish what it has begun.
+const SETTLE_WAIT: Duration = Duration::from_secs(5);
+/// For commands that poll.
+const HASTY_ANSWER: Duration = Duration::from_secs(1);
+
+/// A connection, who is at its other end (`None` without a password), and what that runs.
+type Reached = (BlockingConn, Option<Member>, Agreed);
+
+/// What the node at the other end must be allowed to run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Server {
+    Mds,
+    Any,
+}
+
+pub fn connect_encrypted(to: SocketAddr, within: Duration) -> Result<BlockingConn, ConnectError> {
+    BlockingConn::connect_encrypted(to, wire::framing, within).map_err(|e| match e.kind() {
+        io::ErrorKind::ConnectionRefused => ConnectError::Io(e),
+        _ => ConnectError::Tls(e),
+    })
+}
+
+/// The next frame, decoded.
+pub fn receive(conn: &mut BlockingConn, within: Duration) -> Result<Frame, ConnectError> {
+    let raw = conn.receive(within).map_err(|e| match e.kind() {
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectError::TimedOut { within },
+        io::ErrorKind::UnexpectedEof => ConnectError::Closed,
+        _ => ConnectError::Io(e),
+    })?;
+    Ok(Frame::decode(raw)?)
+}
+
+/// Connections to shards that are kept: a large cluster has thousands of shards.
+const KEPT_SHARDS: usize = 16;
+/// How long a connection is used: new keys of the cluster are only seen on a new one.
+const KEEP_LINE: Duration = Duration::from_secs(10);
+
+/// What is at the address of a metadata server.
+pub enum Standing {
+    Master,
+    /// With the address of the master, if it knows one.
+    Follower(Option<SocketAddr>),
+    /// A server of this name that does not admit this node, and why.
+    Refuses(String),
+    Silent,
+}
+
+/// A connection to a metadata server.
+struct Line {
+    addr: SocketAddr,
+    conn: BlockingConn,
+    since: Instant,
+    agreed: Agreed,
+    /// The master knows from which host it comes.
+    is_declared: bool,
+}
+
+pub struct MdsLink {
+    cluster: String,
+    credentials: Credentials,
+    rules: Rules,
+    known: Vec<SocketAddr>,
+    master: Option<Line>,
+    /// The newest generation of the cluster's keys that a server has shown us.
+    newest_generation: u32,
+    shards: HashMap<SocketAddr, BlockingConn>,
+    answer: Duration,
+    timeout: Duration,
+    seals: bool,
+    is_denied: bool,
+    /// The [`MdsRequest::UseToken`] with which every connection to a master begins.
+    token: Option<MdsRequest>,
+}
+
+impl MdsLink {
+    /// `known` may be any of the cluster's metadata servers.
+    pub fn new(cluster: &str, credentials: Credentials, known: &[SocketAddr]) -> MdsLink {
+        MdsLink {
+            cluster: cluster.into(),
+            credentials,
+            rules: Rules::default(),
+            known: known.to_vec(),
+            master: None,
+            newest_generation: 0,
+            shards: HashMap::new(),
+            answer: ANSWER,
+            timeout: TIMEOUT,
+            seals: false,
+            is_denied: false,
+            token: None,
+        }
+    }
+
+    /// Talks to no server on these nodes.
+    pub fn without(self, taken_out: BTreeSet<NodeId>) -> MdsLink {
+        MdsLink { rules: Rules { taken_out, ..Rules::default() }, ..self }
+    }
+
+    /// Always uses TLS, to send secrets.
+    pub fn sealed(self) -> MdsLink {
+        MdsLink { seals: true, ..self }
+    }
+
+    /// Asks every server once and waits for none of them long.
+    pub fn hasty(self) -> MdsLink {
+        MdsLink { answer: HASTY_ANSWER, timeout: Duration::ZERO, ..self }
+    }
+
+    /// Another link to the same cluster, for another thread.
+    pub fn another(&self) -> MdsLink {
+        let taken_out = self.rules.taken_out.clone();
+        let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
+        MdsLink { token: self.token.clone(), ..link }
+    }
+
+    /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
+    /// master first.
+    pub fn for_token(mut self, token: &Token) -> Result<(MdsLink, Rights)> {
+        let request = MdsRequest::UseToken { id: token.id, proof: token.digest().proof() };
+        (self.token, self.master) = (Some(request.clone()), None);
+        if let MdsReply::Rights(list) = self.ask(&request)?
+            && let [(_, granted)] = &list.nodes[..]
+        {
+            let master: Vec<SocketAddr> = self.master.iter().map(|line| line.addr).collect();
+            self.known = mds_to_try(&master, &list.mds);
+            return Ok((self, granted.rights));
+        }
+        Err(Error::UnexpectedReply)
+    }
+
+    /// For a client that `stat` shows as `program`. It has this node's rights, not those of the link's token.
+    pub fn client_config(&self, program: &str) -> ClientConfig {
+        let config = ClientConfig::new(&self.cluster, self.credentials.clone(), self.known.clone());
+        ClientConfig { host: shards::host::host_name(), mount_point: program.into(), ..config }
+    }
+
+    /// The metadata servers that are tried.
+    pub fn known(&self) -> &[SocketAddr] {
+        &self.known
+    }
+
+    pub fn know(&mut self, servers: Vec<SocketAddr>) {
+        self.known = servers;
+    }
+
+    /// The cluster's level and identity at the time of the last answer.
+    pub fn stamp(&self) -> ClusterStamp {
+        self.master.as_ref().map(|line| line.agreed.stamp).unwrap_or_default()
+    }
+
+    /// Whether the master has answered the last request, and the cluster is below this level.
+    pub fn has_answered_below(&self, level: wire::FeatureLevel) -> bool {
+        self.master.is_some() && self.stamp().level < level
+    }
+
+    /// Whether a master has answered the last request, if only with a refusal.
+    pub fn has_master(&self) -> bool {
+        self.master.is_some()
+    }
+
+    /// Whether the last request has failed for this node's role or key, and not for want of a master.
+    pub fn is_denied(&self) -> bool {
+        self.is_denied
+    }
+
+    /// `None` in a cluster without a password.
+    pub fn node(&self) -> Option<NodeId> {
+        self.credentials.node_id()
+    }
+
+    /// Stores this node's current certificate, from the master that answered last.
+    pub fn fetch_certificate(&mut self) {
+        if let Some(master) = self.master.as_ref().map(|line| line.addr) {
+            self.renew(master);
+        }
+    }
+
+    /// Whether the master that answered last speaks a protocol without this request.
+    pub fn master_is_older_than(&self, request: &MdsRequest) -> bool {
+        self.master.as_ref().is_some_and(|line| line.agreed.version < request.protocol())
+    }
+
+    /// What the metadata server or shard at this address runs; `None` if it can't be reached.
+    pub fn release_at(&self, addr: SocketAddr) -> Option<Release> {
+        self.connect(addr, Server::Any).ok().map(|(_, _, agreed)| agreed.release)
+    }
+
+    /// Asks one server, once.
+    pub fn standing_of(&mut self, addr: SocketAddr) -> Standing {
+        match self.ask_one(addr, &MdsRequest::GetConfig) {
+            Ok(MdsReply::Failed { status: Status::NotMaster, master, .. }) => Standing::Follower(master),
+            Ok(_) => Standing::Master,
+            Err(ConnectError::Refused { status, reason }) if status != Status::WrongCluster => {
+                Standing::Refuses(reason)
+            }
+            Err(_) => Standing::Silent,
+        }
+    }
+
+    /// Closes the connection until the next question.
+    pub fn hang_up(&mut self) {
+        self.master = None;
+    }
+
+    /// Connects and authenticates: encrypted if this link sends secrets there, or if the cluster requires it.
+    fn connect(&self, to: SocketAddr, server: Server) -> Result<Reached, ConnectError> {
+        if !self.seals || server == Server::Any {
+            let plain = BlockingConn::connect(to, wire::framing, CONNECT).map_err(ConnectError::Io)?;
+            match self.authenticate(plain, server) {
+                Err(ConnectError::Refused { status: Status::NotEncrypted, .. }) => {}
+                outcome => return outcome,
+            }
+        }
+        self.authenticate(connect_encrypted(to, CONNECT)?, server)
+    }
+
+    fn authenticate(&self, mut conn: BlockingConn, server: Server) -> Result<Reached, ConnectError> {
+        let random = shards::host::random_bytes();
+        let (mut greeting, hello) =
+            Initiator::new(self.credentials.clone(), &self.cluster, Peer::Tool, random);
+        if server == Server::Mds {
+            greeting = greeting.expecting_mds();
+        }
+        conn.send(&hello.encode()).map_err(ConnectError::Send)?;
+        loop {
+            let frame = receive(&mut conn, CONNECT)?;
+            let step = greeting.on_frame(&frame, conn.channel());
+            match step
+                .map_err(|failed| ConnectError::Refused { status: failed.status, reason: failed.reason })?
+            {
+                Step::Send(proof) => conn.send(&proof.encode()).map_err(ConnectError::Send)?,
+                Step::Finished { member, .. } => {
+                    self.rules
+                        .admit(member.as_ref())
+                        .map_err(|refused| ConnectError::Untrusted { reason: refused.reason })?;
+                    return Ok((
+                        conn,
+                        member,
+                        greeting.agreed().expect("the handshake has finished").clone(),
+                    ));
+                }
+            }
+        }
+    }
+
+    /// The state of the cluster: the answer to `ClusterStat` or `ListServices`.
+    pub fn stat(&mut self, request: &MdsRequest) -> Result<Box<ClusterStat>> {
+        match self.ask(request)? {
+            MdsReply::Stat(stat) => Ok(stat),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
+
+    /// The metadata servers of the cluster.
+    pub fn members(&mut self) -> Result<Vec<MdsPeer>> {
+        let stat = self.stat(&MdsRequest::ClusterStat)?;
+        stat.mds
+            .iter()
+            .map(|m| MdsPeer::at(m.mds, m.addr).map_err(|reason| Error::MemberAddress { mds: m.mds, reason }))
+            .collect()
+    }
+
+    /// The file or directory at a path inside the cluster.
+    pub fn resolve(&mut self, path: &str) -> Result<FileAttr> {
+        let asked = self.ask(&MdsRequest::Resolve { path: path.into() });
+        let with_path = |error| match std::fs::symlink_metadata(path) {
+            Ok(_) => Error::HostPath { path: path.into(), source: Box::new(error) },
+            Err(_) => Error::At { path: path.into(), source: Box::new(error) },
+        };
+        match asked.map_err(with_path)? {
+            MdsReply::Attr(attr) => Ok(attr),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
+
+    /// The master's account of a file, a chunk or a chunk server.
+    pub fn explain(&mut self, target: ExplainTarget) -> Result<Explanation> {
+        match self.ask(&MdsRequest::Explain { target })? {
+            MdsReply::Explained(story) => Ok(*story),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
+
+    /// All chunks of the cluster, page by page.
+    pub fn all_chunks(&mut self) -> Result<Vec<ChunkMap>> {
+        let (mut all, mut after) = (Vec::new(), ChunkId(0));
+        loop {
+            let MdsReply::Maps { chunks } = self.ask(&MdsRequest::ListChunks { after, limit: 1000 })? else {
+                return Err(Error::UnexpectedReply);
+            };
+            let Some(last) = chunks.last() else { return Ok(all) };
+            after = last.chunk;
+            all.extend(chunks);
+        }
+    }
+
+    /// The current map of a chunk; `None` if it was deleted.
+    pub fn chunk_map(&mut self, chunk: ChunkId) -> Result<Option<ChunkMap>> {
+        match self.ask(&MdsRequest::ListChunks { after: ChunkId(chunk.0 - 1), limit: 1 })? {
+            MdsReply::Maps { chunks } => Ok(chunks.into_iter().find(|map| map.chunk == chunk)),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
+
+    /// Some of the events behind number `after`, the oldest first, and the number of the last one there is.
+    pub fn events_after(&mut self, after: u64) -> Result<(Vec<Event>, u64)> {
+        match self.ask(&MdsRequest::Events { after, limit: 1000 })? {
+            MdsReply::Events { events, last } => Ok((events, last)),
+            _ => Err(Error::UnexpectedReply),
+        }
+    }
+
+    /// Asks the master; follows redirections and waits out an election.
+    pub fn ask(&mut self, request: &MdsRequest) -> Result<MdsReply> {
+        let mut deadline = Instant::now() + self.timeout;
+        let is_long = matches!(
+            request,
+            MdsRequest::RemoveCs { .. }
+                | MdsRequest::MayRemoveCs { .. }
+                | MdsRequest::Maintenance(_)
+                | MdsRequest::Hosts(_)
+        );
+        let is_long = is_long && self.timeout > Duration::ZERO;
+        let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };
+        let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
+        let free_until = Instant::now() + busy_wait;
+        // All tries have the same number, by which a master knows what an earlier one has done.
+        let number = request_number();
+        self.is_denied = false;
+        loop {
+            let mut tried = Vec::new();
+            let mut candidates: Vec<SocketAddr> =
+                self.master.iter().map(|line| line.addr).chain(self.known.clone()).collect();
+            let mut at = 0;
+            while at < candidates.len() && at < 12 {
+                let addr = candidates[at];
+                at += 1;
+                let asked_at = Instant::now();
+                match self.ask_numbered(addr, request, number) {
+                    // The master goes on where it was when the request is repeated at once.
+                    Err(_) if asked_at.elapsed() >= self.answer && Instant::now() < long_until => {
+                        deadline = Instant::now() + self.timeout;
+                        at -= 1;
+                    }
+                    Ok(MdsReply::Failed {
+                        status: status @ (Status::NotMaster | Status::NotReady),
+                        detail,
+                        master,
+                    }) => {
+                        tried.push((addr, ConnectError::Refused { status, reason: detail }));
+                        // The time that a master has worked on it is not that of the search for the next one.
+                        if Instant::now() < long_until {
+                            deadline += asked_at.elapsed();
+                        }
+                        if let Some(master) = master.filter(|m| !candidates[at..].contains(m)) {
+                            candidates.insert(at, master);
+                        }
+                    }
+                    // A client that has just closed the file returns its lease a moment later.
+                    Ok(MdsReply::Failed { status: Status::FileBusy, .. }) if Instant::now() < free_until => {
+                        std::thread::sleep(BUSY_PAUSE);
+                        at -= 1;
+                    }
+                    Ok(MdsReply::Failed { status, detail, .. }) => {
+                        self.is_denied = status == Status::Denied;
+                        return Err(Error::Refused { status, detail });
+                    }
+                    Ok(reply) => {
+                        if self.credentials.generation() < self.newest_generation {
+                            self.renew(addr);
+                        }
+                        return Ok(reply);
+                    }
+                    Err(error)
+                        if error.status() == Some(Status::WrongPassword) && self.credentials.reload() =>
+                    {
+                        at -= 1; // Once more, with the newer certificate.
+                    }
+                    Err(error) => tried.push((addr, error)),
+                }
+                self.master = None;
+            }
+            let search = NoMaster { cluster: self.cluster.clone(), tried };
+            if search.is_permanent() || Instant::now() > deadline {
+                self.is_denied = search.is_denied();
+                return Err(search.into());
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Fetches this node's certificate by newer keys, and uses it. On a host without services nobody else does that.
+    fn renew(&mut self, master: SocketAddr) {
+        let Ok(MdsReply::Admitted(certificate)) = self.ask_one(master, &MdsRequest::Renew) else { return };
+        match self.credentials.renew(&certificate) {
+            Ok(true) => {
+                self.master = None;
+                self.ask_one(master, &MdsRequest::Renew).ok();
+            }
+            Ok(false) => {}
+            Err(why) => eprintln!(
+                "pstorage: this node's certificate is not renewed: {}",
+                shards::output::one_line(&why)
+            ),
+        }
+    }
+
+    fn ask_one(&mut self, addr: SocketAddr, request: &MdsRequest) -> Result<MdsReply, ConnectError> {
+        self.ask_numbered(addr, request, request_number())
+    }
+
+    fn ask_numbered(
+        &mut self,
+        addr: SocketAddr,
+        request: &MdsRequest,
+        number: u64,
+    ) -> Result<MdsReply, ConnectError> {
+        let kept = self.master.take().filter(|line| line.addr == addr && line.since.elapsed() < KEEP_LINE);
+        let mut line = match kept {
+            Some(line) => line,
+            None => {
+                let (conn, member, agreed) = self.connect(addr, Server::Mds)?;
+                self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
+                let mut line = Line { addr, conn, since: Instant::now(), agreed, is_declared: false };
+                if let Some(token) = self.token.clone().filter(|token| token != request) {
+                    match self.exchange(&mut line, &token, request_number())? {
+                        MdsReply::Rights(_) => {}
+                        // The connection is dropped, because it still has this node's rights.
+                        refused => return Ok(refused),
+                    }
+                }
+                line
+            }
+        };
+        if let Some(refusal) = request.refusal_by(line.agreed.version) {
+            // The refusal counts only if this server is the master, which any request of its own protocol shows.
+            self.master = Some(line);
+            let probed = self.ask_one(addr, &MdsRequest::GetConfig)?;
+            return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
+        }
+        // A command has no session, by which the master would know that its host is fenced.
+        if !line.is_declared
+            && line.agreed.stamp.level.has(wire::Feature::HostFences)
+            && request.clone().demand().writes
+        {
+            let declare = wire::mds_api::FenceRequest::Declare { host: shards::host::host_name() };
+            match self.exchange(&mut line, &declare.into(), request_number())? {
+                MdsReply::Done => line.is_declared = true,
+                refused => return Ok(refused),
+            }
+        }
+        let reply = self.exchange(&mut line, request, number)?;
+        self.master = Some(line);
+        Ok(reply)
+    }
+
+    fn exchange(&self, line: &mut Line, request: &MdsRequest, number: u64) -> Result<MdsReply, ConnectError> {
+        let head = Head::new(Kind::MdsRequest, number);
+        line.conn
+            .send(&Frame::new(head, &encode!(request), shards::Buf::empty()).encode())
+            .map_err(ConnectError::Send)?;
+        loop {
+            let frame = receive(&mut line.conn, self.answer)?;
+            match frame.head.kind {
+                Kind::MdsReply if frame.head.request == head.request => {
+                    return decode!(MdsReply, &frame.meta).map_err(ConnectError::Message);
+                }
+                Kind::ClusterStamp => {
+                    line.agreed.stamp = decode!(ClusterStamp, &frame.meta).map_err(ConnectError::Message)?
+                }
+                Kind::Ping => {
+                    let pong = Frame::bare(frame.head.reply(Kind::Pong, Status::Ok));
+                    line.conn.send(&pong.encode()).map_err(ConnectError::Send)?;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The clock of the master that has answered last, in milliseconds since 1970.
+    pub fn master_time_ms(&mut self) -> Result<u64> {
+        let master = self.master.as_ref().map(|line| line.addr).ok_or(Error::NotConnected)?;
+        let answer = self.ask_shard(master, &Frame::bare(Head::new(Kind::Identify, 1)))?;
+        wire::decode!(wire::identity::Identity, &answer.meta)
+            .map(|identity| identity.time_ms)
+            .map_err(|why| Error::Server { addr: master, source: ConnectError::Message(why) })
+    }
+
+    /// Asks a shard of a chunk server. The connection is kept for the next question.
+    pub fn ask_shard(&mut self, addr: SocketAddr, frame: &Frame) -> Result<Frame> {
+        let at = |source| Error::Server { addr, source };
+        let mut conn = match self.shards.remove(&addr) {
+            Some(conn) => conn,
+            None => {
+                if self.shards.len() == KEPT_SHARDS {
+                    self.shards.clear();
+                }
+                self.connect(addr, Server::Any).map_err(at)?.0
+            }
+        };
+        conn.send(&frame.encode()).map_err(|e| at(ConnectError::Send(e)))?;
+        let answer = receive(&mut conn, self.answer).map_err(at)?;
+        self.shards.insert(addr, conn);
+        Ok(answer)
+    }
+}
+
+fn request_number() -> u64 {
+    u64::from_le_bytes(shards::host::random_bytes()) | wire::mds_api::UNIQUE_REQUEST
+}

@@ -1,0 +1,272 @@
+//! The list of volumes, as `volume list`, `top`, the dashboard and the HTTP API show it: what the master knows of each
+//! file, joined with what the daemons report of the attached ones.
+
+use super::{Metadata, resolve, resolve_file};
+use crate::display::Mood;
+use crate::mds_link::MdsLink;
+use crate::{Error, Result};
+use serde::Serialize;
+use std::collections::{HashMap, HashSet};
+use wire::mds_api::{
+    AttachedVolume, AttachmentRecord, AttachmentState, MdsReply, MdsRequest, VolumeInfo, VolumePage,
+    is_volume_size,
+};
+use wire::usage::{UsageReply, UsageRequest};
+use wire::{FileId, ROOT};
+
+/// Requests for one page: a million names.
+const MAX_REQUESTS_PER_PAGE: usize = 50;
+
+/// Figures of load are `None` where nobody measures them.
+#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+pub struct Volume {
+    pub id: u64,
+    pub path: String,
+    pub size_bytes: u64,
+    pub used_bytes: u64,
+    pub health: &'static str,
+    /// The first of `hosts`.
+    pub host: Option<String>,
+    /// Those that have it open, then those where it is only attached.
+    pub hosts: Vec<String>,
+    pub frontend: Option<String>,
+    pub iops: Option<u64>,
+    pub read_iops: Option<u64>,
+    pub write_iops: Option<u64>,
+    pub read_bytes_per_s: Option<u64>,
+    pub write_bytes_per_s: Option<u64>,
+    /// The mean of reads and writes.
+    pub latency_us: Option<u64>,
+    pub read_latency_us: Option<u64>,
+    pub write_latency_us: Option<u64>,
+    pub throttled_percent: Option<u8>,
+    pub throttled_ms: Option<u64>,
+    pub iops_limit: Option<u64>,
+    pub bandwidth_limit: Option<u64>,
+    pub snapshots: u32,
+    pub directory_snapshots: u32,
+    pub mirror_role: Option<&'static str>,
+    pub mirror_lag_s: Option<u64>,
+    pub backup_age_s: Option<u64>,
+    pub backup_overdue: bool,
+    /// As the metadata records them, so those of a dead host too.
+    pub attachments: Vec<Attachment>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct Attachment {
+    pub host: String,
+    pub frontend: String,
+    pub socket: Option<String>,
+    pub read_only: bool,
+    pub state: &'static str,
+}
+
+impl From<&AttachmentRecord> for Attachment {
+    fn from(record: &AttachmentRecord) -> Attachment {
+        Attachment {
+            host: record.host.clone(),
+            frontend: record.frontend.to_string(),
+            socket: Some(record.socket.clone()).filter(|socket| !socket.is_empty()),
+            read_only: record.is_read_only,
+            state: record.state.into(),
+        }
+    }
+}
+
+impl Volume {
+    fn new(
+        top: &str,
+        info: VolumeInfo,
+        attachments: &[AttachedVolume],
+        records: &[AttachmentRecord],
+    ) -> Volume {
+        let health = info.health();
+        let mut hosts = info.hosts;
+        let current = records.iter().filter(|record| record.state != AttachmentState::TakenOver);
+        for host in
+            attachments.iter().map(|attached| &attached.host).chain(current.map(|record| &record.host))
+        {
+            if !hosts.contains(host) {
+                hosts.push(host.clone());
+            }
+        }
+        let report = attachments.first().map(|attached| &attached.report);
+        let load = report.map(|report| report.load);
+        let per_s = load.map(|load| load.per_s).or(info.per_s);
+        let iops = per_s.map(|per_s| per_s.reads.saturating_add(per_s.writes));
+        let latency_us = load.zip(iops).and_then(|(load, iops)| {
+            let reading = load.read_latency_us.saturating_mul(load.per_s.reads);
+            reading.saturating_add(load.write_latency_us.saturating_mul(load.per_s.writes)).checked_div(iops)
+        });
+        Volume {
+            id: info.file.0,
+            path: join(top, &info.path),
+            size_bytes: info.size_bytes,
+            used_bytes: info.used_bytes,
+            health,
+            host: hosts.first().cloned(),
+            hosts,
+            frontend: report.map(|report| report.frontend.to_string()),
+            iops,
+            read_iops: per_s.map(|per_s| per_s.reads),
+            write_iops: per_s.map(|per_s| per_s.writes),
+            read_bytes_per_s: per_s.map(|per_s| per_s.read_bytes),
+            write_bytes_per_s: per_s.map(|per_s| per_s.write_bytes),
+            latency_us,
+            read_latency_us: load.filter(|load| load.per_s.reads > 0).map(|load| load.read_latency_us),
+            write_latency_us: load.filter(|load| load.per_s.writes > 0).map(|load| load.write_latency_us),
+            throttled_percent: load.map(|load| load.throttled_percent),
+            throttled_ms: load.map(|load| load.total_throttled_ms),
+            iops_limit: Some(info.limits.operations.per_s).filter(|limit| *limit != 0),
+            bandwidth_limit: Some(info.limits.bytes.per_s).filter(|limit| *limit != 0),
+            snapshots: info.snapshots,
+            directory_snapshots: info.directory_snapshots,
+            mirror_role: info.mirror.map(|mirror| mirror.role.name()),
+            mirror_lag_s: info.mirror.map(|mirror| mirror.lag_s),
+            backup_age_s: info.backup.age_s,
+            backup_overdue: info.backup.is_overdue,
+            attachments: records.iter().map(Attachment::from).collect(),
+        }
+    }
+
+    pub fn mood(&self) -> Mood {
+        match self.health {
+            "healthy" if !self.backup_overdue => Mood::Plain,
+            "blocked" | "offline" | "damaged" => Mood::Bad,
+            _ => Mood::Warn,
+        }
+    }
+}
+
+/// An absolute path, without empty names.
+pub fn join(top: &str, below: &str) -> String {
+    let names = top.split('/').chain(below.split('/')).filter(|name| !matches!(*name, "" | "."));
+    format!("/{}", names.collect::<Vec<_>>().join("/"))
+}
+
+/// Of the volumes below a directory. A file with several names counts once.
+#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+pub struct Totals {
+    pub volumes: u64,
+    pub in_use: u64,
+    pub unhealthy: u64,
+    /// The sum of their sizes.
+    pub provisioned_bytes: u64,
+    pub used_bytes: u64,
+    /// The nearest quota, or else the data that the cluster holds and can still take.
+    pub capacity_bytes: u64,
+    pub available_bytes: u64,
+    /// Provisioned bytes for each byte of capacity. `None` if that is 0, or shared with volumes that are not counted here.
+    pub overcommit: Option<f64>,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+pub struct Listing {
+    pub volumes: Vec<Volume>,
+    pub totals: Totals,
+}
+
+fn ask_page(link: &mut MdsLink, top: FileId, after: String, limit: u32) -> Result<VolumePage> {
+    match link.request(MdsRequest::ListVolumes { top, after, limit })? {
+        MdsReply::VolumePage(page) => Ok(*page),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+fn ask_all(link: &mut MdsLink, top: FileId) -> Result<Vec<VolumeInfo>> {
+    let (mut all, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next {
+        let page = ask_page(link, top, after, u32::MAX)?;
+        all.extend(page.volumes);
+        next = page.next;
+    }
+    Ok(all)
+}
+
+fn with_attachments(
+    link: &mut MdsLink,
+    path: &str,
+    top: FileId,
+    infos: Vec<VolumeInfo>,
+) -> Result<Vec<Volume>> {
+    let mut attachments: HashMap<FileId, Vec<AttachedVolume>> = HashMap::new();
+    for attached in crate::attached::list(link, top)? {
+        attachments.entry(attached.report.file).or_default().push(attached);
+    }
+    let recorded = super::volumes::records(link, top, "")?;
+    let records: HashMap<FileId, _> =
+        recorded.into_iter().map(|volume| (volume.file, volume.records)).collect();
+    let volumes = infos.into_iter().filter(|info| info.path.is_empty() || is_volume_size(info.size_bytes));
+    let join = |info: VolumeInfo| {
+        let attached = attachments.get(&info.file).map_or(&[][..], Vec::as_slice);
+        let records = records.get(&info.file).map_or(&[][..], Vec::as_slice);
+        Volume::new(path, info, attached, records)
+    };
+    Ok(volumes.map(join).collect())
+}
+
+/// A regular file of any size.
+pub fn one(link: &mut MdsLink, path: &str) -> Result<Volume> {
+    let file = resolve_file(link, path)?.file;
+    let infos = ask_all(link, file)?;
+    with_attachments(link, path, file, infos)?.pop().ok_or(Error::UnexpectedReply)
+}
+
+/// At most `limit` volumes behind the position `after`, and the position of the next page.
+pub fn page(
+    link: &mut MdsLink,
+    path: &str,
+    after: &str,
+    limit: u32,
+) -> Result<(Vec<Volume>, Option<String>)> {
+    let top = resolve(link, path)?.file;
+    let (mut infos, mut next) = (Vec::new(), Some(after.to_string()));
+    for _ in 0..MAX_REQUESTS_PER_PAGE {
+        let wanted = limit - infos.len() as u32;
+        let Some(after) = next.take_if(|_| wanted > 0) else { break };
+        let page = ask_page(link, top, after, wanted).map_err(|error| error.about(path))?;
+        infos.extend(page.volumes);
+        next = page.next;
+    }
+    Ok((with_attachments(link, path, top, infos)?, next))
+}
+
+/// All volumes at or below a path.
+pub fn all(link: &mut MdsLink, path: &str) -> Result<Listing> {
+    let top = resolve(link, path)?.file;
+    let infos = ask_all(link, top).map_err(|error| error.about(path))?;
+    let volumes = with_attachments(link, path, top, infos)?;
+    let (mut totals, mut seen) = (Totals::default(), HashSet::new());
+    for volume in volumes.iter().filter(|volume| seen.insert(volume.id)) {
+        totals.volumes += 1;
+        totals.in_use += u64::from(volume.host.is_some());
+        totals.unhealthy += u64::from(volume.mood() != Mood::Plain);
+        totals.provisioned_bytes = totals.provisioned_bytes.saturating_add(volume.size_bytes);
+        totals.used_bytes = totals.used_bytes.saturating_add(volume.used_bytes);
+    }
+    let mut is_sole_user = top == ROOT;
+    (totals.capacity_bytes, totals.available_bytes) =
+        match link.request(MdsRequest::Usage(Box::new(UsageRequest::Space { file: top })))? {
+            // A confined node is not told what the cluster holds.
+            MdsReply::Fs(fs) if fs.files == 0 => (totals.used_bytes + fs.available_bytes, fs.available_bytes),
+            MdsReply::Fs(fs) => (fs.used_bytes + fs.available_bytes, fs.available_bytes),
+            MdsReply::Usage(reply) => {
+                let UsageReply::Quota { quota_bytes, available_bytes, .. } = *reply else {
+                    return Err(Error::UnexpectedReply);
+                };
+                let properties = crate::properties::of(link, top)?;
+                is_sole_user |= properties.iter().any(|property| property.name == wire::property::QUOTA);
+                (quota_bytes, available_bytes)
+            }
+            _ => return Err(Error::UnexpectedReply),
+        };
+    totals.overcommit = (is_sole_user && totals.capacity_bytes > 0)
+        .then(|| totals.provisioned_bytes as f64 / totals.capacity_bytes as f64);
+    Ok(Listing { volumes, totals })
+}
+
+/// The path below `top` of a file that has a hard link outside the link's subtree; empty if `top` is that file.
+pub fn linked_outside(link: &mut MdsLink, top: FileId) -> Result<Option<String>> {
+    Ok(ask_all(link, top)?.into_iter().find(|info| info.is_linked_outside).map(|info| info.path))
+}

@@ -1,0 +1,127 @@
+//! What the commands and the HTTP API both do to volumes, clones and snapshots. Nothing here prints or asks, or looks at this
+//! host's files. Paths are those inside the cluster, and the master judges every request by the rights of the link.
+
+pub mod clones;
+pub mod listing;
+pub mod snapshots;
+pub mod volumes;
+
+use crate::mds_link::MdsLink;
+use crate::{Error, Result};
+use client::Cluster;
+use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::{ClientId, FileId, Status};
+
+/// A way to the master: a link, or the session of a [`Cluster`].
+pub trait Metadata {
+    fn request(&mut self, request: MdsRequest) -> Result<MdsReply>;
+}
+
+impl Metadata for MdsLink {
+    fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
+        self.ask(&request)
+    }
+}
+
+impl Metadata for Cluster {
+    fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
+        Ok(self.mds(request)?)
+    }
+}
+
+/// The result of a creation that may be repeated.
+pub struct Created<T> {
+    pub value: T,
+    /// False if it was there already.
+    pub is_new: bool,
+}
+
+/// Symbolic links are not followed.
+pub fn resolve(mds: &mut impl Metadata, path: &str) -> Result<FileAttr> {
+    match mds.request(MdsRequest::Resolve { path: path.into() }) {
+        Ok(MdsReply::Attr(attr)) => Ok(attr),
+        Ok(_) => Err(Error::UnexpectedReply),
+        Err(error) => match error.status() {
+            // The master's words name only a part of the path, or a file's number.
+            Some(status @ (Status::NotFound | Status::NotDirectory)) => {
+                Err(Error::Refused { status, detail: String::new() }.about(path))
+            }
+            _ => Err(error.about(path)),
+        },
+    }
+}
+
+pub fn resolve_file(mds: &mut impl Metadata, path: &str) -> Result<FileAttr> {
+    let attr = resolve(mds, path)?;
+    match attr.kind {
+        FileKind::File => Ok(attr),
+        kind => Err(Error::NotRegularFile { path: path.into(), kind }),
+    }
+}
+
+/// The directory and the name of a path.
+pub fn split(path: &str) -> Result<(&str, &str)> {
+    let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+    match name {
+        "" | "." | ".." => Err(Error::NoFileName { path: path.into() }),
+        _ => Ok((if directory.is_empty() { "/" } else { directory }, name)),
+    }
+}
+
+fn resolve_parent<'a>(link: &mut MdsLink, path: &'a str) -> Result<(FileId, &'a str)> {
+    let (directory, name) = split(path)?;
+    match resolve(link, directory)? {
+        attr if attr.kind == FileKind::Directory => Ok((attr.file, name)),
+        _ => Err(Error::NotDirectory { path: directory.into() }),
+    }
+}
+
+/// Creates an empty file or directory, or finds one of that kind.
+fn create(link: &mut MdsLink, path: &str, kind: FileKind, mode: u32) -> Result<Created<FileAttr>> {
+    let (parent, name) = resolve_parent(link, path)?;
+    let request = MdsRequest::Create {
+        client: ClientId(0),
+        parent,
+        name: name.into(),
+        kind,
+        mode,
+        uid: 0,
+        gid: 0,
+        symlink_target: String::new(),
+        exclusive: true,
+        open: false,
+    };
+    match link.request(request) {
+        Ok(MdsReply::Created { attr, .. }) => Ok(Created { value: attr, is_new: true }),
+        Ok(_) => Err(Error::UnexpectedReply),
+        Err(error) if error.status() == Some(Status::Exists) => match resolve(link, path)? {
+            attr if attr.kind == kind => Ok(Created { value: attr, is_new: false }),
+            _ => Err(Error::ExistsAsOtherKind { path: path.into() }),
+        },
+        Err(error) => Err(error.about(path)),
+    }
+}
+
+pub fn create_directory(link: &mut MdsLink, path: &str) -> Result<Created<FileAttr>> {
+    create(link, path, FileKind::Directory, 0o755)
+}
+
+/// Removes a file, or an empty directory.
+pub fn remove(link: &mut MdsLink, path: &str, directory: bool) -> Result<()> {
+    let (parent, name) = resolve_parent(link, path)?;
+    let request = MdsRequest::Unlink { client: ClientId(0), parent, name: name.into(), directory };
+    link.request(request).map(drop).map_err(|error| error.about(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_directories_and_names() {
+        assert_eq!(split("/vm/a.raw").unwrap(), ("/vm", "a.raw"));
+        assert_eq!(split("a").unwrap(), ("/", "a"));
+        assert_eq!(split("/a").unwrap(), ("/", "a"));
+        assert!(split("/vm/").is_err() && split("..").is_err());
+    }
+}

@@ -1,0 +1,91 @@
+//! Snapshots of files and directories. Errors do not name the path, which the caller adds.
+
+use super::Metadata;
+use crate::{Error, Result};
+use wire::mds_api::{MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest};
+use wire::{ClientId, FileId};
+
+/// A snapshot, as `--json` and the HTTP API show it.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
+pub struct Snapshot {
+    pub path: String,
+    pub name: String,
+    pub id: String,
+    /// Seconds since 1970.
+    pub created: u64,
+    pub created_ms: u64,
+    pub kind: &'static str,
+    pub files: u64,
+    /// The sum of the files' sizes, in bytes.
+    pub size: u64,
+    /// The period in seconds of the schedule that has taken it.
+    pub schedule: Option<u64>,
+}
+
+impl Snapshot {
+    pub fn new(path: &str, info: &SnapshotInfo) -> Snapshot {
+        Snapshot {
+            path: path.into(),
+            name: info.name.clone(),
+            id: info.id.to_string(),
+            created: info.created_ms / 1000,
+            created_ms: info.created_ms,
+            kind: if info.is_directory { "directory" } else { "file" },
+            files: info.files,
+            size: info.size_bytes,
+            schedule: (info.every_s != 0).then_some(info.every_s),
+        }
+    }
+}
+
+fn request(mds: &mut impl Metadata, request: SnapshotRequest) -> Result<MdsReply> {
+    mds.request(MdsRequest::Snapshot(Box::new(request)))
+}
+
+fn query(mds: &mut impl Metadata, query: SnapshotRequest) -> Result<SnapshotReply> {
+    match request(mds, query)? {
+        MdsReply::Snapshot(reply) => Ok(*reply),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// The oldest first.
+pub fn list(mds: &mut impl Metadata, file: FileId) -> Result<Vec<SnapshotInfo>> {
+    match query(mds, SnapshotRequest::List { file })? {
+        SnapshotReply::List(all) => Ok(all),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+pub fn find(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
+    let found = list(mds, file)?.into_iter().find(|snapshot| snapshot.name == name);
+    found.ok_or_else(|| Error::NoSnapshot { name: name.into() })
+}
+
+/// Refused if the name exists.
+pub fn create(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
+    let id = SnapshotId(shards::host::random_bytes());
+    match query(mds, SnapshotRequest::Create { file, source: file, name: name.into(), id, created_ms: None })?
+    {
+        SnapshotReply::List(mut one) if one.len() == 1 => Ok(one.remove(0)),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+pub fn rollback(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
+    let snapshot = find(mds, file, name)?;
+    request(mds, SnapshotRequest::Rollback { client: ClientId(0), file, to: snapshot.root }).map(|_| snapshot)
+}
+
+pub fn delete(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
+    let snapshot = find(mds, file, name)?;
+    request(mds, SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id }).map(|_| snapshot)
+}
+
+/// For a file in a snapshot, the one that it was taken of.
+pub fn origin(mds: &mut impl Metadata, file: FileId) -> Result<Option<FileId>> {
+    match query(mds, SnapshotRequest::Origins { files: vec![file] })? {
+        SnapshotReply::Origins(origins) => Ok(origins.into_iter().next().flatten()),
+        _ => Err(Error::UnexpectedReply),
+    }
+}

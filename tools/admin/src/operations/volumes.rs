@@ -1,0 +1,138 @@
+//! Creates, grows and deletes volumes. Creating and growing may be repeated, also after an interruption.
+
+use super::{Created, listing, resolve_file};
+use crate::mds_link::MdsLink;
+use crate::{Error, Result};
+use client::Cluster;
+use wire::mds_api::{Export, HostReply, HostRequest, MdsReply, RecordedVolume, recorded_volumes};
+use wire::mds_api::{FileKind, LeaseMode, MIN_VOLUME_BYTES, VOLUME_SECTOR_BYTES, is_volume_size};
+use wire::{FileId, Status};
+
+/// It fits into a file with the smallest chunks, and into a number of JavaScript.
+pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Deserialize)]
+#[serde(try_from = "u64")]
+pub struct VolumeSize(u64);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SizeError {
+    #[error("a volume has at least 1M ({MIN_VOLUME_BYTES} bytes); specify a size such as 20G")]
+    TooSmall,
+    #[error("a volume has at most 1P ({MAX_VOLUME_BYTES} bytes)")]
+    TooLarge,
+    #[error("the size of a volume is a multiple of {VOLUME_SECTOR_BYTES} bytes")]
+    PartialSector,
+}
+
+impl TryFrom<u64> for VolumeSize {
+    type Error = SizeError;
+
+    fn try_from(bytes: u64) -> std::result::Result<VolumeSize, SizeError> {
+        match bytes {
+            ..MIN_VOLUME_BYTES => Err(SizeError::TooSmall),
+            _ if bytes > MAX_VOLUME_BYTES => Err(SizeError::TooLarge),
+            _ if !is_volume_size(bytes) => Err(SizeError::PartialSector),
+            _ => Ok(VolumeSize(bytes)),
+        }
+    }
+}
+
+impl VolumeSize {
+    pub fn bytes(self) -> u64 {
+        self.0
+    }
+}
+
+/// Creates a thin volume. One of this size may exist; an empty file is what an interrupted creation leaves.
+pub fn create(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<Created<FileId>> {
+    let attr = super::create(link, path, FileKind::File, 0o600)?.value;
+    let former = match attr.size_bytes {
+        0 => set_size(link, attr.file, size, |now| now == 0).map_err(|error| error.about(path))?,
+        former => former,
+    };
+    if former != 0 && former != size.0 {
+        return Err(Error::ExistsWithOtherSize { path: path.into(), size_bytes: former });
+    }
+    Ok(Created { value: attr.file, is_new: former == 0 })
+}
+
+/// Grows a volume, also while a daemon on any host serves it. Returns its former size.
+pub fn grow(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<u64> {
+    let attr = resolve_file(link, path)?;
+    let mut former = attr.size_bytes;
+    if former < size.0 {
+        // With this request the master also checks that the link may change the file.
+        let is_grown = crate::attached::grow(link, attr.file, size.0);
+        if !is_grown.map_err(|error| error.about(path))? {
+            former = set_size(link, attr.file, size, |now| now < size.0).map_err(|error| {
+                match error.status() {
+                    Some(Status::FileBusy) => {
+                        Error::GrowWhileOpen { path: path.into(), source: Box::new(error) }
+                    }
+                    _ => error.about(path),
+                }
+            })?;
+        }
+    }
+    if former > size.0 {
+        return Err(Error::WouldShrink { path: path.into(), size_bytes: former });
+    }
+    Ok(former)
+}
+
+/// Sets the size if the present one `is_to_change`, and returns that. It needs the lease, so that nobody comes between, and a
+/// client, which zeroes what a dead writer may have left behind the end.
+fn set_size(
+    link: &MdsLink,
+    file: FileId,
+    size: VolumeSize,
+    is_to_change: impl Fn(u64) -> bool,
+) -> Result<u64> {
+    let cluster = Cluster::connect_with(link.client_config("volume"), client::ClientCore::without_keys)?;
+    let open = cluster.open_id(file, LeaseMode::Write)?;
+    let former = open.attr()?.size_bytes;
+    if is_to_change(former) {
+        open.truncate(size.0)?;
+    }
+    open.close()?;
+    cluster.close()?;
+    Ok(former)
+}
+
+/// Refuses a volume that is attached or open, or has snapshots. Its directory's trash keeps it like any file.
+pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
+    let volume = listing::one(link, path)?;
+    if volume.size_bytes != 0 && !is_volume_size(volume.size_bytes) {
+        return Err(Error::NotVolume { path: path.into(), size_bytes: volume.size_bytes });
+    }
+    if let Some(host) = volume.host {
+        return Err(Error::InUse { path: path.into(), host });
+    }
+    if volume.snapshots > 0 {
+        return Err(Error::HasSnapshots { path: path.into() });
+    }
+    super::remove(link, path, false)
+}
+
+/// The programs that have to serve a file, and don't. None below the feature level that records them.
+pub fn unserved(link: &mut MdsLink, file: wire::FileId) -> Result<Vec<Export>> {
+    match super::Metadata::request(link, HostRequest::Unserved { file }.into()) {
+        Ok(MdsReply::Hosts(reply)) => match *reply {
+            HostReply::Unserved(exports) => Ok(exports),
+            _ => Err(Error::UnexpectedReply),
+        },
+        Ok(_) => Err(Error::UnexpectedReply),
+        Err(error) if error.status() == Some(wire::Status::NotSupported) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The recorded attachments at or below `top`: those of one host, unless that is empty. None below their feature level.
+pub fn records(link: &mut MdsLink, top: FileId, host: &str) -> Result<Vec<RecordedVolume>> {
+    if link.has_answered_below(wire::Feature::RecordedOwners.level()) {
+        return Ok(Vec::new());
+    }
+    recorded_volumes(top, host, |request| super::Metadata::request(link, request))?
+        .ok_or(Error::UnexpectedReply)
+}

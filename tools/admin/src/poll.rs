@@ -1,0 +1,82 @@
+//! Polls the state of the cluster, for `top` and `dashboard`.
+
+use crate::mds_link::MdsLink;
+use std::net::SocketAddr;
+use std::time::Duration;
+use wire::coding::CodingStat;
+use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, mds_to_try};
+use wire::usage::{BusyFile, UsageReply, UsageRequest};
+
+/// What the metadata service said, or why it could not be asked.
+pub struct News {
+    pub stat: Result<Box<ClusterStat>, String>,
+    pub health: Health,
+    /// Those that are new, the oldest first.
+    pub events: Vec<Event>,
+    pub files: Vec<BusyFile>,
+    /// `None` if no chunk is coded.
+    pub coding: Option<CodingStat>,
+}
+
+/// The pause after a costly question, so that asking takes at most a fifth of the time.
+pub fn pause_after(took: Duration, refresh: Duration) -> Duration {
+    refresh.max(4 * took)
+}
+
+pub struct Watch {
+    link: MdsLink,
+    configured: Vec<SocketAddr>,
+    /// Number of the last event that was returned.
+    last_event: u64,
+}
+
+impl Watch {
+    pub fn new(link: MdsLink) -> Watch {
+        Watch { configured: link.known().to_vec(), link, last_event: 0 }
+    }
+
+    pub fn look(&mut self) -> News {
+        let (stat, health) = match crate::health::ask_with_stat(&mut self.link) {
+            Ok(asked) => asked,
+            Err(why) => {
+                return News {
+                    health: crate::health::unanswered(&why),
+                    stat: Err(why.to_string()),
+                    events: Vec::new(),
+                    files: Vec::new(),
+                    coding: None,
+                };
+            }
+        };
+        // This may run for weeks: the metadata servers can change.
+        let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
+        self.link.know(mds_to_try(&told, &self.configured));
+        let coding = crate::coding::stat(&mut self.link);
+        News { stat: Ok(stat), health, events: self.new_events(), files: Vec::new(), coding }
+    }
+
+    /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.
+    pub fn look_at_files_too(&mut self) -> News {
+        let mut news = self.look();
+        if news.stat.is_ok()
+            && !self.link.has_answered_below(wire::FeatureLevel::L4)
+            && let Ok(MdsReply::Usage(reply)) =
+                self.link.ask(&MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)))
+            && let UsageReply::BusiestFiles(files) = *reply
+        {
+            news.files = files;
+        }
+        news
+    }
+
+    fn new_events(&mut self) -> Vec<Event> {
+        let mut all: Vec<Event> = Vec::new();
+        // After an error the rest follows with the next poll.
+        while let Ok((events, _)) = self.link.events_after(self.last_event) {
+            let Some(last) = events.last() else { break };
+            self.last_event = last.number;
+            all.extend(events);
+        }
+        all
+    }
+}

@@ -1,0 +1,148 @@
+//! The HTTP API for control panels (docs/admin-guide/http-api.md, docs/openapi.json).
+//!
+//! The server keeps no state. Each request gets a connection to the master that has the rights of its token, so the master
+//! enforces them as it does for a node. [`input`] reads requests, [`routes`] carries them out with [`admin::operations`].
+
+pub mod input;
+mod problem;
+mod routes;
+mod workers;
+
+use crate::{Endpoint, StartError, log};
+use admin::Access;
+use admin::mds_link::MdsLink;
+use problem::Problem;
+use routes::{Call, ROUTES, Route};
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use web::{Answer, Limits, Request};
+use wire::Status;
+use wire::mds_api::mds_to_try;
+use wire::rights::Rights;
+use wire::token::Token;
+use workers::Workers;
+
+const PREFIX: &str = "/api/v1";
+const OPENAPI: &str = include_str!("../../../../docs/openapi.json");
+const LIMITS: Limits = Limits { connections: 256, timeout: Duration::from_secs(10) };
+const MAX_BODY_BYTES: usize = 16 << 10;
+/// Requests that are carried out at a time, and how long others wait for their turn.
+const MAX_WORKERS: usize = 16;
+const MAX_WAIT: Duration = Duration::from_secs(20);
+
+/// Serves on other threads until the process ends. Returns the URL.
+pub fn start(access: Access, endpoint: &Endpoint) -> Result<String, StartError> {
+    let link = access.link()?;
+    if link.node().is_none() {
+        return Err(StartError::NoTokens { cluster: access.cluster });
+    }
+    let (server, origin) = endpoint.bind(LIMITS)?;
+    let service = Service {
+        access,
+        configured: link.known().to_vec(),
+        reported: Mutex::default(),
+        workers: Workers::new(MAX_WORKERS),
+    };
+    server.with_bodies(MAX_BODY_BYTES).open(Box::new(move |request| service.answer(request)));
+    Ok(format!("{origin}{PREFIX}"))
+}
+
+struct Service {
+    access: Access,
+    /// The metadata servers that were found at the start, and those that the master has named last.
+    configured: Vec<SocketAddr>,
+    reported: Mutex<Vec<SocketAddr>>,
+    workers: Workers,
+}
+
+impl Service {
+    fn answer(&self, request: &Request) -> Answer {
+        let answer = self.serve(request).unwrap_or_else(Problem::into_answer);
+        answer.with("Cache-Control", "no-store").with("X-Content-Type-Options", "nosniff")
+    }
+
+    fn serve(&self, request: &Request) -> Result<Answer, Problem> {
+        let Some(route) = route_of(request)? else {
+            return Ok(Answer::new(200, "application/json", OPENAPI.as_bytes()));
+        };
+        let token = input::bearer_token(request)?;
+        let _worker = self.workers.enter(MAX_WAIT).ok_or(Problem::Overloaded)?;
+        let (link, rights) = self.connect(&token)?;
+        let answer = Call::run(route, request, link, rights).unwrap_or_else(Problem::into_answer);
+        if route.method != "GET" {
+            let (Request { peer, method, path, query, body, .. }, id) = (request, token.id);
+            let body = String::from_utf8_lossy(&body[..body.len().min(1024)]);
+            log(&format!("{peer} token {id}: {} {method} {path}?{query} {body}", answer.status));
+        }
+        Ok(answer)
+    }
+
+    fn connect(&self, token: &Token) -> Result<(MdsLink, Rights), Problem> {
+        let reported = || self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = mds_to_try(&reported(), &self.configured);
+        match self.access.link_to(&known)?.for_token(token) {
+            Ok((link, rights)) => {
+                *reported() = link.known().to_vec();
+                Ok((link, rights))
+            }
+            Err(error) if error.status() == Some(Status::WrongPassword) => Err(error.into()),
+            // Such as a node that is no administrator, or a cluster that is not finalized.
+            Err(error) => Err(Problem::Unavailable(error)),
+        }
+    }
+}
+
+/// `None` for the OpenAPI document, which needs no token.
+fn route_of(request: &Request) -> Result<Option<&'static Route>, Problem> {
+    let path = request.path.strip_prefix(PREFIX).ok_or(Problem::NoRoute)?;
+    let method = if request.method == "HEAD" { "GET" } else { &request.method };
+    if path == "/openapi.json" {
+        return if method == "GET" { Ok(None) } else { Err(Problem::Method(vec!["GET"])) };
+    }
+    let routes = || ROUTES.iter().filter(|route| route.path == path);
+    match routes().find(|route| route.method == method) {
+        Some(route) => Ok(Some(route)),
+        None if routes().next().is_none() => Err(Problem::NoRoute),
+        None => Err(Problem::Method(routes().map(|route| route.method).collect())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    fn keys(object: &Value) -> Vec<&str> {
+        object.as_object().expect("an object").keys().map(String::as_str).collect()
+    }
+
+    #[test]
+    fn the_document_has_exactly_the_routes_and_their_parameters() {
+        let document: Value = serde_json::from_str(OPENAPI).unwrap();
+        let mut described = Vec::new();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            for (method, operation) in methods.as_object().unwrap() {
+                let parameters = operation["parameters"].as_array().into_iter().flatten();
+                let names: Vec<&str> =
+                    parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect();
+                described.push((path.as_str(), method.to_uppercase(), names));
+            }
+        }
+        let mut served: Vec<_> = ROUTES
+            .iter()
+            .map(|route| (route.path, route.method.to_string(), route.parameters.to_vec()))
+            .collect();
+        described.sort();
+        served.sort();
+        assert_eq!(described, served);
+        assert_eq!(document["servers"][0]["url"], PREFIX);
+    }
+
+    #[test]
+    fn the_document_has_every_key_of_a_volume() {
+        let document: Value = serde_json::from_str(OPENAPI).unwrap();
+        let volume = serde_json::json!(admin::operations::listing::Volume::default());
+        assert_eq!(keys(&document["components"]["schemas"]["Volume"]["properties"]), keys(&volume));
+    }
+}

@@ -1,0 +1,127 @@
+//! `dashboard`: serves a page of the cluster for browsers.
+
+use super::auth::ask_password;
+use crate::{Context, Outcome};
+use clap::Args;
+use pstorage_http::Endpoint;
+use pstorage_http::dashboard::{self, PasswordHash};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+use web::TlsFiles;
+
+#[derive(Args)]
+pub struct Arguments {
+    /// Address to listen on. Addresses other than loopback need a password.
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9530", value_parser = shards::input::address_with_port)]
+    listen: SocketAddr,
+    /// Ask browsers for the password in this file (any user name).
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Serve https with this certificate and those of its authorities (PEM).
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The key of that certificate (PEM).
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Accept the password over plain http: for an address that only a proxy with TLS reaches.
+    #[arg(long, conflicts_with = "tls_cert")]
+    plain_http: bool,
+    /// Refresh interval in milliseconds.
+    #[arg(short = 'T', long = "refresh-time", value_name = "MS", default_value_t = 1000,
+          value_parser = shards::input::milliseconds(500..=60_000))]
+    refresh_ms: u64,
+}
+
+impl Arguments {
+    fn check(&self) -> Outcome {
+        let addr = self.listen;
+        if addr.ip().is_loopback() {
+            return Ok(());
+        }
+        match (&self.password_file, &self.tls_cert) {
+            (None, _) => Err(format!(
+                "without a password every machine that reaches {addr} could read the dashboard: set one with \
+                 --password-file, or listen on 127.0.0.1"
+            )),
+            (Some(_), None) if !self.plain_http => Err(format!(
+                "the password would be sent to {addr} unencrypted: add --tls-cert and --tls-key, or --plain-http if \
+                 only a proxy with TLS reaches this address"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn tls(&self) -> Option<TlsFiles> {
+        let (certificates, key) = self.tls_cert.clone().zip(self.tls_key.clone())?;
+        Some(TlsFiles { certificates, key })
+    }
+
+    fn password(&self) -> Outcome<Option<PasswordHash>> {
+        let Some(file) = &self.password_file else { return Ok(None) };
+        let password = ask_password("", Some(file))?.to_set()?;
+        let mode = std::fs::metadata(file).map_err(shards::text::at(&file))?.permissions().mode();
+        if mode & 0o007 != 0 {
+            eprintln!(
+                "pstorage: every user of this host can read the password (chmod 600 {})",
+                file.display()
+            );
+        }
+        Ok(Some(PasswordHash::of(password.as_bytes())))
+    }
+}
+
+/// Serves until SIGTERM or SIGINT.
+pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
+    // First of all, so that every thread inherits it.
+    shards::host::block_termination_signals();
+    arguments.check()?;
+    let endpoint = Endpoint { addr: arguments.listen, tls: arguments.tls() };
+    let refresh = Duration::from_millis(arguments.refresh_ms);
+    let url = dashboard::start(&context.access()?, &endpoint, arguments.password()?, refresh)?;
+    let cluster = context.cluster()?;
+    let facts = serde_json::json!({ "cluster": cluster, "url": url });
+    context.announce(facts, &format!("The dashboard of cluster '{cluster}' is at {url}"));
+    shards::host::wait_for_termination();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    fn check(line: &str) -> Outcome {
+        let line = Line::try_parse_from(["dashboard"].into_iter().chain(line.split_whitespace()));
+        line.map_err(|e| e.to_string())?.arguments.check()
+    }
+
+    #[test]
+    fn other_machines_need_a_password_that_nobody_hears() {
+        let refused = |line: &str, parts: &[&str]| {
+            let why = check(line).expect_err(line);
+            parts.iter().for_each(|part| assert!(why.contains(part), "{line}: {why}"));
+        };
+        refused("--listen 0.0.0.0:9530", &["0.0.0.0:9530", "without a password", "--password-file"]);
+        refused("--listen 192.0.2.1:80 --tls-cert c --tls-key k", &["without a password"]);
+        refused("--listen [::]:80 --password-file p", &["--tls-cert", "--plain-http"]);
+        refused("--tls-cert c", &["--tls-key"]);
+        refused("--tls-cert c --tls-key k --plain-http", &["--plain-http"]);
+        for right in [
+            "",
+            "--listen [::1]:80",
+            "--password-file p",
+            "--listen 0.0.0.0:9530 --password-file p --plain-http",
+            "--listen 0.0.0.0:9530 --password-file p --tls-cert c --tls-key k",
+        ] {
+            assert_eq!(check(right), Ok(()), "{right}");
+        }
+    }
+}

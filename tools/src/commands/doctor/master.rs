@@ -1,0 +1,44 @@
+//! Asks the master and the servers, and applies [`admin::checks`] to their answers.
+
+use super::finding::Finding;
+use super::servers;
+use crate::Context;
+use admin::checks::{judge, password, spare_for_fragments};
+use health::Code;
+use wire::Status;
+use wire::auth::Credentials;
+use wire::coding::Encoding;
+
+pub fn look(context: &Context) -> Vec<Finding> {
+    let failed = |code: Code, why: String| {
+        let todo = "see 'A command finds no cluster' in docs/admin-guide/troubleshooting.md";
+        vec![Finding::error("master", code.name(), why, todo)]
+    };
+    let credentials = context.cluster().and_then(|name| Credentials::load(&context.etc, name));
+    let (mut link, credentials) = match (context.link(), credentials) {
+        (Ok(link), Ok(credentials)) => (link, credentials),
+        (Err(why), _) | (_, Err(why)) => return failed(Code::NoMaster, why),
+    };
+    match admin::health::ask_with_stat(&mut link) {
+        Ok((stat, health)) => {
+            let mut findings = vec![Finding::ok("master", "", "answers"), password(&stat, &credentials)];
+            findings.extend(judge(&stat, &health));
+            findings
+                .extend(root_encoding(&mut link).and_then(|encoding| spare_for_fragments(&stat, encoding)));
+            findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
+            findings
+        }
+        // The master has admitted this node, whose role just does not cover the question.
+        Err(error) if error.status() == Some(Status::Denied) => {
+            let todo = "run doctor on a host with the role admin, mds or cs to check the cluster";
+            vec![Finding::ok("master", "", "answers"), Finding::unknown("health", "", error, todo)]
+        }
+        Err(error) if error.is_denied() => failed(Code::AccessDenied, error.into()),
+        Err(error) => failed(Code::NoMaster, error.into()),
+    }
+}
+
+fn root_encoding(link: &mut crate::mds_link::MdsLink) -> Option<Encoding> {
+    let properties = admin::properties::of(link, wire::ROOT).ok()?;
+    Encoding::parse(&properties.iter().find(|property| property.name == wire::property::ENCODING)?.value).ok()
+}

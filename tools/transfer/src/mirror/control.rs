@@ -1,0 +1,102 @@
+//! Reads and changes the state of one side of a mirror. The other cluster is not asked.
+
+use super::receipt::Receipt;
+use super::side::{self, Side};
+use super::{MirrorError, RoleError, directory, roles, staged};
+use crate::Result;
+use crate::site::{Site, about, plain_path};
+use std::time::{Duration, Instant};
+use wire::mds_api::{Mirror, MirrorRole};
+use wire::{FileId, Status};
+
+/// How long `demote` waits for the leases of files that were closed a moment ago.
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of one side.
+pub struct SideState {
+    pub mirror: Mirror,
+    /// The files that the last round has left out.
+    pub skipped: Vec<String>,
+}
+
+pub struct SideStatus {
+    pub path: String,
+    pub lag_s: u64,
+    pub state: SideState,
+}
+
+/// The mirrors at and below a directory.
+pub fn status(site: &Site, top: &str) -> Result<Vec<SideStatus>> {
+    let mut all = Vec::new();
+    for info in site.mirrors_within(directory(site, top)?).map_err(about(top))? {
+        let path = plain_path(&format!("{top}/{}", info.path))?;
+        let mirror = info.mirror;
+        // A path that is too long to be shown can't be resolved.
+        let copy = directory(site, &path).ok().filter(|_| mirror.role == MirrorRole::Copy);
+        let skipped = copy.map_or(Ok(Vec::new()), |copy| skipped_files(site, copy, &mirror))?;
+        all.push(SideStatus { path, lag_s: info.lag_s, state: SideState { mirror, skipped } });
+    }
+    Ok(all)
+}
+
+pub fn promote(site: &Site, path: &str) -> Result<SideState> {
+    change_role(site, path, |was| roles::promoted(path, was))
+}
+
+/// `discards`: the other side may replace this one, although this one was promoted later.
+pub fn demote(site: &Site, path: &str, discards: bool) -> Result<SideState> {
+    change_role(site, path, |was| Ok(roles::demoted(was, discards, shards::host::unix_ms())))
+}
+
+fn change_role(
+    site: &Site,
+    path: &str,
+    change: impl Fn(Option<&Mirror>) -> Result<Mirror, RoleError>,
+) -> Result<SideState> {
+    let directory = directory(site, path)?;
+    let began = Instant::now();
+    let new = loop {
+        let was = site.mirror(directory).map_err(about(path))?;
+        let new = change(was.as_ref())?;
+        if new.role != MirrorRole::Primary && plain_path(path)? == "/" {
+            return Err(MirrorError::ReadOnlyRoot.into());
+        }
+        match site.set_mirror(directory, was.as_ref(), Some(&new), None) {
+            // A snapshot has just arrived.
+            Err(error) if error.status() == Some(Status::Exists) => {}
+            Err(error) if error.status() == Some(Status::FileBusy) && began.elapsed() < WRITERS_TIMEOUT => {
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            done => break done.map(|()| new).map_err(about(path))?,
+        }
+    };
+    let skipped = skipped_files(site, directory, &new)?;
+    Ok(SideState { mirror: new, skipped })
+}
+
+/// The files that were left out by the round that has given a side its contents, unless it was sent since.
+fn skipped_files(site: &Site, directory: FileId, mirror: &Mirror) -> Result<Vec<String>> {
+    let Some(receipt) = Receipt::read(site, directory)?.filter(|receipt| receipt.skipped > 0) else {
+        return Ok(Vec::new());
+    };
+    let all = site.snapshots(directory)?;
+    let is_last =
+        all.iter().any(|of| of.id.to_string() == receipt.snapshot && of.created_ms != mirror.synced_ms);
+    let more = (!receipt.lists_all()).then(|| format!("and {} more", receipt.skipped - receipt.files.len()));
+    Ok(receipt.files.into_iter().map(|file| file.path).chain(more).filter(|_| is_last).collect())
+}
+
+/// Makes the directory an ordinary one, and deletes the snapshots of rounds.
+pub fn forget(site: &Site, path: &str) -> Result<()> {
+    let side = Side { site, path, directory: directory(site, path)? };
+    let was = site
+        .mirror(side.directory)
+        .map_err(about(path))?
+        .ok_or_else(|| RoleError::NotMirrored { path: path.into() })?;
+    // The state goes last, so that the command can be repeated.
+    staged::remove(&side).map_err(about(path))?;
+    for snapshot in side.snapshots()?.into_iter().filter(side::is_of_round) {
+        site.delete_snapshot(side.directory, snapshot.id).map_err(about(path))?;
+    }
+    site.set_mirror(side.directory, Some(&was), None, None).map_err(about(path))
+}
