@@ -146,6 +146,10 @@ mounts() {
     done
     # As in a login, whose processes systemd ends.
     must 1 'systemd-run --wait --slice=user.slice mount /mnt/pcs1 && mountpoint -q /mnt/pcs1'
+    # A mount outlives a service that has started it, as Nova does, but ends with one that is made for it.
+    must 1 'mkdir -p /mnt/nova && systemd-run --wait pstorage-mount -c pcs1 /mnt/nova && ls /mnt/nova/.pstorage.info && umount /mnt/nova'
+    must 1 'systemd-run --unit own-mount --service-type forking pstorage-mount -c pcs1 /mnt/nova && systemctl is-active own-mount &&
+        systemctl stop own-mount && ! mountpoint -q /mnt/nova'
     must 2 'systemctl daemon-reload && systemctl start mnt-pcs1.mount'
     # Written without a flush: unmounting must flush it, and wait for the names of new files.
     must 2 'head -c 64M /dev/urandom > data && cp data /mnt/pcs1/data && mkdir /mnt/pcs1/many && for n in $(seq 900); do echo $n > /mnt/pcs1/many/$n; done

@@ -10,6 +10,7 @@
 //!
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
+mod cgroup;
 mod serving;
 mod start;
 
@@ -227,27 +228,21 @@ fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
     }
 }
 
-/// At a shutdown systemd first ends what was started in logins, with SIGTERM and SIGHUP, while virtual machines still
-/// use their disks. So a mount made by hand goes where systemd itself is. This needs systemd and root rights.
-fn leave_login() {
-    let _ = SigSet::from(Signal::SIGHUP).thread_block();
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    if groups.contains(":/user.slice/") {
-        let _ = start::move_to_init_scope(std::process::id());
-    }
-}
-
 /// Serving processes inherit all that this sets up.
 fn supervise(args: &Args, words: &[OsString]) -> Result<ExitCode, String> {
     shards::host::block_termination_signals();
     shards::host::join_io_path();
     if args.daemon {
-        leave_login();
+        // systemd sends it to the processes of a login that ends.
+        let _ = SigSet::from(Signal::SIGHUP).thread_block();
     }
     // When memory runs out, the serving process should end first. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
     let (options, _) = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
+    if args.daemon {
+        cgroup::outlive_caller();
+    }
     supervisor::run(words, args.daemon)
 }
 

@@ -1,9 +1,9 @@
 //! How long a new mount waits for its cluster.
 
+use super::cgroup::move_to_init_scope;
 use crate::fuse::{MountExtras, MountOptions};
 use nix::fcntl::Flock;
 use std::fs::File;
-use std::io::Write;
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
@@ -42,12 +42,6 @@ pub fn outlive_mount_unit(dir: &Path, timeout: Duration) -> Option<Sender<()>> {
         }
     });
     Some(waiting)
-}
-
-/// Moves a process to the cgroup of systemd itself. This needs systemd and root rights.
-pub fn move_to_init_scope(pid: u32) -> std::io::Result<()> {
-    let mut group = File::options().write(true).open("/sys/fs/cgroup/init.scope/cgroup.procs")?;
-    group.write_all(pid.to_string().as_bytes())
 }
 
 #[cfg(test)]

@@ -73,6 +73,50 @@ fn the_commands_of_the_driver_authenticate_and_mount() {
     assert_eq!(fs::metadata(format!("{small}/cache")).unwrap().len(), 20 << 20, "half of the free space");
 }
 
+/// The units are cgroups below the test's own, and a script answers for systemd. `tests/systemd.sh` has real services.
+#[test]
+fn a_mount_leaves_the_unit_of_its_caller_unless_that_is_made_for_it() {
+    const OUTSIDE: &str = r#"mount -t cgroup2 none /sys/fs/cgroup && top=$(mktemp -dp /sys/fs/cgroup) || { echo no cgroups; exit; }
+        sh -c 'echo $$ > $0/cgroup.procs && exec unshare --mount --cgroup sh -ec "$INSIDE"' $top
+        timeout 60 sh -c 'until find $0 -depth -type d -delete 2> /dev/null; do sleep 0.1; done' $top"#;
+    const INSIDE: &str = r#"umount /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup
+        mkdir -p mnt /sys/fs/cgroup/init.scope /sys/fs/cgroup/$UNIT; echo $$ > /sys/fs/cgroup/$UNIT/cgroup.procs
+        printf '#!/bin/sh\nprintf "%%s\\n" $PROPERTIES' > systemctl; chmod +x systemctl
+        PATH=$PWD:$PATH "$MOUNT" -c local --etc "$ETC" -l "$PWD/log" "$PWD/mnt"
+        grep ^0:: /proc/$(cat mnt/.pstorage.info/pid)/cgroup; umount mnt"#;
+    let c = Cluster::new("callers");
+    c.up_with(&["--mds", "1", "--cs", "1", "--capacity", "1G"]);
+    fs::create_dir(c.dir.path("caller")).unwrap();
+    for (unit, properties, leaves) in [
+        ("system.slice/nova-compute.service", "Type=notify SubState=start RemainAfterExit=no", true),
+        ("system.slice/system-devstack.slice/devstack@n-cpu.service/worker", "", true),
+        ("system.slice/agent.service", "Type=forking SubState=running", true),
+        ("user.slice/user-0.slice/session-1.scope", "", true),
+        ("system.slice/own.service", "Type=forking SubState=start", false),
+        ("system.slice/own.service", "Type=oneshot RemainAfterExit=yes", false),
+        ("system.slice/mnt-pcs1.mount", "", false),
+        ("system.slice/run-1.scope", "", false),
+    ] {
+        let ended = run_command(
+            Command::new("unshare")
+                .args(["--mount", "--cgroup", "sh", "-c", OUTSIDE])
+                .current_dir(c.dir.path("caller"))
+                .envs([
+                    ("INSIDE", INSIDE),
+                    ("UNIT", unit),
+                    ("PROPERTIES", properties),
+                    ("ETC", &c.dir.path("etc")),
+                ])
+                .env("MOUNT", programs().join("pstorage-mount")),
+        );
+        if ended.text.contains("no cgroups") {
+            return skipped("needs cgroups of version 2");
+        }
+        let expected = if leaves { "init.scope" } else { unit };
+        assert_eq!(ended.ok(), format!("0::/{expected}\n"), "{unit} {properties}");
+    }
+}
+
 /// `PSTORAGE_OPENSTACK_PYTHON` names a Python that has the library; otherwise it is installed from PyPI.
 #[test]
 #[ignore = "installs os-brick from PyPI"]
