@@ -61,6 +61,9 @@ my $defaults = $plugin->check_config('pcs1', { 'pstorage-cluster' => 'pcs1' }, 1
 is_deeply([@$defaults{qw(path shared)}], ['/mnt/pve/pcs1', 1], 'defaults');
 is_deeply($plugin->check_config('pcs1', {}, 0), {}, 'an update adds none');
 
+like(error_of(sub { run('missing', 'program') }), qr/\Acan't[ ]run[ ]missing:.*exec.*No[ ]such[ ]file[ ]or[ ]directory\n\z/x, 'a missing program');
+like(error_of(sub { run('missing', 'look at this') }), qr/No[ ]such[ ]file/x, 'whatever its arguments');
+
 # Mounting.
 mkdir("$top/mnt/pve") or die "$!\n";
 my ($one, $two) = (node('node one'), node('node2'));
@@ -155,7 +158,8 @@ is($hostname->('200/subvol-200-disk-0.subvol'), 'template', 'its clone stays');
 is((stat("$top/node2/images/200/subvol-200-disk-0.subvol"))[2] & oct(777), oct(755), 'with the mode of a root directory');
 
 for my $case (
-    [1, 'snapshot', $qcow2 =~ s/base/vm/xr], [1, 'snapshot', $subvolume], [0, 'sparseinit', $subvolume],
+    [1, 'snapshot', $qcow2 =~ s/base/vm/xr], [0, 'snapshot', $subvolume], [0, 'sparseinit', $subvolume],
+    [0, 'copy', $subvolume, $before], [1, 'copy', $subvolume], [1, 'copy', $tree], [1, 'clone', $tree],
     [1, 'snapshot', $disk], [0, 'snapshot', '100/vm-100-disk-0.vmdk'], [0, 'replicate', $disk], [1, 'template', $disk],
     [0, 'clone', $disk], [1, 'clone', $disk, $before], [1, 'clone', $template], [1, 'copy', $disk, $before],
     [0, 'clone', $template, undef, 0, { valid_target_formats => ['qcow2'] }],

@@ -49,7 +49,11 @@ my %OF_RAW = (
     sparseinit => [qw(current base)],
     rename     => [qw(current)],
 );
-my %FEATURES = (raw => \%OF_RAW, qcow2 => { %OF_RAW, clone => [qw(base)] }, subvol => { %OF_RAW, sparseinit => [] });
+
+# Proxmox mounts the snapshot of a subvolume only on ZFS, and needs that for a backup or a full clone of it. Without the
+# feature 'snapshot', vzdump suspends the container instead.
+my %OF_SUBVOLUME = (%OF_RAW, snapshot => [], copy => [qw(current base)], sparseinit => []);
+my %FEATURES     = (raw => \%OF_RAW, qcow2 => { %OF_RAW, clone => [qw(base)] }, subvol => \%OF_SUBVOLUME);
 
 # Only a snapshot of a directory can be cloned, so a subvolume that is a template has this one.
 my $TEMPLATE_SNAPSHOT = '__base__';
@@ -72,7 +76,7 @@ sub try_run {
     open(my $output, '+>', undef)       or die "a temporary file: $!\n";
     open(my $errors, '+>', undef)       or die "a temporary file: $!\n";
     my $pid = eval { open3('<&' . fileno($input), '>&' . fileno($output), '>&' . fileno($errors), @words) }
-        or die "can't run $words[0]: " . ($@ =~ s/[ ]at[ ].*//xsr) . "\n";
+        or die "can't run $words[0]: " . ($@ =~ s/[ ]at[ ]\S+[ ]line[ ]\d+.*//xsr) . "\n";
     my $succeeded = waitpid($pid, 0) == $pid && $? == 0;
     local $/ = undef;
     return ($succeeded, map { seek($_, 0, 0); readline($_) // '' } $output, $errors);
