@@ -41,6 +41,8 @@ for file in /image/records /shared/records; do
     touch $file; count=$(wc -l < $file); seq 1 $count | sed 's/^/plain record /' | cmp - $file || echo corrupt; echo found $count
 done
 append() { echo "plain record $(($(wc -l < $1) + 1))" >> $1 && sync $1; }
+# The last pod may have failed between its two appends, and one number is acknowledged for both files.
+[ $(wc -l < /shared/records) -ge $(wc -l < /image/records) ] || append /shared/records
 while append /image/records && append /shared/records; do echo acked $(wc -l < /image/records); sleep 0.1; done
 echo failed; sleep 86400 & wait
 """
@@ -121,6 +123,15 @@ def the_chart_has_the_manifests():
     assert objects(plain) == objects(run(f"helm template {DEPLOY}/chart --namespace pstorage-csi"))
 
 
+def the_chart_turns_on_attribute_classes():
+    settings = "volumeAttributesClass.enabled=true,volumeAttributesClass.classes.gold.iops-limit=20000000"
+    for kubernetes, api, resizer in ("1.33.2-vendor.1", "v1beta1", "v1"), ("1.34.0", "v1", "v2"):
+        text = run(f"helm template {DEPLOY}/chart --namespace pstorage-csi --kube-version {kubernetes} --set {settings}")
+        assert f"storage.k8s.io/{api}\nkind: VolumeAttributesClass" in text and 'iops-limit: "20000000"' in text, text
+        assert text.count("--feature-gates=VolumeAttributesClass=true") == 2 and f"csi-resizer:{resizer}." in text, text
+    assert "volumeattributesclass.storage.k8s.io/gold" in run("kubectl create --dry-run=server --filename -", text)
+
+
 def migrate(one, two):
     claim("disk", "plain", "ReadWriteMany", "Block")
 
@@ -155,6 +166,7 @@ def story():
     wait_until("both nodes are ready", lambda: run("kubectl get nodes").count(" Ready ") == 2)
     run(f"kubectl apply --filename {DEPLOY}/driver.yaml --selector pod-security.kubernetes.io/enforce")
     the_chart_has_the_manifests()
+    the_chart_turns_on_attribute_classes()
     install()
     say("the chart is installed")
 

@@ -12,14 +12,14 @@
 //! chunk, so a volume can be detached or deleted when the cluster is full.
 
 use crate::messages::Parameters;
-use crate::request::Access;
-use crate::{Outcome, at, internal, mounts, none_if_missing};
+use crate::request::{self, Access};
+use crate::{Outcome, at, cluster, internal, mounts, names_in, none_if_missing};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -58,6 +58,9 @@ pub struct Record {
     pub kind: Kind,
     /// An image is smaller until a node has grown it: only its writer can.
     pub capacity_bytes: i64,
+    /// What the claim has asked for, before it was rounded up to blocks or to the smallest file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_bytes: Option<i64>,
     /// As they were at the creation.
     pub parameters: Parameters,
     /// The name of the key that encrypts its data.
@@ -65,6 +68,13 @@ pub struct Record {
     pub key: Option<String>,
     pub source: Option<(Collection, String)>,
     pub created_ms: i64,
+}
+
+impl Record {
+    /// The size of the smallest claim that gets all its data. Kubernetes restores no snapshot into a smaller one.
+    pub fn claim_bytes(&self) -> i64 {
+        self.requested_bytes.unwrap_or_else(|| request::before_rounding(self.capacity_bytes))
+    }
 }
 
 /// A node's right to use a volume.
@@ -109,6 +119,11 @@ impl Catalog {
         }
     }
 
+    /// Also asks the cluster: the kernel still lists a mount that has died or whose host is fenced.
+    pub fn check_working(&self) -> Outcome {
+        self.available_bytes().map(drop).map_err(|status| Status::failed_precondition(status.message()))
+    }
+
     /// The cluster's name, and the path of the root in it.
     pub fn place(&self) -> Outcome<(String, PathBuf)> {
         self.check_mounted().and_then(|()| mounts::place_in_cluster(&self.root))
@@ -131,13 +146,29 @@ impl Catalog {
 
     /// Waits until no other controller works on `id`. Ids share 256 lock files, which are never removed.
     pub fn lock(&self, id: &str) -> Outcome<File> {
+        let (file, path) = self.open_lock(id)?;
+        file.lock().map(|()| file).map_err(at(&path))
+    }
+
+    /// `None` if a call of any controller may be working on `id`.
+    pub fn try_lock(&self, id: &str) -> Outcome<Option<File>> {
+        let (file, path) = self.open_lock(id)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(at(&path)(error)),
+        }
+    }
+
+    fn open_lock(&self, id: &str) -> Outcome<(File, PathBuf)> {
         let path = self.create_dir("locks")?.join(format!("{:02x}", Sha256::digest(id)[0]));
         match File::create_new(&path) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(&path)(error)),
             created => drop(created),
         }
         // For reading: only one host can have a file open for writing.
-        File::open(&path).and_then(|file| file.lock().map(|()| file)).map_err(at(&path))
+        let file = File::open(&path).map_err(at(&path))?;
+        Ok((file, path))
     }
 
     pub fn add_node(&self, name: &str) -> Outcome {
@@ -154,10 +185,7 @@ impl Catalog {
         if !is_id(id) {
             return Ok(None);
         }
-        let path = self.path(collection.name())?.join(id);
-        // Unlike stat, open never answers from a cache.
-        let Some(dir) = none_if_missing(File::open(&path), &path)? else { return Ok(None) };
-        let dir = Directory { path, dir };
+        let Some(dir) = Directory::open(self.path(collection.name())?.join(id))? else { return Ok(None) };
         let record = match dir.get(RECORD)? {
             None if collection == Collection::Volumes => static_record(&dir.path.join("data"))?,
             record => record,
@@ -172,19 +200,35 @@ impl Catalog {
 
     /// In order.
     pub fn ids(&self, collection: Collection) -> Outcome<Vec<String>> {
-        let path = self.path(collection.name())?;
-        let mut ids = Vec::new();
-        for entry in none_if_missing(fs::read_dir(&path), &path)?.into_iter().flatten() {
-            ids.extend(entry.map_err(at(&path))?.file_name().into_string());
-        }
-        ids.sort();
-        Ok(ids)
+        names_in(&self.path(collection.name())?)
     }
 
-    /// Removes what a killed call has left of an item, and returns the place.
-    fn clear_tmp(&self, collection: Collection, id: &str) -> Outcome<PathBuf> {
+    /// The items in `tmp/`. A call creates or deletes each of them, or has done so until it failed or was killed.
+    pub fn unfinished(&self) -> Outcome<Vec<(Collection, String)>> {
+        let parse = |name: &String| {
+            let (prefix, id) = name.split_once('-').filter(|(_, id)| is_id(id))?;
+            let collection =
+                [Collection::Volumes, Collection::Snapshots].into_iter().find(|it| it.name() == prefix)?;
+            Some((collection, id.into()))
+        };
+        Ok(names_in(&self.path("tmp")?)?.iter().filter_map(parse).collect())
+    }
+
+    /// Removes what an unfinished call has left of an item, and returns the place. The caller has the item's lock.
+    pub fn clear_tmp(&self, collection: Collection, id: &str) -> Outcome<PathBuf> {
         let path = self.create_dir("tmp")?.join(format!("{}-{id}", collection.name()));
-        none_if_missing(fs::remove_dir_all(&path), &path)?;
+        let Some(dir) = Directory::open(path.clone())? else { return Ok(path) };
+        // The snapshot goes first, because only the draft's record leads to it.
+        if let Some(Record { kind: Kind::Directory, source: Some((collection, id)), .. }) = dir.get(RECORD)?
+            && let Some(original) = self.find(collection, &id)?
+        {
+            cluster::delete_snapshot_for(&original, &path)?;
+        }
+        if fs::remove_dir_all(&path).is_err() {
+            // A clone may have taken its snapshot just before this item was deleted.
+            cluster::prepare_deletion(&path)?;
+            none_if_missing(fs::remove_dir_all(&path), &path)?;
+        }
         Ok(path)
     }
 
@@ -199,15 +243,17 @@ impl Catalog {
         let (parent, path) = (self.create_dir(collection.name())?, self.clear_tmp(collection, id)?);
         let dir = fs::create_dir(&path).and_then(|()| File::open(&path)).map_err(at(&path))?;
         let draft = Item { id: id.into(), record, dir: Directory { path, dir } };
-        draft.save()?;
-        if let Err(status) = fill(&draft) {
-            let _ = self.clear_tmp(collection, id); // Otherwise the next attempt does it.
+        if let Err(status) = draft.save().and_then(|()| fill(&draft)).and_then(|()| draft.sync()) {
+            let _ = self.clear_tmp(collection, id); // Otherwise the next sweep does it.
             return Err(status);
         }
-        sync(draft.path())?;
-        fs::rename(draft.path(), parent.join(id)).map_err(at(draft.path()))?;
-        sync(&parent)?;
-        self.get(collection, id)
+        // From here on the item may exist. After UNAVAILABLE the sidecars ask again, also if the claim is gone, and so
+        // learn that they have something to delete.
+        fs::rename(draft.path(), parent.join(id))
+            .map_err(at(draft.path()))
+            .and_then(|()| sync(&parent))
+            .and_then(|()| self.get(collection, id))
+            .map_err(|status| Status::unavailable(status.message()))
     }
 
     pub fn delete(&self, collection: Collection, id: &str) -> Outcome {
@@ -227,6 +273,7 @@ fn static_record(data: &Path) -> Outcome<Option<Record>> {
     Ok(found.filter(|found| found.is_dir() || found.is_file()).map(|found| Record {
         kind: if found.is_dir() { Kind::Directory } else { Kind::Image },
         capacity_bytes: if found.is_dir() { 0 } else { found.len() as i64 },
+        requested_bytes: None,
         parameters: Parameters::new(),
         key: None,
         source: None,
@@ -317,6 +364,11 @@ struct Directory {
 }
 
 impl Directory {
+    /// Unlike stat, open never answers from a cache.
+    fn open(path: PathBuf) -> Outcome<Option<Directory>> {
+        Ok(none_if_missing(File::open(&path), &path)?.map(|dir| Directory { path, dir }))
+    }
+
     fn get<T: DeserializeOwned>(&self, name: &str) -> Outcome<Option<T>> {
         let mut value = vec![0; MAX_XATTR_BYTES];
         match rustix::fs::fgetxattr(&self.dir, name, &mut value[..]) {

@@ -3,7 +3,7 @@
 use crate::catalog::{Item, Kind};
 use crate::messages::Parameters;
 use crate::request::KEY_PARAMETER;
-use crate::{Outcome, internal, tool};
+use crate::{Outcome, at, internal, tool};
 use serde::Deserialize;
 use std::path::Path;
 use std::process::Command;
@@ -65,15 +65,25 @@ pub fn clone(from: &Item, to: &Item) -> Outcome {
     if to.record.key != from.record.key {
         return Err(Status::invalid_argument("the clone of a directory keeps the key of its original"));
     }
-    let draft = to.path().file_name().expect("an item is a directory below the root");
-    let name = format!("{TEMPORARY}{}", draft.display());
-    if snapshots(&data)?.contains(&name) {
-        delete_snapshot(&data, &name)?;
-    }
+    let name = snapshot_for(to.path());
+    delete_snapshot_for(from, to.path())?;
     tool::run(pstorage(&["snapshot", "create"], &data).arg(&name))?;
     let frozen = data.with_file_name(format!("data@{name}"));
     let cloned = tool::run(pstorage(&["clone"], &frozen).arg(to.data()));
     cloned.and(delete_snapshot(&data, &name))
+}
+
+/// The name of the snapshot from which a draft is cloned.
+fn snapshot_for(draft: &Path) -> String {
+    let name = draft.file_name().expect("an item is a directory below the root");
+    format!("{TEMPORARY}{}", name.display())
+}
+
+/// Deletes the snapshot that [`clone`] has taken for a draft, if that is still there.
+pub fn delete_snapshot_for(original: &Item, draft: &Path) -> Outcome {
+    let data = original.data();
+    let name = snapshot_for(draft);
+    if snapshots(&data)?.contains(&name) { delete_snapshot(&data, &name) } else { Ok(()) }
 }
 
 fn snapshots(path: &Path) -> Outcome<Vec<String>> {
@@ -85,6 +95,9 @@ fn snapshots(path: &Path) -> Outcome<Vec<String>> {
     struct Named {
         name: String,
     }
+    if !path.try_exists().map_err(at(path))? {
+        return Ok(Vec::new());
+    }
     let text = tool::run(&mut pstorage(&["snapshot", "list", "--no-space"], path))?;
     let list: List = serde_json::from_str(&text).map_err(internal)?;
     Ok(list.snapshots.into_iter().map(|snapshot| snapshot.name).collect())
@@ -95,8 +108,8 @@ fn delete_snapshot(path: &Path, name: &str) -> Outcome {
 }
 
 /// Deletes the snapshots that killed calls have left on an item. Those of an administrator keep it from being deleted.
-pub fn prepare_deletion(item: &Item) -> Outcome {
-    for path in [item.path(), &item.data()] {
+pub fn prepare_deletion(item: &Path) -> Outcome {
+    for path in [item, &item.join("data")] {
         for name in snapshots(path)? {
             if !name.starts_with(TEMPORARY) {
                 let path = path.display();

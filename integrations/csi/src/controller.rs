@@ -31,6 +31,9 @@ pub const CAPABILITIES: &[i32] = &[
 /// A page's token is this and the last id of the page before, so that deletions between pages hide nothing.
 const AFTER: &str = "after:";
 
+/// With the id of a volume that is being created, this names a user of lent keys.
+pub const KEY_USER: &str = "controller-";
+
 pub struct Controller {
     catalog: Catalog,
     calls: InProgress,
@@ -79,10 +82,19 @@ impl Controller {
         let capacity_bytes = request::size(&range, min_bytes)?;
         let old_key = origin.as_ref().and_then(|origin| origin.record.key.clone());
         let key = key.or(old_key.clone());
-        let (keys, user) = (Keys::of(&self.catalog.place()?.0), format!("controller-{id}"));
+        let (keys, user) = (Keys::of(&self.catalog.place()?.0), format!("{KEY_USER}{id}"));
         let is_wanted = |name: &str| [&key, &old_key].iter().any(|key| key.as_deref() == Some(name));
-        let record =
-            Record { kind, capacity_bytes, parameters, key: key.clone(), source, created_ms: now_ms() };
+        let requested_bytes =
+            Some(if range.required_bytes > 0 { range.required_bytes } else { capacity_bytes });
+        let record = Record {
+            kind,
+            capacity_bytes,
+            requested_bytes,
+            parameters,
+            key: key.clone(),
+            source,
+            created_ms: now_ms(),
+        };
         let volume = self.catalog.create(Volumes, &id, record, |draft| {
             let filled = keys
                 .lend(&user, &request.secrets, is_wanted)
@@ -106,7 +118,7 @@ impl Controller {
             if let Some(attachment) = item.attachments()?.first() {
                 return Err(in_use(&item, attachment));
             }
-            cluster::prepare_deletion(&item)?;
+            cluster::prepare_deletion(item.path())?;
         }
         self.catalog.delete(collection, id).map(|()| Empty {})
     }
@@ -236,11 +248,13 @@ impl Controller {
             Access::of(Some(capability))?.check(kind).map_err(Status::invalid_argument)?;
         }
         let capacity_bytes = request::size(&range, volume.record.capacity_bytes)?;
+        volume.record.requested_bytes = Some(range.required_bytes.max(volume.record.claim_bytes()));
         volume.record.capacity_bytes = capacity_bytes;
-        volume.save()?;
+        // The quota comes first: if it is refused, the volume must keep its size.
         if kind == Kind::Directory {
             cluster::set_quota(&volume)?;
         }
+        volume.save()?;
         Ok(ControllerExpandResponse { capacity_bytes, node_expansion_required: kind == Kind::Image })
     }
 
@@ -350,7 +364,7 @@ fn with_status(volume: &Item) -> Outcome<VolumeEntry> {
 fn describe_snapshot(Item { id, record, .. }: &Item) -> SnapshotEntry {
     let (seconds, nanos) = (record.created_ms / 1000, (record.created_ms % 1000) as i32 * 1_000_000);
     let snapshot = Snapshot {
-        size_bytes: record.capacity_bytes,
+        size_bytes: record.claim_bytes(),
         snapshot_id: id.clone(),
         source_volume_id: record.source.clone().map(|(_, id)| id).unwrap_or_default(),
         creation_time: Some(Timestamp { seconds, nanos }),

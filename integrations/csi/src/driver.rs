@@ -10,6 +10,7 @@ use prost::Message;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
 
 /// The name in a StorageClass's `provisioner`.
@@ -21,6 +22,7 @@ const ONLINE_EXPANSION: i32 = 1;
 pub struct Driver {
     catalog: Catalog,
     role: Role,
+    has_been_ready: AtomicBool,
 }
 
 enum Role {
@@ -30,12 +32,29 @@ enum Role {
 
 impl Driver {
     pub fn controller(root: &Path) -> Driver {
-        Driver { catalog: Catalog::new(root), role: Role::Controller(Controller::new(Catalog::new(root))) }
+        Driver::new(root, Role::Controller(Controller::new(Catalog::new(root))))
     }
 
     pub fn node(root: &Path, name: &str, state: &Path, devices: DeviceOptions) -> Driver {
         let node = Node::new(Catalog::new(root), name, state, devices);
-        Driver { catalog: Catalog::new(root), role: Role::Node(node) }
+        Driver::new(root, Role::Node(node))
+    }
+
+    fn new(root: &Path, role: Role) -> Driver {
+        Driver { catalog: Catalog::new(root), role, has_been_ready: AtomicBool::new(false) }
+    }
+
+    pub fn is_controller(&self) -> bool {
+        matches!(self.role, Role::Controller(_))
+    }
+
+    pub(crate) fn probe(&self) -> Outcome {
+        self.catalog.check_working().map(|()| self.has_been_ready.store(true, Ordering::Relaxed))
+    }
+
+    /// Whether a probe has succeeded, so that sidecars may lead.
+    pub(crate) fn has_been_ready(&self) -> bool {
+        self.has_been_ready.load(Ordering::Relaxed)
     }
 
     /// Answers a call such as `/csi.v1.Node/NodeGetInfo`.
@@ -62,9 +81,7 @@ impl Driver {
                 all.capabilities.push(Capability { service_or_rpc: None, volume_expansion });
                 Ok(all)
             }),
-            "Probe" => answer(request, |Empty {}| {
-                self.catalog.check_mounted().map(|()| ProbeResponse { ready: Some(true) })
-            }),
+            "Probe" => answer(request, |Empty {}| self.probe().map(|()| ProbeResponse { ready: Some(true) })),
             _ => return None,
         })
     }

@@ -93,10 +93,10 @@ impl Service<http::Request<Body>> for Router {
 
 /// Serves until `shutdown`, then finishes the calls in progress.
 pub async fn serve(
-    driver: Driver,
+    driver: Arc<Driver>,
     listener: UnixListener,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let (router, incoming) = (Router(Arc::new(driver)), UnixListenerStream::new(listener));
+    let (router, incoming) = (Router(driver), UnixListenerStream::new(listener));
     tonic::transport::Server::builder().serve_with_incoming_shutdown(router, incoming, shutdown).await
 }

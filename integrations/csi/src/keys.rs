@@ -3,7 +3,7 @@
 //! service can share a host, so they lock that directory.
 
 use crate::messages::Parameters;
-use crate::{Outcome, at, none_if_missing};
+use crate::{Outcome, at, names_in, none_if_missing};
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -88,6 +88,16 @@ impl Keys {
             write(&path.with_extension("new")).map_err(at(&path))?;
         }
         Ok(())
+    }
+
+    /// The users of all keys.
+    pub fn users(&self) -> Outcome<Vec<String>> {
+        let all = self.0.join("users");
+        let mut users = Vec::new();
+        for key in names_in(&all)? {
+            users.extend(names_in(&all.join(key))?);
+        }
+        Ok(users)
     }
 
     pub fn take_back(&self, user: &str) -> Outcome {

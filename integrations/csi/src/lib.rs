@@ -17,8 +17,10 @@ mod node;
 mod ownership;
 mod request;
 mod staged;
+pub mod sweep;
 mod tool;
 mod ublk;
+pub mod watchdog;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -55,4 +57,14 @@ fn none_if_missing<T>(result: std::io::Result<T>, path: &Path) -> Outcome<Option
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some).map_err(at(path)),
     }
+}
+
+/// In order. A missing directory has none.
+fn names_in(dir: &Path) -> Outcome<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in none_if_missing(std::fs::read_dir(dir), dir)?.into_iter().flatten() {
+        names.extend(entry.map_err(at(dir))?.file_name().into_string());
+    }
+    names.sort();
+    Ok(names)
 }

@@ -2,10 +2,14 @@
 
 use clap::{Arg, ArgAction, Command};
 use pstorage_csi::driver::{DeviceOptions, Driver};
+use pstorage_csi::{grpc, sweep, watchdog};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use std::pin::pin;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::task::Poll;
 use tokio::signal::unix::{SignalKind, signal};
 
 fn command() -> Command {
@@ -75,11 +79,26 @@ async fn serve(driver: Driver, endpoint: &str) -> Outcome {
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let signalled = std::future::poll_fn(move |context| {
         match signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+            true => Poll::Ready(()),
+            false => Poll::Pending,
         }
     });
-    Ok(pstorage_csi::grpc::serve(driver, listener, signalled).await?)
+    let driver = Arc::new(driver);
+    let mut served = pin!(grpc::serve(driver.clone(), listener, signalled));
+    // A node's service has no second one to make way for, and must still unmount dead volumes.
+    if !driver.is_controller() {
+        return Ok(served.await?);
+    }
+    let mut lost = pin!(watchdog::mount_lost(driver));
+    std::future::poll_fn(|context| match lost.as_mut().poll(context) {
+        Poll::Ready(status) => {
+            Poll::Ready(
+                Err(format!("exiting, so that another controller leads: {}", status.message()).into()),
+            )
+        }
+        Poll::Pending => served.as_mut().poll(context).map_err(Into::into),
+    })
+    .await
 }
 
 fn main() -> ExitCode {
@@ -93,9 +112,18 @@ fn main() -> ExitCode {
         };
         let driver = match value("node-id").zip(value("state")) {
             Some((node, state)) => Driver::node(root.as_ref(), node, state.as_ref(), devices),
-            None => Driver::controller(root.as_ref()),
+            None => {
+                sweep::start(root.as_ref());
+                Driver::controller(root.as_ref())
+            }
         };
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(driver, endpoint))
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let served = runtime.block_on(serve(driver, endpoint));
+        if served.is_err() {
+            // This closes the sidecars' connections, even if a thread that waits for the mount delays the exit.
+            runtime.shutdown_background();
+        }
+        served
     };
     match value("root").map_or_else(|| probe(endpoint), run) {
         Ok(()) => ExitCode::SUCCESS,

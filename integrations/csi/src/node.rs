@@ -153,7 +153,7 @@ impl Node {
         if kind == Kind::Image {
             // The orchestrator need not unstage after a failure, and a forgotten device would keep the lease.
             self.stage_image(volume, &mut staged).inspect_err(|_| {
-                if mounts::is_mounted(path).is_ok_and(|is_mounted| !is_mounted) {
+                if published(&staged).is_ok_and(|targets| targets.is_empty()) {
                     let _ = self.release(&staged);
                 }
             })?;
@@ -265,6 +265,7 @@ impl Node {
             self.tear_down(&staged)?;
         }
         if is_id(id) && self.state.load(id)?.is_none() {
+            self.state.remove(id)?; // A kill may have interrupted the first write of the record.
             Keys::take_back_everywhere(&key_user(id))?;
         }
         Ok(Empty {})
@@ -333,7 +334,10 @@ impl Node {
         }
         staged.targets.insert(target.into(), is_read_only);
         self.state.save(&staged)?;
-        self.bind(&volume, &mut staged, target, is_read_only).map(|()| Empty {})
+        // The orchestrator need not unpublish after a failure.
+        self.bind(&volume, &mut staged, target, is_read_only).map(|()| Empty {}).inspect_err(|_| {
+            let _ = self.unbind(id, target);
+        })
     }
 
     fn bind(&self, volume: &Item, staged: &mut Staged, target: &Path, is_read_only: bool) -> Outcome {
@@ -369,13 +373,15 @@ impl Node {
         let (id, target) =
             (required("volume_id", &request.volume_id)?, absolute("target_path", &request.path)?);
         let _turn = self.calls.begin(id)?;
+        self.unbind(id, target).map(|()| Empty {})
+    }
+
+    /// Undoes [`Node::bind`], wherever that has stopped.
+    fn unbind(&self, id: &str, target: &Path) -> Outcome {
         mounts::remove(target)?;
-        if let Some(mut staged) = self.state.load(id)?
-            && staged.targets.remove(target).is_some()
-        {
-            self.state.save(&staged)?;
-        }
-        Ok(Empty {})
+        let Some(mut staged) = self.state.load(id)? else { return Ok(()) };
+        mounts::remove(&self.state.scratch(id))?;
+        if staged.targets.remove(target).is_some() { self.state.save(&staged) } else { Ok(()) }
     }
 
     /// The volume that is staged or published at `path`.

@@ -163,6 +163,12 @@ pub fn size(range: &CapacityRange, min_bytes: i64) -> Outcome<i64> {
     }
 }
 
+/// The least that a claim with this capacity may have asked for. Whole mebibytes are taken to be exact.
+pub fn before_rounding(capacity_bytes: i64) -> i64 {
+    let may_be_rounded = capacity_bytes % BLOCK_BYTES == 0 && capacity_bytes % (1 << 20) != 0;
+    if may_be_rounded { capacity_bytes - BLOCK_BYTES + 1 } else { capacity_bytes }
+}
+
 /// The parameters that are for this driver, and not for its sidecars.
 pub fn own(mut parameters: Parameters) -> Parameters {
     parameters.retain(|name, _| !name.starts_with("csi.storage.k8s.io/"));
@@ -184,6 +190,16 @@ pub fn attributes(parameters: Parameters) -> Outcome<Parameters> {
 mod tests {
     use super::*;
     use tonic::Code;
+
+    #[test]
+    fn a_claim_that_was_not_recorded_restores_its_own_snapshot() {
+        let capacity = |required_bytes| size(&CapacityRange { required_bytes, limit_bytes: 0 }, 0).unwrap();
+        for claim in [1, 500_000_000, 1_000_000_000, 8_000_000_000, 1 << 30] {
+            let least = before_rounding(capacity(claim));
+            assert!(least <= claim && capacity(least) == capacity(claim), "{claim}: {least}");
+        }
+        assert_eq!([0, 1 << 30].map(before_rounding), [0, 1 << 30]);
+    }
 
     #[test]
     fn a_size_is_whole_blocks_within_the_range() {

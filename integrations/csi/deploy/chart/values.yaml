@@ -37,3 +37,15 @@ storageClasses: {}
 
 # The name of a VolumeSnapshotClass to create. It needs the snapshot controller of Kubernetes.
 snapshotClass: ""
+
+# Lets claims change their replicas, tier and limits while they are in use. Kubernetes 1.31 to 1.33 need the feature gate
+# VolumeAttributesClass and the API storage.k8s.io/v1beta1.
+volumeAttributesClass:
+  enabled: false
+  # The classes to create, with their parameters. For example:
+  #   gold: {replicas: "3:2", iops-limit: 20000}
+  classes: {}
+  # From Kubernetes 1.34 on these replace two of the sidecars above, which know only the beta API.
+  sidecars:
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.0.0
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.0.0

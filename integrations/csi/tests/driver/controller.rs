@@ -178,3 +178,29 @@ fn volumes_and_snapshots_follow_the_rules() {
         assert!(codes == [Ok, Aborted] || codes == [Aborted, Ok], "{codes:?}");
     });
 }
+
+#[test]
+fn a_claim_of_the_same_size_restores_a_snapshot() {
+    let Some(site) = Site::new() else { return };
+    let range = |required_bytes| Some(CapacityRange { required_bytes, limit_bytes: 0 });
+    // An XFS is larger than both claims.
+    for fs_type in ["ext4", "xfs", "pstorage"] {
+        let claim = |name: &str, bytes| CreateVolumeRequest {
+            capacity_range: range(bytes),
+            ..creating(name, 0, &mounted(fs_type, SINGLE_NODE_WRITER))
+        };
+        let restores = |bytes: i64, capacity_bytes: i64| {
+            let name = format!("{fs_type}-{bytes}");
+            let taken: SnapshotEntry = site.controller.twice("CreateSnapshot", &snapshotting(fs_type, &name));
+            assert_eq!(taken.snapshot.unwrap().size_bytes, bytes, "{fs_type}");
+            assert_eq!(
+                site.create(&from_snapshot(&name, claim(&name, bytes))).capacity_bytes,
+                capacity_bytes
+            );
+        };
+        restores(100_000_000, site.create(&claim(fs_type, 100_000_000)).capacity_bytes);
+        let request = ControllerExpandRequest { capacity_range: range(200_000_000), ..expanding(fs_type, 0) };
+        let grown: ControllerExpandResponse = site.controller.twice("ControllerExpandVolume", &request);
+        restores(200_000_000, grown.capacity_bytes);
+    }
+}

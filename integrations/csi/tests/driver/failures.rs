@@ -2,6 +2,7 @@
 
 use crate::site::*;
 use prost::Message;
+use pstorage_csi::messages::Empty;
 use pstorage_csi::messages::mode::*;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -108,26 +109,38 @@ fn a_volume_moves_off_a_node_that_does_not_answer() {
     assert!(fs::read(site.cluster.path("mnt/kubernetes/volumes/a/data")).unwrap().starts_with(b"second"));
 }
 
-/// The processes of a mount of the test, stopped until this is dropped.
-struct Stopped(Vec<rustix::process::Pid>);
+#[test]
+fn a_controller_whose_mount_dies_or_hangs_makes_way() {
+    let Some(site) = Site::new() else { return };
+    let [dead, hung] = site.nodes.each_ref().map(|node| site.controller_on(node));
+    for controller in [&dead, &hung] {
+        controller.act("Probe", &Empty {}).unwrap();
+    }
+    let _stopped = Stopped::mount_at(&site.cluster.path("mount-node2"));
+    site.kill_mount(&site.nodes[0]);
+    wait_until("the exit after a dead mount", || !dead.is_listening());
+    dead.restart();
+    refused(dead.act("Probe", &Empty {}), Code::FailedPrecondition);
+    wait_until("the exit after a hung mount", || !hung.is_listening());
+
+    assert!(site.controller.is_listening() && site.nodes.iter().all(Plugin::is_listening));
+    site.mount_again(&site.nodes[0]);
+    dead.act("Probe", &Empty {}).expect("the restarted controller has waited for its mount");
+}
+
+/// The process that serves a mount of the test, stopped until this is dropped.
+struct Stopped(rustix::process::Pid);
 
 impl Stopped {
     fn mount_at(dir: &std::path::Path) -> Stopped {
-        let of_mount = |entry: fs::DirEntry| {
-            let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
-            let mut words = line.split('\0');
-            let is_it =
-                words.next()?.ends_with("pstorage-mount") && words.any(|word| dir.as_os_str() == word);
-            rustix::process::Pid::from_raw(entry.file_name().to_str()?.parse().ok().filter(|_| is_it)?)
-        };
-        let stopped = Stopped(fs::read_dir("/proc").unwrap().flatten().filter_map(of_mount).collect());
-        assert!(!stopped.0.is_empty());
+        let pid = fs::read_to_string(dir.join(".pstorage.info/pid")).unwrap();
+        let stopped = Stopped(rustix::process::Pid::from_raw(pid.trim().parse().unwrap()).unwrap());
         stopped.signal(rustix::process::Signal::STOP);
         stopped
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
-        self.0.iter().for_each(|pid| rustix::process::kill_process(*pid, signal).unwrap());
+        rustix::process::kill_process(self.0, signal).unwrap();
     }
 }
 

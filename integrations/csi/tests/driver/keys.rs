@@ -8,11 +8,11 @@ use tonic::Code;
 
 const MARKER: &str = "The plaintext of a tenant's pod.";
 
-fn secret(name: &str, digit: char) -> Parameters {
+pub fn secret(name: &str, digit: char) -> Parameters {
     parameters(&[(name, &format!("# a key\n{}\n", digit.to_string().repeat(64)))])
 }
 
-fn encrypted(key: &str, secrets: Parameters, request: CreateVolumeRequest) -> CreateVolumeRequest {
+pub fn encrypted(key: &str, secrets: Parameters, request: CreateVolumeRequest) -> CreateVolumeRequest {
     CreateVolumeRequest { parameters: parameters(&[("encryption-key", key)]), secrets, ..request }
 }
 

@@ -4,6 +4,7 @@ mod controller;
 mod failures;
 mod handover;
 mod keys;
+mod leftovers;
 mod manifests;
 mod node;
 mod options;

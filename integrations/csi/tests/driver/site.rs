@@ -62,7 +62,7 @@ fn search_path() -> String {
 fn command(program: &str, dir: &Path) -> Command {
     let mut command = Command::new(program);
     command
-        .env("PATH", search_path())
+        .env("PATH", format!("{}/wrappers:{}", dir.display(), search_path()))
         .env("PSTORAGE_ETC", dir.join("etc"))
         .env("PSTORAGE_KEYS", dir.join("lent"));
     command
@@ -113,12 +113,17 @@ impl Plugin {
         }
     }
 
+    /// Whether it accepts connections.
+    pub fn is_listening(&self) -> bool {
+        std::os::unix::net::UnixStream::connect(self.socket()).is_ok()
+    }
+
     pub fn restart(&self) {
         self.kill();
         let mut driver = command(&driver_program(), &self.dir);
         driver.arg(format!("--endpoint=unix://{}", self.socket())).args(&self.arguments).process_group(0);
         *self.process.lock().unwrap() = Some(driver.spawn().unwrap());
-        wait_until("the driver", || std::os::unix::net::UnixStream::connect(self.socket()).is_ok());
+        wait_until("the driver", || self.is_listening());
     }
 
     pub fn call<A: Message + Default>(&self, method: &str, request: &impl Message) -> Outcome<A> {
@@ -228,6 +233,19 @@ impl Cluster {
         command(program, self.0.path())
     }
 
+    /// From now on the drivers run `script` after each run of a program. Its status replaces a success.
+    pub fn after_each(&self, program: &str, script: &str) {
+        let wrapper = self.path(&format!("wrappers/{program}"));
+        fs::create_dir_all(self.path("wrappers")).unwrap();
+        let text = format!(
+            "#!/bin/sh\nPATH='{}'\n{program} \"$@\" || exit\ncd '{}'\n{script}\n",
+            search_path(),
+            self.path("").display()
+        );
+        fs::write(&wrapper, text).unwrap();
+        fs::set_permissions(&wrapper, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    }
+
     /// Mounts the driver's directory for a node, and returns the mount point.
     fn mount(&self, node: &str) -> String {
         self.mount_with(node, "rw")
@@ -329,12 +347,27 @@ impl Site {
         Some(Site { controller, nodes, cluster })
     }
 
+    /// A further controller, on the mount of a node.
+    pub fn controller_on(&self, node: &Plugin) -> Plugin {
+        let root = self.cluster.path(&format!("mount-{}", node.name));
+        Plugin::new(
+            self.cluster.0.path(),
+            &format!("controller-{}", node.name),
+            &["--root", root.to_str().unwrap()],
+        )
+    }
+
     pub fn mount_for_handover(&self, node: &Plugin) {
         self.cluster.mount_with(&format!("{}-handover", node.name), "handover_loops,open_wait=3");
     }
 
     /// Kills both processes of a node's mount, and mounts the cluster again.
     pub fn replace_mount(&self, node: &Plugin) {
+        self.kill_mount(node);
+        self.mount_again(node);
+    }
+
+    pub fn kill_mount(&self, node: &Plugin) {
         let mount = self.cluster.path(&format!("mount-{}", node.name));
         let serving = fs::read_to_string(mount.join(".pstorage.info/pid")).unwrap();
         let status = fs::read_to_string(format!("/proc/{}/status", serving.trim())).unwrap();
@@ -345,6 +378,10 @@ impl Site {
         // The serving process dies with it.
         rustix::process::kill_process(supervisor, Signal::KILL).unwrap();
         wait_until("the mount to die", || rustix::fs::statvfs(&mount).is_err());
+    }
+
+    pub fn mount_again(&self, node: &Plugin) {
+        let mount = self.cluster.path(&format!("mount-{}", node.name));
         run(self.cluster.command("umount").arg("--lazy").arg(&mount));
         self.cluster.mount(&node.name);
     }

@@ -11,10 +11,7 @@ allowVolumeExpansion: true
 reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 mountOptions: {{ $class.mountOptions | default list | toJson }}
 parameters:
-  {{- range $key, $value := $class.parameters }}
-  {{- /* Helm reads numbers as floats, and would print a large one with an exponent. */}}
-  {{ $key }}: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
-  {{- end }}
+  {{- include "pstorage.parameters" $class.parameters }}
   {{- with $class.keySecret }}
   csi.storage.k8s.io/provisioner-secret-name: {{ . }}
   csi.storage.k8s.io/provisioner-secret-namespace: {{ $.Release.Namespace }}
@@ -30,4 +27,14 @@ metadata:
   name: {{ .Values.snapshotClass }}
 driver: csi.pstorage
 deletionPolicy: Delete
+{{- end }}
+{{- range $name, $parameters := (.Values.volumeAttributesClass).classes }}
+---
+apiVersion: storage.k8s.io/{{ include "pstorage.attributesVersion" $ }}
+kind: VolumeAttributesClass
+metadata:
+  name: {{ $name }}
+driverName: csi.pstorage
+parameters:
+  {{- include "pstorage.parameters" $parameters }}
 {{- end }}

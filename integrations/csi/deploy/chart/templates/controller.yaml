@@ -1,3 +1,13 @@
+{{- $args := list "--csi-address=/csi/csi.sock" "--leader-election" "--timeout=2m" }}
+{{- $gatedArgs := $args }}
+{{- $gatedImages := .Values.sidecars }}
+{{- $version := include "pstorage.attributesVersion" . }}
+{{- if $version }}
+  {{- $gatedArgs = append $args "--feature-gates=VolumeAttributesClass=true" }}
+{{- end }}
+{{- if eq $version "v1" }}
+  {{- $gatedImages = required "volumeAttributesClass.sidecars is missing: upgrade with --reset-then-reuse-values" .Values.volumeAttributesClass.sidecars }}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -38,21 +48,21 @@ spec:
             - {name: keys, mountPath: /etc/pstorage}
             - {name: lent-keys, mountPath: /run/pstorage-keys}
         - name: provisioner
-          image: {{ .Values.sidecars.provisioner }}
-          args: &sidecar [--csi-address=/csi/csi.sock, --leader-election, --timeout=2m]
+          image: {{ $gatedImages.provisioner }}
+          args: {{ toJson $gatedArgs }}
           volumeMounts: &socket
             - {name: socket, mountPath: /csi}
         - name: attacher
           image: {{ .Values.sidecars.attacher }}
-          args: *sidecar
+          args: {{ toJson $args }}
           volumeMounts: *socket
         - name: resizer
-          image: {{ .Values.sidecars.resizer }}
-          args: *sidecar
+          image: {{ $gatedImages.resizer }}
+          args: {{ toJson $gatedArgs }}
           volumeMounts: *socket
         - name: snapshotter
           image: {{ .Values.sidecars.snapshotter }}
-          args: *sidecar
+          args: {{ toJson $args }}
           volumeMounts: *socket
       volumes:
         - {name: socket, emptyDir: {}}
