@@ -122,12 +122,18 @@ def attach(api, attachment):
         api(f"{path}/status", "PATCH", {"status": {"attached": True}})
 
 
-def register(kubelet):
+def register(kubelet, refused):
+    def notify(status, _):
+        # The real registrar exits then, and registers anew: the kubelet does not try again.
+        if not status.startswith(field(1, 1)):
+            refused.add(kubelet)
+        return b""
+
     endpoint = f"/var/lib/kubelet/plugins/{DRIVER}/csi.sock"
     info = field(1, "CSIPlugin") + field(2, DRIVER) + field(3, endpoint) + field(4, "1.0.0")
     handlers = {
         "GetInfo": grpc.unary_unary_rpc_method_handler(lambda *_: info),
-        "NotifyRegistrationStatus": grpc.unary_unary_rpc_method_handler(lambda *_: b""),
+        "NotifyRegistrationStatus": grpc.unary_unary_rpc_method_handler(notify),
     }
     server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("pluginregistration.Registration", handlers)])
     server.add_insecure_port(f"unix:{kubelet}/plugins_registry/{DRIVER}-reg.sock")
@@ -137,13 +143,15 @@ def register(kubelet):
 
 def main(api):
     registrars = {}
+    refused = set()
     while True:
         for kubelet in glob.glob("/site/*/var/lib/kubelet"):
-            if not answers(f"{kubelet}/plugins/{DRIVER}/csi.sock"):
+            if kubelet in refused or not answers(f"{kubelet}/plugins/{DRIVER}/csi.sock"):
+                refused.discard(kubelet)
                 if kubelet in registrars:
                     registrars.pop(kubelet).stop(0).wait()
             elif kubelet not in registrars:
-                registrars[kubelet] = register(kubelet)
+                registrars[kubelet] = register(kubelet, refused)
         for path, act in ("api/v1/persistentvolumeclaims", provision), ("api/v1/persistentvolumes", reclaim), (f"{STORAGE}/volumeattachments", attach):
             for item in api(path)["items"]:
                 try:
