@@ -14,7 +14,7 @@ arch=$(dpkg --print-architecture)
 # Needs the C library of this machine or a newer one, as the programs may use all of it.
 libc=$(dpkg-query -W -f '${Version}' libc6 | sed 's/-.*//')
 mkdir "$tree/DEBIAN"
-for script in postinst prerm postrm; do
+for script in preinst postinst prerm postrm; do
     install -m 755 "$here/debian/$script" "$tree/DEBIAN/$script"
 done
 install -m 644 "$here/debian/triggers" "$tree/DEBIAN/triggers"

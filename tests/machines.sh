@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Machines in namespaces, joined by a bridge, each with its own systemd as process 1 and the package at hand.
-# Sourced by systemd.sh and hosts.sh, which end with run_parts.
+# Sourced by systemd.sh and hosts.sh, which end with run_parts. boot.sh only takes its Debian from here.
 # shellcheck disable=SC2016 # Commands for the machines are expanded there.
 
 : "${here:?the top of the checkout}" "${dir:?for the machines}" "${bin:?the programs}"
@@ -17,15 +17,7 @@ fail() { say "FAILED: $*" >&2; [ -z "${HOLD:-}" ] || sleep infinity; exit 1; }
 
 # ---------------------------------------------------------------------------------------------------------- outside
 
-outside() {
-    [ -z "$(ls -A "$dir" 2> /dev/null)" ] || fail "$dir is not empty, and would be removed at the end"
-    [ "$(id -u)" = 0 ] || skip "needs root, for namespaces"
-    [ -e /dev/fuse ] || skip "there is no /dev/fuse"
-    command -v ip > /dev/null || skip "there is no ip (iproute2), for networks of the machines"
-    # The cgroup tree of version 2, wherever it is mounted. systemd needs no controllers in it.
-    local v2; v2=$(awk '$3 == "cgroup2" {print $2; exit}' /proc/mounts)
-    [ -n "$v2" ] || skip "no cgroup2 is mounted"
-    cgroups=$v2/pstorage-systemd.$$
+make_base() {
     if ! tr , '\n' <<< "systemd,$packages" | xargs dpkg-query --admindir="$base/var/lib/dpkg" -s > /dev/null 2>&1; then
         command -v mmdebstrap > /dev/null || { apt-get update -q && apt-get install -y -q mmdebstrap; } > /dev/null 2>&1 || skip "there is no mmdebstrap, and apt-get can't get it"
         say "making a Debian in $base"
@@ -35,6 +27,18 @@ outside() {
             bookworm "$base.new" > /dev/null || { rm -rf "$base.new"; skip "mmdebstrap can't make a Debian here"; }
         mv "$base.new" "$base"
     fi
+}
+
+outside() {
+    [ -z "$(ls -A "$dir" 2> /dev/null)" ] || fail "$dir is not empty, and would be removed at the end"
+    [ "$(id -u)" = 0 ] || skip "needs root, for namespaces"
+    [ -e /dev/fuse ] || skip "there is no /dev/fuse"
+    command -v ip > /dev/null || skip "there is no ip (iproute2), for networks of the machines"
+    # The cgroup tree of version 2, wherever it is mounted. systemd needs no controllers in it.
+    local v2; v2=$(awk '$3 == "cgroup2" {print $2; exit}' /proc/mounts)
+    [ -n "$v2" ] || skip "no cgroup2 is mounted"
+    cgroups=$v2/pstorage-systemd.$$
+    make_base
     [ -n "${NO_BUILD:-}" ] || cargo build -q --release --manifest-path "$here/Cargo.toml"
 
     mkdir -p "$dir" "$cgroups"
