@@ -53,8 +53,11 @@ impl Drive {
     }
 
     fn keep_warnings(&mut self, known: &Drive) {
-        let is_same = self.serial == known.serial && (!self.serial.is_empty() || self.dir == known.dir);
+        // Behind some controllers only SMART tells the serial number.
+        let is_same =
+            if self.serial.is_empty() { self.dir == known.dir } else { self.serial == known.serial };
         if self.smart_warnings.is_none() && is_same {
+            self.serial.clone_from(&known.serial);
             self.smart_warnings.clone_from(&known.smart_warnings);
         }
     }
@@ -99,6 +102,7 @@ mod tests {
         let failing = report("A", Some(vec!["failed".into()]));
         let after = |new: ServerDrives| new.merged_with(Some(&failing)).data.warnings().len();
         assert_eq!([report("A", None), report("A", Some(vec![])), report("B", None)].map(after), [1, 0, 0]);
+        assert_eq!(report("", None).merged_with(Some(&failing)), failing);
     }
 
     #[test]

@@ -31,8 +31,12 @@ impl Watched {
 
     fn with_smart(&mut self) -> Drive {
         let (mut drive, are_several) = (self.names(), self.disks.len() > 1);
+        let mut are_all_read = true;
         for (disk, monitor) in &mut self.disks {
-            let Some(report) = monitor.look(disk) else { continue };
+            let Some(report) = monitor.look(disk) else {
+                are_all_read = false;
+                continue;
+            };
             let named =
                 |text: &String| if are_several { format!("{}: {text}", disk.name) } else { text.clone() };
             drive.smart_warnings.get_or_insert_default().extend(report.warnings.iter().map(named));
@@ -44,6 +48,8 @@ impl Watched {
                 }
             }
         }
+        // The sound disks of an array must not clear the warning of one that does not answer.
+        drive.smart_warnings.take_if(|warnings| warnings.is_empty() && !are_all_read);
         drive
     }
 }

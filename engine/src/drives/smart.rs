@@ -3,6 +3,9 @@
 //! Under its unit a chunk server can't open devices. There `pstorage-smart.service` runs `smartctl` as root, and leaves
 //! its output in [`REPORTS_DIR`].
 
+mod attributes;
+mod self_tests;
+
 use super::sysfs::Disk;
 use serde_json::Value;
 use std::fs::File;
@@ -45,8 +48,8 @@ impl Monitor {
             Ok(file) => read(file),
             Err(_) if self.ran_at.is_some_and(|at| at.elapsed() < RUN_EVERY) => None,
             Err(_) => {
-                self.ran_at = Some(Instant::now());
-                run_smartctl(&format!("/dev/{}", disk.name))
+                let is_first = self.ran_at.replace(Instant::now()).is_none();
+                run_smartctl(&format!("/dev/{}", disk.name), is_first)
             }
         };
         self.last = output.as_deref().and_then(parse).or(self.last.take());
@@ -59,9 +62,9 @@ fn read(source: impl Read) -> Option<Vec<u8>> {
     source.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).ok().map(|_| bytes)
 }
 
-fn run_smartctl(device: &str) -> Option<Vec<u8>> {
+fn run_smartctl(device: &str, may_wake: bool) -> Option<Vec<u8>> {
     let mut command = Command::new("smartctl");
-    command.args(["--json", "--all", "--nocheck=standby", device]);
+    command.args(["--json", "--all", if may_wake { "--nocheck=never" } else { "--nocheck=standby" }, device]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     let output = child.stdout.take().and_then(read);
     // The status is not 0 for a failing drive either, so only the output counts.
@@ -79,22 +82,15 @@ pub fn parse(output: &[u8]) -> Option<Report> {
     let bits = nvme["critical_warning"].as_u64().unwrap_or(0);
     let raised = NVME_WARNINGS.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
     warnings.extend(raised.map(|(_, text)| text.to_string()));
-    if all["ata_smart_data"]["self_test"]["status"]["passed"] == false {
-        warnings.push("its last self-test has failed".into());
-    }
-    let table = all["ata_smart_attributes"]["table"].as_array().map_or(&[][..], Vec::as_slice);
-    // By name, because some makers use the numbers for other things.
-    let raw = |name: &str| {
-        table.iter().find(|row| row["name"] == name).map_or(&Value::Null, |row| &row["raw"]["value"])
-    };
+    warnings.extend(self_tests::warning(&all).map(String::from));
+    warnings.extend(rows(&all["ata_smart_attributes"]).filter_map(attributes::warning));
     let scsi_errors = |kind: &str| &all["scsi_error_counter_log"][kind]["total_uncorrected_errors"];
     let counts = [
-        ("unreadable sectors", raw("Current_Pending_Sector"), 0),
-        ("uncorrectable sectors", raw("Offline_Uncorrectable"), 0),
-        ("reallocated sectors", raw("Reallocated_Sector_Ct"), MAX_REMAPPED_SECTORS),
+        ("unreadable sectors", &all["scsi_pending_defects"]["count"], 0),
         ("grown defects", &all["scsi_grown_defect_list"], MAX_REMAPPED_SECTORS),
         ("uncorrected read errors", scsi_errors("read"), 0),
         ("uncorrected write errors", scsi_errors("write"), 0),
+        ("uncorrected verify errors", scsi_errors("verify"), 0),
         ("media errors", &nvme["media_errors"], 0),
         ("percent of its endurance used", &nvme["percentage_used"], 99),
         ("percent of its endurance used", &all["scsi_percentage_used_endurance_indicator"], 99),
@@ -102,12 +98,13 @@ pub fn parse(output: &[u8]) -> Option<Report> {
     for (what, count, max) in counts {
         warnings.extend(count.as_u64().filter(|count| *count > max).map(|count| format!("{what}: {count}")));
     }
-    let failing =
-        table.iter().filter(|row| row["when_failed"] == "now").filter_map(|row| row["name"].as_str());
-    warnings.extend(failing.map(|name| format!("{name} is below its threshold")));
     let text = |key: &str| all[key].as_str().map(str::to_string);
     let model = text("model_name").or_else(|| text("scsi_model_name"));
     Some(Report { model, serial: text("serial_number"), warnings })
+}
+
+fn rows(log: &Value) -> impl Iterator<Item = &Value> {
+    log["table"].as_array().into_iter().flatten()
 }
 
 #[cfg(test)]
@@ -133,7 +130,7 @@ mod tests {
         let warnings = |output: &str| parse(output.as_bytes()).map(|report| report.warnings.join("; "));
         assert_eq!(
             warnings(ATA).unwrap(),
-            "its last self-test has failed; unreadable sectors: 16; Spin_Retry_Count is below its threshold"
+            "its last self-test has failed; Spin_Retry_Count is below its threshold; unreadable sectors: 16"
         );
         assert_eq!(
             warnings(NVME).unwrap(),
