@@ -16,6 +16,10 @@ fn maintenance_names_the_disks_that_a_host_serves() {
     check("127.0.0.1").refused(&["the mount", "1 file in use (/disk)"]);
     drop(disk);
     wait_until("the file is closed", TIMEOUT, || !check("127.0.0.1").text.contains("in use"));
+    let reader = std::fs::File::open(c.dir.path("mnt/disk")).unwrap();
+    check("127.0.0.1").refused(&["the mount", "1 file in use (/disk)"]);
+    drop(reader);
+    wait_until("the reader has gone", TIMEOUT, || !check("127.0.0.1").text.contains("in use"));
 
     // Hosts without servers.
     let (a, b) = (Gateway::start(&c, "a"), Gateway::start(&c, "b"));

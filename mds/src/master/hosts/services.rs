@@ -6,7 +6,7 @@ use crate::server::Context;
 use crate::state::{Maintenance, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use wire::mds_api::{ClientInfo, Export, HostService, LeaseMode};
+use wire::mds_api::{ClientInfo, Export, HostService};
 use wire::{ChunkId, FileId};
 
 pub struct Services<'a> {
@@ -77,12 +77,7 @@ impl<'a> Services<'a> {
                 let files = exported.iter().map(|(file, _)| *file);
                 files.filter(|file| !self.has_other_host(*file, &client.host, servers)).collect()
             } else {
-                // A mount keeps the leases of files that were only read for a while after they are closed.
-                let counts = |mode| mode == LeaseMode::Write || !client.mount_point.starts_with('/');
-                queries::open_files(state, client.client)
-                    .filter(|(_, mode)| counts(*mode))
-                    .map(|(file, _)| file)
-                    .collect()
+                queries::open_files(state, client.client).collect()
             };
             let named = in_use.iter().take(if finds_paths { health::MAX_NAMED } else { 0 });
             HostService {

@@ -47,16 +47,9 @@ pub fn leased_below(state: &State, top: FileId) -> Vec<(ClientId, Vec<FileId>)> 
     state.leases().session_ids().map(|client| (client, below(client))).collect()
 }
 
-/// The regular files on which a session has a lease, each with its mode.
-pub fn open_files(state: &State, client: ClientId) -> impl Iterator<Item = (FileId, LeaseMode)> {
-    state.leases().leased_by(client).filter(|file| is_live_file(state.namespace(), *file)).filter_map(
-        move |file| {
-            Some((
-                file,
-                state.namespace().leases_of_file(file).iter().find(|lease| lease.client == client)?.mode,
-            ))
-        },
-    )
+/// The regular files on which a session has a lease.
+pub fn open_files(state: &State, client: ClientId) -> impl Iterator<Item = FileId> {
+    state.leases().leased_by(client).filter(|file| is_live_file(state.namespace(), *file))
 }
 
 /// The leases on `top` and on what lies below it, delegations included.
