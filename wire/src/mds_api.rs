@@ -487,6 +487,8 @@ pub enum MdsRequest {
         requests: Vec<crate::progress::OverdueRequest>,
         slow: Vec<CsId>,
     },
+    /// Answered by Overview.
+    Overview,
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
@@ -719,6 +721,7 @@ pub enum MdsReply {
     /// Each with its base, if it is coded.
     Ancestors(Vec<(Ancestor, Option<crate::coding::PlacedBase>)>),
     KnownHosts(Vec<KnownHost>),
+    Overview(Box<Overview>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -34,7 +34,8 @@ codes! {
     HealthUnknown "HEALTH_UNKNOWN" Warning
         "try again: this takes seconds, or minutes with millions of chunks";
     MdsDown "MDS_DOWN" Warning
-        "start the servers that are down, or replace them: rm-mds, then add-mds";
+        "start the servers that are down; for a reinstalled host run 'pstorage join TOKEN' there, and for a lost one \
+         'pstorage host remove HOST'";
     QuorumAtRisk "QUORUM_AT_RISK" Error
         "bring the missing metadata servers back, or replace them, before any other work";
     MdsLagging "MDS_LAGGING" Warning
@@ -54,15 +55,17 @@ codes! {
     CsInactive "CS_INACTIVE" Warning
         "start these servers within mds.wd.offline_tout; after that the cluster rebuilds their replicas on other servers";
     CsOffline "CS_OFFLINE" Error
-        "start these servers; if they are lost, remove them (rm-cs -f) and create new ones on good disks (make-cs)";
+        "start these servers. For a dead disk run 'pstorage replace-disk CS DEVICE' or 'remove-disk CS' on its host, for a dead \
+         journal SSD 'replace-ssd CS DEVICE', and for a lost host 'host remove HOST' on another one";
     RebuildPaused "REBUILD_PAUSED" Error
         "bring the offline hosts back, or raise mds.wd.max_offline_cs_hosts to rebuild without them";
     CsSlow "CS_SLOW" Warning
-        "check their disks and network (IOLAT in top); if it recurs, replace the disk: rm-cs --wait, then make-cs";
+        "check their disks and network (IOLAT in top); if it recurs, run 'pstorage replace-disk CS DEVICE' on their hosts";
     CsStalled "CS_STALLED" Warning
         "repair what is named: the disk or its controller, the cable, or the MTU of the port; the server then returns by itself";
     DriveFailing "DRIVE_FAILING" Warning
-        "replace these drives while they still work: 'pstorage replace-disk CS DEVICE' on their hosts";
+        "replace these drives while they still work: 'pstorage replace-disk CS DEVICE' on their hosts, or 'pstorage \
+         replace-ssd CS DEVICE' for the SSD of a journal";
     CsFull "CS_FULL" Error
         "add chunk servers, or delete files; free the space that other programs use on these disks";
     CsPathBroken "CS_PATH_BROKEN" Warning
@@ -125,6 +128,8 @@ codes! {
         "see 'pstorage backup list', and check the bucket's lifecycle rules; make a new backup, then prune the damaged ones";
     DataBackupIncomplete "DATA_BACKUP_INCOMPLETE" Warning
         "'pstorage backup list' names the files; repair, accept or remove them, and make a new backup";
+    SnapshotFailed "SNAPSHOT_FAILED" Warning
+        "remove the cause: the master tries again every minute, and keeps the older snapshots meanwhile";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     ClockSkew "CLOCK_SKEW" Warning

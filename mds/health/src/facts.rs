@@ -1,6 +1,6 @@
 //! What bears on a cluster's health and is not in its `stat`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::archive::ArchiveStat;
@@ -86,6 +86,15 @@ pub struct Facts {
     pub maintenance: Vec<String>,
     pub services_in_maintenance: Vec<Vec<HostService>>,
     pub mds_in_maintenance: Vec<MdsId>,
+    pub cs_in_maintenance: Vec<CsId>,
+    /// Clients that have fallen silent, and whose sessions have yet to expire.
+    pub unheard_clients: BTreeSet<ClientId>,
+    /// The names of the nodes on which metadata servers have last run, in a cluster with keys.
+    pub mds_nodes: Vec<(MdsId, String)>,
+    /// The time until the first inactive chunk server that holds data, and is not in maintenance, counts as offline.
+    pub rebuild_in: Option<Duration>,
+    /// Paths whose last scheduled snapshot has failed, each with the reason if that may be shown.
+    pub failed_snapshots: Vec<(String, Option<String>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

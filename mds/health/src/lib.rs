@@ -4,6 +4,8 @@
 //! the metrics; the tools call it if the master is too old to do so. It is a pure function of what `stat` shows and of
 //! the [`Facts`] beyond that.
 //!
+//! [`overview`] adds the hosts, and one statement for all conditions that follow from servers that are down.
+//!
 //! A condition is a fault that exists now. A mere risk, such as a cluster with one metadata server, is left to `doctor`.
 //! The exception is a lack of room for a rebuild, which comes about while nobody changes anything.
 
@@ -11,7 +13,9 @@ mod cause;
 mod code;
 mod facts;
 mod headroom;
+mod hosts;
 mod journal;
+mod outage;
 mod policy;
 mod rules;
 
@@ -20,5 +24,6 @@ pub use code::Code;
 pub use facts::{Backup, ClockOwner, Facts, Placed};
 pub use headroom::{Loss, MAX_REPLICA_BYTES, Room, worst_loss};
 pub use journal::Journal;
+pub use outage::overview;
 pub use policy::{why_uncodable, why_unmet};
 pub use rules::{MAX_NAMED, access_denied, judge, without_master};

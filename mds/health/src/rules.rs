@@ -4,9 +4,10 @@ use crate::policy::{attributes, why_uncodable, why_unmet};
 use crate::{ClockOwner, Code, Facts};
 use base::plural;
 use host::output::one_line;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
+use wire::drive::Drive;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Health, HealthCondition, Program, WaitReason};
 use wire::{CsId, MdsId};
 
@@ -46,6 +47,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     rules.waiting_files();
     rules.archive();
     rules.upkeep();
+    rules.snapshots();
     rules.clocks();
     let mut conditions = rules.raised;
     conditions.sort_by_key(|condition| std::cmp::Reverse(condition.severity));
@@ -158,14 +160,7 @@ impl Rules<'_> {
         let facts = self.facts;
         self.raise_for(Code::CsOffline, "offline: ", self.servers_with_drives(CsStatus::Offline));
         self.raise_for(Code::CsInactive, "inactive: ", self.servers_with_drives(CsStatus::Inactive));
-        let failing = facts.drives.iter().flat_map(|(cs, drives)| {
-            let data = std::iter::once(("", &drives.data));
-            let all = data.chain(drives.journal.iter().map(|drive| ("the journal of ", drive)));
-            all.filter(|(_, drive)| !drive.warnings().is_empty()).map(|(part, drive)| {
-                format!("{part}{} in {drive}: {}", self.cs(*cs), drive.warnings().join(", "))
-            })
-        });
-        self.raise_for(Code::DriveFailing, "SMART warns of ", failing.collect());
+        self.failing_drives();
         if self.stat.status == "failure" {
             let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: nothing is rebuilt";
             self.raise(Code::RebuildPaused, cause);
@@ -178,6 +173,38 @@ impl Rules<'_> {
         let late = |(cs, age): &(CsId, Duration)| format!("{} {} ago", self.cs(*cs), hours(*age));
         let late = facts.late_scrubs.iter().map(late).collect();
         self.raise_for(Code::ScrubOverdue, "the last scrub began more than two periods ago: ", late);
+    }
+
+    fn failing_drives(&mut self) {
+        let mut causes = Vec::new();
+        let mut commands = Vec::new();
+        let mut ssds = HashSet::new();
+        for (cs, drives) in &self.facts.drives {
+            let is_failing = |drive: &&Drive| !drive.warnings().is_empty();
+            let describe =
+                |drive: &Drive| format!("{} in {drive}: {}", self.cs(*cs), drive.warnings().join(", "));
+            let host =
+                || self.stat.cs.iter().find(|info| info.cs == *cs).map_or("its host", |info| &info.host);
+            if is_failing(&&drives.data) {
+                causes.push(describe(&drives.data));
+                commands.push(format!("'pstorage replace-disk {cs} DEVICE' on {}", host()));
+            }
+            if let Some(ssd) = drives.journal.as_ref().filter(is_failing) {
+                causes.push(format!("the journal of {}", describe(ssd)));
+                // One command moves all journals of an SSD.
+                if ssds.insert((host(), ssd.hardware())) {
+                    commands.push(format!("'pstorage replace-ssd {cs} DEVICE' on {}", host()));
+                }
+            }
+        }
+        if !causes.is_empty() {
+            let cause = format!("SMART warns of {}", listed(causes));
+            let remedy = format!("replace these drives while they still work: {}", listed(commands));
+            self.raised.push(HealthCondition {
+                remedy: one_line(&remedy).into(),
+                ..Code::DriveFailing.raised(one_line(&cause).into())
+            });
+        }
     }
 
     fn avoided_servers(&mut self) {
@@ -347,6 +374,14 @@ impl Rules<'_> {
         self.raise_for(Code::IoWaiting, "requests wait: ", files);
     }
 
+    fn snapshots(&mut self) {
+        let failed =
+            self.facts.failed_snapshots.iter().map(|(path, why)| {
+                why.as_ref().map_or_else(|| path.clone(), |why| format!("{path} ({why})"))
+            });
+        self.raise_for(Code::SnapshotFailed, "the last scheduled snapshot has failed: ", failed.collect());
+    }
+
     fn clocks(&mut self) {
         let skewed = |&(owner, ahead_ms): &(ClockOwner, i64)| {
             let server = match owner {
@@ -499,7 +534,7 @@ fn name(cs: &CsInfo) -> String {
     format!("CS#{} ({})", cs.cs, cs.host)
 }
 
-fn rounded(time: Duration) -> String {
+pub(crate) fn rounded(time: Duration) -> String {
     match time.as_secs() {
         seconds @ ..120 => plural(seconds, "second"),
         seconds @ ..7200 => plural(seconds / 60, "minute"),
@@ -517,7 +552,7 @@ fn some_files(paths: &[String]) -> String {
     listed(named.to_vec()) + if more.is_empty() { "" } else { " and more" }
 }
 
-fn listed(mut names: Vec<String>) -> String {
+pub(crate) fn listed(mut names: Vec<String>) -> String {
     let more = names.len().saturating_sub(MAX_NAMED);
     names.truncate(MAX_NAMED);
     // The parts of a list of sentences may have commas of their own.
@@ -526,4 +561,4 @@ fn listed(mut names: Vec<String>) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -59,7 +59,7 @@ mod requests;
 mod risk;
 mod salvage;
 pub mod scheduler;
-mod schedules;
+pub(crate) mod schedules;
 pub mod servers;
 pub mod sessions;
 pub mod sets;
@@ -184,6 +184,7 @@ impl Master {
             counting: &self.counting,
             watch: &self.health,
             volumes: &self.volumes,
+            schedules: &self.schedules,
             archive: &self.archive,
         }
     }

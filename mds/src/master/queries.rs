@@ -118,6 +118,12 @@ impl Master {
                 self.survey(cx);
                 MdsReply::Health(Box::new(self.report(cx).health(cx.net.sender(read.asker.conn).is_admin())))
             }
+            MdsRequest::Overview => {
+                self.survey(cx);
+                MdsReply::Overview(Box::new(
+                    self.report(cx).overview(cx.net.sender(read.asker.conn).is_admin()),
+                ))
+            }
             MdsRequest::FileChunks { file } => {
                 self.report(cx).file_chunks(*file).map_or_else(MdsReply::from, MdsReply::Chunks)
             }

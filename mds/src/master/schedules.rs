@@ -11,6 +11,7 @@ use super::tenants::check_within_quota;
 use crate::server::{Context, MAX_SKEW_MS};
 use crate::state::{FrozenOp, NewSnapshot, queries};
 use shards::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::FileId;
 use wire::mds_api::Severity;
@@ -23,19 +24,26 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct Schedules {
-    /// Files whose last snapshot has failed, and when.
-    failed: Vec<(FileId, Timestamp)>,
+    /// Files whose last snapshot has failed, with the time and the reason.
+    failed: BTreeMap<FileId, (Timestamp, String)>,
+}
+
+impl Schedules {
+    pub fn failures(&self) -> impl Iterator<Item = (FileId, &str)> {
+        self.failed.iter().map(|(file, (_, why))| (*file, why.as_str()))
+    }
 }
 
 impl Master {
     pub(super) fn follow_schedules(&mut self, cx: &mut Context<'_>) {
-        let (state, now, now_s) = (cx.state, cx.now(), cx.wall_ms() / 1000);
+        let state = cx.state;
+        let now_s = cx.wall_ms() / 1000;
         // Files may still get their newest chunks back, and old snapshots may be all that is left of them.
         if state.recovery().is_some() || self.registry.is_old_copy() {
             return;
         }
         let passed_ms = cx.earliest_ms() + MAX_SKEW_MS as u64;
-        self.schedules.failed.retain(|(_, at)| now.since(*at) < RETRY_AFTER);
+        let mut due = BTreeSet::new();
         for (owner, text) in state.namespace().properties().files_with(SNAPSHOT_SCHEDULE) {
             for rule in rules(text).unwrap_or_default() {
                 let own = || state.snapshots().of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
@@ -49,7 +57,11 @@ impl Master {
                 }
                 let is_due =
                     own().all(|taken| taken.created_ms / 1000 / rule.every_s != now_s / rule.every_s);
-                if is_due && self.may_begin(owner, cx) {
+                if !is_due || state.namespace().named_policy(owner).is_none() {
+                    continue;
+                }
+                due.insert(owner);
+                if self.may_begin(owner, cx) {
                     let new = NewSnapshot {
                         owner,
                         source: owner,
@@ -68,42 +80,40 @@ impl Master {
                 }
             }
         }
+        // A failure ends with its schedule or its file.
+        self.schedules.failed.retain(|file, _| due.contains(file));
     }
 
     fn may_begin(&self, owner: FileId, cx: &Context<'_>) -> bool {
         self.freezes.owners().count() < AT_ONCE
             && self.freezes.owners().all(|other| other != owner)
             && !cx.state.snapshots().is_walking_tree()
-            && self.schedules.failed.iter().all(|(file, _)| *file != owner)
-            && cx.state.namespace().named_policy(owner).is_some()
+            && self.schedules.failed.get(&owner).is_none_or(|(at, _)| cx.now().since(*at) >= RETRY_AFTER)
             && !self.quorum.disks_are_full(cx)
     }
 
     /// The attempt of a schedule has ended.
     pub(super) fn scheduled_ended(&mut self, new: &NewSnapshot, cx: &mut Context<'_>) {
         if cx.state.snapshots().of(new.owner).iter().any(|taken| taken.id == new.id) {
+            self.schedules.failed.remove(&new.owner);
             return;
         }
-        self.schedules.failed.push((new.owner, cx.now()));
+        let refusal =
+            queries::check_snapshot_now(cx.state.namespace(), cx.state.leases(), cx.state.snapshots(), new)
+                .and_then(|()| {
+                    let is_administrators =
+                        queries::administrators_property(cx.state.namespace(), new.owner, SNAPSHOT_SCHEDULE)
+                            .is_some();
+                    if is_administrators { Ok(()) } else { check_within_quota(new.owner, cx.state) }
+                });
+        let refusal = refusal.err();
+        let why =
+            refusal.map_or("its writers did not all pause at one time".into(), |refusal| refusal.detail);
         if self.events.may_log("scheduled snapshots", COMPLAIN_AGAIN, cx.now()) {
-            let refusal = queries::check_snapshot_now(
-                cx.state.namespace(),
-                cx.state.leases(),
-                cx.state.snapshots(),
-                new,
-            )
-            .and_then(|()| {
-                let is_administrators =
-                    queries::administrators_property(cx.state.namespace(), new.owner, SNAPSHOT_SCHEDULE)
-                        .is_some();
-                if is_administrators { Ok(()) } else { check_within_quota(new.owner, cx.state) }
-            });
-            let refusal = refusal.err();
-            let why =
-                refusal.map_or("its writers did not all pause at one time".into(), |refusal| refusal.detail);
             let message =
                 format!("The scheduled snapshot of {} has failed: {why}", cx.state.path_of(new.owner));
             cx.log_event("MDS", Severity::Warn, message);
         }
+        self.schedules.failed.insert(new.owner, (cx.now(), why));
     }
 }

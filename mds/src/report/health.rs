@@ -6,14 +6,14 @@ use super::counting::{Affected, Counts};
 use crate::master::hosts::services::Services;
 use crate::master::placement::{Claim, CsView};
 use crate::master::upgrade;
-use crate::state::{config, queries};
+use crate::state::{ServerId, config, queries};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health};
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
 use wire::property::ENCODING;
-use wire::{CsId, FeatureLevel, FileId};
+use wire::{CsId, FeatureLevel, FileId, MdsId, NodeId};
 
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
@@ -23,6 +23,17 @@ impl Report<'_, '_> {
     }
 
     pub(super) fn judge(&self, stat: &ClusterStat, counts: Counts, shows_paths: bool) -> Health {
+        health::judge(stat, &self.facts(stat, counts, shows_paths))
+    }
+
+    pub fn overview(&self, shows_paths: bool) -> Overview {
+        let counts = self.kept_counts();
+        let stat = self.raw_stat(false, counts);
+        let facts = self.facts(&stat, counts, shows_paths);
+        health::overview(&stat, &facts, health::judge(&stat, &facts))
+    }
+
+    fn facts(&self, stat: &ClusterStat, counts: Counts, shows_paths: bool) -> Facts {
         let (cx, servers, watch) = (self.cx, self.servers, self.watch);
         let (registry, now) = (servers.registry, servers.now);
         let views = servers.views();
@@ -40,7 +51,10 @@ impl Report<'_, '_> {
         let names = |affected: Affected| affected.files().map(|file| self.name(file, shows_paths)).collect();
         let marked = queries::marked_files(cx.state).take(health::MAX_NAMED + 1);
         let services = Services::new(self.sessions, cx.state);
-        let facts = Facts {
+        // The reason may name a file.
+        let failed_snapshots =
+            self.schedules.failures().map(|(file, why)| (file, shows_paths.then(|| why.into())));
+        Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
             is_counting: self.is_counting(),
@@ -97,8 +111,44 @@ impl Report<'_, '_> {
                 .iter()
                 .flat_map(|m| m.mds.iter().copied())
                 .collect(),
+            cs_in_maintenance: cx
+                .state
+                .cluster()
+                .maintenance()
+                .iter()
+                .flat_map(|m| m.cs.iter().copied())
+                .collect(),
+            unheard_clients: stat
+                .clients
+                .iter()
+                .map(|info| info.client)
+                .filter(|client| self.sessions.is_unheard(*client, now))
+                .collect(),
+            mds_nodes: self.mds_nodes(),
+            rebuild_in: self.rebuild_in(stat),
+            failed_snapshots: self.with_paths(shows_paths, failed_snapshots),
+        }
+    }
+
+    fn mds_nodes(&self) -> Vec<(MdsId, String)> {
+        let cluster = self.cx.state.cluster();
+        let named = |(mds, seen): (MdsId, Option<NodeId>)| {
+            let node = seen.or_else(|| cluster.rights().node_of_server(ServerId::Mds(mds)))?;
+            let (_, record) = cluster.nodes().iter().find(|(id, _)| *id == node)?;
+            Some((mds, record.name.clone()))
         };
-        health::judge(stat, &facts)
+        self.cx.net.mds_nodes().filter_map(named).collect()
+    }
+
+    fn rebuild_in(&self, stat: &ClusterStat) -> Option<Duration> {
+        let servers = self.servers;
+        let awaited = stat.cs.iter().filter(|cs| {
+            cs.status == CsStatus::Inactive
+                && cs.replicas > 0
+                && !servers.state.cluster().in_maintenance(cs.cs)
+        });
+        let longest = awaited.filter_map(|cs| servers.registry.away(cs.cs, servers.now)).max()?;
+        Some(servers.offline_after().saturating_sub(longest))
     }
 
     fn notable_drives(&self, stat: &ClusterStat) -> Vec<(CsId, ServerDrives)> {

@@ -44,5 +44,6 @@ pub struct Report<'a, 'c> {
     pub counting: &'a Counting,
     pub watch: &'a HealthWatch,
     pub volumes: &'a crate::master::volumes::Volumes,
+    pub schedules: &'a crate::master::schedules::Schedules,
     pub archive: &'a Archiving,
 }

@@ -323,7 +323,7 @@ fn room_for_repair(stat: &ClusterStat, health: &Health) -> Option<Finding> {
 
 /// Disks that return damaged data, or are far slower than the others of their tier.
 fn bad_disks(all: &[CsInfo]) -> Vec<Finding> {
-    let replace = "replace its disk: rm-cs --wait, then make-cs on a new one";
+    let replace = "replace its disk: 'pstorage replace-disk CS DEVICE' on its host";
     let mut findings = Vec::new();
     for cs in all.iter().filter(|cs| cs.status != CsStatus::Dropped && cs.scrub_damaged > 0) {
         let errors = plural(cs.scrub_damaged, "checksum error");

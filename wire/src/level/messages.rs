@@ -66,7 +66,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
-        L8: Writing, ReturnChunks, Fences(inner), Overdue;
+        L8: Writing, ReturnChunks, Fences(inner), Overdue, Overview;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -78,7 +78,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
             VolumePage, KeyUsers;
-        L8: Ancestors, KnownHosts;
+        L8: Ancestors, KnownHosts, Overview;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;

@@ -1,6 +1,6 @@
 //! The health of a cluster, as `pstorage health` shows it. The crate `health` has the codes and the rules.
 
-use crate::{ChunkId, FileId};
+use crate::{ChunkId, CsId, FileId, MdsId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
@@ -44,6 +44,46 @@ impl Health {
     pub fn worst(&self) -> Option<HealthSeverity> {
         self.conditions.iter().map(|condition| condition.severity).max()
     }
+}
+
+/// The health together with the hosts, at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Overview {
+    pub health: Health,
+    /// `None` while all servers are up, or a new master waits for them.
+    pub outage: Option<Outage>,
+    pub hosts: Vec<HostStat>,
+}
+
+impl From<Health> for Overview {
+    fn from(health: Health) -> Overview {
+        Overview { health, outage: None, hosts: Vec::new() }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct Outage {
+    /// What is down, what that means for the data, and what the cluster does next.
+    pub summary: String,
+    pub remedy: String,
+    /// The raised conditions for which the summary and the remedy stand.
+    pub codes: Vec<String>,
+}
+
+/// A host with a server or a client.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct HostStat {
+    /// Its address, if it has only a metadata server and no known name.
+    pub name: String,
+    pub mds: Vec<MdsId>,
+    pub cs: Vec<CsId>,
+    /// Those of them that the master does not hear.
+    pub mds_down: Vec<MdsId>,
+    pub cs_down: Vec<CsId>,
+    /// It has servers, and the master hears neither them nor a client there.
+    pub is_down: bool,
+    pub is_in_maintenance: bool,
+    pub is_fenced: bool,
 }
 
 /// Most files in one [`super::MdsRequest::Waiting`].

@@ -261,7 +261,7 @@ impl MdsRequest {
             }),
             R::NewCs { .. } => Demand::of(Roles::CS),
             R::AddMds { .. } => Demand::of(Roles::MDS),
-            R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions | R::Health
+            R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions | R::Health | R::Overview
             | R::ArchiveStat | R::Drives { .. } | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
 
             // These name files anywhere in the cluster.

@@ -48,11 +48,16 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(VolumeReply: Records { volumes, next }),
         variants!(AttachmentChange: Put(_), Remove(_), Announce { host }, CancelAnnouncement { host }),
         variants!(AttachmentState: Attached, Owned, Incoming, Fenced, TakenOver),
+        variants!(MdsRequest: Overview),
+        variants!(MdsReply: Overview(_)),
     ];
     lists.concat()
 }
 
 filled_structs! {
+    Overview { health, outage, hosts }
+    Outage { summary, remedy, codes }
+    HostStat { name, mds, cs, mds_down, cs_down, is_down, is_in_maintenance, is_fenced }
     NewChunks { bindings, led, forks }
     OverdueRequest { cs, chunk, epoch }
     Probe { id, targets, writes }

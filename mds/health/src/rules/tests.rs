@@ -49,7 +49,7 @@ fn server(n: u8) -> CsInfo {
 }
 
 /// Five metadata servers, and four chunk servers on hosts of their own.
-fn healthy() -> (ClusterStat, Facts) {
+pub fn healthy() -> (ClusterStat, Facts) {
     let mds = |n: u8| MdsInfo {
         mds: MdsId(n.into()),
         addr: ([10, 0, 0, n], 2510).into(),
@@ -89,14 +89,14 @@ fn healthy() -> (ClusterStat, Facts) {
     (stat, facts)
 }
 
-fn drives(of_journal: &[&str]) -> ServerDrives {
+pub fn drives(of_journal: &[&str]) -> ServerDrives {
     let drive =
         |dir: &str, serial: &str| Drive { dir: dir.into(), serial: serial.into(), ..Drive::default() };
     let smart_warnings = Some(of_journal.iter().map(|text| text.to_string()).collect());
     ServerDrives { data: drive("/cs", "A"), journal: Some(Drive { smart_warnings, ..drive("/ssd", "B") }) }
 }
 
-type Change = fn(&mut ClusterStat, &mut Facts);
+pub type Change = fn(&mut ClusterStat, &mut Facts);
 
 fn after(change: Change) -> Health {
     let (mut stat, mut facts) = healthy();
@@ -250,6 +250,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };
             f.unserved = vec![("/disk".into(), export)]
         }),
+        (SnapshotFailed, "degraded", "failed: /vms (quota)", |_, f| {
+            f.failed_snapshots = vec![("/vms".into(), Some("quota".into()))]
+        }),
         (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
@@ -285,4 +288,18 @@ fn what_is_no_fault_raises_nothing() {
     for (n, change) in harmless.iter().enumerate() {
         assert_eq!(after(*change), Health { status: "healthy".into(), conditions: Vec::new() }, "change {n}");
     }
+}
+
+#[test]
+fn a_failing_ssd_is_replaced_once_and_its_sound_disks_stay() {
+    let health = after(|s, f| {
+        s.cs[2].host = "host2".into();
+        f.drives = vec![(CsId(2), drives(&["worn"])), (CsId(3), drives(&["worn"])), (CsId(4), drives(&[]))];
+        f.drives[2].1.data.smart_warnings = Some(vec!["bad".into()]);
+    });
+    let (_, commands) = health.conditions[0].remedy.split_once(": ").unwrap();
+    assert_eq!(
+        commands,
+        "'pstorage replace-ssd 2 DEVICE' on host2, 'pstorage replace-disk 4 DEVICE' on host4"
+    );
 }

@@ -331,7 +331,7 @@ const OF_READER: &str = "properties usage open_session keep_alive close_session 
 const OF_WRITER: &str = "keys set_attr create unlink rename set_xattr remove_xattr open extend allocate return_chunks set_policy revoke \
     clone settle end_away delegate enter set_policy_below posix coding owner marks";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \
-    may_remove_mds renew health drives fences";
+    may_remove_mds renew health overview drives fences";
 
 /// The golden files have a sample of every request.
 fn all_requests() -> Vec<MdsRequest> {

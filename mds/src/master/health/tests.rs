@@ -645,3 +645,37 @@ fn maintenance_backups_and_versions() {
     c.restart_cs(CsId(2), on_host(2));
     c.expect(&[]);
 }
+
+#[test]
+fn the_time_until_the_rebuild_counts_down() {
+    let mut c = Cluster::new(1, 4);
+    let cs = c.chunk().1[0];
+    c.stop_cs(cs);
+    for (seconds, left) in [(10, "4 minutes"), (120, "2 minutes")] {
+        c.run(seconds);
+        let MdsReply::Overview(overview) = c.ask(MdsRequest::Overview) else { panic!("no overview") };
+        let expected = format!("host{cs} is down; all data is readable; the rebuild starts in {left}");
+        assert_eq!(overview.outage.unwrap().summary, expected);
+    }
+}
+
+#[test]
+fn a_scheduled_snapshot_that_fails_until_its_writer_has_gone() {
+    let mut c = Cluster::new(1, 3);
+    // The script holds the file's write lease, and never pauses.
+    let file = c.create("disk", FileKind::File, "");
+    let schedule = |value: Option<&str>| {
+        let name = wire::schedule::SNAPSHOT_SCHEDULE.into();
+        let set = wire::property::PropertyRequest::Set { file, name, value: value.map(String::from), recursive: false };
+        MdsRequest::Properties(Box::new(set))
+    };
+    for end in [schedule(None), MdsRequest::CloseSession { client: CLIENT }] {
+        c.ask(schedule(Some("1d:2")));
+        let cause = c.expect(&[SnapshotFailed]).conditions.remove(0).cause;
+        assert!(cause.contains("/disk (") && cause.contains("did not pause"), "{cause}");
+        c.run(61);
+        assert_eq!(c.health().conditions.len(), 1, "it stays during the next attempt");
+        c.ask(end);
+        c.expect(&[]);
+    }
+}

@@ -258,7 +258,7 @@ fn shared(disk: &Disk, uses: &[Use]) -> Option<Finding> {
     }
     let found =
         format!("{} are on one disk: they fail together, and slow each other down", servers.join(", "));
-    let todo = "run one chunk server per disk: remove the others (rm-cs)";
+    let todo = "run one chunk server per disk: remove the others (remove-disk CS)";
     Some(Finding::warning("shared disk", disk.name.as_str(), found, todo))
 }
 

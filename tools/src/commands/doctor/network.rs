@@ -26,7 +26,7 @@ pub fn look(tree: &Tree, services: &[Service]) -> Vec<Finding> {
                 "address",
                 server,
                 format!("listens on {ip}, which only this host can reach"),
-                "fine for a cluster on one machine; otherwise use a network address (configure-cs -a IP; replace an MDS)",
+                "fine for a cluster on one machine; otherwise use a network address (host set-address IP)",
             )),
             Some((name, _)) => {
                 used.insert(name.clone());
@@ -36,7 +36,7 @@ pub fn look(tree: &Tree, services: &[Service]) -> Vec<Finding> {
                 "address",
                 server,
                 format!("this host does not have the address {ip}"),
-                "restore this address, or give the server another one (configure-cs -a IP)",
+                "restore this address, or move the servers to the new one (host set-address IP)",
             )),
         }
     }

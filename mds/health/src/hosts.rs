@@ -1,0 +1,48 @@
+//! Groups servers and clients by their hosts. Host names are compared without case, as `host fence` does.
+
+use crate::Facts;
+use std::collections::BTreeMap;
+use wire::mds_api::{ClusterStat, CsStatus, HostStat, MdsInfo};
+
+pub(crate) fn hosts(stat: &ClusterStat, facts: &Facts) -> Vec<HostStat> {
+    let mut hosts = BTreeMap::new();
+    for cs in stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped) {
+        let host = entry(&mut hosts, &cs.host);
+        host.cs.push(cs.cs);
+        host.cs_down.extend((cs.status != CsStatus::Active).then_some(cs.cs));
+        host.is_in_maintenance |= facts.cs_in_maintenance.contains(&cs.cs);
+    }
+    for mds in &stat.mds {
+        let host = entry(&mut hosts, &host_of(mds, stat, facts));
+        host.mds.push(mds.mds);
+        host.mds_down.extend((!mds.available).then_some(mds.mds));
+        host.is_in_maintenance |= facts.mds_in_maintenance.contains(&mds.mds);
+    }
+    for host in hosts.values_mut() {
+        host.is_down = host.cs_down == host.cs && host.mds_down == host.mds;
+    }
+    for client in &stat.clients {
+        entry(&mut hosts, &client.host).is_down &= facts.unheard_clients.contains(&client.client);
+    }
+    for name in &facts.fenced_hosts {
+        entry(&mut hosts, name).is_fenced = true;
+    }
+    hosts.into_values().collect()
+}
+
+fn entry<'a>(hosts: &'a mut BTreeMap<String, HostStat>, name: &str) -> &'a mut HostStat {
+    hosts
+        .entry(name.to_ascii_lowercase())
+        .or_insert_with(|| HostStat { name: name.into(), ..HostStat::default() })
+}
+
+/// The cluster records no host name for a metadata server. A chunk server at its address has one, but a master that was
+/// elected after the host went down has never learnt that server's address.
+fn host_of(mds: &MdsInfo, stat: &ClusterStat, facts: &Facts) -> String {
+    let ip = mds.addr.ip();
+    let present = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped);
+    let mut names = present.filter(|cs| cs.shard_addrs.iter().any(|addr| addr.ip() == ip)).map(|cs| &cs.host);
+    let by_address = names.next().filter(|first| names.all(|other| other == *first));
+    let by_node = facts.mds_nodes.iter().find(|(id, _)| *id == mds.mds).map(|(_, name)| name);
+    by_address.or(by_node).cloned().unwrap_or_else(|| ip.to_string())
+}
