@@ -89,7 +89,7 @@ work &
 load=$!
 sleep "${SECONDS_OF_LOAD:-90}"
 kill -9 "$(cat "$dir/run/cs5.pid")"
-shows degraded 'inactive: CS#5' 'start these servers within mds.wd.offline_tout' '1 of 1 unhealthy' '5 of 6'
+shows degraded 'inactive: CS#5' 'is down; all data is readable' '100 % readable' '1 of 1 unhealthy' '5 of 6'
 mkdir -p "$(dirname "$picture")"
 browse --screenshot="$picture" > /dev/null
 [ -s "$picture" ] || fail "no picture: $(cat "$dir/browser.log")"

@@ -68,5 +68,6 @@ missing_disk() {
 
 systemctl is-system-running --wait || true
 if journalctl -b | grep 'ordering cycle'; then fail "units wait for each other"; fi
-"${STEP:?}"
+# Through a pipe, commands draw no progress bars into the log.
+"${STEP:?}" 2>&1 | cat
 echo PASSED

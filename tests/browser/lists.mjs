@@ -44,6 +44,7 @@ try {
     if (number < 20) await click('next');
   }
   assert.equal(all.size, 2000);
+  assert.deepEqual([...all].filter((name) => name.startsWith('/vms/web1/')).slice(-2), ['/vms/web1/disk9.raw', '/vms/web1/disk10.raw']);
 
   for (const name of readFileSync(`${dir}/names`, 'utf8').trimEnd().split('\n')) {
     assert(all.has(name), name);
@@ -71,12 +72,15 @@ try {
   await click('CS#2');
   await shows('#detail', 'Problems');
   await click('close');
+  await shows('#alarm', 'is down; all data is readable; the rebuild starts in');
+  await open('hosts');
+  await shows('#list-rows', 'down');
 
   await open('volumes');
   await page.check('#list-unwell');
   // The others have no data.
   const unwell = async () => (await names()).filter((name) => name.startsWith('/vms'));
-  await shows('#list-rows tr.warn', '/vms/largest');
+  await shows('#list-rows tr.warn:has-text("degraded")', '/vms/largest');
   assert.deepEqual(await unwell(), ['/vms/largest']);
   kill('mds1');
   await shows('#list-trouble', 'Not current');

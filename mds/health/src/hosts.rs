@@ -1,7 +1,7 @@
 //! Groups servers and clients by their hosts. Host names are compared without case, as `host fence` does.
 
 use crate::Facts;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::mds_api::{ClusterStat, CsStatus, HostStat, MdsInfo};
 
 pub(crate) fn hosts(stat: &ClusterStat, facts: &Facts) -> Vec<HostStat> {
@@ -18,14 +18,18 @@ pub(crate) fn hosts(stat: &ClusterStat, facts: &Facts) -> Vec<HostStat> {
         host.mds_down.extend((!mds.available).then_some(mds.mds));
         host.is_in_maintenance |= facts.mds_in_maintenance.contains(&mds.mds);
     }
-    for host in hosts.values_mut() {
-        host.is_down = host.cs_down == host.cs && host.mds_down == host.mds;
-    }
+    let mut heard = BTreeSet::new();
     for client in &stat.clients {
-        entry(&mut hosts, &client.host).is_down &= facts.unheard_clients.contains(&client.client);
+        let host = entry(&mut hosts, &client.host);
+        if !facts.unheard_clients.contains(&client.client) {
+            heard.insert(host.name.clone());
+        }
     }
     for name in &facts.fenced_hosts {
         entry(&mut hosts, name).is_fenced = true;
+    }
+    for host in hosts.values_mut() {
+        host.is_down = host.cs_down == host.cs && host.mds_down == host.mds && !heard.contains(&host.name);
     }
     hosts.into_values().collect()
 }

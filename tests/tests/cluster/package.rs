@@ -368,3 +368,25 @@ fn an_upgrade_leaves_the_servers_that_are_needed_and_restarts_all_other_units() 
     assert_eq!(restarted("--force", ""), "mds@a cs@b cs@c mirror@m new");
     assert_eq!(restarted("", "mirror"), "mirror@m");
 }
+
+#[test]
+fn the_report_of_a_drive_that_has_fallen_asleep_is_kept() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = Dir::on_disk("package_smart");
+    fs::create_dir_all(dir.path("block/sdx/device")).unwrap();
+    let smartctl = "#!/bin/sh\ncase $* in *standby*) echo '{}' ;; *) echo '{\"smart_status\": {}}' ;; esac\n";
+    fs::write(dir.path("smartctl"), smartctl).unwrap();
+    fs::set_permissions(dir.path("smartctl"), fs::Permissions::from_mode(0o755)).unwrap();
+    let script =
+        fs::read_to_string(packaging().join("read-smart")).unwrap().replace("/sys/block", &dir.path("block"));
+    for _ in 0..2 {
+        let path = format!("{}:/usr/bin:/bin", dir.0.display());
+        said(
+            Command::new("sh")
+                .args(["-c", &script])
+                .env("PATH", path)
+                .env("RUNTIME_DIRECTORY", dir.path("out")),
+        );
+        assert!(fs::read_to_string(dir.path("out/sdx-0.json")).unwrap().contains("smart_status"));
+    }
+}

@@ -2,8 +2,8 @@
 
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
-use health::Facts;
-use wire::mds_api::{ClusterStat, Health, MdsReply, MdsRequest};
+use health::{Code, Facts};
+use wire::mds_api::{ClusterStat, Health, MdsReply, MdsRequest, Overview};
 
 pub fn ask(link: &mut MdsLink) -> Result<Health> {
     match link.ask(&MdsRequest::Health) {
@@ -35,6 +35,25 @@ pub fn ask_with_stat(link: &mut MdsLink) -> Result<(Box<ClusterStat>, Health)> {
     };
     stat.status.clone_from(&health.status);
     Ok((stat, health))
+}
+
+/// After another request on this link, which tells the cluster's level.
+pub fn ask_overview(link: &mut MdsLink) -> Result<Overview> {
+    if link.has_answered_below(MdsRequest::Overview.level()) {
+        let (stat, health) = ask_with_stat(link)?;
+        return Ok(health::overview(&stat, &Facts::default(), health));
+    }
+    match link.ask(&MdsRequest::Overview)? {
+        MdsReply::Overview(overview) => Ok(*overview),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// Asks for the outage if `health` shows one. If the master has gone meanwhile, `health` still stands.
+pub fn with_outage(link: &mut MdsLink, health: Health) -> Overview {
+    let mut codes = health.conditions.iter().filter_map(|condition| Code::named(&condition.code));
+    let has_outage = codes.any(|code| matches!(code, Code::MdsDown | Code::CsInactive | Code::CsOffline));
+    if has_outage && let Ok(overview) = ask_overview(link) { overview } else { health.into() }
 }
 
 /// The health that is shown when a request has failed.

@@ -4,13 +4,14 @@ use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::coding::CodingStat;
-use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, mds_to_try};
+use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, Outage, Overview, mds_to_try};
 use wire::usage::{BusyFile, UsageReply, UsageRequest};
 
 /// What the metadata service said, or why it could not be asked.
 pub struct News {
     pub stat: Result<Box<ClusterStat>, String>,
     pub health: Health,
+    pub outage: Option<Outage>,
     /// Those that are new, the oldest first.
     pub events: Vec<Event>,
     pub files: Vec<BusyFile>,
@@ -36,7 +37,7 @@ impl Watch {
     }
 
     pub fn look(&mut self) -> News {
-        let (stat, health) = match crate::health::ask_with_stat(&mut self.link) {
+        let (mut stat, health) = match crate::health::ask_with_stat(&mut self.link) {
             Ok(asked) => asked,
             Err(why) => {
                 return News {
@@ -44,15 +45,18 @@ impl Watch {
                     stat: Err(why.to_string()),
                     events: Vec::new(),
                     files: Vec::new(),
+                    outage: None,
                     coding: None,
                 };
             }
         };
+        let Overview { health, outage, .. } = crate::health::with_outage(&mut self.link, health);
+        stat.status.clone_from(&health.status);
         // This may run for weeks: the metadata servers can change.
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
         let coding = crate::coding::stat(&mut self.link);
-        News { stat: Ok(stat), health, events: self.new_events(), files: Vec::new(), coding }
+        News { stat: Ok(stat), health, outage, events: self.new_events(), files: Vec::new(), coding }
     }
 
     /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.

@@ -70,5 +70,5 @@ pub fn health(stat: &ClusterStat) -> wire::mds_api::Health {
 /// What a poll of a made-up cluster returns.
 pub fn news(stat: Result<Box<ClusterStat>, String>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
     let health = stat.as_deref().map_or_else(|why| health::without_master(why.clone()), health);
-    crate::poll::News { stat, health, events, files: Vec::new(), coding: None }
+    crate::poll::News { stat, health, outage: None, events, files: Vec::new(), coding: None }
 }

@@ -8,7 +8,7 @@ use shards::output::{one_line, printable};
 use std::process::ExitCode;
 use wire::Feature;
 use wire::archive::ArchiveStat;
-use wire::mds_api::{Health, HealthSeverity, MdsReply, MdsRequest};
+use wire::mds_api::{Health, HealthSeverity, MdsReply, MdsRequest, Overview};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -27,13 +27,17 @@ fn parse_code(text: &str) -> Outcome<Code> {
 /// Exit status: 0, healthy; 1, there are warnings; 2, there are errors.
 pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let cluster = context.cluster()?;
-    let (health, archive) = match context.link() {
+    let (overview, archive) = match context.link() {
         Ok(mut link) => match ask(&mut link) {
-            Ok(health) => (health, context.json.then(|| ask_for_archive(&mut link)).flatten()),
-            Err(why) => (unanswered(&why), None),
+            Ok(health) => (
+                admin::health::with_outage(&mut link, health),
+                context.json.then(|| ask_for_archive(&mut link)).flatten(),
+            ),
+            Err(why) => (unanswered(&why).into(), None),
         },
-        Err(why) => (health::without_master(why), None),
+        Err(why) => (health::without_master(why).into(), None),
     };
+    let health = &overview.health;
     let counted =
         health.conditions.iter().filter(|c| arguments.ignore.iter().all(|code| code.name() != c.code));
     let worst = counted.map(|condition| condition.severity).max();
@@ -43,10 +47,11 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
             "status": health.status,
             "severity": worst.map_or("ok", HealthSeverity::name),
             "conditions": health.conditions,
+            "outage": overview.outage,
             "archive": archive,
         }))?;
     } else {
-        crate::print_page(page(cluster, &health));
+        crate::print_page(page(cluster, &overview));
     }
     Ok(ExitCode::from(match worst {
         None => 0,
@@ -56,12 +61,17 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
 }
 
 /// The output for people.
-pub fn page(cluster: &str, health: &Health) -> String {
+pub fn page(cluster: &str, Overview { health, outage, .. }: &Overview) -> String {
     let mut text = format!("Cluster '{cluster}': {}", one_line(&health.status));
+    if let Some(outage) = outage {
+        text += &format!("\n{}\nTo do: {}", one_line(&outage.summary), one_line(&outage.remedy));
+    }
     for condition in &health.conditions {
         let mark = if condition.severity == HealthSeverity::Error { "[ERR ]" } else { "[WARN]" };
-        let (cause, remedy) = (one_line(&condition.cause), one_line(&condition.remedy));
-        text += &format!("\n  {mark} {}: {cause}\n         {remedy}", condition.code);
+        text += &format!("\n  {mark} {}: {}", condition.code, one_line(&condition.cause));
+        if outage.as_ref().is_none_or(|outage| !outage.codes.contains(&condition.code)) {
+            text += &format!("\n         {}", one_line(&condition.remedy));
+        }
     }
     printable(&text).into()
 }

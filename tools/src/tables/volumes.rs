@@ -17,7 +17,7 @@ pub fn grid(all: &[Volume], hosts: bool) -> Grid {
             Cell::bytes(v.size_bytes),
             Cell::bytes(v.used_bytes),
             host(&v.hosts.join(","), hosts && !v.hosts.is_empty()),
-            Cell::text(v.health),
+            Cell::text(v.health_text()),
             known(v.iops, Cell::number),
             known(v.latency_us, |us| Cell::as_number(format!("{:.1}ms", us as f64 / 1000.0), us as f64)),
             v.throttled_percent.map_or_else(Cell::unknown, |percent| Cell::percent(percent.into())),

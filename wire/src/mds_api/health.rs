@@ -80,7 +80,7 @@ pub struct HostStat {
     /// Those of them that the master does not hear.
     pub mds_down: Vec<MdsId>,
     pub cs_down: Vec<CsId>,
-    /// It has servers, and the master hears neither them nor a client there.
+    /// The master hears no server and no client there.
     pub is_down: bool,
     pub is_in_maintenance: bool,
     pub is_fenced: bool,

@@ -666,7 +666,12 @@ fn a_scheduled_snapshot_that_fails_until_its_writer_has_gone() {
     let file = c.create("disk", FileKind::File, "");
     let schedule = |value: Option<&str>| {
         let name = wire::schedule::SNAPSHOT_SCHEDULE.into();
-        let set = wire::property::PropertyRequest::Set { file, name, value: value.map(String::from), recursive: false };
+        let set = wire::property::PropertyRequest::Set {
+            file,
+            name,
+            value: value.map(String::from),
+            recursive: false,
+        };
         MdsRequest::Properties(Box::new(set))
     };
     for end in [schedule(None), MdsRequest::CloseSession { client: CLIENT }] {

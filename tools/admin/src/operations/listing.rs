@@ -130,6 +130,15 @@ impl Volume {
         }
     }
 
+    /// `health` for people. Whether a chunk of a server that is down is standby or urgent only depends on whether it was
+    /// used since, and a volume in "standby" seems to have stopped.
+    pub fn health_text(&self) -> &'static str {
+        match self.health {
+            "standby" | "urgent" => "degraded",
+            other => other,
+        }
+    }
+
     pub fn mood(&self) -> Mood {
         match self.health {
             "healthy" if !self.backup_overdue => Mood::Plain,

@@ -9,7 +9,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::mds_api::{
-    ChunkCounts, ClientInfo, ClusterStat, CsStatus, Event, FsStat, HealthCondition, RepairStat,
+    ChunkCounts, ClientInfo, ClusterStat, CsStatus, Event, FsStat, HealthCondition, Outage, RepairStat,
     ReplicaPolicy, Severity,
 };
 use wire::{CsId, MdsId};
@@ -34,6 +34,7 @@ struct Status<'a> {
     current: bool,
     trouble: Option<&'a str>,
     conditions: &'a [HealthCondition],
+    outage: Option<&'a Outage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     coding: Option<wire::coding::CodingStat>,
     last_event: u64,
@@ -94,6 +95,7 @@ pub fn status(model: &Model, now: Moment) -> serde_json::Value {
         current: model.is_current(now),
         trouble: model.trouble.as_deref(),
         conditions: &model.conditions,
+        outage: model.outage.as_ref(),
         coding: model.coding,
         last_event: model.events.back().map_or(0, |event| event.number),
         last_sample: model.samples.back().map_or(0, |sample| sample.number),

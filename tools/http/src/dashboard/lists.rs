@@ -1,14 +1,15 @@
-//! The pages of volumes, drives, mirrors and targets. The rows are searched, sorted and cut here, so that a browser gets
+//! The pages of hosts, volumes, drives, mirrors and targets. The rows are searched, sorted and cut here, so that a browser gets
 //! a hundred of thousands.
 
 use super::api::unescaped;
 use super::feed::{Feed, Snapshot};
+use super::topology::natural;
 use admin::display::{Mood, cs_mood, cs_status};
 use admin::mds_link::MdsLink;
 use admin::operations::{self, Metadata, listing};
 use iscsi_records::record::{Target, check_iqn};
 use serde_json::{Value, json};
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use web::Request;
@@ -36,10 +37,17 @@ pub struct List {
     totals: Value,
 }
 
+impl List {
+    fn sorted(key: &str, mut rows: Vec<Value>, totals: Value) -> List {
+        rows.sort_by(|a, b| sort_key(&a[key]).cmp(&sort_key(&b[key])));
+        List { rows, totals }
+    }
+}
+
 type Fetch = fn(&mut MdsLink, &Path) -> Outcome<List>;
 
-const LISTS: [(&str, Fetch); 4] =
-    [("volumes", volumes), ("drives", drives), ("mirrors", mirrors), ("targets", targets)];
+const LISTS: [(&str, Fetch); 5] =
+    [("hosts", hosts), ("volumes", volumes), ("drives", drives), ("mirrors", mirrors), ("targets", targets)];
 
 pub struct Lists {
     etc: PathBuf,
@@ -73,10 +81,10 @@ fn select(rows: &[Value], request: &Request) -> Value {
     let is_wanted =
         |row: &&Value| (!only_unwell || row["mood"] != "plain") && (find.is_empty() || contains(row, &find));
     let mut found: Vec<&Value> = rows.iter().filter(is_wanted).collect();
-    if !sort.is_empty() {
-        found.sort_by(|a, b| {
-            if is_reversed { compare(&b[&sort], &a[&sort]) } else { compare(&a[&sort], &b[&sort]) }
-        });
+    if is_reversed {
+        found.sort_by_cached_key(|&row| Reverse(sort_key(&row[&sort])));
+    } else {
+        found.sort_by_cached_key(|&row| sort_key(&row[&sort]));
     }
     let last_page = found.len().saturating_sub(1) / ROWS_PER_PAGE;
     let page = text("page").parse().unwrap_or(0).min(last_page);
@@ -93,19 +101,31 @@ fn contains(value: &Value, text: &str) -> bool {
     }
 }
 
-/// The values of a key are numbers, texts or null, and null comes first.
-fn compare(a: &Value, b: &Value) -> Ordering {
-    (a.as_u64(), a.as_str()).cmp(&(b.as_u64(), b.as_str()))
+/// Null comes first, and numbers within texts count as numbers.
+fn sort_key(value: &Value) -> Vec<(&str, u64)> {
+    match value {
+        Value::String(text) => natural(text),
+        Value::Array(values) => values.iter().flat_map(sort_key).collect(),
+        other => other.as_u64().map(|number| ("", number)).into_iter().collect(),
+    }
+}
+
+fn hosts(link: &mut MdsLink, _: &Path) -> Outcome<List> {
+    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let overview = admin::health::ask_overview(link)?;
+    let rows = super::hosts::rows(&overview.hosts, &stat, &admin::drives::ask(link)?);
+    Ok(List::sorted("host", rows, Value::Null))
 }
 
 fn volumes(link: &mut MdsLink, _: &Path) -> Outcome<List> {
     let listing = listing::all(link, "/")?;
     let row = |volume: &listing::Volume| {
         let mut row = json!(volume);
+        row["health"] = json!(volume.health_text());
         row["mood"] = json!(volume.mood());
         row
     };
-    Ok(List { rows: listing.volumes.iter().map(row).collect(), totals: json!(listing.totals) })
+    Ok(List::sorted("path", listing.volumes.iter().map(row).collect(), json!(listing.totals)))
 }
 
 fn drives(link: &mut MdsLink, _: &Path) -> Outcome<List> {
@@ -113,7 +133,7 @@ fn drives(link: &mut MdsLink, _: &Path) -> Outcome<List> {
     let known = admin::drives::ask(link)?;
     let servers = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped);
     let rows = servers.map(|cs| drive_row(cs, &known.get(&cs.cs).cloned().unwrap_or_default()));
-    Ok(List { rows: rows.collect(), totals: Value::Null })
+    Ok(List::sorted("cs", rows.collect(), Value::Null))
 }
 
 fn drive_row(cs: &CsInfo, ServerDrives { data, journal }: &ServerDrives) -> Value {
@@ -144,7 +164,7 @@ fn mirrors(link: &mut MdsLink, _: &Path) -> Outcome<List> {
             "mood": if is_late { Mood::Warn } else { Mood::Plain },
         })
     });
-    Ok(List { rows: rows.collect(), totals: Value::Null })
+    Ok(List::sorted("path", rows.collect(), Value::Null))
 }
 
 /// A row for each host of each target. It reads the records without a session, which would be a change of the cluster.
@@ -191,7 +211,7 @@ fn targets(link: &mut MdsLink, etc: &Path) -> Outcome<List> {
             }));
         }
     }
-    Ok(List { rows, totals: Value::Null })
+    Ok(List::sorted("iqn", rows, Value::Null))
 }
 
 fn entries(link: &mut MdsLink, directory: FileId) -> Outcome<Vec<DirEntry>> {
@@ -243,6 +263,8 @@ mod tests {
             ("sort=iops&reverse=1&page=1", 250, 100, "/Vm 149"),
             ("sort=nothing&page=x", 250, 100, "/Vm 0"),
             ("find=vm%2024&sort=path&reverse=1", 11, 11, "/Vm 249"),
+            ("sort=path&page=1", 250, 100, "/Vm 100"),
+            ("sort=path&reverse=1", 250, 100, "/Vm 249"),
             ("unwell=1", 3, 3, "/Vm 5"),
         ] {
             let head = format!("GET /api/volumes?{query} HTTP/1.1\r\n\r\n");

@@ -6,6 +6,7 @@
 mod api;
 mod feed;
 mod guard;
+mod hosts;
 mod lists;
 mod model;
 mod topology;

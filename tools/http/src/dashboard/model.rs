@@ -6,7 +6,7 @@ use admin::poll::News;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use wire::cs_api::LatencyStat;
-use wire::mds_api::{ClusterStat, Event, HealthCondition};
+use wire::mds_api::{ClusterStat, Event, HealthCondition, Outage};
 
 /// How far back the curves go.
 pub const WINDOW: Duration = Duration::from_secs(600);
@@ -52,6 +52,8 @@ pub struct Model {
     pub findings: Vec<Finding>,
     /// Of the last poll, also if that failed.
     pub conditions: Vec<HealthCondition>,
+    /// Of the same moment as the findings.
+    pub outage: Option<Outage>,
     pub heard: Option<Moment>,
     /// Why nobody answered the last time.
     pub trouble: Option<String>,
@@ -69,6 +71,7 @@ impl Model {
             coding: None,
             findings: Vec::new(),
             conditions: Vec::new(),
+            outage: None,
             heard: None,
             trouble: None,
             events: VecDeque::new(),
@@ -92,6 +95,7 @@ impl Model {
         // The clock may have been set back.
         self.samples.retain(|s| s.unix_ms <= now.unix_ms && s.unix_ms + window_ms > now.unix_ms);
         self.next_sample += 1;
+        self.outage = news.outage;
         self.coding = news.coding;
         self.findings = judge(&stat, &news.health);
         self.findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));

@@ -134,7 +134,7 @@ fn places_of(cs: &CsInfo, tiers: bool) -> Vec<Name<'_>> {
 }
 
 /// `host2` comes before `host10`.
-fn natural(name: &str) -> Vec<(&str, u64)> {
+pub fn natural(name: &str) -> Vec<(&str, u64)> {
     let mut parts = Vec::new();
     let mut rest = name;
     while !rest.is_empty() {

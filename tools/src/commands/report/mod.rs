@@ -103,7 +103,8 @@ fn cluster(archive: &mut Archive, context: &Context) -> Outcome {
     };
     archive.json("cluster/stat.json", &stat)?;
     archive.text_or_note("cluster/stat.txt", page(&stat, &health, &Conf::default()))?;
-    archive.text_or_note("cluster/health.txt", Ok(super::health::page(&stat.cluster, &health)))?;
+    let overview = admin::health::with_outage(&mut link, health);
+    archive.text_or_note("cluster/health.txt", Ok(super::health::page(&stat.cluster, &overview)))?;
     archive.text_or_note("cluster/events.txt", events(&mut link))?;
     match config::settings(&mut link) {
         Ok(settings) => archive.json("cluster/config.json", &settings)?,

@@ -89,6 +89,7 @@ const state = {
   eventsLimit: 100,
   clients: null,
   allFindings: false,
+  showsCauses: false,
   cursorMs: null,
 };
 /** Clusters of so many servers are shown opened. */
@@ -189,13 +190,26 @@ function silence(s) {
       'start the metadata servers: without a quorum files can\'t be opened, and nothing is repaired', trouble);
 }
 
+/** One banner in place of the findings that an outage explains. They fold out below it. */
+function ofOutage({ summary, remedy }, explained) {
+  const mood = explained.some((f) => f.verdict === 'error') ? 'bad' : 'warn';
+  return finding(mood, summary, '', remedy, el('div', { class: 'causes' },
+    el('button', { class: 'more', 'data-act': 'causes', 'aria-expanded': String(state.showsCauses) }, 'details'),
+    el('ul', { hidden: !state.showsCauses }, explained.map((f) => el('li', {}, `${f.subject}: ${f.found}`)))));
+}
+
 function alarm(s) {
   const nodes = [];
   const silent = (s || state.unreachable) && silence(s);
   if (silent) nodes.push(silent);
-  const wrong = (s?.findings ?? []).filter((f) => f.verdict === 'error' || f.verdict === 'warning');
+  const raised = (s?.findings ?? []).filter((f) => f.verdict === 'error' || f.verdict === 'warning');
+  // Without a master, "all data is readable" no longer holds.
+  const outage = silent ? null : s?.outage;
+  const isExplained = (f) => f.subject.split(', ').every((code) => outage?.codes.includes(code));
+  if (outage) nodes.push(ofOutage(outage, raised.filter(isExplained)));
+  const wrong = raised.filter((f) => !isExplained(f));
   const errors = wrong.filter((f) => f.verdict === 'error').length;
-  const shown = state.allFindings ? wrong : wrong.slice(0, Math.min(Math.max(3, errors), 8));
+  const shown = state.allFindings ? wrong : wrong.slice(0, Math.min(Math.max(outage ? 0 : 3, errors), 8));
   nodes.push(...shown.map(ofCheck));
   const more = wrong.length - shown.length + (state.allFindings ? s.more_findings : 0);
   if (more > 0) {
@@ -203,7 +217,7 @@ function alarm(s) {
       ? el('span', { class: 'muted' }, `and ${more} more: pstorage doctor`)
       : el('button', { class: 'more', 'data-act': 'all-findings' }, `${plural(more, 'more warning')}`));
   }
-  if (s?.fs && !silent && !wrong.length) {
+  if (s?.fs && !silent && !raised.length) {
     nodes.push(finding('good', 'No problems found', `${plural(s.findings.length, 'check')} passed`));
   }
   fill($('alarm'), nodes);
@@ -252,8 +266,11 @@ function chunks(s) {
   // The first six are exclusive: each chunk is in one of them.
   const exclusive = ['healthy', 'standby', 'degraded', 'urgent', 'blocked', 'offline'];
   const there = s.chunk_states.filter((c) => c.count > 0 && c.state !== 'healthy');
+  // With three hosts, no chunk is healthy while one is down. Reads of a blocked chunk may wait.
+  const readable = Math.max(0, total - s.chunks.offline - s.chunks.blocked - s.chunks.lossy);
+  const word = s.chunks.healthy === total && readable === total ? ' healthy' : ' readable';
   return card('Chunks',
-    el('p', { class: 'big ' + MOOD[s.chunks_mood] }, total ? share(s.chunks.healthy, total) : 'none', el('small', {}, total ? ' healthy' : ' yet')),
+    el('p', { class: 'big ' + MOOD[s.chunks_mood] }, total ? share(readable, total) : 'none', el('small', {}, total ? word : ' yet')),
     bar(...exclusive.map((name) => s.chunk_states.find((c) => c.state === name)).map((c) => [c.mood, percent(c.count, total)])),
     el('ul', { class: 'states' }, there.map((c) => el('li', {},
       el('b', { class: MOOD[c.mood] }, count(c.count) + ' ' + c.state), el('span', { class: 'muted' }, ': ' + c.meaning)))),
@@ -509,6 +526,7 @@ function drawPlots() {
 
 const ACTS = {
   'all-findings': () => { state.allFindings = true; draw(); },
+  causes: () => { state.showsCauses = !state.showsCauses; draw(); },
   'more-events': () => { state.eventsLimit = Math.min(1000, state.eventsLimit * 3); ask(askEvents); },
   place: ({ id, open }) => {
     const [from, to] = open === 'true' ? [state.opened, state.closed] : [state.closed, state.opened];

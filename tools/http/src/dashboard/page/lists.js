@@ -1,4 +1,4 @@
-// The pages of volumes, drives, mirrors and targets. The server searches, sorts and cuts the rows; the address of the page
+// The pages of hosts, volumes, drives, mirrors and targets. The server searches, sorts and cuts the rows; the address of the page
 // holds what is shown. As in app.js, whatever comes from the cluster becomes text nodes, never HTML.
 
 /**
@@ -32,7 +32,31 @@ function describe({ el, bytes, count, ms, duration }) {
   const list = (values) => values.join(', ') || '-';
   /** @type {Format} */
   const seconds = (value) => duration(value * 1000);
+  /** @type {Format} */
+  const rate = (value) => (value ? `${bytes(value)}/s` : '-');
+  /** @type {Column[]} */
+  const space = [
+    { title: 'size', key: 'total_bytes', show: (total) => (total ? bytes(total) : '-') },
+    { title: 'free', key: 'free_bytes', show: (free, row) => (row.total_bytes ? bytes(free) : '-') },
+  ];
   return {
+    hosts: {
+      empty: 'The cluster has no host.',
+      columns: [
+        { title: 'host', key: 'host', isText: true },
+        { title: 'state', key: 'state', isText: true, show: state },
+        { title: 'address', key: 'addresses', isText: true, show: list },
+        { title: 'location', key: 'location', isText: true },
+        { title: 'metadata server', key: 'mds', isText: true, show: list },
+        { title: 'chunk servers', key: 'cs', show: (all, row) => (all ? `${all - row.cs_down} of ${all} up` : '-') },
+        ...space,
+        { title: 'replicas', key: 'replicas', show: count },
+        { title: 'read', key: 'read_bytes_per_s', show: rate },
+        { title: 'write', key: 'write_bytes_per_s', show: rate },
+        { title: 'clients', key: 'clients', show: count },
+        { title: 'open files', key: 'open_files', show: count },
+      ],
+    },
     volumes: {
       empty: 'The cluster has no volume: pstorage volume create PATH SIZE',
       columns: [
@@ -62,8 +86,7 @@ function describe({ el, bytes, count, ms, duration }) {
         { title: 'SMART', key: 'smart', isText: true },
         { title: 'journal', key: 'journal', isText: true },
         { title: 'tier', key: 'tier' },
-        { title: 'size', key: 'total_bytes', show: (total) => (total ? bytes(total) : '-') },
-        { title: 'free', key: 'free_bytes', show: (free, row) => (row.total_bytes ? bytes(free) : '-') },
+        ...space,
         { title: 'latency', key: 'latency_us', show: ms },
       ],
     },
