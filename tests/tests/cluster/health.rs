@@ -121,8 +121,7 @@ fn the_replicas_on_a_disk_that_was_moved_to_another_host_are_moved_apart() {
 fn a_server_that_is_down_is_told_in_one_statement() {
     let c = Cluster::new("health-outage");
     c.up_with(&["--mds", "1", "--cs", "2", "--shards", "1", "--replicas", "2:1", "--capacity", "512M"]);
-    c.admin(&["volume", "create", "/disk", "1G"]);
-    write_synced(&c.mnt("disk"), &pattern(1, 16));
+    write_synced(&c.mnt("disk"), &pattern(1, 256));
     expect(&c, 0, &[]);
     assert!(c.json(&["health"])["outage"].is_null());
     let says = |text: &str| wait_until(text, TIMEOUT, || c.try_admin(&["health"]).text.contains(text));
