@@ -28,6 +28,7 @@ class InUseError(ClusterError):
 
 @dataclass(frozen=True)
 class File:
+    id: int
     name: str
     size_bytes: int
     hosts: list[str]
@@ -80,7 +81,7 @@ class Cluster:
 
     def _list(self, path: str) -> list[File]:
         rows = self._run("volume", "list", "-p", path)["volumes"]
-        return [File(posixpath.relpath(row["path"], self.directory), row["size_bytes"], row["hosts"]) for row in rows]
+        return [File(row["id"], posixpath.relpath(row["path"], self.directory), row["size_bytes"], row["hosts"]) for row in rows]
 
     def files(self) -> list[File]:
         return self._list(self.directory)

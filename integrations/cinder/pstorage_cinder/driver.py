@@ -9,12 +9,14 @@ from typing import Any
 
 from cinder import context as contexts  # type: ignore[import-not-found]
 from cinder import exception, objects
+from cinder.image import image_utils  # type: ignore[import-not-found]
 from cinder.volume import (  # type: ignore[import-not-found]
     configuration,
     driver,
     volume_types,
     volume_utils,
 )
+from oslo_concurrency import lockutils, processutils  # type: ignore[import-not-found]
 from oslo_config import cfg  # type: ignore[import-not-found]
 
 from . import attributes
@@ -68,7 +70,7 @@ def why_unfit(file: File) -> str | None:
 
 
 class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
-    """Thin raw volumes, with the cluster's own snapshots and clones. Cinder's base class copies images."""
+    """Thin raw volumes, with the cluster's own snapshots and clones."""
 
     VERSION = "0.8.0"
 
@@ -112,6 +114,19 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
         if not self.configuration.pstorage_cluster:
             raise exception.InvalidConfigurationValue(option="pstorage_cluster", value="")
         self._update_volume_stats()
+        self._mount()
+
+    def _mount(self) -> None:
+        """os-brick mounts on first use and without a lock, so one of two copies that start together would fail."""
+        connection = self._connection("")
+        connector = volume_utils.brick_get_connector(connection["driver_volume_type"], conn=connection)
+        try:
+            # Each backend is a process, and those of a cluster share the mount.
+            with lockutils.lock("pstorage-mount", external=True):
+                connector.connect_volume(connection["data"])
+        except (OSError, processutils.ProcessExecutionError) as error:
+            # Only copies need the mount.
+            LOG.warning("Can't mount the cluster. The next copy of an image or a backup will try again: %s", error)
 
     def _update_volume_stats(self) -> None:
         with self._cluster() as cluster:
@@ -161,9 +176,13 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
                 raise
         return True
 
-    def _owners(self) -> dict[str, str]:
-        """The id of each file's volume. Those of all backends count, because several can share the directory."""
-        return {self._file(volume): volume.id for volume in objects.VolumeList.get_all(contexts.get_admin_context())}
+    def _owners(self, files: list[File]) -> dict[int, str]:
+        """The id of each file's volume, by the id of the file, which its hard links share.
+
+        The volumes of all backends count, because several can share the directory.
+        """
+        by_name = {self._file(volume): volume.id for volume in objects.VolumeList.get_all(contexts.get_admin_context())}
+        return {file.id: by_name[file.name] for file in files if file.name in by_name}
 
     def _unmanaged(self, cluster: Cluster, reference: Any) -> File:
         def invalid(reason: str) -> Any:
@@ -173,12 +192,12 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
         # Each file has one name here, so that no two volumes get it. Dots and '@' also lead to snapshots and the trash.
         if not isinstance(name, str) or "@" in name or any(part[:1] in ("", ".") for part in name.split("/")):
             raise invalid("source-name must be a path relative to the directory of the volumes, such as import/web1.raw")
-        if name in self._owners():
-            raise exception.ManageExistingAlreadyManaged(volume_ref=name)
         try:
             file = cluster.file(name)
         except MissingError as error:
             raise invalid(str(error)) from error
+        if file.id in self._owners([file, *cluster.files()]):
+            raise exception.ManageExistingAlreadyManaged(volume_ref=name)
         if reason := why_unfit(file):
             raise invalid(reason)
         return file
@@ -203,21 +222,22 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
     def get_manageable_volumes(
         self, cinder_volumes: Any, marker: Any, limit: int, offset: int, sort_keys: list[str], sort_dirs: list[str]
     ) -> Any:
-        owners = self._owners()
+        with self._cluster() as cluster:
+            files = cluster.files()
+        owners = self._owners(files)
 
         def entry(file: File) -> dict[str, Any]:
-            reason = "it is managed already" if file.name in owners else why_unfit(file)
+            reason = "it is managed already" if file.id in owners else why_unfit(file)
             return {
                 "reference": {"source-name": file.name},
                 "size": file.gibibytes,
                 "safe_to_manage": reason is None,
                 "reason_not_safe": reason,
-                "cinder_id": owners.get(file.name),
+                "cinder_id": owners.get(file.id),
                 "extra_info": None,
             }
 
-        with self._cluster() as cluster:
-            entries = [entry(file) for file in cluster.files()]
+        entries = [entry(file) for file in files]
         return volume_utils.paginate_entries_list(entries, marker, limit, offset, sort_keys, sort_dirs)
 
     def delete_volume(self, volume: Any) -> None:
@@ -253,14 +273,41 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
         """A rollback happens completely or not at all."""
         return False
 
+    def copy_volume_to_image(self, context: Any, volume: Any, image_service: Any, image_meta: Any) -> None:
+        """Converts from raw. The base class guesses the format from the first bytes, which are the guest's data."""
+        disk_format = image_meta["disk_format"]
+        if disk_format == "raw":
+            super().copy_volume_to_image(context, volume, image_service, image_meta)
+            return
+        image_utils.check_image_conversion_disable(disk_format, "raw", image_meta["id"], upload=True)
+        with image_utils.temporary_file(prefix="vol_upload_") as image:
+            with self._attached(context, volume) as path:
+                info = image_utils.qemu_img_info(path, img_format="raw")
+                qemu_format = image_utils.fixup_disk_format(disk_format)
+                image_utils.convert_image(path, image, qemu_format, src_format="raw", compress=True, data=info)
+            volume_utils.upload_volume(context, image_service, image_meta, image, volume, volume_format=disk_format)
+
+    @contextmanager
+    def _attached(self, context: Any, volume: Any) -> Iterator[str]:
+        """The volume's path on Cinder's own mount, for reading."""
+        host = volume_utils.brick_get_connector_properties(multipath=False, enforce_multipath=False)
+        attachment, volume = self._attach_volume(context, volume, host)
+        try:
+            yield attachment["device"]["path"]
+        finally:
+            self._detach_volume(context, attachment, volume, host, force=True, ignore_errors=True)
+
     def initialize_connection(self, volume: Any, connector: Any) -> dict[str, Any]:
-        """The share has no password: each host has its own key, which confines it to the directory of the volumes."""
         # A service may have been killed before `terminate_connection`.
         self.extend_volume(volume, volume.size)
+        return self._connection(self._file(volume))
+
+    def _connection(self, name: str) -> dict[str, Any]:
+        """The share has no password: each host has its own key, which confines it to the directory of the volumes."""
         return {
             "driver_volume_type": "vzstorage",
             "mount_point_base": self.configuration.pstorage_mount_point_base,
-            "data": {"export": self.configuration.pstorage_cluster, "name": self._file(volume), "format": "raw", "discard": True},
+            "data": {"export": self.configuration.pstorage_cluster, "name": name, "format": "raw", "discard": True},
         }
 
     def terminate_connection(self, volume: Any, connector: Any, **kwargs: Any) -> None:

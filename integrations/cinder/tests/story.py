@@ -126,6 +126,13 @@ def images():
     check(settled(volume), 3, 2)
     copy = new_volume(3, imageRef=uploaded["os-volume_upload_image"]["image_id"])
     check(copy, 4, 3)
+    # A guest may keep an image at the start of its disk.
+    with Guest(volume) as guest:
+        guest.io("write -s image 0 2M")
+    uploaded = volume.upload_to_image(False, "nested", "bare", "qcow2", "public", False)[1]
+    settled(volume)
+    Path("nested").write_bytes(b"".join(glance.images.data(uploaded["os-volume_upload_image"]["image_id"])))
+    run("qemu-img", "compare", "-f", "qcow2", "-F", "raw", "nested", f"mnt{path(volume)}")
     delete(volume, copy)
 
 
@@ -210,13 +217,15 @@ def existing_files():
     assert listed() == {"import/web.raw": True, "import/web.qcow2": False}
     with open(FILES / "import/web.raw", "r+b"):
         delete(manage("import/web.raw", "error"))
+    os.link(FILES / "import/web.raw", FILES / "hard-link")
     volume = manage("import/web.raw")
     assert volume.size == 2 and attributes("/openstack/import/web.raw") == ("2:1", 5000) and not any(listed().values())
     snapshot = settled(cinder.volume_snapshots.create(volume.id))
     restored = new_volume(2, "gold", snapshot_id=snapshot.id)
-    taken = ["import/web.raw", "import//web.raw", "link"]
+    taken = ["import/web.raw", "import//web.raw", "link", "hard-link"]
     for name in *taken, "../other-tenant", "/other-tenant", "import", "missing", "import/web.qcow2":
         delete(manage(name, "error"))
+    (FILES / "hard-link").unlink()
     check(volume, 10, 2)
     cinder.volumes.unmanage(restored)
     wait_until("unmanage", lambda: listed()[f"volume-{restored.id}"])
@@ -255,6 +264,7 @@ def a_confined_key():
 
 
 wait_until("both backends", lambda: len(cinder.pools.list()) == 2)
+assert Path("/proc/mounts").read_text().count(f" {Path.cwd()}/cinder/mnt/") == 1, "the first copies would race to mount"
 new_type("plain", {})
 new_type("gold", {"replicas": "2:1", "iops-limit": "5000"})
 new_type("confined", {}, "confined")
