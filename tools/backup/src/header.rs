@@ -80,7 +80,7 @@ impl Header {
     pub fn read(store: &dyn Store, name: &str) -> Result<Header> {
         let object = store.place_of(name);
         Header::decode(&store.get(name, Part::Whole { limit: 4096 })?).map_err(|why| match why {
-            NEWER => Error::Other(format!("{object}: {why}")),
+            NEWER => Error::NewerRelease { object },
             _ => Error::Damaged { object, why },
         })
     }

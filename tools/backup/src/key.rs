@@ -15,17 +15,11 @@ pub struct Key(Vec<Zeroizing<Vec<u8>>>);
 
 impl Key {
     pub fn read(path: &Path) -> Result<Key> {
-        let wrong = |why: &str| {
-            Error::Other(format!(
-                "{}: {why}. 'openssl rand -hex 32' prints a key for a new repository",
-                path.display()
-            ))
-        };
         let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES.end() + 64));
         let limit = *FILE_BYTES.end() as u64 + 1;
         let read = std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
-        read.map_err(|error| wrong(&shards::text::cause(&error)))?;
-        Key::parse(&bytes).ok_or_else(|| wrong("a key has 8 bytes to 64 KiB"))
+        read.map_err(|error| Error::KeyUnreadable { path: path.into(), source: error.into() })?;
+        Key::parse(&bytes).ok_or_else(|| Error::KeyLength { path: path.into() })
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Option<Key> {

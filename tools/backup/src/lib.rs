@@ -16,6 +16,7 @@
 //! | [`to_file`], [`mount`] | backups without a cluster |
 
 mod catalog;
+mod error;
 mod fetch;
 mod header;
 mod inventory;
@@ -41,6 +42,7 @@ mod verify;
 mod writer;
 
 pub use catalog::{Catalog, Summary};
+pub use error::{Error, IoError, Result};
 pub use inventory::Inventory;
 pub use key::Key;
 pub use manifest::Manifest;
@@ -56,53 +58,6 @@ pub use writer::{Source, Version, Writer};
 pub const EXTENT_BYTES: u64 = wire::extents::EXTENT_BYTES;
 /// The part of a file that one map describes.
 pub const WINDOW_BYTES: u64 = 128 << 20;
-
-/// Each is a sentence for the administrator.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Error {
-    #[error("{object} is missing")]
-    Missing { object: String },
-    #[error("{object} is damaged: {why}")]
-    Damaged { object: String, why: &'static str },
-    /// The store has refused a request, or can't be reached.
-    #[error("{object}: {why}")]
-    Store { object: String, why: String },
-    #[error(
-        "{object} is in an archive class: bring it back with the bucket's tools, such as 'aws s3api restore-object'"
-    )]
-    Archived { object: String },
-    #[error("there is no repository: {header} is missing")]
-    NoRepository { header: String },
-    #[error(
-        "{why}. What is restored stays in {staging}: the same command goes on from there, and with --discard removes it"
-    )]
-    Interrupted { why: String, staging: String },
-    /// A file that is being backed up can't be read.
-    #[error("{0}")]
-    Source(client::ClientError),
-    #[error("{0}")]
-    Other(String),
-}
-
-impl Error {
-    /// Whether the store answers, and no longer has these bytes.
-    pub fn is_loss(&self) -> bool {
-        matches!(self, Error::Missing { .. } | Error::Damaged { .. })
-    }
-
-    /// Whether only this object can't be read, while others may be.
-    pub fn is_of_one_object(&self) -> bool {
-        self.is_loss() || matches!(self, Error::Archived { .. })
-    }
-}
-
-pub type Result<T> = std::result::Result<T, Error>;
-
-impl From<Error> for String {
-    fn from(error: Error) -> String {
-        error.to_string()
-    }
-}
 
 fn if_present<T>(result: Result<T>) -> Result<Option<T>> {
     match result {

@@ -372,7 +372,7 @@ pub fn serve(
     on_mounted: impl FnOnce(),
 ) -> Result<()> {
     shards::host::block_termination_signals();
-    let failed = |error| Error::Other(shards::text::at::<std::io::Error>(directory)(error));
+    let failed = |error: std::io::Error| Error::Io { path: directory.into(), source: error.into() };
     let (reader, keyring_of, since) = (Reader::new(repository), Box::new(keyring_of), SystemTime::now());
     let (backups, ciphers, pieces) = Default::default();
     let mounted =

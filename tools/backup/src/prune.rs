@@ -42,10 +42,10 @@ fn choose(catalog: &Catalog, inventory: &Inventory, retention: &Retention) -> Re
     let readable = catalog.series.values().flatten().map(|backup| &backup.name);
     let names: HashSet<&String> = readable.chain(catalog.unreadable.iter().map(|(name, _)| name)).collect();
     if let Some(unknown) = retention.names.iter().find(|name| !names.contains(name)) {
-        return Err(Error::Other(format!("there is no backup '{unknown}'. Nothing was deleted")));
+        return Err(Error::UnknownBackup { name: unknown.clone() });
     }
     if let Some((_, fault)) = catalog.unreadable.iter().find(|(name, _)| !retention.names.contains(name)) {
-        return Err(Error::Other(format!("{fault}. Nothing was deleted: name it to delete it")));
+        return Err(Error::PruneBlocked(Box::new(fault.clone())));
     }
     let mut deleted: BTreeSet<String> = retention.names.iter().cloned().collect();
     let mut spared = Vec::new();

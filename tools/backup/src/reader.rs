@@ -78,10 +78,9 @@ impl Reader {
     ) -> Result<()> {
         self.extents(file, bytes, &mut |at, stored| match cipher {
             None => take(at, stored),
-            Some(_) if !stored.len().is_multiple_of(wire::BLOCK_BYTES) => Err(Error::Other(format!(
-                "the backup has only a part of an encrypted block of '{}'",
-                file.0.path
-            ))),
+            Some(_) if !stored.len().is_multiple_of(wire::BLOCK_BYTES) => {
+                Err(Error::PartialBlock { path: file.0.path.clone() })
+            }
             Some(cipher) => {
                 take(at, &cipher.decrypt(at, stored)[..stored.len().min((file.1.size - at) as usize)])
             }
@@ -94,5 +93,5 @@ pub fn data_cipher(entry: &Entry, keyring: &Keyring) -> Result<Option<Cipher>> {
     let Some(record) = entry.key().filter(|record| record.salt.is_some()) else { return Ok(None) };
     let key = keyring.data_key(&record);
     key.map(|key| Some(Cipher::new(key)))
-        .map_err(|why| Error::Other(format!("the file is encrypted, and {why}")))
+        .map_err(|why| Error::NoDataKey { key: record.name, reason: why.to_string() })
 }

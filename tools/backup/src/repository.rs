@@ -83,16 +83,8 @@ impl Repository {
                     let wrong = || {
                         let fits_copy =
                             Header::read(&*store, HEADER_COPY).is_ok_and(|copy| copy.unlock(key).is_some());
-                        let advice = match fits_copy {
-                            true => format!(
-                                ", but that of {HEADER_COPY}. If an old version was put back, replace it by the copy"
-                            ),
-                            false => String::new(),
-                        };
-                        Error::Other(format!(
-                            "wrong key: the key file is not the one of {}{advice}",
-                            store.place_of(name)
-                        ))
+                        let header = store.place_of(name);
+                        if fits_copy { Error::KeyFitsOnlyCopy { header } } else { Error::WrongKey { header } }
                     };
                     let keys = Arc::new(header.unlock(key).ok_or_else(wrong)?);
                     return Ok((Repository { store, keys, id: header.id }, header, first_fault));
@@ -110,9 +102,7 @@ impl Repository {
         if listed.is_empty() {
             return Err(match fault {
                 Error::Missing { object } => Error::NoRepository { header: object },
-                other => Error::Other(format!(
-                    "{other}. There is no backup beside it: move it away, or choose another place"
-                )),
+                other => Error::OnlyBadHeader(Box::new(other)),
             });
         }
         listed.sort_by_key(|object| std::cmp::Reverse(object.written_s));
@@ -138,9 +128,7 @@ impl Repository {
                 return Ok((repository, header, Some(fault)));
             }
         }
-        Err(Error::Other(format!(
-            "{fault}, and this key opens no backup. Use the key that the repository was created with"
-        )))
+        Err(Error::KeyOpensNothing(Box::new(fault)))
     }
 
     pub fn id(&self) -> [u8; 16] {
@@ -155,10 +143,7 @@ impl Repository {
     /// Returns the length of the object.
     pub(crate) fn put_sealed(&self, name: &str, plain: &[u8]) -> Result<u64> {
         if plain.len() > MAX_OBJECT_BYTES {
-            return Err(Error::Other(format!(
-                "{} would exceed 1 GiB: back up fewer files at once",
-                self.store.place_of(name)
-            )));
+            return Err(Error::TooLarge { object: self.store.place_of(name) });
         }
         let salt: [u8; SALT_BYTES] = random_bytes();
         let mut object = [self.id, salt].concat();

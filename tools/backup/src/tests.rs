@@ -28,7 +28,7 @@ impl Memory {
     fn objects(&self) -> Result<std::sync::MutexGuard<'_, BTreeMap<String, Vec<u8>>>> {
         match self.left.fetch_update(SeqCst, SeqCst, |left| (left != 0).then_some(left - 1)) {
             Ok(_) => Ok(self.objects.lock().unwrap()),
-            Err(_) => Err(Error::Store { object: String::new(), why: "it is down".into() }),
+            Err(_) => Err(Error::Store { object: String::new(), why: crate::store::StoreError::Unmounted }),
         }
     }
 

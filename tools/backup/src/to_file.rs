@@ -23,7 +23,7 @@ const TREE: &str = "tree";
 const CHECKPOINT: &str = "checkpoint";
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| Error::Other(shards::text::at(path)(error))
+    move |error| Error::Io { path: path.into(), source: error.into() }
 }
 
 fn below(root: &Path, path: &str) -> PathBuf {
@@ -49,17 +49,15 @@ pub fn restore(
     let is_file = restore.manifest.entries[0].contents().is_some();
     let is_taken = || match out.symlink_metadata() {
         Ok(found) if !(is_file && found.is_file()) => {
-            Err(Error::Other(format!("{} exists: choose a new name", out.display())))
+            Err(Error::DestinationExists { path: out.into(), is_replaceable: false })
         }
-        Ok(_) if !replaces => {
-            Err(Error::Other(format!("{} exists: add --force to replace it", out.display())))
-        }
+        Ok(_) if !replaces => Err(Error::DestinationExists { path: out.into(), is_replaceable: true }),
         found => Ok(found.is_ok()),
     };
     is_taken()?;
     for (entry, _) in restore.manifest.files() {
         data_cipher(entry, keyring)
-            .map_err(|why| Error::Other(format!("{}: {why}", below(out, &entry.path).display())))?;
+            .map_err(|why| Error::File { path: below(out, &entry.path), source: Box::new(why) })?;
     }
     let (staging, lock) = open_staging(out)?;
     let saved = staging.join(CHECKPOINT);
@@ -103,10 +101,7 @@ pub fn discard(out: &Path) -> Result<()> {
 /// Returns its path, and its lock.
 fn open_staging(out: &Path) -> Result<(PathBuf, File)> {
     let out = std::path::absolute(out).map_err(failed(out))?;
-    let (above, name) = out
-        .parent()
-        .zip(out.file_name())
-        .ok_or_else(|| Error::Other("name the file or directory to create".into()))?;
+    let (above, name) = out.parent().zip(out.file_name()).ok_or(Error::NoDestination)?;
     let staging = above.join(staging_name(name.as_bytes()));
     match fs::DirBuilder::new().mode(0o700).create(&staging) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -114,10 +109,7 @@ fn open_staging(out: &Path) -> Result<(PathBuf, File)> {
             let found = staging.symlink_metadata().map_err(failed(&staging))?;
             if !found.is_dir() || found.uid() != nix::unistd::geteuid().as_raw() || found.mode() & 0o022 != 0
             {
-                return Err(Error::Other(format!(
-                    "{} is not this user's alone: remove it",
-                    staging.display()
-                )));
+                return Err(Error::StagingNotPrivate { path: staging });
             }
         }
         made => made.map_err(failed(above))?,
@@ -125,7 +117,7 @@ fn open_staging(out: &Path) -> Result<(PathBuf, File)> {
     let lock = File::open(&staging).map_err(failed(&staging))?;
     // Some file systems have no locks.
     if let Err(fs::TryLockError::WouldBlock) = lock.try_lock() {
-        return Err(Error::Other(format!("another restore to {} is running", out.display())));
+        return Err(Error::RestoreRunning { path: out.into() });
     }
     for other in fs::read_dir(above).into_iter().flatten().flatten() {
         if other.file_name().as_bytes().starts_with(STAGING_PREFIX.as_bytes()) && other.path() != staging {

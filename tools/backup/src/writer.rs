@@ -297,7 +297,7 @@ impl Writer {
         self.spare_maps.flush()?;
         let now = Inventory::read(&self.repository)?;
         if !self.pin.holds()? {
-            return Err(Error::Other("a prune has taken this backup for abandoned: run it again".into()));
+            return Err(Error::PinLost);
         }
         for pack in manifest.packs() {
             let bytes =
@@ -306,9 +306,7 @@ impl Writer {
             if let Some(fault) =
                 now.fault(pack, bytes).filter(|_| self.is_whole(pack) || manifest.left_out.is_empty())
             {
-                return Err(Error::Other(format!(
-                    "{fault}. That has shown during this backup: run it again"
-                )));
+                return Err(Error::LostDuringBackup(Box::new(fault)));
             }
             manifest.pack_bytes.extend(bytes.filter(|_| self.is_whole(pack)).map(|bytes| (pack, bytes)));
         }

@@ -319,10 +319,8 @@ impl Filling<'_> {
         let Restore { repository, manifest, skips_unreadable, .. } = *self.restore;
         match repository.has_manifest(&manifest.name) {
             Ok(true) if fault.is_loss() || skips_unreadable => Ok(()),
-            Ok(true) => Err(Error::Other(format!("{fault}. --skip-unreadable restores the rest"))),
-            Ok(false) => Err(Error::Other(format!(
-                "{fault}, and the backup itself is gone: check that the repository is there"
-            ))),
+            Ok(true) => Err(Error::Unreadable(Box::new(fault.clone()))),
+            Ok(false) => Err(Error::BackupGone(Box::new(fault.clone()))),
             Err(_) if !fault.is_loss() => Err(fault.clone()),
             Err(outage) => Err(outage),
         }

@@ -1,6 +1,6 @@
 //! Objects as the files of a directory. Each is written under a name that begins with a dot, and then renamed.
 
-use super::{Listed, Part, Store, too_long};
+use super::{Listed, Part, Store, StoreError, too_long};
 use crate::{Error, Result};
 use shards::text::none_if_missing;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ fn make_directory(path: &Path) -> io::Result<()> {
 impl Directory {
     fn failed(&self, name: &str) -> impl Fn(io::Error) -> Error {
         let object = self.place_of(name);
-        move |error| Error::Store { object: object.clone(), why: shards::text::cause(&error) }
+        move |error| Error::Store { object: object.clone(), why: StoreError::Io(error.into()) }
     }
 
     fn write(&self, name: &str, bytes: &[u8], publish: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {

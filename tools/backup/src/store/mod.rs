@@ -3,8 +3,12 @@
 //! Invariant: an object appears whole and durable, or not at all, and a listing shows all that have appeared.
 
 mod directory;
+mod error;
 mod outages;
 pub(crate) mod s3;
+
+pub use error::{LocationError, StoreError, TlsFault};
+pub use s3::Refusal;
 
 use crate::{Error, Result};
 use std::ops::Range;
@@ -56,9 +60,7 @@ pub fn open(location: &str, timeout: Duration) -> Result<Arc<dyn Store>> {
             Ok(Arc::new(s3::S3::from_environment(rest, timeout)?))
         }
         None if looks_remote(location) && !std::path::Path::new(location).is_dir() => {
-            Err(Error::Other(format!(
-                "'{location}' is no repository: write s3://BUCKET/PREFIX, or the whole path of a directory of this host"
-            )))
+            Err(LocationError::LooksRemote { location: location.into() }.into())
         }
         None if looks_remote(location) => {
             shards::input::warn(&format!(
@@ -69,9 +71,7 @@ pub fn open(location: &str, timeout: Duration) -> Result<Arc<dyn Store>> {
         None if !location.is_empty() => {
             Ok(Arc::new(outages::RetryingDirectory::new(location.into(), timeout)))
         }
-        _ => Err(Error::Other(format!(
-            "'{location}' is no repository: name a directory or s3://BUCKET/PREFIX, and a server in AWS_ENDPOINT_URL"
-        ))),
+        _ => Err(LocationError::Unsupported { location: location.into() }.into()),
     }
 }
 

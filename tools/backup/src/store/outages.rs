@@ -3,7 +3,7 @@
 //! Invariant: an object counts as missing or damaged only if the rest of its repository is there.
 
 use super::directory::Directory;
-use super::{Listed, Part, Store};
+use super::{Listed, Part, Store, StoreError};
 use crate::{Error, Result};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,8 +47,7 @@ impl RetryingDirectory {
                 ));
                 std::thread::sleep(LOOK_EVERY);
             } else {
-                let why = "the repository is gone: mount its file system again".into();
-                return Err(Error::Store { object: self.place_of(name), why });
+                return Err(Error::Store { object: self.place_of(name), why: StoreError::Unmounted });
             }
         }
     }

@@ -168,7 +168,7 @@ struct Tree<'a> {
 
 impl Tree<'_> {
     fn failed(&self, error: client::ClientError) -> backup::Error {
-        backup::Error::Other(about(&join(self.path, self.applier.path()))(error).into())
+        backup::Error::Destination { path: join(self.path, self.applier.path()), source: error }
     }
 
     fn apply(&mut self, record: Record) -> backup::Result<()> {

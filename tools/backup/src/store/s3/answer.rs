@@ -1,6 +1,7 @@
 //! What a server's answer means, and which setting helps.
 
 use jiff::Timestamp;
+use std::fmt;
 use std::time::Duration;
 use ureq::http::HeaderMap;
 
@@ -51,10 +52,30 @@ impl Answer {
             || self.status == 400 && matches!(self.code(), "RequestTimeout" | "BadDigest" | "IncompleteBody")
     }
 
-    pub fn describe(&self) -> String {
-        let code = self.code();
-        let message = self.element("Message").unwrap_or_default().trim_end_matches('.');
-        let advice = match (self.status, code) {
+    pub fn refusal(&self) -> Refusal {
+        let location = self.header("location").and_then(|url| url.split('?').next());
+        Refusal {
+            status: self.status,
+            code: self.code().into(),
+            message: self.element("Message").unwrap_or_default().trim_end_matches('.').into(),
+            points_to: location.or_else(|| self.element("Endpoint")).map(String::from),
+        }
+    }
+}
+
+/// A server's answer to a request that it has not carried out. The texts may be empty.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub struct Refusal {
+    pub status: u16,
+    pub code: String,
+    pub message: String,
+    pub points_to: Option<String>,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Refusal { code, message, points_to, .. } = self;
+        let advice = match (self.status, code.as_str()) {
             (300..=399, _) => "Check AWS_REGION, AWS_ENDPOINT_URL and AWS_S3_ADDRESSING_STYLE",
             (_, "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" | "InvalidRegion") => {
                 "Check AWS_REGION"
@@ -81,12 +102,11 @@ impl Answer {
             | (400..=403, "") => CHECK_ADDRESS,
             _ => "",
         };
-        let place = self
-            .header("location")
-            .and_then(|url| url.split('?').next())
-            .or_else(|| self.element("Endpoint"));
-        let place = place.map(|place| format!(" (it points to {place:.200})")).unwrap_or_default();
+        let place =
+            points_to.as_ref().map(|place| format!(" (it points to {place:.200})")).unwrap_or_default();
         let said = format!("the server answers {} {code:.100}: {message:.300}", self.status);
-        format!("{}{place}. {advice}", said.trim_end_matches([' ', ':'])).trim_end_matches([' ', '.']).into()
+        f.write_str(
+            format!("{}{place}. {advice}", said.trim_end_matches([' ', ':'])).trim_end_matches([' ', '.']),
+        )
     }
 }

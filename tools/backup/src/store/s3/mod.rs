@@ -6,9 +6,10 @@ mod session;
 mod settings;
 mod tls;
 
-use super::{Listed, Part, Store, too_long};
+use super::{Listed, LocationError, Part, Store, StoreError, too_long};
 use crate::{Error, Result, if_present};
-use answer::{Answer, CHECK_ADDRESS};
+use answer::Answer;
+pub use answer::{CHECK_ADDRESS, Refusal};
 use base64ct::{Base64, Encoding};
 use md5::{Digest, Md5};
 use rusty_s3::Method;
@@ -26,7 +27,8 @@ pub struct S3 {
 /// For the fuzzer.
 pub fn parse_anything(bytes: &[u8]) {
     let answer = Answer { status: 400, headers: Default::default(), body: bytes.into() };
-    let _ = (listing::parse(bytes, ""), tls::parse_bundle(bytes), answer.describe(), answer.region());
+    let _ =
+        (listing::parse(bytes, ""), tls::parse_bundle(bytes), answer.refusal().to_string(), answer.region());
 }
 
 impl S3 {
@@ -39,13 +41,9 @@ impl S3 {
             || !name.bytes().all(is_plain)
             || names.iter().any(|name| matches!(*name, "." | ".."))
         {
-            return Err(Error::Other(format!("s3://{place} is not of the form s3://BUCKET/PREFIX")));
+            return Err(LocationError::BucketSyntax { place: place.into() }.into());
         }
-        let missing = || {
-            Error::Other(format!(
-                "s3://{place} needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment"
-            ))
-        };
+        let missing = || LocationError::NoCredentials { place: place.into() };
         let session = Session::new(name, settings::credentials().ok_or_else(missing)?, timeout)?;
         Ok(S3 { session, prefix: names.iter().map(|name| format!("{name}/")).collect() })
     }
@@ -59,7 +57,7 @@ impl S3 {
     }
 
     fn refused(&self, name: &str, answer: &Answer) -> Error {
-        Error::Store { object: self.place_of(name), why: answer.describe() }
+        Error::Store { object: self.place_of(name), why: answer.refusal().into() }
     }
 
     fn upload(&self, name: &str, bytes: &[u8], only_if_absent: bool) -> Result<Answer> {
@@ -125,10 +123,7 @@ impl Store for S3 {
 
     fn list(&self, folder: &str) -> Result<Vec<Listed>> {
         let prefix = format!("{}/", self.key(folder));
-        let malformed = || Error::Store {
-            object: self.place_of(folder),
-            why: format!("the server's listing is malformed. {CHECK_ADDRESS}"),
-        };
+        let malformed = || Error::Store { object: self.place_of(folder), why: StoreError::MalformedListing };
         let mut all = Vec::new();
         let mut from: Option<(&str, String)> = None;
         loop {

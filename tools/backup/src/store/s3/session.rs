@@ -2,6 +2,7 @@
 
 use super::answer::Answer;
 use super::settings::Route;
+use crate::store::{LocationError, StoreError, TlsFault};
 use jiff::{SignedDuration, Timestamp};
 use rusty_s3::{Credentials, Method};
 use shards::input::warn;
@@ -95,14 +96,16 @@ impl Session {
     }
 
     /// Returns an answer that has come whole, and that another try would not change.
-    pub fn ask(&self, request: Request) -> Result<Answer, String> {
+    pub fn ask(&self, request: Request) -> Result<Answer, StoreError> {
         let mut failing_since = None;
         let mut pause = FIRST_PAUSE;
         let mut corrections = 0;
         loop {
             let used = self.learned().clone();
             let (why, asked_for) = match self.send(&used, request) {
-                Ok(answer) if answer.is_passing() => (answer.describe(), answer.retry_after()),
+                Ok(answer) if answer.is_passing() => {
+                    (StoreError::from(answer.refusal()), answer.retry_after())
+                }
                 Ok(answer) if corrections < MAX_CORRECTIONS && self.correct(&used, request, &answer)? => {
                     corrections += 1;
                     continue;
@@ -111,7 +114,11 @@ impl Session {
                     self.learned().has_given_up = false;
                     return Ok(answer);
                 }
-                Err(error) => (explain(used.route(), &error)?, None),
+                Err(error) => match explain(used.route(), &error) {
+                    // Waiting does not mend a certificate.
+                    error @ StoreError::Tls { .. } => return Err(error),
+                    error => (error, None),
+                },
             };
             let mut learned = self.learned();
             learned.detour = None;
@@ -172,7 +179,7 @@ impl Session {
     }
 
     /// Returns whether the answer has told how to do better.
-    fn correct(&self, used: &Learned, request: Request, answer: &Answer) -> crate::Result<bool> {
+    fn correct(&self, used: &Learned, request: Request, answer: &Answer) -> Result<bool, LocationError> {
         if !(300..=403).contains(&answer.status) {
             return Ok(false);
         }
@@ -210,30 +217,24 @@ fn redirected(route: &Route, request: Request, answer: &Answer) -> Option<Url> {
     ["https", route.base.scheme()].contains(&url.scheme()).then_some(url)
 }
 
-/// Says why a request has got no answer. It is an error if waiting won't help.
-fn explain(route: &Route, error: &ureq::Error) -> Result<String, String> {
+/// Says why a request has got no answer.
+fn explain(route: &Route, error: &ureq::Error) -> StoreError {
     use rustls::CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
-    let said = format!("{}: {error}", route.base.origin().ascii_serialization());
+    let origin = route.base.origin().ascii_serialization();
+    let cause = error.to_string();
     let of_tls = if let ureq::Error::Io(error) = error {
         error.get_ref().and_then(|inner| inner.downcast_ref())
     } else {
         None
     };
-    let advice = match (of_tls, &route.proxy) {
-        (Some(rustls::Error::InvalidCertificate(fault)), _) => match fault {
-            ExpiredContext { .. } | NotValidYetContext { .. } => {
-                "Renew the certificate, or set this host's clock"
-            }
-            NotValidForNameContext { .. } => {
-                "Use one of its names in AWS_ENDPOINT_URL; if it has none, put it into AWS_CA_BUNDLE"
-            }
-            _ => "Name a file with this certificate, or its authority's, in AWS_CA_BUNDLE",
+    let fault = match of_tls {
+        Some(rustls::Error::InvalidCertificate(fault)) => match fault {
+            ExpiredContext { .. } | NotValidYetContext { .. } => TlsFault::Dates,
+            NotValidForNameContext { .. } => TlsFault::Name,
+            _ => TlsFault::Untrusted,
         },
-        (Some(rustls::Error::InvalidMessage(_)), _) => {
-            "If the server has no TLS, write http:// in AWS_ENDPOINT_URL"
-        }
-        (_, Some(proxy)) => return Ok(format!("{said}. Check {proxy}, NO_PROXY and AWS_ENDPOINT_URL")),
-        _ => return Ok(format!("{said}. Check the server, and AWS_ENDPOINT_URL")),
+        Some(rustls::Error::InvalidMessage(_)) => TlsFault::NotTls,
+        _ => return StoreError::Unreachable { origin, cause, proxy: route.proxy.clone() },
     };
-    Err(format!("{said}. {advice}"))
+    StoreError::Tls { origin, cause, fault }
 }

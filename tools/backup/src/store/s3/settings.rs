@@ -1,7 +1,7 @@
 //! What the environment says about a bucket: credentials, address, region and proxy.
 
 use super::tls::{self, Tls};
-use crate::{Error, Result};
+use crate::store::LocationError;
 use rusty_s3::{Bucket, Credentials, UrlStyle};
 use std::time::Duration;
 use ureq::unversioned::resolver::DefaultResolver;
@@ -40,7 +40,7 @@ pub struct Route {
 
 impl Route {
     /// `region`: the one that the server has named.
-    pub fn to_bucket(name: &str, region: Option<String>) -> Result<Route> {
+    pub fn to_bucket(name: &str, region: Option<String>) -> Result<Route, LocationError> {
         let region =
             region.or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"])).unwrap_or("us-east-1".into());
         let own = variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
@@ -53,29 +53,21 @@ impl Route {
             Some("path") => false,
             Some("virtual") => true,
             Some(other) => {
-                return Err(Error::Other(format!(
-                    "AWS_S3_ADDRESSING_STYLE: '{other}' is not path, virtual or auto"
-                )));
+                return Err(LocationError::AddressingStyle { value: other.into() });
             }
         };
         let endpoint = own.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let wrong = || {
-            Error::Other(format!(
-                "AWS_ENDPOINT_URL: '{endpoint}' is no address such as https://s3.example.com"
-            ))
-        };
+        let wrong = || LocationError::Endpoint { value: endpoint.clone() };
         let url: Url = shards::input::bare(&endpoint).parse().map_err(|_| wrong())?;
         if is_virtual && url.has_host() && url.domain().is_none() {
-            return Err(Error::Other(
-                "AWS_S3_ADDRESSING_STYLE=virtual needs a host name in AWS_ENDPOINT_URL".into(),
-            ));
+            return Err(LocationError::VirtualWithoutName);
         }
         let style = if is_virtual { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let bucket = Bucket::new(url, style, name.to_string(), region.clone()).map_err(|_| wrong())?;
         Route::to(bucket.base_url().clone(), region)
     }
 
-    pub fn to(base: Url, region: String) -> Result<Route> {
+    pub fn to(base: Url, region: String) -> Result<Route, LocationError> {
         let (name, proxy) = proxy_for(&base)?.unzip();
         let has_tls = base.scheme() == "https"
             || proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
@@ -100,7 +92,7 @@ impl Route {
 }
 
 /// The proxy for the address's scheme, with the name of its variable.
-fn proxy_for(url: &Url) -> Result<Option<(String, Proxy)>> {
+fn proxy_for(url: &Url) -> Result<Option<(String, Proxy)>, LocationError> {
     let names = [url.scheme(), "all"].map(|scheme| format!("{scheme}_proxy"));
     let mut names = names.iter().flat_map(|name| [name.clone(), name.to_uppercase()]);
     let Some((value, name)) = names.find_map(|name| Some((variable(&[&name])?, name))) else {
@@ -115,10 +107,7 @@ fn proxy_for(url: &Url) -> Result<Option<(String, Proxy)>> {
         Ok(proxy) if matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https) => {
             Ok(Some((name, proxy)))
         }
-        // The value may hold a password.
-        _ => Err(Error::Other(format!(
-            "{name} is no HTTP proxy such as http://proxy:3128: correct it, or see NO_PROXY"
-        ))),
+        _ => Err(LocationError::Proxy { variable: name }),
     }
 }
 

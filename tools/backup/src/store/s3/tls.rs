@@ -1,7 +1,7 @@
 //! TLS for `ureq`, which takes no verifier of certificates. Its own refuses what `openssl req -x509` makes.
 
 use super::settings::variable;
-use crate::{Error, Result};
+use crate::store::LocationError;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -28,21 +28,20 @@ pub fn parse_bundle(bytes: &[u8]) -> Vec<CertificateDer<'static>> {
     if all.is_empty() { vec![bytes.to_vec().into()] } else { all }
 }
 
-pub fn config() -> Result<Arc<ClientConfig>> {
+pub fn config() -> Result<Arc<ClientConfig>, LocationError> {
     let system =
         || SYSTEM_CERTIFICATES.into_iter().find(|path| std::path::Path::new(path).exists()).map(String::from);
     let path = variable(&["AWS_CA_BUNDLE", "SSL_CERT_FILE"]).or_else(system);
-    let path = path.ok_or_else(|| {
-        Error::Other("this host has no certificates of authorities: set AWS_CA_BUNDLE".into())
-    })?;
-    let wrong = |why: &str| Error::Other(format!("{path}: {why}. Check AWS_CA_BUNDLE"));
-    let bundle = parse_bundle(&std::fs::read(&path).map_err(|error| wrong(&shards::text::cause(&error)))?);
+    let path = path.ok_or(LocationError::NoAuthorities)?;
+    let bytes = std::fs::read(&path)
+        .map_err(|error| LocationError::BundleUnreadable { path: path.clone(), source: error.into() })?;
+    let bundle = parse_bundle(&bytes);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(bundle.iter().cloned());
     #[allow(deprecated)] // docs/decisions/005
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let strict = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
-    let verifier = Verifier { strict: strict.map_err(|_| wrong("it holds no certificate in PEM"))?, bundle };
+    let verifier = Verifier { strict: strict.map_err(|_| LocationError::BundleEmpty { path })?, bundle };
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring has them");
@@ -58,7 +57,7 @@ struct Verifier {
     bundle: Vec<CertificateDer<'static>>,
 }
 
-type Verdict<T> = std::result::Result<T, rustls::Error>;
+type Verdict<T> = Result<T, rustls::Error>;
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -118,7 +117,7 @@ impl<In: Transport> Connector<In> for Tls {
         &self,
         details: &ConnectionDetails,
         plain: Option<In>,
-    ) -> std::result::Result<Option<Self::Out>, ureq::Error> {
+    ) -> Result<Option<Self::Out>, ureq::Error> {
         let Some(plain) = plain else { return Ok(None) };
         if !details.needs_tls() || plain.is_tls() {
             return Ok(Some(Either::A(plain)));
@@ -152,17 +151,13 @@ impl Transport for Stream {
         &mut self.buffers
     }
 
-    fn transmit_output(
-        &mut self,
-        bytes: usize,
-        timeout: NextTimeout,
-    ) -> std::result::Result<(), ureq::Error> {
+    fn transmit_output(&mut self, bytes: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
         self.tls.sock.set_timeout(timeout);
         // Only the flush reports an error of the socket.
         Ok(self.tls.write_all(&self.buffers.output()[..bytes]).and_then(|()| self.tls.flush())?)
     }
 
-    fn await_input(&mut self, timeout: NextTimeout) -> std::result::Result<bool, ureq::Error> {
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
         self.tls.sock.set_timeout(timeout);
         let bytes = self.tls.read(self.buffers.input_append_buf())?;
         self.buffers.input_appended(bytes);
