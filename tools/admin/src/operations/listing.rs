@@ -5,6 +5,7 @@ use super::{Metadata, resolve, resolve_file};
 use crate::display::Mood;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{HashMap, HashSet};
 use wire::mds_api::{
@@ -17,18 +18,23 @@ use wire::{FileId, ROOT};
 /// Requests for one page: a million names.
 const MAX_REQUESTS_PER_PAGE: usize = 50;
 
-/// Figures of load are `None` where nobody measures them.
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+/// Rates and latencies are those of the last second, and null where nothing measures them.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, JsonSchema)]
 pub struct Volume {
+    /// It stays when the volume is renamed.
     pub id: u64,
     pub path: String,
     pub size_bytes: u64,
+    /// The space of one replica, as du shows it.
     pub used_bytes: u64,
+    /// The state of its worst chunk.
+    #[schemars(extend("enum" = ["healthy", "standby", "degraded", "urgent", "blocked", "offline", "damaged", "unknown"]))]
     pub health: &'static str,
     /// The first of `hosts`.
     pub host: Option<String>,
-    /// Those that have it open, then those where it is only attached.
+    /// The hosts that have it open, then those where it is only attached.
     pub hosts: Vec<String>,
+    /// vhost-user, nbd or ublk if it is attached.
     pub frontend: Option<String>,
     pub iops: Option<u64>,
     pub read_iops: Option<u64>,
@@ -39,26 +45,36 @@ pub struct Volume {
     pub latency_us: Option<u64>,
     pub read_latency_us: Option<u64>,
     pub write_latency_us: Option<u64>,
+    /// The share of the last second in which a request waited for the limits.
     pub throttled_percent: Option<u8>,
+    /// All such time since the daemon's start.
     pub throttled_ms: Option<u64>,
     pub iops_limit: Option<u64>,
+    /// Bytes per second.
     pub bandwidth_limit: Option<u64>,
+    /// Its own snapshots.
     pub snapshots: u32,
+    /// The snapshots that the directories above it have got since it was created.
     pub directory_snapshots: u32,
+    /// primary, demoted or copy if it is mirrored.
     pub mirror_role: Option<&'static str>,
+    /// The age of its copy.
     pub mirror_lag_s: Option<u64>,
+    /// The age of its newest backup, or that of a directory above it.
     pub backup_age_s: Option<u64>,
     pub backup_overdue: bool,
-    /// As the metadata records them, so those of a dead host too.
+    /// The attachments that the metadata records, also those of a dead host.
     pub attachments: Vec<Attachment>,
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
+#[schemars(inline)]
 pub struct Attachment {
     pub host: String,
     pub frontend: String,
     pub socket: Option<String>,
     pub read_only: bool,
+    #[schemars(extend("enum" = ["attached", "owned", "incoming", "fenced", "taken-over"]))]
     pub state: &'static str,
 }
 
@@ -155,18 +171,18 @@ pub fn join(top: &str, below: &str) -> String {
 }
 
 /// Of the volumes below a directory. A file with several names counts once.
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, JsonSchema)]
 pub struct Totals {
     pub volumes: u64,
     pub in_use: u64,
     pub unhealthy: u64,
-    /// The sum of their sizes.
+    /// The sum of the sizes of the volumes.
     pub provisioned_bytes: u64,
     pub used_bytes: u64,
     /// The nearest quota, or else the data that the cluster holds and can still take.
     pub capacity_bytes: u64,
     pub available_bytes: u64,
-    /// Provisioned bytes for each byte of capacity. `None` if that is 0, or shared with volumes that are not counted here.
+    /// Provisioned bytes for each byte of capacity. Null if that is 0, or shared with volumes that are not counted here.
     pub overcommit: Option<f64>,
 }
 

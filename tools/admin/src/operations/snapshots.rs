@@ -6,7 +6,7 @@ use wire::mds_api::{MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotRepl
 use wire::{ClientId, FileId};
 
 /// A snapshot, as `--json` and the HTTP API show it.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, schemars::JsonSchema)]
 pub struct Snapshot {
     pub path: String,
     pub name: String,
@@ -14,6 +14,7 @@ pub struct Snapshot {
     /// Seconds since 1970.
     pub created: u64,
     pub created_ms: u64,
+    #[schemars(extend("enum" = ["file", "directory"]))]
     pub kind: &'static str,
     pub files: u64,
     /// The sum of the files' sizes, in bytes.

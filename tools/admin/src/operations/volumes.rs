@@ -11,7 +11,10 @@ use wire::{FileId, Status};
 /// It fits into a file with the smallest chunks, and into a number of JavaScript.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Deserialize)]
+/// A multiple of 512, from 1 MiB to 1 PiB.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Size", example = 20u64 << 30)]
+#[schemars(extend("minimum" = MIN_VOLUME_BYTES, "maximum" = MAX_VOLUME_BYTES, "multipleOf" = VOLUME_SECTOR_BYTES))]
 #[serde(try_from = "u64")]
 pub struct VolumeSize(u64);
 

@@ -1,5 +1,6 @@
 //! Reads the token, the query and the body of a request. Whatever is unknown, repeated or ambiguous is refused.
 
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use shards::input::excerpt;
 use web::Request;
@@ -9,12 +10,20 @@ pub const MAX_PATH_CHARS: usize = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InputError {
+    #[error("send a token of 'pstorage make-token' as 'Authorization: Bearer TOKEN'")]
+    NoToken,
     #[error("{0}")]
     Token(String),
     #[error("send the body with 'Content-Type: application/json'")]
     NotJson,
     #[error("the body is not valid: {0}")]
     Body(String),
+    #[error("the body is not valid: expected a JSON object")]
+    NotObject,
+    #[error("the body is not valid: '{}' is unknown", excerpt(.key))]
+    UnknownKey { key: String },
+    #[error("the body is not valid: '{key}' is a whole number, or null")]
+    NotNumber { key: &'static str },
     #[error("the query is not percent-encoded UTF-8")]
     Encoding,
     #[error("the parameter '{0}' is unknown or repeated")]
@@ -26,7 +35,11 @@ pub enum InputError {
     )]
     Path,
     #[error("{0}")]
-    Value(String),
+    SnapshotName(String),
+    #[error("{name} is a number from {min} to {max}")]
+    OutOfRange { name: &'static str, min: u32, max: u32 },
+    #[error("{name}: at most {max}")]
+    TooLarge { name: &'static str, max: u64 },
     #[error(transparent)]
     Property(admin::properties::InvalidChange),
 }
@@ -38,9 +51,7 @@ pub fn bearer_token(request: &Request) -> Result<Token> {
         Some((scheme, text)) if scheme.eq_ignore_ascii_case("bearer") => {
             Token::parse(text).map_err(InputError::Token)
         }
-        _ => Err(InputError::Token(
-            "send a token of 'pstorage make-token' as 'Authorization: Bearer TOKEN'".into(),
-        )),
+        _ => Err(InputError::NoToken),
     }
 }
 
@@ -53,14 +64,16 @@ pub fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
     }
     // Serde would also read a struct from an array.
     if !request.body.trim_ascii_start().starts_with(b"{") {
-        return Err(InputError::Body("expected a JSON object".into()));
+        return Err(InputError::NotObject);
     }
     serde_json::from_slice(&request.body).map_err(|error| InputError::Body(error.to_string()))
 }
 
-/// A path from the root of the token's subtree, in its one spelling.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Deserialize)]
+/// A path from the root of the token's subtree. A name has at most 255 bytes. Symbolic links are not followed.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(rename = "Path", example = "/vms/web1.raw", extend("maxLength" = MAX_PATH_CHARS))]
+#[schemars(extend("pattern" = r"^(?:/|(?:/(?:[^/.\x00][^/\x00]*|\.[^/.\x00][^/\x00]*|\.\.[^/\x00]+))+)$"))]
 pub struct ClusterPath(String);
 
 impl TryFrom<String> for ClusterPath {
@@ -87,15 +100,19 @@ impl std::ops::Deref for ClusterPath {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, serde::Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(example = &"nightly", extend("maxLength" = 128))]
+#[schemars(extend("pattern" = r"^(?:[A-Za-z0-9_:+-]|\.[A-Za-z0-9_:+-]|\.\.[A-Za-z0-9._:+-])[A-Za-z0-9._:+-]*$"))]
 pub struct SnapshotName(pub String);
 
 impl TryFrom<String> for SnapshotName {
     type Error = InputError;
 
     fn try_from(name: String) -> Result<SnapshotName> {
-        wire::mds_api::check_snapshot_name(&name).map(|()| SnapshotName(name)).map_err(InputError::Value)
+        wire::mds_api::check_snapshot_name(&name)
+            .map(|()| SnapshotName(name))
+            .map_err(InputError::SnapshotName)
     }
 }
 
@@ -128,9 +145,8 @@ impl Query {
         self.get("path").unwrap_or("/").to_string().try_into()
     }
 
-    pub fn number(&self, name: &str, range: std::ops::RangeInclusive<u32>) -> Result<Option<u32>> {
-        let wrong =
-            || InputError::Value(format!("{name} is a number from {} to {}", range.start(), range.end()));
+    pub fn number(&self, name: &'static str, range: std::ops::RangeInclusive<u32>) -> Result<Option<u32>> {
+        let wrong = || InputError::OutOfRange { name, min: *range.start(), max: *range.end() };
         let read = |text: &str| text.parse().ok().filter(|number| range.contains(number)).ok_or_else(wrong);
         self.get(name).map(read).transpose()
     }

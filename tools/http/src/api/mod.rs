@@ -3,28 +3,32 @@
 //! The server keeps no state. Each request gets a connection to the master that has the rights of its token, so the master
 //! enforces them as it does for a node. [`input`] reads requests, [`routes`] carries them out with [`admin::operations`].
 
+mod call;
 pub mod input;
+mod openapi;
 mod problem;
+mod replies;
+mod requests;
+mod route;
 mod routes;
 mod workers;
 
 use crate::{Endpoint, StartError, log};
 use admin::Access;
-use admin::mds_link::MdsLink;
+use call::Call;
 use problem::Problem;
-use routes::{Call, ROUTES, Route};
+use route::Route;
+use routes::ROUTES;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use web::{Answer, Limits, Request};
 use wire::Status;
 use wire::mds_api::mds_to_try;
-use wire::rights::Rights;
 use wire::token::Token;
 use workers::Workers;
 
 const PREFIX: &str = "/api/v1";
-const OPENAPI: &str = include_str!("../../../../docs/openapi.json");
 const LIMITS: Limits = Limits { connections: 256, timeout: Duration::from_secs(10) };
 const MAX_BODY_BYTES: usize = 16 << 10;
 /// Requests that are carried out at a time, and how long others wait for their turn.
@@ -64,12 +68,12 @@ impl Service {
 
     fn serve(&self, request: &Request) -> Result<Answer, Problem> {
         let Some(route) = route_of(request)? else {
-            return Ok(Answer::new(200, "application/json", OPENAPI.as_bytes()));
+            return Ok(Answer::new(200, "application/json", openapi::DOCUMENT.as_bytes()));
         };
         let token = input::bearer_token(request)?;
         let _worker = self.workers.enter(MAX_WAIT).ok_or(Problem::Overloaded)?;
-        let (link, rights) = self.connect(&token)?;
-        let answer = Call::run(route, request, link, rights).unwrap_or_else(Problem::into_answer);
+        let mut call = self.connect(&token)?;
+        let answer = route.run(&mut call, request).unwrap_or_else(Problem::into_answer);
         if route.method != "GET" {
             let (Request { peer, method, path, query, body, .. }, id) = (request, token.id);
             let body = String::from_utf8_lossy(&body[..body.len().min(1024)]);
@@ -78,13 +82,13 @@ impl Service {
         Ok(answer)
     }
 
-    fn connect(&self, token: &Token) -> Result<(MdsLink, Rights), Problem> {
+    fn connect(&self, token: &Token) -> Result<Call, Problem> {
         let reported = || self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let known = mds_to_try(&reported(), &self.configured);
         match self.access.link_to(&known)?.for_token(token) {
             Ok((link, rights)) => {
                 *reported() = link.known().to_vec();
-                Ok((link, rights))
+                Ok(Call { link, rights, token: token.id })
             }
             Err(error) if error.status() == Some(Status::WrongPassword) => Err(error.into()),
             // Such as a node that is no administrator, or a cluster that is not finalized.
@@ -105,44 +109,5 @@ fn route_of(request: &Request) -> Result<Option<&'static Route>, Problem> {
         Some(route) => Ok(Some(route)),
         None if routes().next().is_none() => Err(Problem::NoRoute),
         None => Err(Problem::Method(routes().map(|route| route.method).collect())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::Value;
-
-    fn keys(object: &Value) -> Vec<&str> {
-        object.as_object().expect("an object").keys().map(String::as_str).collect()
-    }
-
-    #[test]
-    fn the_document_has_exactly_the_routes_and_their_parameters() {
-        let document: Value = serde_json::from_str(OPENAPI).unwrap();
-        let mut described = Vec::new();
-        for (path, methods) in document["paths"].as_object().unwrap() {
-            for (method, operation) in methods.as_object().unwrap() {
-                let parameters = operation["parameters"].as_array().into_iter().flatten();
-                let names: Vec<&str> =
-                    parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect();
-                described.push((path.as_str(), method.to_uppercase(), names));
-            }
-        }
-        let mut served: Vec<_> = ROUTES
-            .iter()
-            .map(|route| (route.path, route.method.to_string(), route.parameters.to_vec()))
-            .collect();
-        described.sort();
-        served.sort();
-        assert_eq!(described, served);
-        assert_eq!(document["servers"][0]["url"], PREFIX);
-    }
-
-    #[test]
-    fn the_document_has_every_key_of_a_volume() {
-        let document: Value = serde_json::from_str(OPENAPI).unwrap();
-        let volume = serde_json::json!(admin::operations::listing::Volume::default());
-        assert_eq!(keys(&document["components"]["schemas"]["Volume"]["properties"]), keys(&volume));
     }
 }

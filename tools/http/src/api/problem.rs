@@ -1,6 +1,8 @@
 //! Why a request has failed, and its HTTP status.
 
 use super::input::InputError;
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::json;
 use web::Answer;
 use wire::Status;
@@ -40,32 +42,65 @@ impl From<admin::Error> for Problem {
     }
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Error")]
+pub struct ErrorReply {
+    error: ErrorDetail,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct ErrorDetail {
+    code: Code,
+    /// For people; it may change.
+    message: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+enum Code {
+    InvalidRequest,
+    Unauthorized,
+    Forbidden,
+    NotFound,
+    NoRoute,
+    MethodNotAllowed,
+    Exists,
+    InUse,
+    QuotaExceeded,
+    NoSpace,
+    ReadOnly,
+    Conflict,
+    Unavailable,
+}
+
 impl Problem {
     /// The HTTP status, and the code for programs.
-    fn kind(&self) -> (u16, &'static str) {
+    fn kind(&self) -> (u16, Code) {
         match self {
-            Problem::NoRoute => (404, "no_route"),
-            Problem::Method(_) => (405, "method_not_allowed"),
-            Problem::ReadOnlyToken | Problem::LinkedOutside { .. } => (403, "forbidden"),
-            Problem::NotFileOrDirectory { .. } | Problem::NotDirectory { .. } => (409, "conflict"),
-            Problem::Input(InputError::Token(_)) => (401, "unauthorized"),
-            Problem::Input(InputError::NotJson) => (415, "invalid_request"),
-            Problem::Input(_) => (400, "invalid_request"),
-            Problem::Overloaded | Problem::Unavailable(_) => (503, "unavailable"),
+            Problem::NoRoute => (404, Code::NoRoute),
+            Problem::Method(_) => (405, Code::MethodNotAllowed),
+            Problem::ReadOnlyToken | Problem::LinkedOutside { .. } => (403, Code::Forbidden),
+            Problem::NotFileOrDirectory { .. } | Problem::NotDirectory { .. } => (409, Code::Conflict),
+            Problem::Input(InputError::NoToken | InputError::Token(_)) => (401, Code::Unauthorized),
+            Problem::Input(InputError::NotJson) => (415, Code::InvalidRequest),
+            Problem::Input(_) => (400, Code::InvalidRequest),
+            Problem::Overloaded | Problem::Unavailable(_) => (503, Code::Unavailable),
             Problem::Refused(error) => match error.status() {
-                Some(Status::NameTooLong) => (400, "invalid_request"),
-                Some(Status::WrongPassword) => (401, "unauthorized"),
-                Some(Status::Denied) => (403, "forbidden"),
-                Some(Status::NotFound | Status::NotDirectory) => (404, "not_found"),
-                Some(Status::Exists) => (409, "exists"),
-                Some(Status::FileBusy | Status::HolderAway) => (409, "in_use"),
-                Some(Status::QuotaExceeded) => (409, "quota_exceeded"),
-                Some(Status::NoSpace | Status::TooFewServers) => (409, "no_space"),
-                Some(Status::ReadOnly) => (409, "read_only"),
+                Some(Status::NameTooLong) => (400, Code::InvalidRequest),
+                Some(Status::WrongPassword) => (401, Code::Unauthorized),
+                Some(Status::Denied) => (403, Code::Forbidden),
+                Some(Status::NotFound | Status::NotDirectory) => (404, Code::NotFound),
+                Some(Status::Exists) => (409, Code::Exists),
+                Some(Status::FileBusy | Status::HolderAway) => (409, Code::InUse),
+                Some(Status::QuotaExceeded) => (409, Code::QuotaExceeded),
+                Some(Status::NoSpace | Status::TooFewServers) => (409, Code::NoSpace),
+                Some(Status::ReadOnly) => (409, Code::ReadOnly),
                 None | Some(Status::Busy | Status::NotReady | Status::ShuttingDown | Status::StaleHandle) => {
-                    (503, "unavailable")
+                    (503, Code::Unavailable)
                 }
-                Some(_) => (409, "conflict"),
+                Some(_) => (409, Code::Conflict),
             },
         }
     }
@@ -76,7 +111,7 @@ impl Problem {
             crate::log(&format!("pstorage: {cause}"));
         }
         let message = self.to_string();
-        let body = json!({ "error": { "code": code, "message": message } });
+        let body = json!(ErrorReply { error: ErrorDetail { code, message } });
         let answer = Answer::new(status, "application/json", body.to_string().into_bytes());
         match (self, status) {
             (Problem::Method(allowed), _) => answer.with("Allow", allowed.join(", ")),

@@ -1,0 +1,229 @@
+//! The queries and bodies of requests. Their doc comments are the descriptions in the OpenAPI document.
+
+use super::input::{self, ClusterPath, InputError, Query, SnapshotName};
+use super::route::{Body, Parameters};
+use admin::operations::volumes::VolumeSize;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use std::borrow::Cow;
+use web::Request;
+use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
+
+const DEFAULT_PAGE: u32 = 100;
+const MAX_PAGE: u32 = 1000;
+const MAX_OPERATIONS: u64 = 1_000_000_000;
+const MIN_PROPERTY_BYTES: u64 = 4096;
+pub const MAX_PROPERTY_BYTES: u64 = 1 << 60;
+
+#[derive(JsonSchema)]
+pub struct PathQuery {
+    pub path: ClusterPath,
+}
+
+impl Parameters for PathQuery {
+    const NAMES: &[&str] = &["path"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        Ok(PathQuery { path: query.required("path")? })
+    }
+}
+
+#[derive(JsonSchema)]
+pub struct SubtreeQuery {
+    /// The root by default.
+    #[schemars(default = "root")]
+    pub path: ClusterPath,
+}
+
+impl Parameters for SubtreeQuery {
+    const NAMES: &[&str] = &["path"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        Ok(SubtreeQuery { path: query.path_or_root()? })
+    }
+}
+
+fn root() -> &'static str {
+    "/"
+}
+
+#[derive(JsonSchema)]
+pub struct PageQuery {
+    /// The root by default.
+    #[schemars(default = "root")]
+    pub path: ClusterPath,
+    /// The value of next on the page before.
+    #[schemars(default)]
+    pub after: String,
+    #[schemars(default, range(min = 1, max = MAX_PAGE), extend("default" = DEFAULT_PAGE))]
+    pub limit: u32,
+}
+
+impl Parameters for PageQuery {
+    const NAMES: &[&str] = &["path", "after", "limit"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        Ok(PageQuery {
+            path: query.path_or_root()?,
+            after: query.get("after").unwrap_or_default().into(),
+            limit: query.number("limit", 1..=MAX_PAGE)?.unwrap_or(DEFAULT_PAGE),
+        })
+    }
+}
+
+impl Parameters for NamedSnapshot {
+    const NAMES: &[&str] = &["path", "name"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        Ok(NamedSnapshot { path: query.required("path")?, name: query.required("name")? })
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewVolume {
+    pub path: ClusterPath,
+    pub size_bytes: VolumeSize,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewSize {
+    pub size_bytes: VolumeSize,
+}
+
+/// The source is a volume, FILE@SNAPSHOT or DIRECTORY@SNAPSHOT/FILE.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewClone {
+    pub source: ClusterPath,
+    pub path: ClusterPath,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NamedSnapshot {
+    pub path: ClusterPath,
+    pub name: SnapshotName,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDirectory {
+    pub path: ClusterPath,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewQuota {
+    #[schemars(range(min = MIN_PROPERTY_BYTES, max = MAX_PROPERTY_BYTES))]
+    pub quota_bytes: u64,
+}
+
+/// A key of the API, with the property that stores it.
+pub struct Limit {
+    pub key: &'static str,
+    pub property: &'static str,
+    counts_bytes: bool,
+    description: &'static str,
+}
+
+pub const LIMITS: [Limit; 4] = [
+    Limit {
+        key: "iops_limit",
+        property: IOPS_LIMIT,
+        counts_bytes: false,
+        description: "Operations per second.",
+    },
+    Limit {
+        key: "iops_burst",
+        property: IOPS_BURST,
+        counts_bytes: false,
+        description: "Operations that an idle volume saves up.",
+    },
+    Limit {
+        key: "bandwidth_limit",
+        property: BANDWIDTH_LIMIT,
+        counts_bytes: true,
+        description: "Bytes per second. Either 0, or at least 4096.",
+    },
+    Limit {
+        key: "bandwidth_burst",
+        property: BANDWIDTH_BURST,
+        counts_bytes: true,
+        description: "Bytes that an idle volume saves up. Either 0, or at least 4096.",
+    },
+];
+
+impl Limit {
+    fn schema(&self) -> Value {
+        let mut schema =
+            json!({ "type": ["integer", "null"], "minimum": 0, "description": self.description });
+        if self.counts_bytes {
+            schema["maximum"] = json!(MAX_PROPERTY_BYTES);
+            schema["not"] = json!({ "type": "integer", "minimum": 1, "maximum": MIN_PROPERTY_BYTES - 1 });
+        } else {
+            schema["maximum"] = json!(MAX_OPERATIONS);
+        }
+        schema
+    }
+}
+
+/// The properties to change. A missing key differs from null, so [`LIMITS`] gives both the parser and the schema.
+pub struct NewLimits(pub Vec<(&'static str, Option<u64>)>);
+
+impl Body for NewLimits {
+    fn read(request: &Request) -> Result<Self, InputError> {
+        let mut values = Vec::new();
+        for (key, value) in input::body::<Map<String, Value>>(request)? {
+            let limit = LIMITS.iter().find(|limit| limit.key == key).ok_or(InputError::UnknownKey { key })?;
+            let value = Option::deserialize(value).map_err(|_| InputError::NotNumber { key: limit.key })?;
+            values.push((limit.property, value));
+        }
+        Ok(NewLimits(values))
+    }
+
+    fn schema(generator: &mut SchemaGenerator) -> Option<Schema> {
+        Some(generator.subschema_for::<Self>())
+    }
+}
+
+impl JsonSchema for NewLimits {
+    fn schema_name() -> Cow<'static, str> {
+        "NewLimits".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        let properties: Value = LIMITS.iter().map(|limit| (limit.key, limit.schema())).collect();
+        json_schema!({
+            "type": "object",
+            "description": "A key that is left out keeps its value. 0 means no limit. null removes the value, so that \
+                            it is inherited again.",
+            "additionalProperties": false,
+            "properties": properties,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_documented_bounds_are_those_of_the_properties() {
+        for limit in LIMITS {
+            let known = wire::property::known(limit.property).unwrap();
+            let accepts = |value: u64| known.stored(&value.to_string()).is_ok();
+            if limit.counts_bytes {
+                assert!(
+                    !accepts(MIN_PROPERTY_BYTES - 1)
+                        && accepts(MIN_PROPERTY_BYTES)
+                        && accepts(MAX_PROPERTY_BYTES)
+                );
+            } else {
+                assert!(accepts(MAX_OPERATIONS) && !accepts(MAX_OPERATIONS + 1));
+            }
+        }
+    }
+}
