@@ -1,9 +1,13 @@
 //! Parses dates, formats errors of the system for them, and bytes as hexadecimal digits.
 
 pub use crate::input::size as parse_size;
+use jiff::SignedDuration;
+use jiff::civil::{Date, DateTime};
 use std::io::{Error, ErrorKind};
 use std::path::Path;
-use time::{Date, Month, UtcDateTime};
+
+/// Times are counted from here as civil ones, because a `jiff::Timestamp` ends before the last day of the year 9999.
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// The system's error message without its number, followed by advice where possible.
 pub fn cause(error: &Error) -> String {
@@ -67,16 +71,14 @@ pub struct Civil {
 impl Civil {
     /// A time after the year 9999 is shown as that year's last second.
     pub fn from_unix_s(seconds: u64) -> Civil {
-        let at =
-            i64::try_from(seconds).ok().and_then(|seconds| UtcDateTime::from_unix_timestamp(seconds).ok());
-        let at = at.unwrap_or(UtcDateTime::MAX);
+        let at = EPOCH.saturating_add(SignedDuration::from_secs(seconds.try_into().unwrap_or(i64::MAX)));
         Civil {
             year: at.year().into(),
-            month: u8::from(at.month()).into(),
-            day: at.day().into(),
-            hour: at.hour().into(),
-            minute: at.minute().into(),
-            second: at.second().into(),
+            month: at.month() as u32,
+            day: at.day() as u32,
+            hour: at.hour() as u32,
+            minute: at.minute() as u32,
+            second: at.second() as u32,
         }
     }
 }
@@ -88,9 +90,8 @@ pub fn parse_day(text: &str) -> Result<u64, String> {
     let Some(&[year @ 1970..=9999, month @ 1..=12, day @ 1..=31]) = parts.as_deref() else {
         return Err(unclear());
     };
-    let date = Month::try_from(month as u8)
-        .and_then(|month| Date::from_calendar_date(year.into(), month, day as u8));
-    Ok(date.map_err(|_| unclear())?.midnight().as_utc().unix_timestamp() as u64)
+    let date = Date::new(year as i16, month as i8, day as i8).map_err(|_| unclear())?;
+    Ok(date.duration_since(EPOCH.date()).as_secs() as u64)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 mod message;
 mod server;
+mod target;
 mod tls;
 
 pub use message::{Answer, Request};

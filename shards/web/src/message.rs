@@ -1,5 +1,8 @@
 //! Parses requests and encodes answers. No I/O.
 
+use crate::target::{Target, is_authority};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
@@ -39,9 +42,9 @@ impl Request {
         let mut parsed = httparse::Request::new(&mut headers);
         let Ok(httparse::Status::Complete(head_bytes)) = parsed.parse(head) else { return Err(bad()) };
         let (Some(method), Some(target)) = (parsed.method, parsed.path) else { return Err(bad()) };
-        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let Target { authority, path, query } = Target::parse(method, target).ok_or_else(bad)?;
         let headers = parsed.headers.iter().map(|h| (h.name.to_ascii_lowercase(), h.value.to_vec()));
-        let request = Request {
+        let mut request = Request {
             peer,
             method: method.into(),
             path: path.into(),
@@ -49,16 +52,28 @@ impl Request {
             headers: headers.collect(),
             body: Vec::new(),
         };
+        let may_lack_host = parsed.version == Some(0) && !request.has_header("host");
+        if !may_lack_host && !request.header("host").is_some_and(is_authority) {
+            return Err(Answer::plain(400, "the request needs one valid Host header\n"));
+        }
+        // The host of an absolute target overrides the header, also for a site that admits requests by it.
+        if let Some(authority) = authority {
+            request.headers.retain(|(name, _)| name != "host");
+            request.headers.push(("host".into(), authority.into()));
+        }
         Ok((request, head_bytes))
+    }
+
+    fn has_header(&self, name: &str) -> bool {
+        self.headers.iter().any(|(found, _)| found == name)
     }
 
     /// The length of the body that follows the head. Whatever a proxy might read in another way is refused.
     pub fn body_length(&self, max_bytes: usize) -> Result<usize, Answer> {
-        let has = |name: &str| self.headers.iter().any(|(found, _)| found == name);
-        if has("transfer-encoding") {
+        if self.has_header("transfer-encoding") {
             return Err(Answer::plain(411, "send the body with a Content-Length\n"));
         }
-        if !has("content-length") {
+        if !self.has_header("content-length") {
             return Ok(0);
         }
         let is_number = |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -104,11 +119,14 @@ impl Answer {
         self
     }
 
-    pub(crate) fn encode(&self, head_only: bool) -> Vec<u8> {
+    pub(crate) fn encode(&self, head_only: bool, now: Timestamp) -> Vec<u8> {
         let mut text = format!("HTTP/1.1 {} {}\r\n", self.status, reason(self.status));
         for (name, value) in &self.headers {
             assert!(!value.contains(['\r', '\n']), "{name}: {value}");
             text += &format!("{name}: {value}\r\n");
+        }
+        if let Ok(date) = DateTimePrinter::new().timestamp_to_rfc9110_string(&now) {
+            text += &format!("Date: {date}\r\n");
         }
         text += &format!("Content-Length: {}\r\nConnection: close\r\n\r\n", self.body.len());
         let mut bytes = text.into_bytes();
@@ -145,6 +163,8 @@ mod tests {
     use super::*;
     use std::net::Ipv4Addr;
 
+    const NOW: Timestamp = Timestamp::constant(784_111_777, 0);
+
     fn parse(head: &str) -> Result<Request, Answer> {
         Request::parse(head.as_bytes(), Ipv4Addr::LOCALHOST.into())
     }
@@ -158,20 +178,52 @@ mod tests {
     }
 
     #[test]
+    fn an_absolute_target_gives_the_path_and_the_host() {
+        let request = parse("GET HTTP://there:80?a=/b HTTP/1.1\r\nHost: here\r\n\r\n").unwrap();
+        assert_eq!((&*request.path, &*request.query), ("/", "a=/b"));
+        assert_eq!(request.header("host"), Some("there:80"));
+    }
+
+    #[test]
+    fn a_missing_repeated_or_invalid_host_is_refused() {
+        for bad in [
+            "/ HTTP/1.1",
+            "http://a/ HTTP/1.1",
+            "/ HTTP/1.1\r\nHost: a\r\nhost: a",
+            "/ HTTP/1.0\r\nHost: a\r\nHost: b",
+            "/ HTTP/1.0\r\nHost: a b",
+            "/ HTTP/1.1\r\nHost : a",
+        ] {
+            assert_eq!(parse(&format!("GET {bad}\r\n\r\n")).unwrap_err().status, 400, "{bad}");
+        }
+        assert_eq!(parse("GET / HTTP/1.1\r\nHost: \ta \r\n\r\n").unwrap().header("host"), Some("a"));
+    }
+
+    #[test]
+    fn an_answer_has_the_date() {
+        let text = String::from_utf8(Answer::plain(404, "").encode(false, NOW)).unwrap();
+        assert!(text.contains("\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n"), "{text}");
+    }
+
+    #[test]
     fn what_is_no_request_of_ours_is_refused() {
-        let many = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(MOST_HEADERS + 1));
-        for bad in
-            ["\r\n\r\n", "GET /\r\n\r\n", "GET / HTTP/2.0\r\n\r\n", "\0 / HTTP/1.1\r\n\r\n", many.as_str()]
-        {
+        let many = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(MOST_HEADERS + 1));
+        for bad in [
+            "\r\n\r\n",
+            "GET /\r\n\r\n",
+            "GET / HTTP/2.0\r\n\r\n",
+            "\0 / HTTP/1.1\r\nHost: a\r\n\r\n",
+            many.as_str(),
+        ] {
             assert_eq!(parse(bad).unwrap_err().status, 400, "{bad}");
         }
-        let refused = parse("POST / HTTP/1.1\r\n\r\n").unwrap_err();
-        assert!(String::from_utf8(refused.encode(false)).unwrap().contains("\r\nAllow: GET, HEAD\r\n"));
+        let refused = parse("POST / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap_err();
+        assert!(String::from_utf8(refused.encode(false, NOW)).unwrap().contains("\r\nAllow: GET, HEAD\r\n"));
     }
 
     #[test]
     fn of_an_answer_to_head_the_length_is_told_and_nothing_sent() {
-        let text = String::from_utf8(Answer::plain(200, "four").with("X", "y").encode(true)).unwrap();
+        let text = String::from_utf8(Answer::plain(200, "four").with("X", "y").encode(true, NOW)).unwrap();
         assert!(text.starts_with("HTTP/1.1 200 OK\r\nContent-Type: text/plain"), "{text}");
         assert!(text.contains("\r\nX: y\r\n") && text.contains("\r\nContent-Length: 4\r\n"), "{text}");
         assert!(text.ends_with("\r\n\r\n"), "{text}");

@@ -194,7 +194,7 @@ impl Shop {
             Err(refused) => (refused, false),
         };
         again();
-        stream.write_all(&answer.encode(head_only))?;
+        stream.write_all(&answer.encode(head_only, jiff::Timestamp::now()))?;
         stream.flush()
     }
 
@@ -272,7 +272,7 @@ mod tests {
         let mut silent: Vec<TcpStream> = (0..20).map(|_| TcpStream::connect(addr).unwrap()).collect();
         silent.iter_mut().for_each(|s| drop(s.write(b"GET /sil")));
         let began = Instant::now();
-        assert!(say(addr, b"GET /here HTTP/1.1\r\n\r\n").ends_with("\r\n\r\n/here"));
+        assert!(say(addr, b"GET /here HTTP/1.1\r\nHost: a\r\n\r\n").ends_with("\r\n\r\n/here"));
         assert!(began.elapsed() < LIMITS.timeout / 4, "{:?}", began.elapsed());
     }
 
@@ -284,7 +284,7 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
         assert!(say(addr, &[b'x'; MAX_REQUEST_BYTES]).starts_with("HTTP/1.1 431 "));
         // The client gets the answer although the server did not read all that it sent.
-        let long = [b"POST / HTTP/1.1\r\n\r\n".as_slice(), &[b'x'; 100_000]].concat();
+        let long = [b"POST / HTTP/1.1\r\nHost: a\r\n\r\n".as_slice(), &[b'x'; 100_000]].concat();
         assert!(say(addr, &long).starts_with("HTTP/1.1 405 "));
     }
 
@@ -294,7 +294,7 @@ mod tests {
         let addr = server.addr().unwrap();
         server.open(Box::new(|request| Answer::new(201, "text/plain", request.body.clone())));
         let post = |headers: &str, body: &str| {
-            say(addr, format!("POST / HTTP/1.1\r\n{headers}\r\n{body}").as_bytes())
+            say(addr, format!("POST / HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}").as_bytes())
         };
         let long = "a\n\nb".repeat(1250);
         assert!(post("Content-Length: 5000\r\n", &long).ends_with(&format!("\r\n\r\n{long}")));
@@ -324,10 +324,10 @@ mod tests {
             }
             Answer::plain(200, "done")
         }));
-        let change = std::thread::spawn(move || say(addr, b"POST / HTTP/1.1\r\n\r\n"));
+        let change = std::thread::spawn(move || say(addr, b"POST / HTTP/1.1\r\nHost: a\r\n\r\n"));
         gate.wait();
         let _silent: Vec<TcpStream> = (0..20).map(|_| TcpStream::connect(addr).unwrap()).collect();
-        assert!(say(addr, b"GET / HTTP/1.1\r\n\r\n").ends_with("done"));
+        assert!(say(addr, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").ends_with("done"));
         gate.wait();
         assert!(change.join().unwrap().ends_with("done"));
     }
@@ -362,13 +362,13 @@ mod tests {
         let mut session = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
         let mut plain = TcpStream::connect(addr).unwrap();
         let mut stream = rustls::Stream::new(&mut session, &mut plain);
-        stream.write_all(b"GET /sealed HTTP/1.1\r\n\r\n").unwrap();
+        stream.write_all(b"GET /sealed HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
         assert!(text.ends_with("\r\n\r\n/sealed"), "{text}");
         // A plain request gets no answer.
         let mut plain = TcpStream::connect(addr).unwrap();
-        plain.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        plain.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         let mut bytes = Vec::new();
         let _ = plain.read_to_end(&mut bytes);
         assert!(!bytes.starts_with(b"HTTP"), "{bytes:?}");

@@ -48,7 +48,7 @@ impl Api {
         let mut words = line.splitn(3, ' ');
         let [method, route, body] = [(); 3].map(|()| words.next().unwrap_or_default());
         self.send(&format!(
-            "{method} /api/v1{route} HTTP/1.1\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\n\
+            "{method} /api/v1{route} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         ))
@@ -338,11 +338,11 @@ fn bad_input_is_refused_and_other_addresses_need_tls() {
     let too_large = [create(&"a".repeat(256)), nested, create(&"a".repeat(17_000)), long_query];
     assert_eq!(too_large.map(|line| api.call(&admin, &line).0), [400, 400, 413, 431]);
     let form = format!(
-        "POST /api/v1/volumes HTTP/1.1\r\nAuthorization: Bearer {admin}\r\nContent-Length: 2\r\n\r\n{{}}"
+        "POST /api/v1/volumes HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {admin}\r\nContent-Length: 2\r\n\r\n{{}}"
     );
     assert_eq!(api.send(&form).0, 415);
-    assert_eq!(api.send("GET /api/v1/volumes HTTP/1.1\r\n\r\n").0, 401);
-    assert_eq!(api.send("GET /api/v1/openapi.json HTTP/1.1\r\n\r\n").1["openapi"], "3.0.3");
+    assert_eq!(api.send("GET /api/v1/volumes HTTP/1.1\r\nHost: a\r\n\r\n").0, 401);
+    assert_eq!(api.send("GET /api/v1/openapi.json HTTP/1.1\r\nHost: a\r\n\r\n").1["openapi"], "3.0.3");
     assert_eq!(c.json(&["stat"])["fs"]["files"], 1, "only the root");
 
     c.try_admin(&["api", "--listen", &format!("0.0.0.0:{}", free_ports())]).refused(&["--tls-cert"]);

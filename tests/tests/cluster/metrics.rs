@@ -217,8 +217,8 @@ fn bother(addr: SocketAddr) {
     };
     bad(b"\xff\x00\xfe nonsense\n\n", "400");
     bad(b"\r\n\r\n", "400");
-    bad(b"POST /metrics HTTP/1.1\r\n\r\n", "405");
-    bad(b"GET /etc/passwd HTTP/1.1\r\n\r\n", "404");
+    bad(b"POST /metrics HTTP/1.1\r\nHost: a\r\n\r\n", "405");
+    bad(b"GET /etc/passwd HTTP/1.1\r\nHost: a\r\n\r\n", "404");
     bad(&[b'x'; 8 << 10], "431");
     let half_open = |_| {
         let mut stream = TcpStream::connect(addr).unwrap();

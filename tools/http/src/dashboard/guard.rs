@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     fn request(peer: &str, headers: &[String]) -> Request {
-        let head = format!("GET / HTTP/1.1\r\n{}\r\n", headers.concat());
+        let head = format!("GET / HTTP/1.0\r\n{}\r\n", headers.concat());
         Request::parse(head.as_bytes(), peer.parse().unwrap()).unwrap()
     }
 
@@ -123,7 +123,6 @@ mod tests {
             ("localhost.evil.example", 421),
             ("127.0.0.1.evil.example", 421),
             ("192.0.2.1", 421),
-            ("[::1", 200),
             ("", 421),
         ] {
             let asked = request("127.0.0.1", &[format!("Host: {host}\r\n")]);

@@ -267,7 +267,7 @@ mod tests {
             ("sort=path&reverse=1", 250, 100, "/Vm 249"),
             ("unwell=1", 3, 3, "/Vm 5"),
         ] {
-            let head = format!("GET /api/volumes?{query} HTTP/1.1\r\n\r\n");
+            let head = format!("GET /api/volumes?{query} HTTP/1.1\r\nHost: a\r\n\r\n");
             let page = select(&rows, &Request::parse(head.as_bytes(), [127, 0, 0, 1].into()).unwrap());
             let got = json!([page["found"], page["rows"].as_array().unwrap().len(), page["rows"][0]["path"]]);
             assert_eq!(got, json!([found, shown, first]), "{query}");

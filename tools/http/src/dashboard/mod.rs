@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn wishes_of_a_browser_are_read() {
-        let head = b"GET /api/servers?open=0%3A17%2C2%3A5&unwell=1&find=a%20b HTTP/1.1\r\n\r\n";
+        let head = b"GET /api/servers?open=0%3A17%2C2%3A5&unwell=1&find=a%20b HTTP/1.1\r\nHost: a\r\n\r\n";
         let asked = Request::parse(head, [127, 0, 0, 1].into()).unwrap();
         let open = [(0, CsId(17)), (2, CsId(5))].into();
         assert_eq!(wish(&asked), Wish { open, all: false, unwell: true, find: "a b".into() });
