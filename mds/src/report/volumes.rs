@@ -8,9 +8,7 @@ use crate::master::limits::LimitWatch;
 use crate::state::{NameWalk, Refusal, queries};
 use ::metrics::Figures;
 use shards::sorted::SortedSet;
-use wire::mds_api::{
-    ChunkState, FileAttr, FileKind, VolumeInfo, VolumeMirror, VolumePage, is_volume_name, is_volume_size,
-};
+use wire::mds_api::{ChunkState, FileAttr, FileKind, VolumeInfo, VolumeMirror, VolumePage, is_volume};
 use wire::{FileId, ROOT, Status};
 
 /// The work for one page, in names and chunks: about 10 ms.
@@ -72,8 +70,9 @@ impl Lister<'_, '_, '_, '_> {
         while let Some(file) = walk.next() {
             self.work += 1;
             let is_listed = |attr: &FileAttr| {
-                let is_volume = is_volume_size(attr.size_bytes) && is_volume_name(walk.name());
-                attr.kind == FileKind::File && (is_volume || self.is_linked_outside(attr))
+                let has_xattr = |name: &str| state.namespace().has_xattr(file, name);
+                attr.kind == FileKind::File
+                    && (is_volume(walk.name(), attr.size_bytes, has_xattr) || self.is_linked_outside(attr))
             };
             if let Some(attr) = state.attr(file).ok().filter(is_listed) {
                 // Only this tells that the full page is not the last.

@@ -204,6 +204,45 @@ fn a_panel_manages_volumes_and_may_repeat_itself() {
 }
 
 #[test]
+fn whatever_the_api_creates_it_lists_and_deletes() {
+    let c = cluster("api-odd-files", "1");
+    let api = Api::start(&c, &[]);
+    let panel = token(&c, "--role client");
+    let listed = |top: &str| -> Value {
+        let page = api.get(&panel, &format!("/volumes?path={top}"));
+        page["volumes"].as_array().unwrap().iter().map(|volume| volume["path"].clone()).collect()
+    };
+    for (name, bytes) in [("new.qcow2", 196_768), ("odd", 2 * MIB + 160), ("empty", 0), ("cd.iso", MIB)] {
+        File::create(c.mnt(name)).unwrap().set_len(bytes).unwrap();
+    }
+    wait_until_closed(&c);
+    assert_eq!(listed("/"), json!(["/new.qcow2"]));
+    api.expect(
+        &panel,
+        r#"
+        201 POST /directories {"path": "/c"}
+        201 POST /clones {"source": "/new.qcow2", "path": "/c/a.img"}
+        201 POST /clones {"source": "/odd", "path": "/c/b"}
+        201 POST /clones {"source": "/empty", "path": "/c/c@d"}
+        201 POST /clones {"source": "/cd.iso", "path": "/c/d.iso"}
+        201 POST /volumes {"path": "/c/e.ISO", "size_bytes": 1048576}
+        201 POST /volumes {"path": "/c/reservations0", "size_bytes": 1048576}
+        201 POST /snapshots {"path": "/c/b", "name": "s"}
+        200 POST /rollbacks {"path": "/c/b", "name": "s"}
+        200 DELETE /snapshot?path=/c/b&name=s
+        409:conflict DELETE /volume?path=/odd
+        "#,
+    );
+    let created = ["/c/a.img", "/c/b", "/c/c@d", "/c/d.iso", "/c/e.ISO", "/c/reservations0"];
+    assert_eq!(listed("/c"), json!(created));
+    assert_eq!(api.get(&panel, "/usage?path=/c")["volumes"], created.len());
+    for path in created {
+        api.expect(&panel, &format!("200 DELETE /volume?path={path}"));
+    }
+    api.expect(&panel, "200 DELETE /directory?path=/c\n200 DELETE /volume?path=/new.qcow2");
+}
+
+#[test]
 fn a_token_is_bound_by_its_role_and_its_directory() {
     let c = cluster("api-tokens", "1");
     for directory in ["tenants/a/shared", "tenants/b"] {

@@ -79,7 +79,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
         if size == 0 {
             return Err("--create 0: a device can't be empty; specify its size, such as 20G".into());
         }
-        create(&cluster, path, size).map_err(|e| format!("/{path}: {e}"))?;
+        create_if_missing(&cluster, path, size)?;
     }
     if !is_snapshot && !arguments.bitmaps.is_empty() {
         return Err(format!("/{path} is in no snapshot: --bitmap needs PATH@SNAPSHOT or DIR@SNAPSHOT/FILE"));
@@ -186,11 +186,20 @@ pub(super) fn connect(
         .map_err(|e| e.to_string())
 }
 
-fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {
-    match cluster.create(path, 0o600, true) {
-        Ok(file) => file.truncate(size).and_then(|()| file.close()),
-        Err(error) if error.status() == Some(wire::Status::Exists) => Ok(()),
-        Err(error) => Err(error),
+/// `--create`. A file that exists keeps its size, unless it is empty.
+pub(super) fn create_if_missing(cluster: &Cluster, path: &str, size: u64) -> Outcome {
+    let is_missing = match Volume::standby(cluster, path, true) {
+        Ok(volume) => volume.size() == 0,
+        Err(error) => error.status() == Some(wire::Status::NotFound),
+    };
+    if !is_missing {
+        return Ok(());
+    }
+    match admin::operations::volumes::create(&mut cluster.clone(), path, size) {
+        // Another host has just created it.
+        Ok(_) | Err(admin::Error::ExistsWithOtherSize { .. }) => Ok(()),
+        Err(admin::Error::At { source, .. }) => Err(format!("/{path}: {source}")),
+        Err(error) => Err(format!("/{path}: {error}")),
     }
 }
 

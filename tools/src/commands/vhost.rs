@@ -1,6 +1,6 @@
 //! `vhost-user-blk`: a file of the cluster as a virtio disk of a virtual machine, without a mount.
 
-use super::nbd::{announce_disk, connect};
+use super::nbd::{announce_disk, connect, create_if_missing};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::Volume;
@@ -69,19 +69,11 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     termination.defer();
     let failed = |error: client::ClientError| format!("/{path}: {error}");
     let read_only = arguments.read_only || cluster.is_in_snapshot(path).map_err(failed)?;
+    if let Some(size) = arguments.create.filter(|_| !read_only) {
+        create_if_missing(&cluster, path, size)?;
+    }
     // The lease is taken when the guest starts a queue: until then another host may be writing the file.
-    let standby = Volume::standby(&cluster, path, read_only);
-    let is_new = match &standby {
-        Ok(volume) => volume.size() == 0,
-        Err(error) => error.status() == Some(wire::Status::NotFound),
-    };
-    let volume = match arguments.create.filter(|_| is_new && !read_only) {
-        Some(size) => {
-            Volume::create(&cluster, path, size).and_then(|volume| volume.release().map(|()| volume))
-        }
-        None => standby,
-    };
-    let volume = volume.map_err(failed)?;
+    let volume = Volume::standby(&cluster, path, read_only).map_err(failed)?;
     let size = volume.size() / SECTOR_BYTES * SECTOR_BYTES;
     let disk = SingleDisk::vhost_user(volume, path, socket, owner, arguments.queues)?;
     announce_disk(context, name, path, size, read_only, &socket.to_string_lossy());

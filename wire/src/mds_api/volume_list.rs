@@ -8,16 +8,34 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const VOLUME_SECTOR_BYTES: u64 = 512;
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
 
-/// Whether a regular file of this size is a volume. Nothing marks one, so images that QEMU, Proxmox VE or the CSI driver
-/// have made count too, and so do their clones and their copies in other clusters.
+/// With this extended attribute a file is a volume whatever its name and size. Clones, mirrors and backups copy it.
+pub const VOLUME_XATTR: &str = "user.pstorage.volume";
+/// A clone of the HTTP API has the numbers of its original and of itself here, as text.
+pub const CLONE_ORIGIN_XATTR: &str = "pstorage.clone-of";
+
+/// Whether a regular file is a volume. Most need no attribute, so images that QEMU, Proxmox VE or the CSI driver have made
+/// count too.
+pub fn is_volume(name: &str, size_bytes: u64, has_xattr: impl Fn(&str) -> bool) -> bool {
+    let is_raw = is_volume_size(size_bytes) && is_volume_name(name);
+    // A qcow2 file ends wherever its last table does.
+    let is_qcow2 = size_bytes > 0 && has_extension(name, "qcow2");
+    // The clones that the API of release 0.7 has made have only their origin.
+    is_raw || is_qcow2 || has_xattr(VOLUME_XATTR) || has_xattr(CLONE_ORIGIN_XATTR)
+}
+
+fn has_extension(name: &str, extension: &str) -> bool {
+    name.rsplit_once('.').is_some_and(|(_, found)| found.eq_ignore_ascii_case(extension))
+}
+
+/// Whether a raw volume can have this size.
 pub fn is_volume_size(size_bytes: u64) -> bool {
     size_bytes >= MIN_VOLUME_BYTES && size_bytes.is_multiple_of(VOLUME_SECTOR_BYTES)
 }
 
 /// False for the files that often have such a size and are no disks: ISO images, and the reservations of an iSCSI LUN.
 pub fn is_volume_name(name: &str) -> bool {
-    let is_iso = name.rsplit_once('.').is_some_and(|(_, suffix)| suffix.eq_ignore_ascii_case("iso"));
-    !is_iso && name.strip_prefix("reservations").is_none_or(|lun| lun.parse::<u16>().is_err())
+    !has_extension(name, "iso")
+        && name.strip_prefix("reservations").is_none_or(|lun| lun.parse::<u16>().is_err())
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]

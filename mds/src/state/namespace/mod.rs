@@ -178,6 +178,10 @@ impl Namespace {
         }
     }
 
+    pub fn has_xattr(&self, file: FileId, name: &str) -> bool {
+        self.get(file).is_some_and(|inode| inode.xattr(name).is_some())
+    }
+
     pub fn chunk_count_of(&self, file: FileId) -> u64 {
         self.runs_of(file).map_or(0, Runs::len)
     }

@@ -1,13 +1,11 @@
 //! Clones of files.
 
-use super::{Created, Metadata, resolve, resolve_parent};
+use super::{Created, Metadata, resolve, resolve_parent, set_xattr, volumes};
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
-use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
+use wire::mds_api::{CLONE_ORIGIN_XATTR, FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::{ChunkId, ClientId, FileId, Status};
 
-/// The numbers of the original and of the clone, as text. With its own number in it, a copy of the attribute means nothing.
-const ORIGIN_XATTR: &str = "pstorage.clone-of";
 /// The most that the master puts into one answer.
 const CHUNKS_AT_ONCE: u32 = 4096;
 
@@ -28,6 +26,7 @@ pub fn create(link: &mut MdsLink, original: FileId, path: &str) -> Result<FileAt
 /// The same for a caller that may not have got the answer to its first try. The clone that it has made then is found,
 /// whatever was written since to either file.
 pub fn create_or_find(link: &mut MdsLink, original: &FileAttr, path: &str) -> Result<Created<FileId>> {
+    // With the clone's own number in it, a copy of the attribute can't be mistaken for this clone.
     let origin = |clone: FileId| format!("{} {clone}", original.file).into_bytes();
     let (clone, is_new) = match create(link, original.file, path) {
         Ok(clone) => (clone.file, true),
@@ -44,19 +43,14 @@ pub fn create_or_find(link: &mut MdsLink, original: &FileAttr, path: &str) -> Re
         }
         Err(error) => return Err(error),
     };
-    link.request(MdsRequest::SetXattr {
-        client: ClientId(0),
-        file: clone,
-        name: ORIGIN_XATTR.into(),
-        value: origin(clone),
-        create_only: false,
-        replace_only: false,
-    })?;
+    // The original may be any file, and an image that is not raw changes its size while the guest writes.
+    volumes::declare(link, clone)?;
+    set_xattr(link, clone, CLONE_ORIGIN_XATTR, origin(clone))?;
     Ok(Created { value: clone, is_new })
 }
 
 fn recorded_origin(link: &mut MdsLink, file: FileId) -> Result<Option<Vec<u8>>> {
-    match link.request(MdsRequest::GetXattr { file, name: ORIGIN_XATTR.into() }) {
+    match link.request(MdsRequest::GetXattr { file, name: CLONE_ORIGIN_XATTR.into() }) {
         Ok(MdsReply::Xattr { value }) => Ok(Some(value)),
         Ok(_) => Err(Error::UnexpectedReply),
         Err(error) if error.status() == Some(Status::NoAttribute) => Ok(None),

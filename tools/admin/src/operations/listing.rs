@@ -10,7 +10,6 @@ use serde::Serialize;
 use std::collections::{HashMap, HashSet};
 use wire::mds_api::{
     AttachedVolume, AttachmentRecord, AttachmentState, MdsReply, MdsRequest, VolumeInfo, VolumePage,
-    is_volume_size,
 };
 use wire::usage::{UsageReply, UsageRequest};
 use wire::{FileId, ROOT};
@@ -222,13 +221,20 @@ fn with_attachments(
     let recorded = super::volumes::records(link, top, "")?;
     let records: HashMap<FileId, _> =
         recorded.into_iter().map(|volume| (volume.file, volume.records)).collect();
-    let volumes = infos.into_iter().filter(|info| info.path.is_empty() || is_volume_size(info.size_bytes));
-    let join = |info: VolumeInfo| {
+    let mut volumes = Vec::new();
+    for info in infos {
+        // In a directory the master lists every file that is linked outside, volume or not.
+        if info.is_linked_outside
+            && !info.path.is_empty()
+            && !super::volumes::counts_as_volume(link, info.file, &info.path, info.size_bytes)?
+        {
+            continue;
+        }
         let attached = attachments.get(&info.file).map_or(&[][..], Vec::as_slice);
         let records = records.get(&info.file).map_or(&[][..], Vec::as_slice);
-        Volume::new(path, info, attached, records)
-    };
-    Ok(volumes.map(join).collect())
+        volumes.push(Volume::new(path, info, attached, records));
+    }
+    Ok(volumes)
 }
 
 /// A regular file of any size.

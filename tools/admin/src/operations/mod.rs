@@ -15,17 +15,31 @@ use wire::{ClientId, FileId, Status};
 /// A way to the master: a link, or the session of a [`Cluster`].
 pub trait Metadata {
     fn request(&mut self, request: MdsRequest) -> Result<MdsReply>;
+
+    /// Lends a client, for what needs the lease of a file.
+    fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T>;
 }
 
 impl Metadata for MdsLink {
     fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
         self.ask(&request)
     }
+
+    fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
+        let cluster = Cluster::connect_with(self.client_config("volume"), client::ClientCore::without_keys)?;
+        let result = work(&cluster)?;
+        cluster.close()?;
+        Ok(result)
+    }
 }
 
 impl Metadata for Cluster {
     fn request(&mut self, request: MdsRequest) -> Result<MdsReply> {
         Ok(self.mds(request)?)
+    }
+
+    fn with_client<T>(&self, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
+        work(self)
     }
 }
 
@@ -68,7 +82,7 @@ pub fn split(path: &str) -> Result<(&str, &str)> {
     }
 }
 
-fn resolve_parent<'a>(link: &mut MdsLink, path: &'a str) -> Result<(FileId, &'a str)> {
+fn resolve_parent<'a>(link: &mut impl Metadata, path: &'a str) -> Result<(FileId, &'a str)> {
     let (directory, name) = split(path)?;
     match resolve(link, directory)? {
         attr if attr.kind == FileKind::Directory => Ok((attr.file, name)),
@@ -77,7 +91,7 @@ fn resolve_parent<'a>(link: &mut MdsLink, path: &'a str) -> Result<(FileId, &'a 
 }
 
 /// Creates an empty file or directory, or finds one of that kind.
-fn create(link: &mut MdsLink, path: &str, kind: FileKind, mode: u32) -> Result<Created<FileAttr>> {
+fn create(link: &mut impl Metadata, path: &str, kind: FileKind, mode: u32) -> Result<Created<FileAttr>> {
     let (parent, name) = resolve_parent(link, path)?;
     let request = MdsRequest::Create {
         client: ClientId(0),
@@ -104,6 +118,18 @@ fn create(link: &mut MdsLink, path: &str, kind: FileKind, mode: u32) -> Result<C
 
 pub fn create_directory(link: &mut MdsLink, path: &str) -> Result<Created<FileAttr>> {
     create(link, path, FileKind::Directory, 0o755)
+}
+
+fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u8>) -> Result<()> {
+    let request = MdsRequest::SetXattr {
+        client: ClientId(0),
+        file,
+        name: name.into(),
+        value,
+        create_only: false,
+        replace_only: false,
+    };
+    mds.request(request).map(drop)
 }
 
 /// Removes a file, or an empty directory.

@@ -1,11 +1,13 @@
 //! Creates, grows and deletes volumes. Creating and growing may be repeated, also after an interruption.
 
-use super::{Created, listing, resolve_file};
+use super::{Created, Metadata, listing, resolve_file, set_xattr, split};
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
-use client::Cluster;
 use wire::mds_api::{Export, HostReply, HostRequest, MdsReply, RecordedVolume, recorded_volumes};
-use wire::mds_api::{FileKind, LeaseMode, MIN_VOLUME_BYTES, VOLUME_SECTOR_BYTES, is_volume_size};
+use wire::mds_api::{
+    FileKind, LeaseMode, MIN_VOLUME_BYTES, MdsRequest, VOLUME_SECTOR_BYTES, VOLUME_XATTR, is_volume,
+    is_volume_size,
+};
 use wire::{FileId, Status};
 
 /// It fits into a file with the smallest chunks, and into a number of JavaScript.
@@ -47,17 +49,47 @@ impl VolumeSize {
     }
 }
 
-/// Creates a thin volume. One of this size may exist; an empty file is what an interrupted creation leaves.
-pub fn create(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<Created<FileId>> {
-    let attr = super::create(link, path, FileKind::File, 0o600)?.value;
+/// Creates a thin volume. One of this size may exist; an empty file is what an interrupted creation leaves. The size need
+/// not be a [`VolumeSize`], because `nbd --create` takes any.
+pub fn create(mds: &mut impl Metadata, path: &str, size_bytes: u64) -> Result<Created<FileId>> {
+    let attr = super::create(mds, path, FileKind::File, 0o600)?.value;
     let former = match attr.size_bytes {
-        0 => set_size(link, attr.file, size, |now| now == 0).map_err(|error| error.about(path))?,
+        0 => set_size(mds, attr.file, size_bytes, |now| now == 0).map_err(|error| error.about(path))?,
         former => former,
     };
-    if former != 0 && former != size.0 {
+    if former != 0 && former != size_bytes {
         return Err(Error::ExistsWithOtherSize { path: path.into(), size_bytes: former });
     }
+    if !counts_as_volume(mds, attr.file, path, size_bytes)? {
+        declare(mds, attr.file).map_err(|error| error.about(path))?;
+    }
     Ok(Created { value: attr.file, is_new: former == 0 })
+}
+
+/// Makes a file a volume, whatever its name and size.
+pub(super) fn declare(mds: &mut impl Metadata, file: FileId) -> Result<()> {
+    set_xattr(mds, file, VOLUME_XATTR, b"1".into())
+}
+
+/// Applies [`is_volume`], and fetches the file's extended attributes only if they matter.
+pub(super) fn counts_as_volume(
+    mds: &mut impl Metadata,
+    file: FileId,
+    path: &str,
+    size_bytes: u64,
+) -> Result<bool> {
+    let (_, name) = split(path)?;
+    if is_volume(name, size_bytes, |_| false) {
+        return Ok(true);
+    }
+    match mds.request(MdsRequest::ListXattr { file }) {
+        Ok(MdsReply::XattrNames { names }) => {
+            Ok(is_volume(name, size_bytes, |wanted| names.iter().any(|found| found == wanted)))
+        }
+        Ok(_) => Err(Error::UnexpectedReply),
+        Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Grows a volume, also while a daemon on any host serves it. Returns its former size.
@@ -68,7 +100,7 @@ pub fn grow(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<u64> {
         // With this request the master also checks that the link may change the file.
         let is_grown = crate::attached::grow(link, attr.file, size.0);
         if !is_grown.map_err(|error| error.about(path))? {
-            former = set_size(link, attr.file, size, |now| now < size.0).map_err(|error| {
+            former = set_size(link, attr.file, size.0, |now| now < size.0).map_err(|error| {
                 match error.status() {
                     Some(Status::FileBusy) => {
                         Error::GrowWhileOpen { path: path.into(), source: Box::new(error) }
@@ -87,26 +119,28 @@ pub fn grow(link: &mut MdsLink, path: &str, size: VolumeSize) -> Result<u64> {
 /// Sets the size if the present one `is_to_change`, and returns that. It needs the lease, so that nobody comes between, and a
 /// client, which zeroes what a dead writer may have left behind the end.
 fn set_size(
-    link: &MdsLink,
+    mds: &impl Metadata,
     file: FileId,
-    size: VolumeSize,
+    size_bytes: u64,
     is_to_change: impl Fn(u64) -> bool,
 ) -> Result<u64> {
-    let cluster = Cluster::connect_with(link.client_config("volume"), client::ClientCore::without_keys)?;
-    let open = cluster.open_id(file, LeaseMode::Write)?;
-    let former = open.attr()?.size_bytes;
-    if is_to_change(former) {
-        open.truncate(size.0)?;
-    }
-    open.close()?;
-    cluster.close()?;
-    Ok(former)
+    mds.with_client(|cluster| {
+        let open = cluster.open_id(file, LeaseMode::Write)?;
+        let former = open.attr()?.size_bytes;
+        if is_to_change(former) {
+            open.truncate(size_bytes)?;
+        }
+        open.close()?;
+        Ok(former)
+    })
 }
 
 /// Refuses a volume that is attached or open, or has snapshots. Its directory's trash keeps it like any file.
 pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
     let volume = listing::one(link, path)?;
-    if volume.size_bytes != 0 && !is_volume_size(volume.size_bytes) {
+    // Whatever an interrupted creation may have left can be deleted too, although no list shows it.
+    let may_be_unfinished = volume.size_bytes == 0 || is_volume_size(volume.size_bytes);
+    if !may_be_unfinished && !counts_as_volume(link, FileId(volume.id), path, volume.size_bytes)? {
         return Err(Error::NotVolume { path: path.into(), size_bytes: volume.size_bytes });
     }
     if let Some(host) = volume.host {
@@ -120,7 +154,7 @@ pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
 
 /// The programs that have to serve a file, and don't. None below the feature level that records them.
 pub fn unserved(link: &mut MdsLink, file: wire::FileId) -> Result<Vec<Export>> {
-    match super::Metadata::request(link, HostRequest::Unserved { file }.into()) {
+    match link.request(HostRequest::Unserved { file }.into()) {
         Ok(MdsReply::Hosts(reply)) => match *reply {
             HostReply::Unserved(exports) => Ok(exports),
             _ => Err(Error::UnexpectedReply),
@@ -136,6 +170,5 @@ pub fn records(link: &mut MdsLink, top: FileId, host: &str) -> Result<Vec<Record
     if link.has_answered_below(wire::Feature::RecordedOwners.level()) {
         return Ok(Vec::new());
     }
-    recorded_volumes(top, host, |request| super::Metadata::request(link, request))?
-        .ok_or(Error::UnexpectedReply)
+    recorded_volumes(top, host, |request| link.request(request))?.ok_or(Error::UnexpectedReply)
 }

@@ -110,7 +110,7 @@ fn create_volume(
         Err(error) if error.status().is_none() => return Err(error.into()),
         Err(_) => {}
     }
-    let is_new = volumes::create(&mut call.link, &path, size_bytes)?.is_new;
+    let is_new = volumes::create(&mut call.link, &path, size_bytes.bytes())?.is_new;
     Ok(Created { value: listing::one(&mut call.link, &path)?, is_new })
 }
 

@@ -140,7 +140,7 @@ fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, paren
             operations::create_directory(&mut link, &above)?;
         }
     }
-    let created = volumes::create(&mut link, path, *size).map_err(|error| match error.status() {
+    let created = volumes::create(&mut link, path, size.bytes()).map_err(|error| match error.status() {
         Some(wire::Status::NotFound) => format!("{error}. With --parents, missing directories are created"),
         _ => error.to_string(),
     })?;
