@@ -1,13 +1,14 @@
 //! `health`: the conditions that keep the cluster from being healthy.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
-use health::{Code, Facts};
+use crate::{Context, Outcome};
+pub use admin::health::{ask, ask_with_stat, unanswered};
+use health::Code;
 use shards::output::{one_line, printable};
 use std::process::ExitCode;
 use wire::Feature;
 use wire::archive::ArchiveStat;
-use wire::mds_api::{ClusterStat, Health, HealthSeverity, MdsReply, MdsRequest};
+use wire::mds_api::{Health, HealthSeverity, MdsReply, MdsRequest, Overview};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -26,13 +27,17 @@ fn parse_code(text: &str) -> Outcome<Code> {
 /// Exit status: 0, healthy; 1, there are warnings; 2, there are errors.
 pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let cluster = context.cluster()?;
-    let (health, archive) = match context.link() {
+    let (overview, archive) = match context.link() {
         Ok(mut link) => match ask(&mut link) {
-            Ok(health) => (health, context.json.then(|| ask_for_archive(&mut link)).flatten()),
-            Err(why) => (unanswered(&link, why), None),
+            Ok(health) => (
+                admin::health::with_outage(&mut link, health),
+                context.json.then(|| ask_for_archive(&mut link)).flatten(),
+            ),
+            Err(why) => (unanswered(&why).into(), None),
         },
-        Err(why) => (health::without_master(why), None),
+        Err(why) => (health::without_master(why).into(), None),
     };
+    let health = &overview.health;
     let counted =
         health.conditions.iter().filter(|c| arguments.ignore.iter().all(|code| code.name() != c.code));
     let worst = counted.map(|condition| condition.severity).max();
@@ -42,10 +47,11 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
             "status": health.status,
             "severity": worst.map_or("ok", HealthSeverity::name),
             "conditions": health.conditions,
+            "outage": overview.outage,
             "archive": archive,
         }))?;
     } else {
-        crate::print_page(page(cluster, &health));
+        crate::print_page(page(cluster, &overview));
     }
     Ok(ExitCode::from(match worst {
         None => 0,
@@ -54,18 +60,18 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     }))
 }
 
-/// The health that is shown when a request on this link has failed.
-pub fn unanswered(link: &MdsLink, why: String) -> Health {
-    if link.is_denied() { health::access_denied(why) } else { health::without_master(why) }
-}
-
 /// The output for people.
-pub fn page(cluster: &str, health: &Health) -> String {
+pub fn page(cluster: &str, Overview { health, outage, .. }: &Overview) -> String {
     let mut text = format!("Cluster '{cluster}': {}", one_line(&health.status));
+    if let Some(outage) = outage {
+        text += &format!("\n{}\nTo do: {}", one_line(&outage.summary), one_line(&outage.remedy));
+    }
     for condition in &health.conditions {
         let mark = if condition.severity == HealthSeverity::Error { "[ERR ]" } else { "[WARN]" };
-        let (cause, remedy) = (one_line(&condition.cause), one_line(&condition.remedy));
-        text += &format!("\n  {mark} {}: {cause}\n         {remedy}", condition.code);
+        text += &format!("\n  {mark} {}: {}", condition.code, one_line(&condition.cause));
+        if outage.as_ref().is_none_or(|outage| !outage.codes.contains(&condition.code)) {
+            text += &format!("\n         {}", one_line(&condition.remedy));
+        }
     }
     printable(&text).into()
 }
@@ -75,15 +81,6 @@ pub fn codes(health: &Health) -> String {
     one_line(&health.conditions.iter().map(|c| c.code.as_str()).collect::<Vec<_>>().join(", ")).into()
 }
 
-pub fn ask(link: &mut MdsLink) -> Outcome<Health> {
-    match link.ask(&MdsRequest::Health) {
-        Ok(MdsReply::Health(health)) => Ok(*health),
-        Ok(_) => unexpected_answer(),
-        Err(_) if link.master_is_older_than(&MdsRequest::Health) => Ok(ask_with_stat(link)?.1),
-        Err(why) => Err(why),
-    }
-}
-
 /// `None` in a cluster whose feature level has no archive.
 fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
     link.stamp().level.require(Feature::MetadataArchive).ok()?;
@@ -91,27 +88,4 @@ fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
         Ok(MdsReply::ArchiveStat(stat)) => Some(stat),
         _ => None,
     }
-}
-
-/// The state of the cluster and its health, which agree on the status.
-pub fn ask_with_stat(link: &mut MdsLink) -> Outcome<(Box<ClusterStat>, Health)> {
-    let mut stat = link.stat(&MdsRequest::ClusterStat)?;
-    let health = if link.master_is_older_than(&MdsRequest::Health) {
-        // Such a master judges by its chunk servers alone. That of release 0.1 knows no versions either.
-        let versions = match link.ask(&MdsRequest::Versions) {
-            Ok(MdsReply::Versions(versions)) => Some(*versions),
-            _ => None,
-        };
-        health::judge(&stat, &Facts { versions, ..Facts::default() })
-    } else if stat.status == "healthy" {
-        Health { status: stat.status.clone(), conditions: Vec::new() }
-    } else {
-        match link.ask(&MdsRequest::Health) {
-            Ok(MdsReply::Health(health)) => *health,
-            // The master has changed or gone meanwhile: what it said before still stands.
-            _ => Health { status: stat.status.clone(), conditions: Vec::new() },
-        }
-    };
-    stat.status.clone_from(&health.status);
-    Ok((stat, health))
 }
