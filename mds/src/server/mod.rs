@@ -574,7 +574,7 @@ impl Server {
 
     fn apply_command(&mut self, entry: &Entry, command: &Command, io: &mut dyn Io) {
         let outcome = self.state.apply(entry.index, command);
-        self.note_members(&outcome, io);
+        self.note_members(command, &outcome, io);
         if command.is_for_recovered_quorum() && command.level() > self.state.level() {
             self.last_above_level = entry.index;
         }
@@ -592,8 +592,13 @@ impl Server {
     }
 
     /// Handles the effects that concern every server, not only the master.
-    fn note_members(&mut self, outcome: &Outcome, io: &mut dyn Io) {
-        let mut changed = false;
+    fn note_members(&mut self, command: &Command, outcome: &Outcome, io: &mut dyn Io) {
+        // `SetMds` may change an address, and has no effect that says so.
+        let mut changed = match command {
+            Command::Internal { op, .. } => matches!(op, Internal::SetMds { .. }),
+            Command::Client { op: Op::Admin(op), .. } => matches!(**op, Internal::SetMds { .. }),
+            Command::Client { .. } => false,
+        };
         for effect in &outcome.effects {
             match effect {
                 Effect::MdsChanged { id, removed: true } => changed |= self.removed.insert(*id),

@@ -145,8 +145,8 @@ crate::variant_levels! {
     Freshness { L7: Current, Stale, Partial; }
     HealthSeverity { L3: Warning, Error; }
     Holding { L4: Locks, Delegation(inner); }
-    HostReply { L7: Risks, Services, Unserved; }
-    HostRequest { L7: MayStop, Services, SetExport, Unserved; }
+    HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; }
+    HostRequest { L7: MayStop, Services, SetExport, Unserved; L8: ConnectBack, SetMdsAddress, MdsNodes; }
     JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
     KeyStep { L1: Begin, Finish, Cancel; }
     LeaseMode { L1: Read, Write, Look; }

@@ -1,8 +1,9 @@
 //! What a host serves, and whether the cluster can spare its servers (docs/internals/hosts.md). It needs feature level 7.
 
 use super::MdsRequest;
-use crate::{CsId, FileId, MdsId};
+use crate::{CsId, FileId, MdsId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::net::SocketAddr;
 
 /// How long the master counts servers as down after it has let them stop. By then it sees for itself whether they are.
 pub const STOP_GRANT_S: u64 = 20;
@@ -22,6 +23,13 @@ pub enum HostRequest {
     SetExport { file: FileId, export: Export, is_started: bool },
     /// Answered by Unserved.
     Unserved { file: FileId },
+    /// Any metadata server opens a connection to this address, and sends nothing. Answered by Done at once: the asker listens
+    /// there, and sees for itself whether a firewall is in the way. Level 8, as are the following.
+    ConnectBack { to: Box<SocketAddr> },
+    /// A metadata server listens at another address, and the next port. Answered by Done.
+    SetMdsAddress { mds: MdsId, addr: Box<SocketAddr> },
+    /// Answered by MdsNodes.
+    MdsNodes,
 }
 
 impl From<HostRequest> for MdsRequest {
@@ -40,6 +48,8 @@ pub enum HostReply {
     },
     /// The exports of the file that do not work.
     Unserved(Vec<Export>),
+    /// The node on which each metadata server has last run, where that is known.
+    MdsNodes(Vec<(MdsId, NodeId)>),
 }
 
 /// A program that is meant to serve a file as a disk, also after a restart.

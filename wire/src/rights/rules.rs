@@ -207,7 +207,9 @@ impl MdsRequest {
             R::Hosts(request) => match &mut **request {
                 // Only administrators are told paths.
                 HostRequest::MayStop { .. } => Demand::of(STATUS),
-                HostRequest::Services { .. } => Demand::of(ADMIN),
+                HostRequest::Services { .. } | HostRequest::SetMdsAddress { .. } | HostRequest::MdsNodes => Demand::of(ADMIN),
+                // A node with such a role can already name any address as that of its server.
+                HostRequest::ConnectBack { .. } => Demand::of(Roles::CS.with(Roles::MDS)),
                 HostRequest::SetExport { file, .. } => Demand::writes(file),
                 HostRequest::Unserved { file } => Demand::reads(file),
             },

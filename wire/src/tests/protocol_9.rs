@@ -28,6 +28,8 @@ pub(super) fn samples() -> Vec<Sample> {
         vec![sample("ClusterStamp at level 8", stamp)],
         variants!(FenceRequest: Fence { host, by, force }, Unfence { host, by }, List, Declare { host }),
         vec![sample("MdsRequest::Fences", MdsRequest::from(FenceRequest::List))],
+        variants!(HostRequest: ConnectBack { to }, SetMdsAddress { mds, addr }, MdsNodes),
+        variants!(HostReply: MdsNodes(_)),
         variants!(MarkRequest: SetSalvaged { file }),
         variants!(VolumeRequest: Quarantined { client, files }),
         variants!(SalvageRequest: Ancestors { chunk }),

@@ -95,7 +95,8 @@ pub fn known_hosts(state: &State) -> Vec<KnownHost> {
     for (cs, record) in state.cluster().cs_list().filter(|(_, record)| !record.dropped) {
         entry(&mut hosts, &record.host).cs.push(cs);
     }
-    for (_, node) in state.cluster().nodes().iter() {
+    let revoked = state.cluster().nodes().taken_out();
+    for (_, node) in state.cluster().nodes().iter().filter(|(node, _)| !revoked.contains(node)) {
         entry(&mut hosts, &node.name);
     }
     for (_, export) in queries::exports(state) {

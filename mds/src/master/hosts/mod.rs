@@ -1,11 +1,13 @@
 //! Requests about hosts (docs/internals/hosts.md): may its servers stop, and what else does it serve.
 
+mod addresses;
 mod daemons;
 mod fence_requests;
 mod fencing;
 mod grants;
 pub mod services;
 
+pub use addresses::answer_as_follower;
 pub use daemons::DaemonExports;
 pub use fence_requests::{FenceRequests, known_hosts};
 pub use fencing::{Fencing, send_fences};
@@ -61,6 +63,11 @@ impl Master {
                     Err(refusal) => Err(refusal),
                 }
             }
+            HostRequest::ConnectBack { to } => return addresses::connect_back(asker, **to, cx),
+            HostRequest::SetMdsAddress { mds, addr } => {
+                return addresses::set_mds_address(asker, *mds, **addr, cx);
+            }
+            HostRequest::MdsNodes => Ok(HostReply::MdsNodes(addresses::mds_nodes(cx))),
             HostRequest::Unserved { file } => {
                 let services = Services::new(&self.sessions, cx.state);
                 let exports = queries::exports_of(cx.state, *file);
