@@ -259,8 +259,8 @@ fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
     match shard_marks(dir, control).find(|mark| made && !mark.exists()) {
         Some(lost) => Err(format!(
             "{} is missing, although this server has stored data. Nothing was changed. Check that all its disks are \
-             mounted; if the shard is lost, so is this server: replace it (make-cs) and let the cluster rebuild \
-             its replicas",
+             mounted; if the shard is lost, so is this server: replace it (replace-disk, or make-cs) and let the \
+             cluster rebuild its replicas",
             lost.display()
         )),
         None => Ok(made),

@@ -24,7 +24,7 @@ pub struct JournalMove {
 }
 
 impl JournalMove {
-    /// `from` is the present configuration of the shard. The new journal must not exist yet.
+    /// `from` is the present configuration of the shard. The new journal must not have been used.
     pub fn new(from: StoreConfig, to_path: String, to_bytes: u64) -> JournalMove {
         // The cache needs no notice of changes here: the versions of its blocks reveal them.
         let from = StoreConfig { cache: None, ..from };

@@ -25,4 +25,4 @@ pub mod store;
 
 pub use coding::{BaseTable, CodingStats, JobStep};
 pub use metrics::figures;
-pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, ShardMessage};
+pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, PORTS, ShardMessage};

@@ -67,7 +67,7 @@ const TICK_EVERY: Duration = Duration::from_millis(20);
 const PORT_OP: OpId = OpId(0x04 << 56 | 1);
 const SCRUB_OP: OpId = OpId(0x04 << 56 | 2);
 /// Where a shard's port is chosen from at its first start.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
+pub const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const PORT_TRIES: u32 = 50;
 /// Between attempts to reach a peer or a metadata server.
 const RETRY_EVERY: Duration = Duration::from_millis(200);
@@ -485,8 +485,9 @@ impl CsShard {
         }
         let CsShardConfig { cluster, cs, .. } = &self.config;
         format!(
-            "{error}. If this persists, replace this server: 'pstorage -c {cluster} rm-cs -f {cs}', then 'pstorage -c \
-             {cluster} make-cs' with an empty directory"
+            "{error}. If this persists, replace this server: 'pstorage replace-disk {cs} DEVICE', or 'pstorage \
+             replace-ssd {cs} DEVICE' if its journal's SSD has failed. By hand: 'pstorage -c {cluster} rm-cs -f {cs}', \
+             then 'pstorage -c {cluster} make-cs' with an empty directory"
         )
     }
 
@@ -511,8 +512,8 @@ impl CsShard {
                 }
             }
             Err(error) if error.kind() == ErrorKind::AddrNotAvailable => io.stop(Err(format!(
-                "{error}. Restore this address of the host, or stop the server and give it another one: 'pstorage \
-                 configure-cs -r DIR -a IP'"
+                "{error}. Restore this address of the host, or give its servers another one: 'pstorage host set-address \
+                 IP', or for this one alone 'pstorage configure-cs -r DIR -a IP'"
             ))),
             Err(error) => io.stop(Err(format!(
                 "{error}. Stop the program that uses it ('ss -ltnp' shows which), or delete {} to have another port \
