@@ -56,7 +56,7 @@ In /etc/fstab:
     after_help = format!("{}\n\n{EXAMPLES}", fuse::options_help())
 )]
 struct Args {
-    /// Name of the cluster.
+    /// Name of the cluster. Not needed on a host with one cluster.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", value_parser = wire::parse_cluster_name,
           required = false, required_unless_present = "upgrade", default_value_if("upgrade", "true", "any"))]
     cluster: String,
@@ -123,7 +123,7 @@ pub fn main() -> ExitCode {
         return serving::main();
     }
     match mount_helper::words(&words) {
-        Ok(Words::Own) => {}
+        Ok(Words::Own) => words = crate::setup::with_default_cluster::<Args>(words),
         Ok(Words::Mount(told)) => drop(words.splice(1.., std::iter::once("--patient".into()).chain(told))),
         Ok(Words::Fake) => return ExitCode::SUCCESS,
         Err(why) => return fail(&why),

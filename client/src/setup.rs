@@ -3,6 +3,7 @@
 //! File access and discovery happen before a shard starts, on behalf of binaries and programs that use the library.
 
 use crate::config::ClientConfig;
+use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,6 +15,34 @@ const MIN_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `--etc`: env `PSTORAGE_ETC`, else /etc/pstorage.
 pub fn default_etc() -> PathBuf {
     std::env::var_os("PSTORAGE_ETC").map_or_else(|| PathBuf::from("/etc/pstorage"), PathBuf::from)
+}
+
+/// The clusters of which this host has a key or addresses, in order.
+pub fn clusters_of_host(etc: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(etc.join("clusters")).into_iter().flatten().flatten();
+    let is_known = |dir: PathBuf| {
+        let mut files = [wire::auth::KEY_FILE, "bs.list", "bs_list"].into_iter();
+        files.any(|name| dir.join(name).try_exists().unwrap_or(dir.is_dir()))
+    };
+    let names = entries
+        .filter(|entry| is_known(entry.path()))
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    let mut names: Vec<String> = names.filter(|name| wire::check_cluster_name(name).is_ok()).collect();
+    names.sort();
+    names
+}
+
+/// Adds `--cluster` to a command line that lacks it, on a host with one cluster. The name becomes a part of the line so
+/// that a supervisor's next child gets it too, whatever clusters the host has by then.
+pub fn with_default_cluster<P: clap::CommandFactory>(mut words: Vec<OsString>) -> Vec<OsString> {
+    if let Ok(given) = P::command().ignore_errors(true).try_get_matches_from(&words)
+        && !given.contains_id("cluster")
+        && let Some(etc) = given.get_one::<PathBuf>("etc")
+        && let [only] = &clusters_of_host(etc)[..]
+    {
+        words.splice(1..1, ["-c".into(), only.into()]);
+    }
+    words
 }
 
 /// Finds cluster `name` and reads this node's key below `etc`. The error says what was tried and what to do.

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(name = PROGRAM, version)]
 pub struct Arguments {
-    /// Name of the cluster.
+    /// Name of the cluster. Not needed on a host with one cluster.
     #[arg(short, long, env = "PSTORAGE_NAME", value_name = "NAME")]
     pub cluster: String,
     /// Where it keeps its attachments and takes commands. [default: /var/lib/pstorage/volumed/NAME]
@@ -53,6 +53,7 @@ pub fn main() -> ExitCode {
     if words.len() == 2 && words[1] == supervisor::SERVE {
         return crate::process::serve();
     }
+    let words = client::setup::with_default_cluster::<Arguments>(words);
     let arguments = shards::output::parse_arguments(words.clone(), Arguments::try_parse_from)
         .unwrap_or_else(|error| error.exit());
     run(&arguments, &words).unwrap_or_else(|why| {

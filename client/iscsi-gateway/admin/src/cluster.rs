@@ -9,7 +9,7 @@ use std::time::Duration;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Name of the cluster.
+    /// Name of the cluster. Not needed on a host with one cluster.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", value_parser = wire::parse_cluster_name)]
     cluster: String,
     /// Directory of the configuration.

@@ -26,7 +26,8 @@ struct Arguments {
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    let arguments = shards::output::parse_arguments(std::env::args_os(), Arguments::try_parse_from)
+    let words = client::setup::with_default_cluster::<Arguments>(std::env::args_os().collect());
+    let arguments = shards::output::parse_arguments(words, Arguments::try_parse_from)
         .unwrap_or_else(|error| error.exit());
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,

@@ -40,7 +40,8 @@ struct Arguments {
 pub fn main() -> ExitCode {
     // First of all, so that every thread inherits it.
     shards::host::join_io_path();
-    let arguments = shards::output::parse_arguments(std::env::args_os(), Arguments::try_parse_from)
+    let words = client::setup::with_default_cluster::<Arguments>(std::env::args_os().collect());
+    let arguments = shards::output::parse_arguments(words, Arguments::try_parse_from)
         .unwrap_or_else(|error| error.exit());
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
