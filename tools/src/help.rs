@@ -16,6 +16,8 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("join", "Makes this host a member of a cluster"),
             ("add-disk", "Formats disks, and runs a chunk server on each"),
             ("replace-disk", "Replaces the disk of a chunk server"),
+            ("replace-ssd", "Replaces a failing or dead SSD with journals"),
+            ("remove-disk", "Drains and unmounts disks of this host"),
         ],
     ),
     (
@@ -58,7 +60,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("set-config", "Changes the cluster's settings"),
             ("maintenance", "Takes a host out of service without a rebuild"),
             ("may-stop", "Checks whether the cluster can spare this host's servers"),
-            ("host", "Fences a host, so that its guests can start elsewhere"),
+            ("host", "Lists, fences and removes hosts, or changes an address"),
             ("upgrade", "Shows all versions, and finalizes an upgrade"),
         ],
     ),

@@ -98,6 +98,11 @@ impl Machine {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// Runs a line in this host's network, but with the files of the real machine.
+    pub fn run_in_network(&self, line: &str) -> Ended {
+        self.host.run_line(line)
+    }
+
     pub fn runs(&self, pid: i32) -> bool {
         self.run(&format!("kill -0 {pid}")).code == 0
     }

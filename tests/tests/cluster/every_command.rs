@@ -170,6 +170,10 @@ const IN_SETUP: &str = "
     pstorage join
     pstorage add-disk
     pstorage replace-disk
+    pstorage replace-ssd
+    pstorage remove-disk
+    pstorage host remove
+    pstorage host set-address
 ";
 /// Each fails with a message that quotes the name.
 const MISTAKES: &str = "

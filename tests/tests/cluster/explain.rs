@@ -94,5 +94,5 @@ fn a_path_on_a_mount_names_the_cluster_and_the_file() {
     // A path inside the cluster all the same, inside another one, or on no mount.
     run("/", &["-c", "local", "explain", "-p", &disk]).refused(&[disk.as_str()]);
     run("/", &["-c", "other", "get-attr", &disk]).refused(&["cluster 'other'"]);
-    run("/", &["get-attr", "/vm/disk"]).refused(&["specify the cluster"]);
+    assert!(run("/", &["get-attr", "/vm/disk"]).ok().contains("tier=1"), "the host has one cluster");
 }

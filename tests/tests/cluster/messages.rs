@@ -11,7 +11,7 @@ type Row = (&'static str, i32, &'static [&'static str]);
 
 const ROWS: &[Row] = &[
     // Which cluster.
-    ("pstorage stat", 2, &["specify the cluster", "PSTORAGE_NAME"]),
+    ("pstorage --etc {dir}/none stat", 2, &["specify the cluster", "PSTORAGE_NAME"]),
     ("pstorage -c a.b stat", 2, &["contains '.'", "allowed are"]),
     ("pstorage-mount -c a.b {dir}/empty", 2, &["contains '.'"]),
     ("pstorage -c local --etc {dir}/none stat", 1, &["found no metadata server", "bs.list", "--etc"]),

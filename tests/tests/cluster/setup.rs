@@ -1,6 +1,8 @@
 //! `init`, `join`, `add-disk` and `replace-disk` on hosts with their own files, processes and network, and loop devices.
 //! These hosts have no systemd.
 
+mod later;
+
 use crate::common::{Dir, Ended, is_healthy, run_command, skipped, wait_until};
 use pstorage_tests::real::{Machine, Switch};
 use serde_json::Value;

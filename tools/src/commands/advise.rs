@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Part of the SSD's free space that is given out: full SSDs are slow, and wear out sooner.
-const USED_PERCENT: u64 = 80;
+pub(super) const USED_PERCENT: u64 = 80;
 /// A larger journal gains nothing: each small write in it takes some memory, even if only the journal has its bytes,
 /// and a chunk server must not take more than 1 GB besides its map pages (store/chunks/overlay.rs).
 const LARGEST_JOURNAL_BYTES: u64 = 4 << 30;

@@ -434,7 +434,7 @@ pub fn passwd(context: &Context, password_file: Option<&Path>) -> Outcome {
     context.tell(facts, "The password was changed. Authenticated nodes remain authenticated.")
 }
 
-fn nodes(link: &mut crate::mds_link::MdsLink) -> Outcome<Vec<NodeInfo>> {
+pub(super) fn nodes(link: &mut crate::mds_link::MdsLink) -> Outcome<Vec<NodeInfo>> {
     match link.ask(&MdsRequest::ListNodes)? {
         MdsReply::Nodes { nodes } => Ok(nodes),
         _ => unexpected_answer(),
@@ -529,6 +529,14 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
     context.tell(json!({ "cluster": cluster, "rotation": rotation }), &sentence)
 }
 
+pub(super) fn revoke_node(context: &Context, node: NodeId) -> Outcome {
+    let request = MdsRequest::TakeOut { node };
+    context.link()?.ask(&request)?;
+    context.note_taken_out(node)?;
+    // The first answer may have come from that very node. Now another one has to give it.
+    Ok(context.link()?.ask(&request).map(drop)?)
+}
+
 pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
     let mut link = context.link()?;
     let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
@@ -542,11 +550,7 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
         ));
         return context.tell_json(facts);
     }
-    let take_out = MdsRequest::TakeOut { node: NodeId(node) };
-    link.ask(&take_out)?;
-    context.note_taken_out(NodeId(node))?;
-    // The first answer may have come from that very node. Now another one has to give it.
-    context.link()?.ask(&take_out)?;
+    revoke_node(context, NodeId(node))?;
     context.say(&format!(
         "Node {node} ({name}) was revoked from cluster '{}': its connections are closed.",
         context.cluster()?

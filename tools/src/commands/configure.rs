@@ -17,11 +17,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 const LEFTOVERS: &str = "leftovers";
 /// A server that was just stopped may hold its lock a moment longer. If one runs, the administrator hears of it soon.
 const LOCK_WITHIN: Duration = Duration::from_secs(2);
+const STOPPED_WITHIN: Duration = Duration::from_secs(30);
 /// Space that stays free when journals move into the server's directory.
 const RESERVE_BYTES: u64 = 128 << 20;
 
@@ -127,6 +129,23 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
         }
         return Ok(());
     }
+    show(context, dir, &apply(context, dir, now, changes, true)?)
+}
+
+/// For other commands, which have stopped the server. `dir` is absolute.
+pub(super) fn change_quietly(context: &Context, dir: &Path, changes: &Changes) -> Outcome {
+    let _lock = control::lock(dir, STOPPED_WITHIN)?;
+    apply(context, dir, control::read(dir)?, changes, false).map(drop)
+}
+
+/// With the lock of the directory. Returns the new configuration.
+fn apply(
+    context: &Context,
+    dir: &Path,
+    now: CsControl,
+    changes: &Changes,
+    shows_progress: bool,
+) -> Outcome<CsControl> {
     remove_leftovers(dir, &now)?;
     let wanted = wanted(context, dir, &now, changes)?;
     if changes.ip.is_some() && context.etc.join("clusters").join(&now.cluster).exists() {
@@ -135,18 +154,25 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
     }
     if wanted != now {
         note_leftovers(dir, &now, &wanted)?;
-        make_journals(dir, &now, &wanted)?;
+        // The error is worth more than one of the cleanup, which the next run repeats.
+        make_journals(dir, &now, &wanted, shows_progress)
+            .inspect_err(|_| drop(remove_leftovers(dir, &now)))?;
         if wanted.cache != now.cache {
             make::make_cache_files(&wanted)?;
         }
         shards::control::write(dir, &wanted)?;
         remove_leftovers(dir, &wanted)?;
     }
-    show(context, dir, &wanted)
+    Ok(wanted)
 }
 
 /// The new card of the server. Fails if something is impossible, before anything is changed.
-fn wanted(context: &Context, dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> {
+pub(super) fn wanted(
+    context: &Context,
+    dir: &Path,
+    now: &CsControl,
+    changes: &Changes,
+) -> Outcome<CsControl> {
     let mut wanted = now.clone();
     wanted.tier = changes.tier.unwrap_or(now.tier);
     if let Some(location) = &changes.location {
@@ -297,7 +323,7 @@ fn remove_leftovers(dir: &Path, control: &CsControl) -> Outcome {
 }
 
 /// Makes the new journals. Each old one is applied to the files first, and the new one continues where it ended.
-fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl) -> Outcome {
+fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl, shows_progress: bool) -> Outcome {
     if now.journal_path(0) == wanted.journal_path(0) {
         return Ok(());
     }
@@ -310,13 +336,21 @@ fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl) -> Outcome {
         ));
     }
     // Names the chunks that a store finds damaged now: its server will tell of them only when somebody reads there.
-    shards::service::start_log(None, "error")?;
+    static LOG: OnceLock<Outcome> = OnceLock::new();
+    LOG.get_or_init(|| shards::service::start_log(None, "error")).clone()?;
+    make::reserve_journals(wanted)?;
     let bytes = wanted.journal_bytes;
     // A shard that never ran makes its journal when it starts.
     for shard in (0..now.shards).filter(|shard| made(*shard)) {
         let to = dir.join(wanted.journal_path(shard));
         // To standard error, as --json prints to standard output.
-        eprintln!("Shard {shard}: flushing its journal, then creating {} ({})", to.display(), human(bytes));
+        if shows_progress {
+            eprintln!(
+                "Shard {shard}: flushing its journal, then creating {} ({})",
+                to.display(),
+                human(bytes)
+            );
+        }
         let node = JournalMove::new(now.store_config(shard), to.to_string_lossy().into_owned(), bytes);
         let ring = RingConfig::new("journal-move", dir, wire::framing);
         let running = ring::spawn(ring, move || node).map_err(|e| format!("starting a thread: {e}"))?;

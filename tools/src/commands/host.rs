@@ -1,5 +1,6 @@
-//! `host`: fences hosts, so that their guests can be started elsewhere.
+//! `host`: fences hosts, so that their guests can be started elsewhere. `setup` removes them and changes their address.
 
+use super::setup::{remove_host, set_address};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, tables, unexpected_answer};
 use serde_json::json;
@@ -39,12 +40,23 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 host list
     List,
+    /// Removes another host, which may be dead: drains or drops its chunk servers, removes its metadata server, and revokes
+    /// its key. On the removed host it removes units and mounts. Repeat it to continue after a failure.
+    ///
+    /// Example: pstorage host remove node3
+    Remove(remove_host::Arguments),
+    /// Gives the servers of this host another address, and restarts them one at a time. Repeat it to continue after a failure.
+    ///
+    /// Example: pstorage host set-address 10.30.200.103
+    SetAddress(set_address::Arguments),
 }
 
 pub fn host(context: &Context, action: Action) -> Outcome {
-    let mut link = context.link()?;
     match action {
+        Action::Remove(arguments) => remove_host::remove_host(context, &arguments),
+        Action::SetAddress(arguments) => set_address::set_address(context, &arguments),
         Action::Fence { host, force } => {
+            let mut link = context.link()?;
             link.ask(&FenceRequest::Fence { host: host.clone(), by: host_name(), force }.into())?;
             let known = await_fence(&mut link, &host)?;
             if known.fence.is_none() {
@@ -53,17 +65,18 @@ pub fn host(context: &Context, action: Action) -> Outcome {
             context.tell(facts(&known), &format!("{host} is fenced. Its guests can be started elsewhere."))
         }
         Action::Unfence { host } => {
+            let mut link = context.link()?;
             let known = await_fence(&mut link, &host)?;
             link.ask(&FenceRequest::Unfence { host: host.clone(), by: host_name() }.into())?;
             let outcome = if known.fence.is_some() { "is unfenced" } else { "was not fenced" };
             context.tell(facts(&KnownHost { fence: None, ..known }), &format!("{host} {outcome}."))
         }
         Action::Status { host } => {
-            let known = find(&mut link, &host)?;
+            let known = find(&mut context.link()?, &host)?;
             context.tell(facts(&known), state(&known))
         }
         Action::List => {
-            let hosts = list(&mut link)?;
+            let hosts = list(&mut context.link()?)?;
             context.tell_page(json!({ "hosts": hosts.iter().map(facts).collect::<Vec<_>>() }), &table(&hosts))
         }
     }
@@ -92,7 +105,7 @@ fn find(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
 }
 
 /// Waits until the host's fence is complete, if it has one. A master needs no answer of anybody but the quorum for that.
-fn await_fence(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
+pub(super) fn await_fence(link: &mut MdsLink, host: &str) -> Outcome<KnownHost> {
     loop {
         let known = find(link, host)?;
         if known.fence.as_ref().is_none_or(|fence| fence.is_complete) {

@@ -94,7 +94,7 @@ pub fn maintenance(context: &Context, action: Action) -> Outcome {
     }
 }
 
-fn ask(link: &mut MdsLink, request: MaintenanceRequest) -> Outcome<Vec<HostMaintenance>> {
+pub(super) fn ask(link: &mut MdsLink, request: MaintenanceRequest) -> Outcome<Vec<HostMaintenance>> {
     match link.ask(&MdsRequest::Maintenance(Box::new(request)))? {
         MdsReply::Maintenance(hosts) => Ok(hosts),
         MdsReply::Done => Ok(Vec::new()),
@@ -103,7 +103,11 @@ fn ask(link: &mut MdsLink, request: MaintenanceRequest) -> Outcome<Vec<HostMaint
 }
 
 /// Whether the host has servers, and its clients. A cluster that is not finalized does not tell the latter.
-fn ask_services(link: &mut MdsLink, host: &str, mds: &[MdsId]) -> Outcome<(bool, Vec<HostService>)> {
+pub(super) fn ask_services(
+    link: &mut MdsLink,
+    host: &str,
+    mds: &[MdsId],
+) -> Outcome<(bool, Vec<HostService>)> {
     link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
     if !link.stamp().level.has(Feature::HostServices) {
         return Ok((true, Vec::new()));
@@ -129,7 +133,7 @@ fn facts(host: &HostMaintenance, services: &[HostService]) -> serde_json::Value 
 }
 
 /// A mirror resumes its round when the host is back.
-fn is_needed(service: &HostService) -> bool {
+pub(super) fn is_needed(service: &HostService) -> bool {
     service.files_in_use > 0 && !service.program.starts_with("mirror")
 }
 
@@ -143,7 +147,7 @@ fn name_of(service: &HostService) -> String {
     }
 }
 
-fn describe_use(service: &HostService) -> String {
+pub(super) fn describe_use(service: &HostService) -> String {
     let more = if service.files_in_use > service.paths.len() as u64 { ", …" } else { "" };
     let files = plural(service.files_in_use, "file");
     format!("{} has {files} in use ({}{more})", name_of(service), service.paths.join(", "))

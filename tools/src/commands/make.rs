@@ -71,7 +71,7 @@ const LEAST_CAPACITY_BYTES: u64 = 256 << 20;
 /// The limit of --shards.
 const MOST_SHARDS: usize = 256;
 
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct NewCs {
     /// Directory of the new server.
     #[arg(short = 'r', long = "repository")]
@@ -172,7 +172,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let shards = new.shard_count();
     let cores =
         new.cores.as_ref().map_or(Ok(Vec::new()), |list| cores::checked(context, list, shards, None))?;
-    let default_bytes = (u64::from(shards) * SHARD_JOURNAL_BYTES).max(LEAST_DEFAULT_JOURNALS_BYTES);
+    let default_bytes = default_journals_bytes(shards);
     let journal_bytes = shard_journal_bytes(new.journal_bytes.unwrap_or(default_bytes), shards)?;
     let journals_bytes = journal_bytes * u64::from(shards);
     let journal_dir = new.journal_dir.as_deref().map(|d| ssd_dir(d, journals_bytes, "--journal-size"));
@@ -194,8 +194,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         context.add_to_bs_list(&known)?;
     }
     let nonce = new.nonce.unwrap_or_else(shards::host::random_bytes);
-    let reply = link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })?;
-    let MdsReply::NewCs { cs } = reply else { return unexpected_answer() };
+    let cs = ask_number(&mut link, nonce)?;
     let mut control = CsControl {
         format: engine::control::format_at(link.stamp().level),
         service: "cs".into(),
@@ -228,9 +227,13 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         map_cache_bytes: new.map_cache_bytes,
     };
     engine::capacity::raise(&mut control, capacity_bytes, file_limit);
-    let made = make_cache_files(&control).and_then(|()| engine::control::create(&new.dir, &control));
+    let made = make_cache_files(&control)
+        .and_then(|()| reserve_journals(&control))
+        .and_then(|()| engine::control::create(&new.dir, &control));
     if let Err(why) = made {
-        for path in cache_files(&control) {
+        let journals =
+            (0..shards).filter(|_| new.journal_dir.is_some()).map(|shard| control.journal_path(shard));
+        for path in cache_files(&control).chain(journals) {
             let _ = std::fs::remove_file(path); // Not all of them were made.
         }
         let after = match link.ask(&MdsRequest::RemoveCs { cs, force: true }) {
@@ -243,6 +246,29 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     }
     services::register(context, &new.dir)?;
     Ok(cs)
+}
+
+/// The number of a new chunk server. The same nonce gets the same number.
+pub(super) fn ask_number(link: &mut crate::mds_link::MdsLink, nonce: [u8; 16]) -> Outcome<wire::CsId> {
+    match link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })? {
+        MdsReply::NewCs { cs } => Ok(cs),
+        _ => unexpected_answer(),
+    }
+}
+
+/// Takes the journals' space on the SSD now, so that neither the next server nor a copy of map pages counts on it.
+pub(super) fn reserve_journals(control: &CsControl) -> Outcome {
+    let Some(ssd) = &control.journal_dir else { return Ok(()) };
+    engine::map_cache::reserve_journals(control).map_err(shards::text::at(ssd))
+}
+
+pub(super) fn default_journals_bytes(shards: u16) -> u64 {
+    (u64::from(shards) * SHARD_JOURNAL_BYTES).max(LEAST_DEFAULT_JOURNALS_BYTES)
+}
+
+/// The free space that a server needs with its journals on its own disk.
+pub(super) fn min_disk_bytes(shards: u16) -> u64 {
+    default_journals_bytes(shards) + LEAST_CAPACITY_BYTES.div_ceil(engine::capacity::DEFAULT_PERCENT) * 100
 }
 
 /// Size of each shard's journal, if all of them have `bytes` together.
@@ -264,7 +290,7 @@ pub fn ssd_dir(dir: &Path, bytes: u64, size_option: &str) -> Outcome<PathBuf> {
     check_mounted(dir)?;
     std::fs::create_dir_all(dir).map_err(fail)?;
     engine::control::KIND.check_direct_io(dir)?;
-    let free = free_bytes(dir)?;
+    let free = free_bytes(dir)? + engine::map_cache::bytes_of_copies(dir);
     if bytes > free {
         return Err(format!(
             "{}: {} MB are free, not enough for {} MB: free up space, or reduce {size_option}",
@@ -323,6 +349,8 @@ pub fn cache_files(control: &CsControl) -> impl Iterator<Item = String> {
 /// Makes the files of a read cache, fully allocated. Only their owner may read them, as they hold users' data.
 pub fn make_cache_files(control: &CsControl) -> Outcome {
     let Some(cache) = &control.cache else { return Ok(()) };
+    let bytes = cache.bytes * u64::from(control.shards);
+    engine::map_cache::shed_copies(&cache.dir, bytes).map_err(shards::text::at(&cache.dir))?;
     for path in cache_files(control) {
         let fail = shards::text::at(&path);
         let mut open = std::fs::OpenOptions::new();

@@ -115,7 +115,7 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
     match known.iter().find(runs) {
         Some(addr) => Err(format!(
             "cluster '{cluster}' already exists: its metadata server {addr} responds. To add a metadata server to \
-             it, use auth-node and add-mds; for a new cluster choose another name"
+             it, use join, or auth-node and add-mds; for a new cluster choose another name"
         )),
         None => Ok(()),
     }

@@ -35,9 +35,9 @@ pub struct Arguments {
 
 /// Servers of one cluster.
 #[derive(Default)]
-struct Servers {
-    cs: Vec<CsId>,
-    mds: Vec<MdsId>,
+pub(super) struct Servers {
+    pub cs: Vec<CsId>,
+    pub mds: Vec<MdsId>,
 }
 
 impl std::fmt::Display for Servers {
@@ -141,7 +141,7 @@ fn hosts_of<'a>(clients: impl Iterator<Item = &'a ClientInfo>) -> String {
     hosts.into_iter().take(health::MAX_NAMED).collect::<Vec<_>>().join(", ")
 }
 
-fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> Outcome<Vec<String>> {
+pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> Outcome<Vec<String>> {
     if !link.stamp().level.has(Feature::HostServices) {
         let (stat, health) = ask_with_stat(link)?;
         return Ok(risks_by_counts(&stat, &health, servers));

@@ -95,7 +95,7 @@ pub fn is_listed(context: &Context, dir: &Path) -> Outcome<bool> {
 }
 
 /// The path without links, as far as it exists.
-fn real_name(dir: &Path) -> PathBuf {
+pub(super) fn real_name(dir: &Path) -> PathBuf {
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?));
     dir.ancestors().find_map(real).unwrap_or_else(|| dir.into())
 }

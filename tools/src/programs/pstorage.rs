@@ -1,6 +1,6 @@
 //! `pstorage`: the command for administrators.
 
-use crate::commands::setup::{add_disk, init, join, replace_disk};
+use crate::commands::setup::{add_disk, init, join, remove_disk, replace_disk, replace_ssd};
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, check_metadata, clone, config, configure,
     dashboard, discover, doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks,
@@ -20,7 +20,7 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(name = "pstorage", version, help_template = crate::help::template())]
 struct Cli {
-    /// Name of the cluster. Not needed with a path on a mount.
+    /// Name of the cluster. Not needed on a host with one cluster, or with a path on a mount.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", global = true, value_parser = wire::parse_cluster_name)]
     cluster: Option<String>,
     /// Directory of keys and settings. With a path on a mount, the default is the directory that the mount uses.
@@ -101,18 +101,19 @@ struct NewMds {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Creates a cluster on this host: a metadata server, authentication, three replicas, hourly backups and a mount.
-    /// Prints the token with which other hosts join. Repeat it to continue after a failure, or for a new token.
+    /// Creates a cluster on this host: a metadata server, authentication, three replicas, hourly backups, a mount and the
+    /// disk daemon. Prints the token with which other hosts join. Repeat it to continue after a failure, or for a new token.
     ///
     /// Examples: pstorage init pcs1; pstorage init pcs1 -a 10.30.100.101
     Init(init::Arguments),
-    /// Makes this host a member of a cluster: it gets a key and a mount, and a metadata server while the cluster has
-    /// fewer than three. Repeat it to continue after a failure.
+    /// Makes this host a member of a cluster: it gets a key, a mount and the disk daemon, and a metadata server while the
+    /// cluster has fewer than three. A host that was installed anew gets its servers back. Repeat it to continue after a
+    /// failure.
     ///
     /// Examples: pstorage join pstj1-0a1b2c3d-…; pstorage join - --mds < token
     Join(join::Arguments),
     /// Formats and mounts disks of this host, and runs a chunk server on each. Refuses a device that is in use or not
-    /// blank. Repeat it to continue after a failure. It needs no -c on a host with one cluster.
+    /// blank. Repeat it to continue after a failure.
     ///
     /// Examples: pstorage add-disk /dev/nvme1n1; pstorage add-disk /dev/sdb /dev/sdc --journal /dev/nvme0n1
     AddDisk(add_disk::Arguments),
@@ -121,6 +122,16 @@ enum Command {
     ///
     /// Example: pstorage replace-disk 6 /dev/sdf
     ReplaceDisk(replace_disk::Arguments),
+    /// Replaces an SSD of this host, and moves all its journals and read caches. If it is dead, its servers are created
+    /// anew, and their replicas rebuilt. Repeat it to continue after a failure.
+    ///
+    /// Examples: pstorage replace-ssd 6 /dev/nvme1n1; pstorage replace-ssd /dev/nvme0n1 --no-journal
+    ReplaceSsd(replace_ssd::Arguments),
+    /// Removes disks of this host: drains their chunk servers, or drops them if they are dead, and removes their units and
+    /// mounts. Repeat it to continue after a failure.
+    ///
+    /// Examples: pstorage remove-disk 6; pstorage remove-disk /dev/sdb /dev/sdc
+    RemoveDisk(remove_disk::Arguments),
     /// Lists the directory, device, model, serial number and SMART warnings of each chunk server, also of dead ones.
     ///
     /// Example: pstorage -c pcs1 list-drives
@@ -254,7 +265,8 @@ enum Command {
     ///
     /// Example: pstorage may-stop /pstorage/pcs1-cs --wait 5m
     MayStop(crate::commands::may_stop::Arguments),
-    /// Fences and unfences hosts, so that the guests of a failed one can be started elsewhere.
+    /// Lists and removes hosts, changes the address of this one, and fences a failed one so that its guests can be started
+    /// elsewhere.
     ///
     /// Example: pstorage -c pcs1 host fence node3
     #[command(subcommand)]
@@ -450,7 +462,7 @@ enum Command {
     },
     /// Tests whether a drive or RAID controller loses flushed data when its power is cut (also pstorage-hwflush-check).
     CheckFlush(check_flush::Arguments),
-    /// Checks this host, and with -c the cluster, and says what to do about each problem. Changes nothing. Exit status:
+    /// Checks this host and its cluster, and says what to do about each problem. Changes nothing. Exit status:
     /// 0, no problems; 1, warnings; 2, errors.
     ///
     /// Example: pstorage -c pcs1 doctor; pstorage doctor /srv/disk1 /srv/disk2
@@ -638,6 +650,15 @@ impl Command {
         if paths.inside { Vec::new() } else { names }
     }
 
+    /// Whether it works on the host's only cluster if none is named.
+    fn takes_only_cluster(&self) -> bool {
+        match self {
+            Command::Doctor { dirs } => dirs.is_empty(),
+            Command::Backup(_) | Command::AdviseConfiguration { .. } => true,
+            _ => self.is_of_a_cluster(),
+        }
+    }
+
     /// Whether it is about one cluster, which must be named.
     fn is_of_a_cluster(&self) -> bool {
         if let Command::Snapshot(command) = self {
@@ -652,6 +673,8 @@ impl Command {
                 | Command::Join(_)
                 | Command::AddDisk(_)
                 | Command::ReplaceDisk(_)
+                | Command::ReplaceSsd(_)
+                | Command::RemoveDisk(_)
                 | Command::ConfigureCs { .. }
                 | Command::AdviseConfiguration { .. }
                 | Command::ListServices { .. }
@@ -689,9 +712,18 @@ pub fn main() -> ExitCode {
             (cli.cluster, *path) = (Some(found.cluster), found.inside);
         }
     }
-    if cli.cluster.is_none() && cli.command.is_of_a_cluster() {
-        let why = "specify the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)";
-        Cli::command().error(clap::error::ErrorKind::MissingRequiredArgument, why).exit();
+    if cli.cluster.is_none() && cli.command.takes_only_cluster() {
+        match &client::setup::clusters_of_host(&cli.etc)[..] {
+            [only] => cli.cluster = Some(only.clone()),
+            known if cli.command.is_of_a_cluster() => {
+                let known = if known.is_empty() { "none".into() } else { known.join(", ") };
+                let why = format!(
+                    "specify the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME). This host knows {known}"
+                );
+                Cli::command().error(clap::error::ErrorKind::MissingRequiredArgument, why).exit();
+            }
+            _ => {}
+        }
     }
     let context = Context { cluster: cli.cluster, etc: cli.etc, json: cli.json };
     match run(&context, cli.command) {
@@ -716,6 +748,8 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Join(arguments) => join::join(context, &arguments),
         Command::AddDisk(arguments) => add_disk::add_disk(context, &arguments),
         Command::ReplaceDisk(arguments) => replace_disk::replace_disk(context, &arguments),
+        Command::ReplaceSsd(arguments) => replace_ssd::replace_ssd(context, &arguments),
+        Command::RemoveDisk(arguments) => remove_disk::remove_disk(context, &arguments),
         Command::ListDrives(arguments) => crate::commands::drives::list_drives(context, &arguments),
         Command::MakeMds { init: true, new, password, password_file, authority } => {
             if authority.is_some() && !password && password_file.is_none() {

@@ -1,12 +1,43 @@
-//! The address of the first host, at which all others reach it.
+//! The address of this host, at which all others reach it.
 
+use super::member::LocalMds;
+use super::refusal::Refusal;
+use super::roster::Roster;
+use super::{Setup, chunk_server};
 use crate::Outcome;
+use crate::commands::make;
 use nix::net::if_::InterfaceFlags;
 use std::net::IpAddr;
 
 /// Bridges to the guests and containers of this host, which other hosts can't reach.
 const PRIVATE_BRIDGES: [&str; 6] = ["virbr", "docker", "lxcbr", "lxdbr", "podman", "cni"];
 
+/// In the cluster's directory: what `join -a` or `host set-address` was given, for a host that has no server yet.
+const FILE: &str = "address";
+
+/// For new servers: the one asked for, that of the others, the remembered one, or the one that leads to the cluster.
+pub fn for_servers(setup: &Setup, roster: &Roster, asked: Option<IpAddr>) -> Outcome<IpAddr> {
+    if let Some(ip) = asked {
+        return make::check_ip(ip).map(|()| ip);
+    }
+    let of_cs = chunk_server::of_host(setup)?.into_iter().map(|(_, control)| control.ip);
+    let of_mds = LocalMds::find(setup).ok().flatten().map(|mds| mds.control.addr.ip());
+    let file = shards::input::TextFile::read_or_empty(&setup.context.cluster_dir()?.join(FILE))?;
+    let remembered = file.value(shards::input::own_ip)?;
+    let members: Vec<_> = roster.stat.mds.iter().map(|mds| mds.addr).collect();
+    let mut known = of_cs.chain(of_mds).chain(remembered).chain(client::setup::own_address(&members));
+    Ok(known.find(|ip| make::check_ip(*ip).is_ok()).ok_or(Refusal::NoRoute)?)
+}
+
+pub fn remember(setup: &Setup, ip: IpAddr) -> Outcome {
+    if setup.steps.is_dry_run() {
+        return Ok(());
+    }
+    let file = setup.context.cluster_dir()?.join(FILE);
+    shards::ring::replace_file(&file, format!("{ip}\n").as_bytes()).map_err(shards::text::at(&file))
+}
+
+/// For the first host.
 pub fn of_host() -> Outcome<IpAddr> {
     let all = nix::ifaddrs::getifaddrs().map_err(|e| format!("the interfaces can't be listed: {e}"))?;
     let up = all.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP)).filter_map(|entry| {

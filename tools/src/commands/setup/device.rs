@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+pub const DIR: &str = "/dev";
 /// The label of a file system until mkfs has finished. An interrupted one leaves a signature, but no data.
 const UNFINISHED_LABEL: &str = "pstorage-new";
 
@@ -118,6 +119,26 @@ impl BlockDevice {
         })
     }
 
+    /// `None` for a directory, or a path that does not exist.
+    pub fn open_if_device(path: &Path) -> Outcome<Option<BlockDevice>> {
+        let is_device = path.metadata().is_ok_and(|found| found.file_type().is_block_device());
+        is_device.then(|| BlockDevice::open(path)).transpose()
+    }
+
+    pub fn signatures(&self) -> &[Signature] {
+        &self.signatures
+    }
+
+    pub fn partitions(&self) -> &[BlockDevice] {
+        &self.partitions
+    }
+
+    /// Whether the directory is on it, or on one of its partitions.
+    pub fn holds(&self, dir: &Path) -> bool {
+        shards::host::mount_of(dir).is_some_and(|mount| self.is_device_of(&mount))
+            || self.partitions.iter().any(|partition| partition.holds(dir))
+    }
+
     /// Its signature, if it has exactly one.
     pub fn only_signature(&self) -> Option<&Signature> {
         self.signatures.first().filter(|_| self.signatures.len() == 1)
@@ -219,7 +240,8 @@ impl BlockDevice {
 
     /// Destroys all that is on it.
     pub fn format(&self, kind: FileSystem, label: &str, uuid: &str) -> Outcome {
-        self.check_unused(&[])?;
+        // The kernel closes the files of a server that has just stopped a little later.
+        super::steps::wait_for(std::time::Duration::from_secs(5), || self.check_unused(&[]))?;
         let wipefs = find_program("wipefs")?;
         for device in self.partitions.iter().chain([self]) {
             run(&wipefs, &[&"--all", &"--quiet", &device.node])?;
@@ -245,6 +267,31 @@ impl BlockDevice {
         });
         Ok(())
     }
+}
+
+/// The readable devices in a directory, without the paths and parts of other devices. Those that this host uses as disks of
+/// guests are left out too: reading one may wait for the very server that is looked for.
+pub fn all_in(dir: &Path) -> impl Iterator<Item = BlockDevice> {
+    let is_candidate = |path: &PathBuf| {
+        let Some(found) = path.metadata().ok().filter(|found| found.file_type().is_block_device()) else {
+            return false;
+        };
+        let sys = sysfs::dir_of(found.rdev());
+        let is_virtual =
+            |disk: &sysfs::Disk| ["ublk", "nbd", "sr", "fd"].iter().any(|kind| disk.name.starts_with(kind));
+        fs::read_to_string(sys.join("size")).is_ok_and(|size| size.trim() != "0")
+            && names_in(&sys.join("holders")).next().is_none()
+            && !sysfs::disks(&sys).iter().any(is_virtual)
+    };
+    names_in(dir)
+        .map(|name| dir.join(name))
+        .filter(is_candidate)
+        .filter_map(|path| BlockDevice::open(&path).ok())
+}
+
+/// The device whose file system has given a part of `dir` its name.
+pub fn find(device_dir: &Path, dir: &Path, cluster: &str) -> Option<BlockDevice> {
+    all_in(device_dir).find(|device| super::contents::mount_point_in(dir, device, cluster).is_some())
 }
 
 fn is_device(found: &fs::Metadata, number: u64) -> bool {

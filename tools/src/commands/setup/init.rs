@@ -1,6 +1,7 @@
 //! `init`: creates a cluster on its first host.
 
 use super::member::{self, LocalMds, MountOptions};
+use super::refusal::Refusal;
 use super::{Common, Setup, address};
 use crate::commands::{auth, make_mds, roles};
 use crate::{Context, Outcome, parse_replicas};
@@ -12,6 +13,7 @@ use wire::mds_api::MdsRequest;
 use wire::rights::Rights;
 
 const TOKEN_LIFETIME_S: u64 = 24 * 3600;
+const USUAL_REPLICAS: (u8, u8) = (3, 2);
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -21,9 +23,9 @@ pub struct Arguments {
     /// Address of this host in the cluster's network: IP or IP:PORT. [default: its only one]
     #[arg(short = 'a', long, value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
     address: Option<SocketAddr>,
-    /// Replicas of each file, on different hosts, and how many of them a write needs.
-    #[arg(long, value_name = "N[:MIN]", default_value = "3:2", value_parser = parse_replicas)]
-    replicas: (u8, u8),
+    /// Replicas of each file, on different hosts, and how many of them a write needs. [default: 3:2]
+    #[arg(long, value_name = "N[:MIN]", value_parser = parse_replicas)]
+    replicas: Option<(u8, u8)>,
     /// Ask for a password with which hosts can join too. [default: only tokens admit hosts, until you run passwd]
     #[arg(short = 'p', long)]
     password: bool,
@@ -39,12 +41,19 @@ pub struct Arguments {
 pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, Some(&arguments.name), &arguments.common)?;
     let mount = arguments.mount.entry(setup)?;
-    let dir = create(setup, arguments)?;
+    let (dir, unset_password) = create(setup, arguments)?;
     member::start_mds(setup, &dir)?;
     member::await_vote(setup, &dir)?;
     set_replicas(setup, arguments.replicas)?;
+    if let Some(password) = unset_password {
+        setup.steps.run("set the password", || {
+            let request = MdsRequest::SetPassword(Box::new(auth::new_digest(&password)?));
+            Ok(setup.context.link()?.sealed().ask(&request)?)
+        })?;
+    }
     member::enable_backups(setup, true)?;
     mount.iter().try_for_each(|entry| member::mount(setup, entry))?;
+    arguments.mount.start_disk_daemon(setup)?;
     let token = setup.steps.run("create a token for the other hosts", || {
         let mut link = setup.context.link()?.sealed();
         let token = roles::create_token(&mut link, Rights::ALL, TOKEN_LIFETIME_S, 0)?;
@@ -61,8 +70,17 @@ pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
     setup.end(json!({ "token": token, "mds_dir": dir, "mount": mount.map(|entry| entry.dir) }), &lines)
 }
 
-/// Returns the directory of the metadata server.
-fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
+/// A dry run asks for nothing, but reads the file.
+fn password(setup: &Setup, arguments: &Arguments) -> Outcome<Option<String>> {
+    match arguments.password_file.as_deref() {
+        None if !arguments.password => Ok(None),
+        None if setup.steps.is_dry_run() => Ok(Some(String::new())),
+        file => auth::new_password("Please enter password for cluster: ", file).map(Some),
+    }
+}
+
+/// Returns the directory of the metadata server, and the password if it is for a cluster that exists.
+fn create(setup: &Setup, arguments: &Arguments) -> Outcome<(PathBuf, Option<String>)> {
     let context = &setup.context;
     let has_key = context.cluster_dir()?.join(wire::auth::KEY_FILE).exists();
     let found = LocalMds::find(setup)?;
@@ -77,7 +95,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
     if let Some(LocalMds { dir, control }) = found.as_ref().filter(|mds| !is_unfinished(mds)) {
         if let Some(asked) = arguments.address.filter(|asked| *asked != control.addr) {
             return Err(format!(
-                "cluster '{}' exists here at {}, not at {asked}",
+                "cluster '{}' exists here at {}, not at {asked}: 'pstorage host set-address' changes the address",
                 setup.cluster, control.addr
             ));
         }
@@ -89,11 +107,15 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
                 setup.cluster
             ));
         }
+        let ip = control.addr.ip();
+        crate::commands::make::check_ip(ip).map_err(|_| Refusal::AddressIsGone(ip))?;
+        let password = password(setup, arguments)?;
+        setup.note_place(dir);
         setup.steps.keep(&member::create_text(dir, control.addr));
         if !setup.steps.is_dry_run() {
             context.add_to_bs_list(&[control.addr])?;
         }
-        return Ok(dir.clone());
+        return Ok((dir.clone(), password));
     }
     let addr = match arguments.address.or(found.as_ref().map(|mds| mds.control.addr)) {
         Some(addr) => addr,
@@ -103,13 +125,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
     if found.is_none() {
         make_mds::check_first_mds(context, addr, &dir)?;
     }
-    let is_asked = (arguments.password || arguments.password_file.is_some()) && !setup.steps.is_dry_run();
-    let password = match is_asked {
-        true => {
-            auth::new_password("Please enter password for cluster: ", arguments.password_file.as_deref())?
-        }
-        false => shards::host::random_hex::<32>(),
-    };
+    let password = password(setup, arguments)?.unwrap_or_else(shards::host::random_hex::<32>);
     setup.steps.run(&member::create_text(&dir, addr), || {
         if found.is_some() {
             let control = dir.join(shards::control::FILE);
@@ -118,11 +134,12 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
         shards::host::create_public_dir(&setup.base_dir)?;
         make_mds::create_first_mds(context, addr, &dir, Some(&password), None)
     })?;
-    Ok(dir)
+    Ok((dir, None))
 }
 
 /// Only in a cluster that has never had a disk: a repeated command must not undo what the administrator has set.
-fn set_replicas(setup: &Setup, (normal, minimum): (u8, u8)) -> Outcome {
+fn set_replicas(setup: &Setup, asked: Option<(u8, u8)>) -> Outcome {
+    let (normal, minimum) = asked.unwrap_or(USUAL_REPLICAS);
     let what = |normal: u8, minimum: u8| format!("set replicas={normal}:{minimum}, on different hosts");
     let stat = setup.context.link().and_then(|link| {
         Ok(if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)?)
@@ -130,7 +147,14 @@ fn set_replicas(setup: &Setup, (normal, minimum): (u8, u8)) -> Outcome {
     match stat {
         Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY => {
             let policy = stat.default_policy;
-            setup.steps.keep(&format!("set replicas={}:{}", policy.normal, policy.minimum));
+            let found = format!("replicas={}:{}", policy.normal, policy.minimum);
+            if asked.is_some_and(|asked| asked != (policy.normal, policy.minimum)) {
+                let remedy = format!("run 'pstorage set-attr -R / replicas={normal}:{minimum}'");
+                return Err(
+                    Refusal::Differs { subject: "/".into(), found, option: "--replicas", remedy }.into()
+                );
+            }
+            setup.steps.keep(&format!("set {found}"));
             Ok(())
         }
         Err(why) if !setup.steps.is_dry_run() => Err(why),

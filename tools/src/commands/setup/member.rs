@@ -1,16 +1,29 @@
-//! What `init` and `join` both set up: the metadata server, the backup timer, and the mount.
+//! The steps for a host as a whole: its metadata server, backup timer, mount, disk daemon and key.
 
 use super::Setup;
 use super::fstab::Entry;
+use super::refusal::Refusal;
+use super::roster::Roster;
 use super::steps::wait_for;
-use super::system::{mounted_at, own_program, run};
+use super::system::{daemon, mounted_at, own_program, run};
 use crate::Outcome;
-use crate::commands::services;
+use crate::commands::{auth, maintenance, make_mds, services};
 use mds::control::MdsControl;
+use shards::text::at;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use wire::mds_api::MdsRequest;
+use std::time::{Duration, Instant};
+use wire::mds_api::{MaintenanceRequest, MdsInfo, MdsRequest, NodeInfo};
 
+/// They survive the loss of one. A fourth adds nothing to that.
+pub const USUAL_MDS_COUNT: usize = 3;
+/// A removed metadata server counts as running on its node until the quorum has let it go.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(30);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
+const LOG_DIR: &str = "/var/log/pstorage";
+/// The first master of a cluster answers before it has entered the first quorum into the list of servers.
+const LISTED_WITHIN: Duration = Duration::from_secs(10);
 /// Guests wait through any outage. Without `nofail`, they also wait for the mount at boot.
 const MOUNT_OPTIONS: &str = "rw,nosuid,nodev,_netdev,timeout=forever";
 /// A new server first loads a snapshot of all metadata.
@@ -24,6 +37,9 @@ pub struct MountOptions {
     /// Do not mount the cluster on this host.
     #[arg(long, conflicts_with = "mount")]
     no_mount: bool,
+    /// Do not start the disk daemon, which 'volume attach' needs.
+    #[arg(long)]
+    no_volumed: bool,
 }
 
 /// The metadata server of this host.
@@ -51,7 +67,7 @@ impl LocalMds {
     }
 }
 
-pub fn create_text(dir: &Path, addr: std::net::SocketAddr) -> String {
+pub fn create_text(dir: &Path, addr: SocketAddr) -> String {
     format!("create a metadata server at {addr} in {}", dir.display())
 }
 
@@ -67,39 +83,104 @@ pub fn start_mds(setup: &Setup, dir: &Path) -> Outcome {
     })
 }
 
+/// Creates a metadata server, and returns its directory. `None`: the cluster has `max_count` servers without it.
+pub fn add_mds(
+    setup: &Setup,
+    roster: &Roster,
+    addr: SocketAddr,
+    max_count: Option<usize>,
+) -> Outcome<Option<PathBuf>> {
+    // An interrupted command may have announced a server, and not created it.
+    if let Some(unborn) = roster.stat.mds.iter().find(|mds| mds.addr == addr && !mds.voter) {
+        remove_mds(setup, roster, unborn, &format!("remove MDS#{}, which has never joined", unborn.mds))?;
+    }
+    let dir = LocalMds::usual_dir(setup);
+    let mut is_surplus = false;
+    let created = setup.steps.run(&create_text(&dir, addr), || {
+        shards::host::create_public_dir(&setup.base_dir)?;
+        let id = make_mds::create_added_mds(&setup.context, addr, &dir, &[], max_count)?;
+        is_surplus = id.is_none();
+        id.ok_or_else(String::new)
+    });
+    if is_surplus { Ok(None) } else { created.map(|_| Some(dir)) }
+}
+
+pub fn remove_mds(setup: &Setup, roster: &Roster, mds: &MdsInfo, what: &str) -> Outcome {
+    let context = &setup.context;
+    let others: Vec<SocketAddr> =
+        roster.stat.mds.iter().map(|other| other.addr).filter(|addr| *addr != mds.addr).collect();
+    let remove = || {
+        context.add_to_bs_list(&others)?;
+        context.link()?.ask(&MdsRequest::RemoveMds { id: mds.mds })?;
+        context.remove_from_bs_list(mds.addr, &others)
+    };
+    setup.steps.run(what, remove).map(drop)
+}
+
 /// Returns when the server counts for the quorum, and this host knows all others.
 pub fn await_vote(setup: &Setup, dir: &Path) -> Outcome {
     let wait = || {
-        let (id, mut link) = (MdsControl::load(dir)?.id, setup.context.link()?);
-        let mut members = Vec::new();
-        wait_for(VOTE_TIMEOUT, || {
-            let stat = link.stat(&MdsRequest::ClusterStat);
-            let is_hopeless = link.is_denied()
-                || !setup.system.is_server_started("mds", dir) && services::pid_of(dir).is_none();
-            members = match stat {
-                Err(_) if is_hopeless => return Ok(()),
+        let MdsControl { id, addr, .. } = MdsControl::load(dir)?;
+        let mut link = setup.context.link()?;
+        let mut unlisted_since = None;
+        // The inner result is final.
+        let members = wait_for(VOTE_TIMEOUT, || {
+            let has_ended = || !setup.system.is_server_started("mds", dir) && services::pid_of(dir).is_none();
+            let members = match link.stat(&MdsRequest::ClusterStat) {
+                Err(why) if why.is_denied() || has_ended() => return Ok(Err(why.to_string())),
                 stat => stat?.mds,
             };
             match members.iter().find(|member| member.mds == id) {
-                Some(own) if !own.voter || !own.available => Err(format!(
-                    "MDS#{id} has not caught up: check that the other hosts reach {} and the next port",
-                    own.addr
-                )),
-                _ => Ok(()),
+                Some(own) if own.voter && own.available => Ok(Ok(members)),
+                None if !members.is_empty()
+                    && unlisted_since.get_or_insert_with(Instant::now).elapsed() > LISTED_WITHIN =>
+                {
+                    Ok(Err(Refusal::NotListed(id, dir.into()).into()))
+                }
+                _ => Err(Refusal::NotVoting(id, addr).into()),
             }
-        })?;
-        if members.is_empty() {
-            members = link.stat(&MdsRequest::ClusterStat)?.mds;
-        }
-        if members.iter().all(|member| member.mds != id) {
-            return Err(format!(
-                "MDS#{id} is no member of the cluster: stop it, and delete {}",
-                dir.display()
-            ));
-        }
+        })??;
         setup.context.add_to_bs_list(&members.iter().map(|member| member.addr).collect::<Vec<_>>())
     };
     setup.steps.run("wait until it counts for the quorum", wait).map(drop)
+}
+
+pub fn revoke(setup: &Setup, node: &NodeInfo) -> Outcome {
+    let what = format!("revoke the key of node {} ({})", node.node, node.name);
+    setup.steps.ensure(node.taken_out, &what, || {
+        wait_for(REVOKE_TIMEOUT, || auth::revoke_node(&setup.context, node.node))
+    })
+}
+
+pub fn end_maintenance(setup: &Setup, host: &str) -> Outcome {
+    let link = &mut setup.context.link()?;
+    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    if link.stamp().level < MdsRequest::Maintenance(Box::new(MaintenanceRequest::List)).level() {
+        return Ok(());
+    }
+    for found in maintenance::ask(link, MaintenanceRequest::List)? {
+        // It may have been started for an address.
+        let names = stat.cs.iter().filter(|info| found.cs.contains(&info.cs)).map(|info| &info.host);
+        if names.chain([&found.host]).any(|name| name.eq_ignore_ascii_case(host)) {
+            let stop = MaintenanceRequest::Stop { host: found.host.clone(), force: true };
+            setup.steps.run(&format!("end the maintenance of {host}"), || maintenance::ask(link, stop))?;
+        }
+    }
+    Ok(())
+}
+
+/// Stops the units of this cluster that are no servers, for good.
+pub fn stop_clients(setup: &Setup) -> Outcome {
+    let Setup { cluster, system, steps, .. } = setup;
+    let what = "stop the disk daemon, the gateways and the backups for good";
+    if !system.has_units() {
+        steps.skip(what, "there are no units");
+        return Ok(());
+    }
+    let services =
+        ["volumed", "iscsi", "api", "dashboard"].map(|name| format!("pstorage-{name}@{cluster}.service"));
+    let mut units = services.into_iter().chain([format!("pstorage-backup@{cluster}.timer")]);
+    steps.run(what, || units.try_for_each(|unit| system.disable_unit(&unit))).map(drop)
 }
 
 /// A backup holds the cluster's keys, so only hosts that have them anyway take one.
@@ -117,6 +198,38 @@ pub fn enable_backups(setup: &Setup, is_admin: bool) -> Outcome {
 }
 
 impl MountOptions {
+    pub fn start_disk_daemon(&self, setup: &Setup) -> Outcome {
+        let Setup { context, cluster, system, steps, .. } = setup;
+        if self.no_volumed || !system.is_usual {
+            let why =
+                if self.no_volumed { "--no-volumed" } else { "its directory belongs to the usual --etc" };
+            steps.skip("start the disk daemon", why);
+            return Ok(());
+        }
+        let what = system.start_text("the disk daemon");
+        let dir = volumed::default_dir(cluster);
+        let answers = || UnixStream::connect(dir.join("control")).is_ok();
+        if system.has_units() {
+            let unit = format!("pstorage-volumed@{cluster}.service");
+            return steps
+                .ensure(system.is_unit_started(&unit), &what, || system.enable_unit(&unit, answers()));
+        }
+        steps.ensure(answers(), &what, || {
+            let log = Path::new(LOG_DIR).join(format!("volumed-{cluster}.log"));
+            shards::host::create_public_dir(Path::new(LOG_DIR))?;
+            let file = std::fs::File::options().create(true).append(true).open(&log).map_err(at(&log))?;
+            let program = own_program(volumed::PROGRAM)?;
+            daemon(&program, context, &dir)
+                .args(["-c", cluster])
+                .stderr(file)
+                .spawn()
+                .map_err(at(&program))?;
+            wait_for(DAEMON_TIMEOUT, || {
+                if answers() { Ok(()) } else { Err(Refusal::NoDiskDaemon(log.clone()).into()) }
+            })
+        })
+    }
+
     /// The line of fstab that mounts the cluster: the one that is there, or a new one. Changes nothing.
     pub fn entry(&self, setup: &Setup) -> Outcome<Option<Entry>> {
         if self.no_mount {

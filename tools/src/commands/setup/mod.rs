@@ -1,27 +1,44 @@
-//! `init`, `join`, `add-disk`, `replace-disk`: set a host up with the code of `make-mds`, `auth-node` and `make-cs`.
+//! The commands that set a host up and change it, with the code of `make-mds`, `auth-node`, `make-cs` and `configure-cs`.
 //!
-//! They keep no record of their progress. Each step looks at the host and the cluster, and does what is missing, so a
-//! command that was killed at any point can be repeated.
+//! Each looks at the host and the cluster, makes and checks its whole plan, and only then changes anything. The plan has only
+//! what is missing, so a command that was killed at any point can be repeated.
 //!
 //! | file | subject |
 //! |---|---|
-//! | `init`, `join`, `add_disk`, `replace_disk` | the commands |
-//! | `member` | what `init` and `join` both set up: metadata server, backup timer, mount |
-//! | `disk` | a device on its way to a mounted file system; `retire`: the way back |
+//! | `init`, `join`, `rejoin`, `set_address`, `remove_host`, `leave` | the commands for hosts |
+//! | `add_disk`, `replace_disk`, `remove_disk`, `replace_ssd` | the commands for disks |
+//! | `roster`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
+//! | `plan`, `disk`, `ssd`, `refusal` | planning: what becomes of each device, or why not |
+//! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
 //! | `steps` | progress, and `--dry-run` |
 //! | `system`, `fstab`, `device`, `address` | the host: units and mounts, `/etc/fstab`, block devices, its own address |
 //! | `token` | the token of `join` |
 
 pub mod add_disk;
 mod address;
+mod chunk_server;
+mod contents;
 mod device;
 mod disk;
 pub(super) mod fstab;
 pub mod init;
 pub mod join;
+mod leave;
 mod member;
+mod network;
+mod plan;
+mod refusal;
+mod rejoin;
+mod removal;
+pub mod remove_disk;
+pub mod remove_host;
 pub mod replace_disk;
+pub mod replace_ssd;
+mod restarts;
 mod retire;
+mod roster;
+pub mod set_address;
+mod ssd;
 mod steps;
 mod system;
 pub mod token;
@@ -29,18 +46,37 @@ pub mod token;
 use crate::{Context, Outcome};
 use shards::text::at;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use steps::Steps;
 use system::System;
 
-#[derive(clap::Args)]
+const BASE_DIR: &str = "/pstorage";
+
+#[derive(clap::Args, Default)]
 pub struct Common {
     /// Only check, and show what would be done.
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// Where the directories of servers and the mount points of disks are created.
-    #[arg(long, value_name = "DIR", default_value = "/pstorage")]
+    #[arg(long, value_name = "DIR", default_value = BASE_DIR)]
     base_dir: PathBuf,
+}
+
+/// A drive as the administrator names it.
+#[derive(Clone)]
+enum Target {
+    Server(wire::CsId),
+    Path(PathBuf),
+}
+
+impl Target {
+    fn parse(text: &str) -> Outcome<Target> {
+        match crate::parse_id("CS", text) {
+            Ok(id) => Ok(Target::Server(wire::CsId(id))),
+            Err(_) if text.contains('/') || Path::new(text).exists() => Ok(Target::Path(text.into())),
+            Err(why) => Err(format!("{why}, or a path such as /dev/sdb")),
+        }
+    }
 }
 
 /// One run of a command.
@@ -76,6 +112,15 @@ impl Setup {
         })
     }
 
+    /// Says so if something that exists is not where `--base-dir` asks for.
+    fn note_place(&self, dir: &Path) {
+        let real = crate::commands::services::real_name;
+        if self.base_dir != Path::new(BASE_DIR) && !real(dir).starts_with(real(&self.base_dir)) {
+            let what = format!("move {} to {}", dir.display(), self.base_dir.display());
+            self.steps.skip(&what, "--base-dir is only for new directories");
+        }
+    }
+
     /// Prints the result. `facts` is an object.
     fn end(&self, mut facts: serde_json::Value, lines: &[String]) -> Outcome {
         facts["cluster"] = self.cluster.clone().into();
@@ -102,18 +147,14 @@ fn lock(context: &Context) -> Outcome<File> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = options.write(true).create(true).truncate(false).open(&path).map_err(fail)?;
     if file.try_lock().is_err() {
-        eprintln!("pstorage: waiting for another init, join, add-disk or replace-disk on this host");
+        eprintln!("pstorage: waiting for another set-up command on this host");
         file.lock().map_err(fail)?;
     }
     Ok(file)
 }
 
 fn only_cluster(context: &Context) -> Outcome<String> {
-    let dir = context.etc.join("clusters");
-    let entries = shards::text::none_if_missing(std::fs::read_dir(&dir)).map_err(at(&dir))?;
-    let dirs = entries.into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
-    let mut names: Vec<String> = dirs.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.sort();
+    let names = client::setup::clusters_of_host(&context.etc);
     match &names[..] {
         [only] => Ok(only.clone()),
         [] => {

@@ -7,6 +7,7 @@ use crate::Outcome;
 use crate::commands::services;
 use shards::text::at;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use wire::CsId;
 
@@ -42,24 +43,40 @@ pub fn own_mount(setup: &Setup, dir: &Path) -> Outcome<Option<Entry>> {
 /// `ssds`: the directories of its journals and its read cache.
 pub fn retire(setup: &Setup, cs: CsId, dir: &Path, ssds: &[PathBuf]) -> Outcome {
     let Setup { context, system, steps, .. } = setup;
-    steps.run(&format!("stop CS#{cs} for good"), || system.stop_chunk_server(dir))?;
-    for ssd in ssds {
-        let files = files_on_ssd(&setup.cluster, cs, ssd);
-        if !files.is_empty() {
-            let remove = || files.iter().try_for_each(|file| fs::remove_file(file).map_err(at(file)));
-            // An SSD that has failed must not stop the replacement.
-            if let Err(why) = steps.run(&format!("delete the files of CS#{cs} in {}", ssd.display()), remove)
-            {
-                shards::input::warn(&why);
-            }
-        }
-    }
+    steps.run(&format!("stop CS#{cs} for good"), || system.disable_server("cs", dir))?;
+    clear_ssds(setup, cs, ssds);
     if let Some(entry) = own_mount(setup, dir)? {
         forget_mount(setup, &entry.dir)?;
     }
     // Last: while it is listed, a repeated command comes here again.
     let what = format!("remove {} from the servers of this host", dir.display());
     steps.run(&what, || services::unregister(context, dir)).map(drop)
+}
+
+/// An SSD that has failed must not stop a replacement, so an error only skips the step.
+pub fn clear_ssds(setup: &Setup, cs: CsId, ssds: &[PathBuf]) {
+    for ssd in ssds {
+        let files = files_on_ssd(&setup.cluster, cs, ssd);
+        let what = format!("delete the files of CS#{cs} in {}", ssd.display());
+        if !files.is_empty() && setup.steps.run(&what, || delete_files(&files)).is_err() {
+            setup.steps.skip(&what, "the SSD can't be written");
+        }
+    }
+}
+
+pub fn delete_files(files: &[PathBuf]) -> Outcome {
+    files.iter().try_for_each(|file| delete_file(file).map_err(at(file)))
+}
+
+/// Frees the space at once. After a plain unlink that waits for the rings of a stopped server, and on XFS for a thread.
+pub fn delete_file(file: &Path) -> std::io::Result<()> {
+    let opened =
+        file.symlink_metadata()?.is_file().then(|| fs::File::options().write(true).open(file)).transpose()?;
+    fs::remove_file(file)?;
+    match opened {
+        Some(opened) if opened.metadata()?.nlink() == 0 => opened.set_len(0),
+        _ => Ok(()),
+    }
 }
 
 pub fn forget_mount(setup: &Setup, dir: &Path) -> Outcome {

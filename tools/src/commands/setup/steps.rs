@@ -84,7 +84,7 @@ impl Steps {
 }
 
 /// Repeats `check` until it succeeds. After the timeout, fails with its last error.
-pub fn wait_for(timeout: Duration, mut check: impl FnMut() -> Outcome) -> Outcome {
+pub fn wait_for<T>(timeout: Duration, mut check: impl FnMut() -> Outcome<T>) -> Outcome<T> {
     let deadline = Instant::now() + timeout;
     loop {
         match check() {

@@ -21,6 +21,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct System {
     has_units: bool,
+    /// The settings are in the usual directory.
+    pub is_usual: bool,
     pub fstab: Fstab,
 }
 
@@ -29,7 +31,7 @@ impl System {
     pub fn of(etc: &Path) -> System {
         let is_usual = etc == Path::new("/etc/pstorage");
         let fstab = Fstab::at(if is_usual { "/etc/fstab".into() } else { etc.join("fstab") });
-        System { has_units: is_usual && services::has_unit("pstorage-mds@.service"), fstab }
+        System { has_units: is_usual && services::has_unit("pstorage-mds@.service"), is_usual, fstab }
     }
 
     pub fn has_units(&self) -> bool {
@@ -52,6 +54,11 @@ impl System {
         start(unit)
     }
 
+    /// Starts it too, unless its program runs: one that was started by hand holds the directory.
+    pub fn enable_unit(&self, unit: &str, is_running: bool) -> Outcome {
+        if is_running { systemctl(&["enable", unit]) } else { self.start_unit(unit) }
+    }
+
     /// `service` is `mds` or `cs`.
     pub fn is_server_started(&self, service: &str, dir: &Path) -> bool {
         match self.has_units {
@@ -62,17 +69,12 @@ impl System {
 
     pub fn start_server(&self, context: &Context, service: &str, dir: &Path) -> Outcome {
         if self.has_units {
-            let unit = unit_of(service, dir)?;
-            // One that was started by hand holds the directory.
-            let is_running = services::pid_of(dir).is_some();
-            return if is_running { systemctl(&["enable", &unit]) } else { self.start_unit(&unit) };
+            return self.enable_unit(&unit_of(service, dir)?, services::pid_of(dir).is_some());
         }
         let program = own_program(&format!("pstorage-{service}d"))?;
-        let mut command = Command::new(&program);
-        command.arg("-r").arg(dir).arg("--etc").arg(&context.etc).current_dir("/").process_group(0);
-        command.env("GLIBC_TUNABLES", shards::host::tunables_without_rseq());
+        let mut command = daemon(&program, context, dir);
         let mut errors = capture_errors(&mut command)?;
-        let mut child = command.stdout(Stdio::null()).spawn().map_err(at(&program))?;
+        let mut child = command.spawn().map_err(at(&program))?;
         let mut has_ended = false;
         wait_for(START_TIMEOUT, || {
             has_ended = !matches!(child.try_wait(), Ok(None));
@@ -82,15 +84,25 @@ impl System {
         if has_ended { Err(text_of(&mut errors)) } else { Ok(()) }
     }
 
-    /// Stops a chunk server for good.
-    pub fn stop_chunk_server(&self, dir: &Path) -> Outcome {
+    /// Stops a unit for good.
+    pub fn disable_unit(&self, unit: &str) -> Outcome {
+        systemctl(&["disable", unit])?;
+        stop(unit);
+        Ok(())
+    }
+
+    /// Stops a server for good.
+    pub fn disable_server(&self, service: &str, dir: &Path) -> Outcome {
         if self.has_units {
-            let unit = unit_of("cs", dir)?;
-            systemctl(&["disable", &unit])?;
-            // These fail if systemd has forgotten the unit already.
-            let _ = systemctl(&["stop", &unit]);
-            let _ = systemctl(&["reset-failed", &unit]);
-            let _ = systemctl(&["reset-failed", &unit_of("dir", dir)?]);
+            systemctl(&["disable", &unit_of(service, dir)?])?;
+        }
+        self.stop_server(service, dir)
+    }
+
+    pub fn stop_server(&self, service: &str, dir: &Path) -> Outcome {
+        if self.has_units {
+            stop(&unit_of(service, dir)?);
+            stop(&unit_of("dir", dir)?);
         }
         if let Some(pid) = services::pid_of(dir) {
             let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM); // It may have exited meanwhile.
@@ -126,6 +138,15 @@ impl System {
         let _ = fs::remove_dir(dir); // It stays if somebody has put files there.
         Ok(())
     }
+}
+
+/// The command for a daemon with this directory, which outlives this process.
+pub fn daemon(program: &Path, context: &Context, dir: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg("-r").arg(dir).arg("--etc").arg(&context.etc).current_dir("/").process_group(0);
+    command.env("GLIBC_TUNABLES", shards::host::tunables_without_rseq());
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    command
 }
 
 pub fn mounted_at(dir: &Path) -> Option<shards::host::Mount> {
@@ -193,6 +214,12 @@ fn start(unit: &str) -> Outcome {
             run(Path::new("journalctl"), &[&"--quiet", &"--output=cat", &"--lines=5", &"--unit", &unit]);
         log.ok().filter(|log| !log.is_empty()).map_or(why, |log| format!("{unit} has failed: {log}"))
     })
+}
+
+fn stop(unit: &str) {
+    // These fail if systemd has forgotten the unit already.
+    let _ = systemctl(&["stop", unit]);
+    let _ = systemctl(&["reset-failed", unit]);
 }
 
 fn escaped(how: &str, dir: &Path) -> Outcome<String> {

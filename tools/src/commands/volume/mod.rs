@@ -3,6 +3,8 @@
 mod attach;
 mod moves;
 
+pub(super) use moves::forget_attachments;
+
 use crate::operations::listing::{self, Listing};
 use crate::operations::volumes::{self, VolumeSize};
 use crate::tables::{self, Mood};

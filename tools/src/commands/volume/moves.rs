@@ -192,18 +192,24 @@ fn end_exports(link: &mut MdsLink, file: FileId, host: &str) -> admin::Result<us
 pub fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
     let mut link = context.link()?;
     let file = link.resolve(path)?.file;
-    let served = crate::attached::list(&mut link, file)?;
-    let recorded = volumes::records(&mut link, file, host)?.into_iter().find(|volume| volume.file == file);
+    let count = forget_attachments(&mut link, file, host)?;
+    let state = if count == 0 { "was not waiting for" } else { "no longer waits for" };
+    context.tell(json!({ "path": path, "detached": count }), &format!("{path} {state} a daemon on {host}."))
+}
+
+/// Returns how many there were.
+pub fn forget_attachments(link: &mut MdsLink, file: FileId, host: &str) -> Outcome<usize> {
+    let served = crate::attached::list(link, file)?;
+    let recorded = volumes::records(link, file, host)?.into_iter().find(|volume| volume.file == file);
     let mut lost = recorded.map(|volume| volume.records).unwrap_or_default();
     lost.retain(|record| {
         record.host.eq_ignore_ascii_case(host)
             && record.state != AttachmentState::TakenOver
             && !is_served(&served, file, record)
     });
-    let count = lost.len().max(end_exports(&mut link, file, host)?);
+    let count = lost.len().max(end_exports(link, file, host)?);
     for record in lost {
         link.request(AttachmentChange::Remove(record).request(file))?;
     }
-    let state = if count == 0 { "was not waiting for" } else { "no longer waits for" };
-    context.tell(json!({ "path": path, "detached": count }), &format!("{path} {state} a daemon on {host}."))
+    Ok(count)
 }

@@ -1,0 +1,72 @@
+//! `host remove` on the removed host itself: its units and mounts go, so that it boots without the cluster. No data is deleted.
+
+use super::disk::Purpose;
+use super::refusal::{Refusal, unchanged};
+use super::roster::{Roster, is_this_host};
+use super::{Setup, member, retire};
+use crate::Outcome;
+use crate::commands::services;
+use serde_json::json;
+use shards::text::at;
+use std::path::Path;
+use wire::Status;
+use wire::mds_api::MdsRequest;
+
+pub fn leave(setup: &Setup, host: &str) -> Outcome {
+    let Setup { context, cluster, system, steps, .. } = setup;
+    check_removed(setup, host).map_err(unchanged)?;
+    member::stop_clients(setup)?;
+    for server in services::of_host(context)? {
+        let dir = &server.path;
+        steps.run(&format!("stop {}#{} for good", server.service.to_uppercase(), server.id), || {
+            system.disable_server(&server.service, dir)?;
+            // `join` would start the removed server again.
+            if *dir == member::LocalMds::usual_dir(setup) && super::system::mounted_at(dir).is_none() {
+                std::fs::rename(dir, dir.with_extension(format!("removed-{}", server.id)))
+                    .map_err(at(dir))?;
+            }
+            services::unregister(context, dir)
+        })?;
+    }
+    let source = format!("pstorage://{cluster}");
+    let is_disk = |dir: &Path| {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        Purpose::ALL.iter().any(|purpose| name.starts_with(&purpose.dir_name(cluster, "")))
+    };
+    for entry in system.fstab.entries()? {
+        let dead_server = entry.dir.join("cs");
+        if is_disk(&entry.dir) && !steps.is_dry_run() && services::is_listed(context, &dead_server)? {
+            system.disable_server("cs", &dead_server)?;
+            services::unregister(context, &dead_server)?;
+        }
+        if Path::new(&entry.source).starts_with(&source) || is_disk(&entry.dir) {
+            retire::forget_mount(setup, &entry.dir)?;
+        }
+    }
+    let line = format!(
+        "This host has left cluster '{cluster}'. Its disks and {} keep their contents.",
+        context.cluster_dir()?.display()
+    );
+    setup.end(json!({ "host": host }), &[line])
+}
+
+fn check_removed(setup: &Setup, host: &str) -> Outcome {
+    let mut link = setup.context.link()?;
+    let is_member = match link.ask(&MdsRequest::GetConfig) {
+        Err(admin::Error::NoMaster(search))
+            if search.tried.iter().any(|(_, why)| why.status() == Some(Status::TakenOut)) =>
+        {
+            false
+        }
+        Err(why) if why.status() == Some(Status::Denied) => true,
+        Err(why) => return Err(why.into()),
+        Ok(_) if link.node().is_some() => true,
+        Ok(_) => {
+            let roster = Roster::through(&mut link)?;
+            let own = member::LocalMds::find(setup)?.map(|mds| mds.control.id);
+            roster.members().any(|info| is_this_host(&info.host))
+                || roster.stat.mds.iter().any(|info| Some(info.mds) == own)
+        }
+    };
+    if is_member { Err(Refusal::OwnHost(host.into()).into()) } else { Ok(()) }
+}

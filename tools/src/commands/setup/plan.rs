@@ -1,0 +1,320 @@
+//! Decides what becomes of each device of `add-disk`, `replace-disk` and `join`, or refuses them all. Changes nothing.
+
+use super::add_disk::Options;
+use super::device::{self, BlockDevice};
+use super::disk::{Disk, Permission, Purpose};
+use super::refusal::Refusal;
+use super::roster::{Roster, is_this_host};
+use super::ssd::{self, Ssd};
+use super::{Setup, address};
+use crate::Outcome;
+use crate::commands::advise::{self, Proposal};
+use crate::commands::make::{self, NewCs};
+use crate::commands::services;
+use engine::control::CsControl;
+use shards::{input, plural};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use wire::CsId;
+use wire::rights::Roles;
+
+pub struct Plan {
+    /// The one that was named.
+    pub ssd: Option<Ssd>,
+    pub slots: Option<u16>,
+    /// Those that the kept servers need, and that were found unmounted.
+    pub found_ssds: Vec<Disk>,
+    pub kept: Vec<Kept>,
+    pub new: Vec<(Disk, NewCs)>,
+    pub replaces: Option<CsId>,
+    pub ip: IpAddr,
+}
+
+/// A disk with a member of the cluster.
+pub struct Kept {
+    pub disk: Disk,
+    pub cs: CsId,
+    /// The directory of its journals, if their SSD was not found.
+    pub missing_ssd: Option<PathBuf>,
+}
+
+/// What a new server takes over from the one that it replaces.
+pub struct Predecessor {
+    pub cs: CsId,
+    pub tier: u8,
+    pub location: Option<String>,
+    pub shards: u16,
+    pub journal_dir: Option<PathBuf>,
+    /// It leaves before the new server is made, which can have its space on the SSD.
+    pub leaves_first: bool,
+}
+
+pub struct Planner<'a> {
+    pub setup: &'a Setup,
+    pub roster: &'a Roster,
+    pub options: &'a Options,
+    /// Where the SSDs of kept servers are looked for.
+    pub device_dir: &'a Path,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(setup: &'a Setup, roster: &'a Roster, options: &'a Options) -> Planner<'a> {
+        Planner { setup, roster, options, device_dir: Path::new(device::DIR) }
+    }
+
+    fn permission(&self) -> Permission<'_> {
+        Permission { wipe: self.options.wipe, file_system: self.options.fs, roster: self.roster }
+    }
+
+    pub fn examine(&self, device: BlockDevice) -> Outcome<Disk> {
+        Disk::examine(self.setup, device, Purpose::Data, &self.permission())
+    }
+
+    pub fn plan(&self, disks: Vec<Disk>, predecessor: Option<&Predecessor>) -> Outcome<Plan> {
+        let Planner { setup, roster, options, .. } = *self;
+        if !roster.rights.has(Roles::CS) {
+            return Err(Refusal::NeedsCsRole.into());
+        }
+        let inherited = predecessor.and_then(|old| old.journal_dir.as_deref());
+        let journal = options.journal.as_deref().or(inherited.filter(|_| disks.iter().any(Disk::may_rotate)));
+        let ssd = journal.map(|path| Ssd::examine(setup, path, &self.permission())).transpose()?;
+        check_distinct(&disks, ssd.as_ref())?;
+        // Beside hard disks, SSDs keep their journals. Without any, --journal can only be meant for them.
+        let has_hard_disks = disks.iter().any(Disk::may_rotate);
+        let uses_ssd = |disk: &Disk| ssd.is_some() && (disk.may_rotate() || !has_hard_disks);
+        let ip = address::for_servers(setup, roster, options.address)?;
+        let mut kept = Vec::new();
+        let mut found_ssds = Vec::new();
+        let mut empty = Vec::new();
+        for disk in disks {
+            let Some(cs) = disk.contents.member() else {
+                empty.push(disk);
+                continue;
+            };
+            let asked_ssd = ssd.as_ref().filter(|_| options.journal.is_some() && uses_ssd(&disk));
+            self.compare(&disk, cs, asked_ssd)?;
+            let missing_ssd = self.find_ssds(&disk, cs, ssd.as_ref(), &mut found_ssds)?;
+            kept.push(Kept { disk, cs, missing_ssd });
+        }
+        self.warn_of_shared_drives(&empty)?;
+        let proposals = self.propose(&empty, ssd.as_ref(), &uses_ssd, predecessor)?;
+        let mut new = Vec::new();
+        for (disk, proposal) in empty.into_iter().zip(proposals) {
+            let server =
+                self.shape(&disk, proposal, ssd.as_ref().filter(|_| uses_ssd(&disk)), predecessor, ip)?;
+            new.push((disk, server));
+        }
+        if !new.is_empty() || kept.iter().any(|kept| !kept.disk.is_mounted()) {
+            options.network.for_chunk_servers(setup, roster, ip)?;
+        }
+        let replaces = predecessor.map(|old| old.cs);
+        Ok(Plan { ssd, slots: options.journal_slots, found_ssds, kept, new, replaces, ip })
+    }
+
+    fn journal_dir(&self, disk: &Disk, cs: CsId) -> Option<PathBuf> {
+        match &disk.contents.control {
+            Some(control) => control.journal_dir.clone(),
+            None => self.roster.journal_dir(cs),
+        }
+    }
+
+    /// Refuses the options that an existing server does not meet.
+    fn compare(&self, disk: &Disk, cs: CsId, ssd: Option<&Ssd>) -> Result<(), Refusal> {
+        let device = &disk.device.path;
+        if let Ok(info) = self.roster.server(cs)
+            && self.roster.is_active(cs)
+            && !is_this_host(&info.host)
+            && !disk.is_mounted()
+        {
+            return Err(Refusal::RunsElsewhere(device.clone(), cs, info.host.clone()));
+        }
+        let differs = |option, found: String, remedy: String| {
+            Err(Refusal::Differs {
+                subject: format!("CS#{cs} on {}", device.display()),
+                found,
+                option,
+                remedy,
+            })
+        };
+        let configure = |option: &str| {
+            format!("stop it, and run 'pstorage configure-cs -r {} {option}'", disk.server_dir().display())
+        };
+        match (ssd, self.journal_dir(disk, cs)) {
+            (Some(ssd), Some(dir)) if !ssd.contains(&dir) => {
+                let remedy = format!("run 'pstorage replace-ssd {cs} {}'", ssd.name().display());
+                return differs("--journal", format!("its journal in {}", dir.display()), remedy);
+            }
+            (Some(_), None) => {
+                return differs(
+                    "--journal",
+                    "its journal on its own disk".into(),
+                    configure("--journal DIR"),
+                );
+            }
+            _ => {}
+        }
+        let anew = || format!("run 'pstorage replace-disk {cs} {} --wipe' with it", device.display());
+        if self.options.fs.is_some_and(|kind| kind.name() != disk.file_system()) {
+            return differs("--fs", disk.file_system().into(), anew());
+        }
+        let Some(CsControl { tier, shards, ip, .. }) = disk.contents.control else { return Ok(()) };
+        if let Some(asked) = self.options.tier.filter(|asked| *asked != tier) {
+            return differs("--tier", format!("tier {tier}"), configure(&format!("-t {asked}")));
+        }
+        if self.options.shards.is_some_and(|asked| asked != shards) {
+            return differs("--shards", plural(shards, "shard"), anew());
+        }
+        // A server whose address this host lacks gets the new one when it is started.
+        if let Some(asked) = self.options.address.filter(|asked| *asked != ip && make::check_ip(ip).is_ok()) {
+            return differs(
+                "-a",
+                format!("the address {ip}"),
+                format!("run 'pstorage host set-address {asked}'"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the unmounted SSDs of a kept server to `found`. Returns the directory of its journals if that stays missing.
+    fn find_ssds(
+        &self,
+        disk: &Disk,
+        cs: CsId,
+        named: Option<&Ssd>,
+        found: &mut Vec<Disk>,
+    ) -> Outcome<Option<PathBuf>> {
+        let Some(dir) = self.journal_dir(disk, cs) else { return Ok(None) };
+        let has_files =
+            ssd::is_usable(&dir) && !super::retire::files_on_ssd(&self.setup.cluster, cs, &dir).is_empty();
+        if has_files
+            || named.is_some_and(|ssd| ssd.contains(&dir))
+            || found.iter().any(|ssd| dir.starts_with(services::real_name(ssd.dir())))
+        {
+            return Ok(None);
+        }
+        let Some(device) = device::find(self.device_dir, &dir, &self.setup.cluster) else {
+            return Ok(Some(dir));
+        };
+        let keep = Permission { wipe: false, ..self.permission() };
+        found.push(Disk::examine(self.setup, device, Purpose::Journals, &keep)?);
+        Ok(None)
+    }
+
+    fn warn_of_shared_drives(&self, disks: &[Disk]) -> Outcome {
+        let is_replaced = |dir: &Path| {
+            disks.iter().filter_map(|disk| disk.device.mount_point()).any(|point| dir.starts_with(point))
+        };
+        let servers = services::of_host(&self.setup.context)?.into_iter();
+        let staying = servers.filter(|server| server.service == "cs" && !is_replaced(&server.path));
+        let mut taken: Vec<_> =
+            staying.flat_map(|server| engine::drives::sysfs::below(&server.path)).collect();
+        for disk in disks {
+            let below = disk.device.disks();
+            if let Some(shared) = below.iter().find(|drive| taken.contains(drive)) {
+                let shown = disk.device.path.display();
+                let name = &shared.name;
+                input::warn(&format!(
+                    "{shown} shares /dev/{name} with another chunk server: both will be slower"
+                ));
+            }
+            taken.extend(below);
+        }
+        Ok(())
+    }
+
+    fn propose(
+        &self,
+        disks: &[Disk],
+        ssd: Option<&Ssd>,
+        uses_ssd: &dyn Fn(&Disk) -> bool,
+        predecessor: Option<&Predecessor>,
+    ) -> Outcome<Vec<Proposal>> {
+        let obsolete = || disks.iter().filter_map(|disk| disk.obsolete.as_ref());
+        let mut leaving: Vec<CsId> =
+            obsolete().filter(|old| !old.ssds.is_empty()).map(|old| old.cs).collect();
+        leaving.extend(
+            predecessor.filter(|old| old.leaves_first && !leaving.contains(&old.cs)).map(|old| old.cs),
+        );
+        // A command that was interrupted before it wrote the control file has left the files of a server that never ran.
+        let unborn = self.roster.members().filter(|info| is_this_host(&info.host));
+        let listed = services::of_host(&self.setup.context)?;
+        let is_listed =
+            |cs: &CsId| listed.iter().any(|server| server.service == "cs" && server.id == u64::from(cs.0));
+        if disks.iter().any(Disk::is_mounted) {
+            leaving.extend(
+                unborn.map(|info| info.cs).filter(|cs| !is_listed(cs) && self.roster.data_dir(*cs).is_none()),
+            );
+        }
+        let shared =
+            ssd.map(|ssd| ssd.share(self.setup, self.options.journal_slots, &leaving)).transpose()?;
+        let kind = |disk: &Disk| {
+            // A disk of unknown kind gets the shards of an SSD, and a journal.
+            let rotates = disk.device.is_rotating().filter(|rotates| *rotates || !uses_ssd(disk));
+            (disk.device.bytes, rotates)
+        };
+        let kinds: Vec<_> = disks.iter().map(kind).collect();
+        let freed_shards =
+            predecessor.map_or_else(|| obsolete().map(|old| old.shards).sum(), |old| old.shards);
+        Ok(advise::for_new_disks(&self.setup.context, &kinds, shared, freed_shards))
+    }
+
+    fn shape(
+        &self,
+        disk: &Disk,
+        proposal: Proposal,
+        ssd: Option<&Ssd>,
+        predecessor: Option<&Predecessor>,
+        ip: IpAddr,
+    ) -> Result<NewCs, Refusal> {
+        let device = disk.device.path.clone();
+        let shards = self.options.shards.unwrap_or(proposal.shards);
+        match ssd {
+            Some(ssd) if make::shard_journal_bytes(proposal.journal_bytes, shards).is_err() => {
+                return Err(Refusal::SsdIsFull(ssd.name().into(), device));
+            }
+            None if disk.space().free_bytes < make::min_disk_bytes(shards) => {
+                return Err(Refusal::TooManyShards(device, shards));
+            }
+            _ => {}
+        }
+        let on_ssd =
+            |bytes: u64| ssd.filter(|_| bytes > 0).map(|ssd| (ssd.dir().to_path_buf(), bytes)).unzip();
+        let (journal_dir, journal_bytes) = on_ssd(proposal.journal_bytes);
+        let (cache_dir, cache_bytes) = on_ssd(proposal.cache_bytes);
+        Ok(NewCs {
+            dir: disk.server_dir(),
+            tier: self.options.tier.or(predecessor.map(|old| old.tier)).unwrap_or(0),
+            location: predecessor.and_then(|old| old.location.clone()),
+            journal_dir,
+            journal_bytes,
+            cache_dir,
+            cache_bytes,
+            map_cache_bytes: None,
+            ip: Some(ip),
+            shards: Some(shards),
+            cores: Some(proposal.cores).filter(|cores| !cores.0.is_empty() && shards == proposal.shards),
+            capacity_bytes: None,
+            most_capacity_bytes: None,
+            // If the command is interrupted after the cluster has given a number, the next one gets the same.
+            nonce: shards::text::unhex(&disk.uuid().replace('-', "")),
+        })
+    }
+}
+
+fn check_distinct(disks: &[Disk], ssd: Option<&Ssd>) -> Result<(), Refusal> {
+    let mut all: Vec<&Disk> = disks.iter().collect();
+    if let Some(Ssd::Device(disk)) = ssd {
+        all.push(disk);
+    }
+    for (nth, disk) in all.iter().enumerate() {
+        for other in &all[..nth] {
+            let refusal = match other.device.overlaps(&disk.device) {
+                true => Refusal::Overlap,
+                false if other.uuid() == disk.uuid() => Refusal::SameFileSystem,
+                false => continue,
+            };
+            return Err(refusal(other.device.path.clone(), disk.device.path.clone()));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! `host remove`: removes the chunk servers, the metadata server and the keys of another host, which may be dead.
+
+use super::member::{self, LocalMds, USUAL_MDS_COUNT};
+use super::network::NetworkCheck;
+use super::refusal::{Refusal, unchanged};
+use super::removal::Removal;
+use super::roster::{self, Roster, is_this_host};
+use super::{Common, Setup, address, chunk_server, leave};
+use crate::commands::{maintenance, make_mds, volume};
+use crate::mds_link::MdsLink;
+use crate::operations::volumes;
+use crate::{Context, Outcome, parse_id};
+use serde_json::json;
+use std::net::SocketAddr;
+use wire::mds_api::{CsInfo, CsStatus, FenceRequest, MaintenanceRequest, MdsInfo, MdsRequest, NodeInfo};
+use wire::{Feature, MdsId, Status};
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Name of the host, as in 'host list'.
+    host: String,
+    /// A metadata server of that host that the cluster does not recognise as such.
+    #[arg(long, value_name = "ID", value_parser = |s: &str| parse_id("MDS", s))]
+    mds: Vec<u32>,
+    /// Create no metadata server on this host, although fewer than three remain.
+    #[arg(long)]
+    no_mds: bool,
+    /// Remove it although it has files in use, or the other hosts can't take its replicas. The last good replica of a chunk
+    /// is never dropped.
+    #[arg(short = 'f', long)]
+    force: bool,
+    /// Do not ask before servers that are down are dropped. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    yes: bool,
+    #[command(flatten)]
+    network: NetworkCheck,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// What the cluster has of a host, with what was removed already.
+struct Parts {
+    cs: Vec<CsInfo>,
+    mds: Vec<MdsInfo>,
+    nodes: Vec<NodeInfo>,
+}
+
+struct Plan {
+    parts: Parts,
+    removal: Removal,
+    /// The address of a metadata server on this host that takes the place of the removed one.
+    successor: Option<SocketAddr>,
+}
+
+pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
+    let host = &arguments.host;
+    let setup = &Setup::begin(context, None, &arguments.common)?;
+    if is_this_host(host) {
+        return leave::leave(setup, host);
+    }
+    let roster = &Roster::ask(setup)?;
+    let Plan { parts, mut removal, successor } = plan(setup, roster, arguments).map_err(unchanged)?;
+    // Only now does the master add up the space that all these servers need.
+    removal.begin_drains(setup).map_err(unchanged)?;
+    // The metadata server goes before the chunk servers, which may be all that tells its host.
+    if let Some(addr) = successor {
+        let dir = match LocalMds::find(setup)? {
+            Some(own) => own.dir,
+            None => member::add_mds(setup, roster, addr, None)?.expect("there is no limit"),
+        };
+        member::start_mds(setup, &dir)?;
+        member::await_vote(setup, &dir)?;
+        member::enable_backups(setup, true)?;
+    }
+    for mds in &parts.mds {
+        member::remove_mds(setup, roster, mds, &format!("remove MDS#{} at {}", mds.mds, mds.addr))?;
+    }
+    // The replicas of a host in maintenance are not rebuilt.
+    member::end_maintenance(setup, host)?;
+    removal.run(setup)?;
+    parts.nodes.iter().try_for_each(|node| member::revoke(setup, node))?;
+    forget_clients(setup, host, !parts.nodes.is_empty())?;
+    let cs: Vec<_> = parts.cs.iter().map(|info| info.cs).collect();
+    let mds: Vec<_> = parts.mds.iter().map(|info| info.mds).collect();
+    let nodes: Vec<_> = parts.nodes.iter().map(|info| info.node).collect();
+    setup.end(json!({ "host": host, "cs": cs, "mds": mds, "nodes": nodes }), &advice(setup, host, &parts)?)
+}
+
+fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> {
+    if !roster.rights.is_admin() {
+        return Err(Refusal::NeedsAdmin("removing a host").into());
+    }
+    let host = &arguments.host;
+    let link = &mut setup.context.link()?;
+    let parts = find_parts(link, roster, arguments)?;
+    let check = MaintenanceRequest::Check { host: host.clone(), mds: Vec::new() };
+    if link
+        .ask(&MdsRequest::Maintenance(Box::new(check)))
+        .is_err_and(|why| why.status() == Some(Status::InvalidArgument))
+    {
+        return Err(Refusal::AmbiguousHost(host.clone()).into());
+    }
+    let (_, services) = maintenance::ask_services(link, host, &[])?;
+    let is_up = parts.nodes.is_empty() || parts.nodes.iter().any(|node| node.connections > 0);
+    let uses: Vec<String> = services
+        .iter()
+        .filter(|service| maintenance::is_needed(service))
+        .map(maintenance::describe_use)
+        .collect();
+    if is_up && !uses.is_empty() && !arguments.force {
+        return Err(Refusal::HostInUse(host.clone(), uses.join("; ")).into());
+    }
+    let successor = plan_successor(setup, roster, &parts, arguments)?;
+    for mds in parts.mds.iter().filter(|_| successor.is_none()) {
+        link.ask(&MdsRequest::MayRemoveMds { id: mds.mds })?;
+    }
+    let removal = Removal::of(&parts.cs).checked(setup, roster, arguments.force)?;
+    removal.confirm(setup, arguments.yes, |_| true)?;
+    Ok(Plan { parts, removal, successor })
+}
+
+fn find_parts(link: &mut MdsLink, roster: &Roster, arguments: &Arguments) -> Outcome<Parts> {
+    let host = &arguments.host;
+    let nodes = roster::nodes_of(link, host)?;
+    if nodes.iter().any(|node| Some(node.node) == link.node()) {
+        return Err(Refusal::OwnHost(host.clone()).into());
+    }
+    if nodes.iter().filter(|node| node.connections > 0).count() > 1 {
+        return Err(Refusal::AmbiguousHost(host.clone()).into());
+    }
+    let cs: Vec<CsInfo> =
+        roster.stat.cs.iter().filter(|info| info.host.eq_ignore_ascii_case(host)).cloned().collect();
+    let mut ids = roster::mds_on(link, &nodes)?;
+    for id in arguments.mds.iter().map(|id| MdsId((*id).into())) {
+        // The cluster forgets removed servers, so a repeated command may name any earlier one.
+        if roster.stat.mds.iter().all(|info| info.mds.0 + 1 < id.0) {
+            return Err(Refusal::NoSuchMds(id).into());
+        }
+        ids.push(id);
+    }
+    // Another host may have been given the address of a dead one.
+    let shares_address = |mds: &MdsInfo| {
+        let mut peers = cs.iter().filter(|info| {
+            info.status == CsStatus::Active || info.status != CsStatus::Dropped && !mds.available
+        });
+        peers.any(|info| info.shard_addrs.iter().any(|addr| addr.ip() == mds.addr.ip()))
+    };
+    let mds: Vec<MdsInfo> =
+        roster.stat.mds.iter().filter(|mds| ids.contains(&mds.mds) || shares_address(mds)).cloned().collect();
+    if cs.is_empty() && nodes.is_empty() && arguments.mds.is_empty() {
+        return Err(Refusal::NoSuchHost(host.clone()).into());
+    }
+    Ok(Parts { cs, mds, nodes })
+}
+
+/// Only a host with chunk servers gets one: any other may be the administrator's desktop.
+fn plan_successor(
+    setup: &Setup,
+    roster: &Roster,
+    parts: &Parts,
+    arguments: &Arguments,
+) -> Outcome<Option<SocketAddr>> {
+    let staying = || roster.stat.mds.iter().filter(|mds| parts.mds.iter().all(|old| old.mds != mds.mds));
+    if parts.mds.is_empty() || arguments.no_mds {
+        return Ok(None);
+    }
+    if let Some(own) = LocalMds::find(setup)? {
+        // An interrupted command may have made it.
+        let is_unfinished = |mds: &MdsInfo| {
+            !mds.voter
+                || parts.mds.iter().all(|old| old.mds < mds.mds) && roster.stat.mds.len() > USUAL_MDS_COUNT
+        };
+        return Ok(staying().find(|mds| mds.mds == own.control.id && is_unfinished(mds)).map(|mds| mds.addr));
+    }
+    if staying().filter(|mds| mds.voter).count() >= USUAL_MDS_COUNT
+        || chunk_server::of_host(setup)?.is_empty()
+    {
+        return Ok(None);
+    }
+    let addr = SocketAddr::new(address::for_servers(setup, roster, None)?, mds::control::DEFAULT_PORT);
+    make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
+    arguments.network.for_metadata_server(setup, roster, addr)?;
+    Ok(Some(addr))
+}
+
+/// `health` would wait for the host's disk daemon for ever, and show its fence.
+fn forget_clients(setup: &Setup, host: &str, is_revoked: bool) -> Outcome {
+    let link = &mut setup.context.link()?;
+    link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
+    for recorded in volumes::records(link, wire::ROOT, host)? {
+        let what = format!("detach {} from {host}", recorded.path);
+        setup.steps.run(&what, || volume::forget_attachments(link, recorded.file, host))?;
+    }
+    // Without a key to revoke, only the fence keeps the host out.
+    if is_revoked
+        && link.stamp().level.has(Feature::HostFences)
+        && crate::commands::host::await_fence(link, host)?.fence.is_some()
+    {
+        let request = FenceRequest::Unfence { host: host.into(), by: shards::host::host_name() };
+        setup.steps.run(&format!("remove the fence of {host}"), || Ok(link.ask(&request.into())?))?;
+    }
+    Ok(())
+}
+
+fn advice(setup: &Setup, host: &str, parts: &Parts) -> Outcome<Vec<String>> {
+    let mut link = setup.context.link()?;
+    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let mut lines = vec![format!(
+        "{host} is removed. If its system stays in use, the same command there removes its units and mounts."
+    )];
+    if parts.nodes.is_empty() && link.node().is_some() {
+        lines.push(format!("No key has the name {host}: see list-nodes, and use deauth-node."));
+    }
+    if !parts.mds.is_empty() && (stat.mds.len() < USUAL_MDS_COUNT || stat.mds.len() % 2 == 0) {
+        let left = shards::plural(stat.mds.len(), "metadata server");
+        lines.push(format!("The cluster has {left}: run 'pstorage join --mds' on a host without one."));
+    }
+    for mds in stat.mds.iter().filter(|mds| !mds.available) {
+        lines.push(format!(
+            "MDS#{0} at {1} is down. If it was on {host}, repeat this with --mds {0}.",
+            mds.mds, mds.addr
+        ));
+    }
+    lines.extend(super::add_disk::advice_on_hosts(&stat));
+    Ok(lines)
+}

@@ -1,0 +1,105 @@
+//! What the cluster lists when a command begins: its servers, their drives, and this host's rights.
+
+use super::Setup;
+use super::refusal::Refusal;
+use super::steps::wait_for;
+use crate::commands::roles;
+use crate::mds_link::MdsLink;
+use crate::{Outcome, unexpected_answer};
+use admin::drives::{self, Known};
+use std::path::PathBuf;
+use std::time::Duration;
+use wire::mds_api::{
+    ClusterStat, CsInfo, CsStatus, HostReply, HostRequest, MdsReply, MdsRequest, NodeInfo, RightsRequest,
+};
+use wire::rights::Rights;
+use wire::{ClusterStamp, CsId, Feature, MdsId};
+
+const REGISTERED_WITHIN: Duration = Duration::from_secs(180);
+
+pub struct Roster {
+    /// With the chunk servers that were removed.
+    pub stat: Box<ClusterStat>,
+    pub stamp: ClusterStamp,
+    pub drives: Known,
+    pub rights: Rights,
+}
+
+impl Roster {
+    pub fn ask(setup: &Setup) -> Outcome<Roster> {
+        Roster::through(&mut setup.context.link()?)
+    }
+
+    pub fn through(link: &mut MdsLink) -> Outcome<Roster> {
+        // A new master shows running servers as down until they have registered, and those would be dropped undrained.
+        let stat = wait_for(REGISTERED_WITHIN, || match link.stat(&MdsRequest::ListServices) {
+            Ok(stat) if is_provisional(&stat) => Err(Refusal::NewMaster.into()),
+            answer => Ok(answer),
+        })??;
+        Ok(Roster { stat, stamp: link.stamp(), drives: drives::ask(link)?, rights: own_rights(link)? })
+    }
+
+    pub fn server(&self, cs: CsId) -> Result<&CsInfo, Refusal> {
+        self.stat.cs.iter().find(|info| info.cs == cs).ok_or(Refusal::NoSuchCs(cs))
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = &CsInfo> {
+        self.stat.cs.iter().filter(|info| info.status != CsStatus::Dropped)
+    }
+
+    pub fn is_removed(&self, cs: CsId) -> bool {
+        self.server(cs).is_ok_and(|info| info.status == CsStatus::Dropped)
+    }
+
+    pub fn is_active(&self, cs: CsId) -> bool {
+        self.server(cs).is_ok_and(|info| info.status == CsStatus::Active)
+    }
+
+    /// Whether a control file with this name and stamp belongs to this cluster.
+    pub fn is_ours(&self, cluster: &str, stamp: ClusterStamp) -> bool {
+        cluster == self.stat.cluster && stamp.merge(self.stamp).is_some()
+    }
+
+    pub fn data_dir(&self, cs: CsId) -> Option<PathBuf> {
+        Some(PathBuf::from(&self.drives.get(&cs)?.data.dir))
+    }
+
+    pub fn journal_dir(&self, cs: CsId) -> Option<PathBuf> {
+        Some(PathBuf::from(&self.drives.get(&cs)?.journal.as_ref()?.dir))
+    }
+}
+
+fn is_provisional(stat: &ClusterStat) -> bool {
+    stat.status == "unknown"
+        && stat.cs.iter().any(|info| info.status == CsStatus::Inactive && info.replicas > 0)
+}
+
+pub fn is_this_host(name: &str) -> bool {
+    name.eq_ignore_ascii_case(&shards::host::host_name())
+}
+
+pub fn own_rights(link: &mut MdsLink) -> Outcome<Rights> {
+    let list = roles::ask_list(link, RightsRequest::Own)?;
+    Ok(roles::of_node(list.as_deref(), link.node().unwrap_or_default()).rights)
+}
+
+/// The nodes with the name of this host, also revoked ones.
+pub fn nodes_of(link: &mut MdsLink, host: &str) -> Outcome<Vec<NodeInfo>> {
+    let mut nodes = crate::commands::auth::nodes(link)?;
+    nodes.retain(|node| node.name.eq_ignore_ascii_case(host));
+    Ok(nodes)
+}
+
+/// The metadata servers that have last run on these nodes, as far as the cluster knows.
+pub fn mds_on(link: &mut MdsLink, nodes: &[NodeInfo]) -> Outcome<Vec<MdsId>> {
+    if !link.stamp().level.has(Feature::HostAddresses) {
+        return Ok(Vec::new());
+    }
+    let MdsReply::Hosts(reply) = link.ask(&HostRequest::MdsNodes.into())? else { return unexpected_answer() };
+    let HostReply::MdsNodes(all) = *reply else { return unexpected_answer() };
+    Ok(all
+        .into_iter()
+        .filter(|(_, at)| nodes.iter().any(|node| node.node == *at))
+        .map(|(mds, _)| mds)
+        .collect())
+}
