@@ -2,7 +2,8 @@
 # `cargo xtask host-test`: three hosts with a real systemd get the package, become a cluster, and run two guests under
 # libvirt. Then come a reboot, a shutdown of all, a power cut, a dead disk and upgrades. The guests must be back without a
 # command, with all that they had written, and never see an error. Then Pacemaker restarts guests elsewhere, after one host
-# is killed and another is cut off; PARTS='cluster high_availability' runs only that.
+# is killed and another is cut off; PARTS='cluster high_availability' runs only that. The second year has failing SSDs, and
+# hosts that are installed anew, renumbered and removed: PARTS='cluster guests second_year'.
 #
 #   tests/hosts.sh [DIR]     DIR for the hosts, on a file system with direct I/O (default below /var/tmp); kept after a failure
 #
@@ -27,15 +28,25 @@ packages+=,pacemaker,pacemaker-cli-utils,corosync,resource-agents,crmsh,libxml2-
 
 devices() { :; }
 
+new_disk() { # HOST NAME SIZE: it outlives the host's system
+    local at=$dir/disks$1
+    mkdir -p "$at/nodes"
+    truncate -s "$3" "$at/$2.img"
+    cp -a "$(losetup -f --show "$at/$2.img")" "$at/nodes/$2"
+    cp -a "$at/nodes/$2" "$dir/host$1/root/disks"
+}
+
 new_host() { # N: with two empty disks
-    local name root=$dir/host$1/root
+    new_system "$1"
+    new_disk "$1" disk 8G
+    new_disk "$1" spare 8G
+}
+
+new_system() { # N
+    local root=$dir/host$1/root
     fresh "$1"
     # Not in /dev: in a container, systemd skips those lines of /etc/fstab.
     mkdir "$root/disks"
-    for name in disk spare; do
-        truncate -s 8G "$dir/host$1/$name.img"
-        cp -a "$(losetup -f --show "$dir/host$1/$name.img")" "$root/disks/$name"
-    done
     # What a container can't do.
     printf '%s\n' 'namespaces = []' 'cgroup_controllers = []' 'security_driver = "none"' 'user = "root"' 'group = "root"' \
         >> "$root/etc/libvirt/qemu.conf"
@@ -44,7 +55,7 @@ new_host() { # N: with two empty disks
 }
 
 healthy() { soon 180 1 'pstorage -c pcs1 health'; }
-no_failed_units() { local n; for n in 1 2 3; do must $n '! systemctl --failed --no-legend | grep .'; done; }
+no_failed_units() { local n; for n in "${!pids[@]}"; do must "$n" '! systemctl --failed --no-legend | grep .'; done; }
 # The process of each unit.
 processes() { on "$1" "systemctl show -p Id,MainPID 'pstorage-*.service' | paste - - - | grep -v MainPID=0 | sort"; }
 unit_of() { on "$1" "systemctl list-units --all --plain --no-legend 'pstorage-$2@*' | awk '{ print \$1; exit }'"; } # HOST KIND
@@ -110,7 +121,6 @@ new_guest() {
     new_image "$n" "$mount/guest$n.raw" "$2"
     disk=$(file_disk "$mount/guest$n.raw")
     if [ -n "${3:-}" ]; then
-        must "$n" 'systemctl enable --now pstorage-volumed@pcs1'
         disk=$(on "$n" "pstorage volume attach $mount/guest$n.raw $3 /run/disks/guest.sock --xml") || fail "attach has failed"
     fi
     domain guest "$disk" > "$dir/host$n/root/root/guest.xml"
@@ -383,11 +393,140 @@ high_availability() {
 stop_guests() { local n; for n in 1 2; do must $n 'virsh autostart --disable guest && virsh destroy guest'; done; }
 start_guests() { local n; for n in 1 2; do must $n 'virsh start guest'; done; }
 
+guide_line() { # PATTERN: the guide's line of systemctl that matches
+    grep -rohE "systemctl [^\`#]*" "$here/docs/admin-guide" --include='*.md' | grep -E -- "$1" | sort -u | grep . ||
+        fail "the guide has no line like '$1'"
+}
+
+# The guests wait while all servers are stopped.
+guide_units() {
+    local n line pattern
+    for pattern in "stop 'pstorage-mds@" "stop 'pstorage-cs@" "start .*'pstorage-cs@"; do
+        line=$(guide_line "$pattern")
+        for n in 1 2 3; do must $n "$line"; done
+    done
+    healthy
+    no_failed_units
+    for pattern in 'now pstorage-'{volumed,backup,dashboard,api,iscsi}@pcs1 'template=pstorage-mds@' 'enable pstorage-mdsd' 'daemon-reload$'; do
+        line=$(guide_line "$pattern")
+        must 3 "set -e; $line"
+    done
+    must 1 'systemctl reload pstorage-volumed@pcs1'
+    guests_run 1 2
+    must 1 'systemctl restart pstorage-volumed@pcs1'
+    guests_run 1 2
+    must 3 'for name in dashboard api iscsi; do systemctl is-active pstorage-$name@pcs1 && systemctl disable --now pstorage-$name@pcs1 || exit; done'
+    healthy
+    no_failed_units
+    say "the guide's systemctl lines: all servers stopped and started, and no unit has failed"
+}
+
+servers_of() { on "$1" "pstorage list-services | awk '\$2 == \"CS\" { print \$3 }' | xargs"; } # HOST
+journals_on() { on "$1" "ls \$(findmnt -nfo TARGET /disks/$2) | grep -c 'shard-000.*journal$'"; } # HOST DISK
+guest_starts() { local n; for n in 1 2; do console $n | grep -c '^F'; done; }
+
+survived() { # WHAT
+    healthy
+    no_failed_units
+    guests_run 1 2
+    say "$1"
+}
+
+# Afterwards all replicas of host3 depend on one SSD.
+removed_disk() {
+    local name old
+    old=$(servers_of 3)
+    for name in hdd1 hdd2; do new_disk 3 $name 4G; done
+    for name in ssd1 ssd2 ssd3; do new_disk 3 $name 600M; done
+    must 3 'pstorage add-disk /disks/hdd1 /disks/hdd2 --journal /disks/ssd1'
+    must 3 "pstorage remove-disk $old"
+    survived "removed disk: drained with one command"
+}
+
+failing_ssd() {
+    local before
+    before=$(servers_of 3)
+    must 3 'pstorage replace-ssd /disks/ssd1 /disks/ssd2 && ! grep ssd1 /etc/fstab /proc/mounts'
+    [ "$(servers_of 3) $(journals_on 3 ssd2)" = "$before 2" ] || fail "the journals have not moved"
+    survived "failing SSD: both journals moved with one command"
+}
+
+dead_ssd() {
+    local before
+    before=$(servers_of 3)
+    # From now on the mounted device has no data, and takes none.
+    truncate -s 0 "$dir/disks3/ssd2.img"
+    losetup -c "$(losetup -nO NAME -j "$dir/disks3/ssd2.img")"
+    soon 90 1 'pstorage stat | grep -E " [12] inactive"'
+    must 3 "pstorage replace-ssd ${before%% *} /disks/ssd3 && ! grep ssd2 /etc/fstab /proc/mounts"
+    [ "$(journals_on 3 ssd3)" = 2 ] || fail "the servers were not created anew"
+    survived "dead SSD: both servers replaced with one command"
+}
+
+join_line() { echo "pstorage join $(on 1 'pstorage make-token --role admin --join')"; }
+
+install_system() { # N
+    start "$1"
+    booted "$1"
+    must "$1" 'apt-get install -y ./pstorage.deb'
+}
+
+reinstalled_host() {
+    local before
+    before=$(servers_of 3)
+    power_cut 3
+    new_system 3
+    cp -a "$dir"/disks3/nodes/* "$dir/host3/root/disks"
+    install_system 3
+    must 3 'cd /disks && mv hdd1 swapped && mv ssd3 hdd1 && mv swapped ssd3'
+    must 3 "$(join_line) --device-dir /disks"
+    [ "$(servers_of 3)" = "$before" ] || fail "host3 had the chunk servers $before, and has $(servers_of 3)"
+    healthy
+    power_off 3
+    start 3
+    booted 3
+    survived "reinstalled host: its servers are back with one command, and after a reboot"
+}
+
+new_address() {
+    ip -n host2 address del "$net.102/24" dev eth0
+    ip -n host2 address add "$net.112/24" dev eth0
+    must 2 "pstorage host set-address $net.112"
+    must 1 "pstorage --json stat > stat && grep -F $net.112:2510 stat && ! grep -F $net.102: stat"
+    survived "new address: one command, under a guest of that host"
+}
+
+removed_host() {
+    never 1 'pstorage host remove host3'
+    new_host 4
+    install_system 4
+    must 4 "$(join_line) && pstorage add-disk /disks/disk"
+    never 4 'pstorage host remove host2'
+    must 4 'pstorage host remove host3'
+    must 1 "pstorage stat | grep 'MDS nodes: 3 of 3' && ! pstorage list-nodes | grep host3 | grep -v revoked"
+    must 3 'pstorage host remove host3'
+    power_off 3
+    start 3
+    booted 3
+    must 3 '! pgrep pstorage'
+    survived "removed host: another took its place with one command, and it boots without the cluster"
+}
+
+second_year() {
+    local starts part
+    starts=$(guest_starts)
+    for part in removed_disk failing_ssd dead_ssd reinstalled_host new_address removed_host; do $part; done
+    [ "$(guest_starts)" = "$starts" ] || fail "a guest has restarted"
+    must 1 'pstorage check'
+}
+
 removal() {
-    must 3 'apt-get remove -y pstorage'
-    must 3 "! systemctl list-units --plain --no-legend --state=active 'pstorage-*.service' 'pstorage-*.timer' | grep ."
+    local last=${#pids[@]}
+    must "$last" 'apt-get remove -y pstorage'
+    must "$last" "! systemctl list-units --plain --no-legend --state=active 'pstorage-*.service' 'pstorage-*.timer' | grep ."
     guests_run 1 2
     say "removal: no unit is left"
 }
 
-run_parts cluster guests quiet failures reboot shutdown blackout dead_disk upgrade stop_guests high_availability start_guests removal
+run_parts cluster guests quiet failures reboot shutdown blackout dead_disk upgrade stop_guests high_availability start_guests \
+    guide_units second_year removal
