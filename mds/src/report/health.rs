@@ -3,10 +3,11 @@
 
 use super::Report;
 use super::counting::{Affected, Counts};
+use crate::master::hosts::mds_nodes;
 use crate::master::hosts::services::Services;
 use crate::master::placement::{Claim, CsView};
 use crate::master::upgrade;
-use crate::state::{ServerId, config, queries};
+use crate::state::{config, queries};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
 use wire::coding::Encoding;
@@ -132,12 +133,11 @@ impl Report<'_, '_> {
 
     fn mds_nodes(&self) -> Vec<(MdsId, String)> {
         let cluster = self.cx.state.cluster();
-        let named = |(mds, seen): (MdsId, Option<NodeId>)| {
-            let node = seen.or_else(|| cluster.rights().node_of_server(ServerId::Mds(mds)))?;
+        let named = |(mds, node): (MdsId, NodeId)| {
             let (_, record) = cluster.nodes().iter().find(|(id, _)| *id == node)?;
             Some((mds, record.name.clone()))
         };
-        self.cx.net.mds_nodes().filter_map(named).collect()
+        mds_nodes(self.cx).into_iter().filter_map(named).collect()
     }
 
     fn rebuild_in(&self, stat: &ClusterStat) -> Option<Duration> {

@@ -8,14 +8,15 @@ use super::plan::{DiskKind, NetKind, Place, Plan};
 use super::steady::open_alone;
 use super::workload::CHUNK_BYTES;
 use client::{Call, ClientConfig, ClientCore, WriteHow};
+use mds::control::MdsPeer;
 use shards::sim::{CrashKind, Rng, Weather};
 use shards::{Buf, Timestamp};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use tracing_subscriber::filter::LevelFilter;
-use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, HostRequest, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, FileId, ROOT};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -280,6 +281,31 @@ pub fn disk_hangs(seed: u64) -> Result<(), String> {
     guest.works_for(FAULT_LASTS)?;
     let is_rebuilt = guest.maps()?.iter().all(|map| map.grant.in_sync().count() == 3);
     if is_rebuilt { Ok(()) } else { Err("the replicas on the hung disk are not replaced".into()) }
+}
+
+/// Each metadata server restarts at a new address, as by `host set-address`. Nothing else is restarted or told.
+pub fn mds_change_addresses(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::new(seed, DiskKind::Ssd)?;
+    guest.max_later_wait = MAX_WAIT;
+    for turn in 0..3 {
+        let nth = (seed + turn) as usize % 3;
+        let cluster = &mut guest.cluster;
+        cluster
+            .crash(Place::Mds(nth), if guest.rng.one_in(2) { CrashKind::Process } else { CrashKind::Power });
+        let addr = SocketAddr::from(([10, 9, 9, nth as u8 + 1], 2510));
+        let host = cluster.world.add_host(&format!("moved{}", nth + 1), addr.ip());
+        *cluster.world.disk(host) = cluster.world.disk(cluster.mds[nth]).clone();
+        let mds = cluster.peers[nth].id;
+        cluster.mds[nth] = host;
+        cluster.peers[nth] = MdsPeer::at(mds, addr)?;
+        cluster.start(Place::Mds(nth));
+        guest.works_for(3 * SECOND)?;
+        guest.cluster.ask(HostRequest::SetMdsAddress { mds, addr: Box::new(addr) }.into())?;
+        guest.works_for(3 * SECOND)?;
+    }
+    // This is longer than a lease, which only a master renews.
+    guest.works_for(FAULT_LASTS)?;
+    guest.recovers()
 }
 
 /// The disks of two hosts hang at once. Both are named, and every chunk can be written again.

@@ -100,6 +100,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
     ("clones-beside-a-flood", super::hard_disks::clones_beside_a_flood),
     ("disk-hangs", super::progress::disk_hangs),
+    ("mds-change-addresses", super::progress::mds_change_addresses),
     ("two-disks-hang", super::progress::two_disks_hang),
     ("rebuild-keeps-its-share", super::progress::rebuild_keeps_its_share),
     ("server-is-slow", super::progress::server_is_slow),

@@ -7,7 +7,7 @@ mod fencing;
 mod grants;
 pub mod services;
 
-pub use addresses::answer_as_follower;
+pub use addresses::{answer_as_follower, mds_nodes};
 pub use daemons::DaemonExports;
 pub use fence_requests::{FenceRequests, known_hosts};
 pub use fencing::{Fencing, send_fences};
@@ -67,7 +67,7 @@ impl Master {
             HostRequest::SetMdsAddress { mds, addr } => {
                 return addresses::set_mds_address(asker, *mds, **addr, cx);
             }
-            HostRequest::MdsNodes => Ok(HostReply::MdsNodes(addresses::mds_nodes(cx))),
+            HostRequest::MdsNodes => Ok(HostReply::MdsNodes(mds_nodes(cx))),
             HostRequest::Unserved { file } => {
                 let services = Services::new(&self.sessions, cx.state);
                 let exports = queries::exports_of(cx.state, *file);
