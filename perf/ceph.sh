@@ -52,7 +52,8 @@ public network = 10.77.1.0/24
 auth cluster required = none
 auth service required = none
 auth client required = none
-osd crush chooseleaf type = 0
+# An OSD is marked down only on reports from two hosts.
+crush location = root=default host=host\$id
 osd class dir = $(cd "$ceph" && echo usr/lib/*/rados-classes | sed 's,^,/,')
 run dir = /work/etc/run
 log file = /work/etc/\$name.log
