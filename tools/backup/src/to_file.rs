@@ -117,7 +117,7 @@ fn open_staging(out: &Path) -> Result<(PathBuf, File)> {
     let lock = File::open(&staging).map_err(failed(&staging))?;
     // Some file systems have no locks.
     if let Err(fs::TryLockError::WouldBlock) = lock.try_lock() {
-        return Err(Error::RestoreRunning { path: out.into() });
+        return Err(Error::RestoreRunning { path: out });
     }
     for other in fs::read_dir(above).into_iter().flatten().flatten() {
         if other.file_name().as_bytes().starts_with(STAGING_PREFIX.as_bytes()) && other.path() != staging {
