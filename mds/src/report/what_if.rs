@@ -1,5 +1,5 @@
 //! `what-if`: repairs the real chunks on a changed copy of the servers, with the master's own placement
-//! (docs/admin-guide/what-if.md). It changes nothing, and one request plans only a page of chunks.
+//! (docs/admin-guide/free-space.md). It changes nothing, and one request plans only a page of chunks.
 //!
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 

@@ -374,7 +374,7 @@ fn moves_in_and_back(locking: &str) {
     image("resize old.qcow2 1G");
     image("create -f qcow2 back.qcow2 1G");
     c.admin(&["volume", "create", "/moved.raw", "1G"]);
-    let page = include_str!("../../../docs/admin-guide/coming-from-other-storage.md");
+    let page = include_str!("../../../docs/admin-guide/migration.md");
     let page = page.replace("/mnt/pcs1", &c.dir.path("mnt")).replace("/var/lib/images/", &c.dir.path(""));
     let page = page.replace(r#""filename""#, &format!(r#""locking": "{locking}", "filename""#));
     let commands = page.lines().filter(|line| line.starts_with(r#"{"execute""#));

@@ -125,6 +125,19 @@ fn documents_have_no_dates() {
     assert!(dated.is_empty(), "dates belong in commits:\n{}", dated.join("\n"));
 }
 
+/// A new user has a new cluster, and should not have to read what differs in upgraded ones.
+#[test]
+fn only_the_page_on_upgrades_speaks_of_old_releases() {
+    let old = r"(?i)--finalize|feature level|upgraded cluster|\b(release|from|runs?) 0\.\d+\b";
+    let old = Regex::new(old).expect("a pattern");
+    let mut mentions = Vec::new();
+    for page in documents(guide()).iter().filter(|page| !page.ends_with("upgrading.md")) {
+        let text = prose(page).join(" ");
+        mentions.extend(old.find_iter(&text).map(|found| format!("{}: {}", page.display(), found.as_str())));
+    }
+    assert!(mentions.is_empty(), "these belong in upgrading.md:\n{}", mentions.join("\n"));
+}
+
 #[test]
 fn the_table_of_contents_has_all_chapters_in_the_order_of_the_readme() {
     let names = |paths: Vec<PathBuf>| -> Vec<String> {

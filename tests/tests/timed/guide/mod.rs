@@ -4,6 +4,7 @@
 
 mod commands;
 mod links;
+mod reference;
 mod story;
 mod tasks;
 

@@ -8,8 +8,8 @@ const TASKS: [(&str, &str); 16] = [
     ("reboot", "maintenance.md"),
     ("maintenance", "maintenance.md"),
     ("replac", "maintenance.md"),
-    ("remov", "maintenance.md"),
-    ("restore", "maintenance.md"),
+    ("remov", "hosts.md"),
+    ("restore", "object-backups.md"),
     ("capacity", "chunk-servers.md"),
     ("rebalanc", "chunk-servers.md"),
     ("rebuild traffic", "chunk-servers.md"),
@@ -19,7 +19,7 @@ const TASKS: [(&str, &str); 16] = [
     ("ipv6", "setting-up.md"),
     ("quorum", "metadata-servers.md"),
     ("scrub", "troubleshooting.md"),
-    ("backup", "maintenance.md"),
+    ("backup", "object-backups.md"),
     ("latency", "troubleshooting.md"),
 ];
 
