@@ -55,6 +55,22 @@ const MEASUREMENTS: &[Measurement] = &[
         script: "perf/hosting.sh DIR fleet",
     },
     Measurement {
+        name: "failures",
+        title: "What failures cost",
+        about: "Each row is one run on a new cluster of three hosts, each with one disk and one metadata server or monitor. Both systems have their default timeouts. The guest is fio,\n\
+                on the mount or on Ceph 20.2's RBD. It reads and writes 4 KiB of a 1 GiB image 500 times a second each, with up to 16 requests in flight. A fault lasts 40 s.\n\n\
+                | fault | how it is made |\n\
+                |---|---|\n\
+                | a disk dies, hangs or is slow | its server is killed, or limited to 2 bytes or to 10 requests a second in each direction |\n\
+                | a host or the master vanishes | all packets of that host are dropped |\n\
+                | wrong MTU | the network has jumbo frames, and one host's packets above 1,500 bytes are dropped |\n\
+                | rolling restart | all six servers are restarted in turn, as in an upgrade, but with the same release and without a maintenance mode |\n\
+                | rebuild | a server is killed and replaced by an empty one. The rate counts from that one's start |\n\n\
+                Times are in milliseconds. A wait of 40 s or more has lasted as long as the fault. A stalled guest sends nothing, so its p99 understates a stall, and the second\n\
+                figure is missing if it has begun no request after the first 10 s. The rows without a fault show the noise of the machine.",
+        script: "SECONDS_EACH=40 perf/failures.sh DIR",
+    },
+    Measurement {
         name: "counts",
         title: "Disk requests, at ten times the size",
         about: "Requests at depth 32 are scattered over an image on one chunk server. The counters of its loop device are read once write-back has ended. The journal is on the same device,\n\
