@@ -175,6 +175,28 @@ fn a_failing_ssd_and_a_dead_one_are_replaced_between_kills() {
 }
 
 #[test]
+fn a_dead_disk_that_is_still_mounted_is_removed_before_its_ssd_is_replaced() {
+    let Some(site) = Site::new("setup-dead-disk", 2, 5) else { return };
+    site.cluster(2, &["$D0", "$D1 $D2 --journal $D3 --journal-slots 8"]);
+    site.kill(2, 3);
+    // The kernel's cache still has the server's settings.
+    std::fs::File::create(site._dir.path("disk2")).unwrap();
+    site.on(2, "losetup -c $D2").ok();
+    for option in ["", "--lost"] {
+        site.on(2, &format!("pstorage replace-ssd 2 $D4 {option}"))
+            .refused(&["remove-disk 3", "Nothing was changed"]);
+    }
+    assert_eq!(site.json(2, "remove-disk $D2")["removed"][0]["cs"], 3);
+    site.on(2, "pstorage remove-disk $D2").refused(&["can't be read", "list-drives"]);
+    site.assert_intact();
+
+    site.on(2, "mkdir /srv/journals; pstorage replace-ssd $D3 /srv/journals").ok();
+    let moved = site.on(2, "pstorage replace-ssd /srv/journals $D4");
+    assert!(!moved.ok().contains("pull"), "{}", moved.text);
+    site.assert_intact();
+}
+
+#[test]
 fn hosts_are_installed_anew_and_removed() {
     let Some(site) = Site::new("setup-remove", 4, 5) else { return };
     site.on(3, "mkdir /etc/pstorage; echo a.b.c >/etc/pstorage/location").ok();

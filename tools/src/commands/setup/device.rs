@@ -195,8 +195,7 @@ impl BlockDevice {
     }
 
     pub fn is_device_of(&self, mount: &shards::host::Mount) -> bool {
-        mount.device
-            == format!("{}:{}", nix::sys::stat::major(self.number), nix::sys::stat::minor(self.number))
+        is_mount_of(mount, self.number)
     }
 
     pub fn mount_point(&self) -> Option<PathBuf> {
@@ -292,6 +291,20 @@ pub fn all_in(dir: &Path) -> impl Iterator<Item = BlockDevice> {
 /// The device whose file system has given a part of `dir` its name.
 pub fn find(device_dir: &Path, dir: &Path, cluster: &str) -> Option<BlockDevice> {
     all_in(device_dir).find(|device| super::contents::mount_point_in(dir, device, cluster).is_some())
+}
+
+/// Does not read the device: a dead one may still be mounted, also when its node is gone.
+pub fn mount_point_of(node: &Path) -> Option<PathBuf> {
+    let found = node.metadata();
+    let is_it = |mount: &shards::host::Mount| match &found {
+        Ok(found) => found.file_type().is_block_device() && is_mount_of(mount, found.rdev()),
+        Err(_) => Path::new(&mount.source) == node,
+    };
+    shards::host::mounts().into_iter().find(is_it).map(|mount| mount.dir)
+}
+
+fn is_mount_of(mount: &shards::host::Mount, number: u64) -> bool {
+    mount.device == format!("{}:{}", nix::sys::stat::major(number), nix::sys::stat::minor(number))
 }
 
 fn is_device(found: &fs::Metadata, number: u64) -> bool {

@@ -195,11 +195,9 @@ fn authenticate(setup: &Setup, token: &JoinToken, has_key: bool) -> Outcome<Opti
             }
             Err(why) if !link.is_denied() => return Err(why),
             Err(_) if !services::of_host(context)?.is_empty() => {
-                return Err(format!(
-                    "this host has servers of a cluster '{cluster}', and a key that the token's cluster refuses. If the \
-                     host was revoked, delete {}; if that is another cluster of the same name, remove its servers too",
-                    context.cluster_dir()?.join(wire::auth::KEY_FILE).display()
-                ));
+                let key = context.cluster_dir()?.join(wire::auth::KEY_FILE);
+                let host = shards::host::host_name();
+                return Err(Refusal::KeyIsRefused { cluster: cluster.clone(), host, key }.into());
             }
             Err(_) => {}
         }

@@ -51,6 +51,12 @@ pub enum Refusal {
         "this host has no valid key of cluster '{0}': specify a token of 'pstorage make-token --role admin --join'"
     )]
     NeedsToken(String),
+    #[error(
+        "this host has servers of a cluster '{cluster}', and a key that the token's cluster refuses. If the host was \
+         removed, first run 'pstorage host remove {host}' here. If only its key was revoked, delete {key}; if that is \
+         another cluster of the same name, remove its servers too"
+    )]
+    KeyIsRefused { cluster: String, host: String, key: PathBuf },
 
     // Chunk servers.
     #[error("there is no CS#{0}: 'pstorage stat' lists them")]
@@ -63,6 +69,8 @@ pub enum Refusal {
         "{0} is not the disk of a chunk server of this host: see 'pstorage list-drives', and name its number"
     )]
     NoServerOn(PathBuf),
+    #[error("{0}. Name its chunk server by the number that 'pstorage list-drives' shows")]
+    NeedsNumber(String),
     #[error(
         "CS#{0} can't be read ({1}). If its disk is dead, use 'remove-disk {0}' or replace-disk; else mount it (add-disk)"
     )]
@@ -105,6 +113,8 @@ pub enum Refusal {
     SsdIsUnmounted(PathBuf, PathBuf),
     #[error("CS#{0} has left the cluster, but not this host: run 'pstorage remove-disk {0}' first")]
     NotRetired(CsId),
+    #[error("CS#{0} uses that SSD, but its own disk can't be read: run 'pstorage remove-disk {0}' first")]
+    DiskIsDead(CsId),
     #[error("the directory of CS#{0} has to be emptied, but holds {1}: move that away")]
     Nested(CsId, PathBuf),
     #[error("{0}. If the journal is damaged, --lost creates the server anew")]

@@ -2,7 +2,7 @@
 
 use super::chunk_server::{self, LocalCs};
 use super::contents::mount_point_in;
-use super::device::BlockDevice;
+use super::device::{self, BlockDevice};
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::roster::Roster;
@@ -72,8 +72,13 @@ fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<(Vec<L
 
 /// Never goes by the device's name in the cluster's list, which another drive may have by now.
 fn servers_on(setup: &Setup, roster: &Roster, path: &Path) -> Outcome<Vec<CsId>> {
-    let device = BlockDevice::open_if_device(path)?;
     let named = services::real_name(&std::path::absolute(path).map_err(shards::text::at(path))?);
+    let mount_point = device::mount_point_of(&named);
+    let device = match BlockDevice::open_if_device(path) {
+        Err(_) if mount_point.is_some() => None,
+        opened => opened.map_err(Refusal::NeedsNumber)?,
+    };
+    let named = mount_point.unwrap_or(named);
     let is_named = |dir: &Path| match &device {
         Some(device) => mount_point_in(dir, device, &setup.cluster).is_some(),
         None => dir == named || dir == named.join("cs"),

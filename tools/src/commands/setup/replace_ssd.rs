@@ -99,6 +99,13 @@ pub fn replace_ssd(context: &Context, arguments: &Arguments) -> Outcome {
         let shown = drive.map_or_else(|| old.display().to_string(), ToString::to_string);
         lines.push(match ssd::forget_if_unused(setup, old, &users)? {
             true => format!("The old SSD can be pulled: {shown}"),
+            // The drive of a mere directory holds other things, often the system.
+            false
+                if setup.base_dir.starts_with(old)
+                    || shards::host::mounts().iter().all(|mount| mount.dir != *old) =>
+            {
+                format!("No journal or cache of this cluster is in {} any more.", old.display())
+            }
             false => format!(
                 "No chunk server of this cluster uses {shown} any more. Unmount it before you pull it."
             ),

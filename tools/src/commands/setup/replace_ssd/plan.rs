@@ -160,11 +160,12 @@ fn ssd_of_server(setup: &Setup, roster: &Roster, cs: CsId, new: Option<&Ssd>) ->
 
 fn ssd_at<'a>(setup: &Setup, path: &Path, mut known: impl Iterator<Item = &'a PathBuf>) -> Outcome<PathBuf> {
     let named = services::real_name(&std::path::absolute(path).map_err(shards::text::at(path))?);
-    // A dead device can't be opened, but may still be mounted.
-    if let Some(mount) = shards::host::mounts().into_iter().find(|mount| Path::new(&mount.source) == named) {
-        return Ok(mount.dir);
+    if let Some(point) = device::mount_point_of(&named) {
+        return Ok(point);
     }
-    let Some(device) = BlockDevice::open_if_device(path)? else { return Ok(named) };
+    let Some(device) = BlockDevice::open_if_device(path).map_err(Refusal::NeedsNumber)? else {
+        return Ok(named);
+    };
     let fstab = setup.system.fstab.entries()?;
     Ok((device.mount_point())
         .or_else(|| known.find_map(|dir| mount_point_in(dir, &device, &setup.cluster)))
@@ -180,6 +181,9 @@ fn state_of(user: &User, old: &Path, roster: &Roster, gives_up: bool) -> Result<
         Err(_) if roster.is_removed(cs) && is_emptied() => return Ok(State::Lost),
         Err(why) => return Err(Refusal::Unreadable(cs, why)),
     };
+    if readable_bytes(&user.dir.join(shards::control::FILE), 0) == 0 {
+        return Err(Refusal::DiskIsDead(now.id));
+    }
     let sizes = Sizes::on(old, &now);
     if now.id != cs || sizes.sum() == 0 {
         return if roster.is_removed(now.id) {
@@ -192,20 +196,22 @@ fn state_of(user: &User, old: &Path, roster: &Roster, gives_up: bool) -> Result<
     Ok(if is_lost || roster.is_removed(cs) { State::Lost } else { State::Movable })
 }
 
-/// Reads from the device, since the kernel's cache outlives it. A dead SSD may return zeros in place of an error.
 fn has_journals(control: &CsControl) -> bool {
+    (0..control.shards).all(|shard| {
+        let path = PathBuf::from(control.journal_path(shard));
+        // Either superblock is enough.
+        [0, BLOCK_BYTES as u64].into_iter().any(|offset| readable_bytes(&path, offset) == BLOCK_BYTES)
+    })
+}
+
+/// Reads a block from the device, since the kernel's cache outlives it. A dead drive may return zeros in place of an error.
+fn readable_bytes(path: &Path, offset: u64) -> usize {
     #[repr(align(4096))]
     struct Block([u8; BLOCK_BYTES]);
-    (0..control.shards).all(|shard| {
-        let file =
-            File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(control.journal_path(shard));
-        let Ok(file) = file else { return false };
-        // Either superblock is enough.
-        [0, BLOCK_BYTES as u64].into_iter().any(|offset| {
-            let mut block = Block([0; BLOCK_BYTES]);
-            file.read_exact_at(&mut block.0, offset).is_ok() && block.0.iter().any(|byte| *byte != 0)
-        })
-    })
+    let mut block = Block([0; BLOCK_BYTES]);
+    let file = File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
+    let bytes = file.and_then(|file| file.read_at(&mut block.0, offset)).unwrap_or(0);
+    if block.0.iter().any(|byte| *byte != 0) { bytes } else { 0 }
 }
 
 /// The servers keep their sizes if the new SSD has the space.
