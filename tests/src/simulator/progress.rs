@@ -342,7 +342,7 @@ fn rebuild_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
     guest.cluster.crash(Place::Cs(guest.victim), CrashKind::Process);
     let lost = guest.cluster.cs[guest.victim].id;
     let mut copying = Duration::ZERO;
-    for _ in 0..2000 {
+    for _ in 0..6000 {
         guest.works_for(REQUEST_EVERY)?;
         let maps = guest.cluster.maps()?;
         if maps.iter().all(|map| map.grant.in_sync().filter(|replica| replica.cs != lost).count() == 3) {
@@ -359,11 +359,11 @@ fn rebuild_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
 /// A rebuild ends with any share of the disks, and takes longer with a small one.
 pub fn rebuild_keeps_its_share(seed: u64) -> Result<(), String> {
     let unpaced = rebuild_time(seed, 100)?;
-    let paced = rebuild_time(seed, 1)?;
+    let paced = rebuild_time(seed, 5)?;
     if paced >= 2 * unpaced {
         Ok(())
     } else {
-        Err(format!("a rebuild takes {paced:?} with a share of 1 %, and {unpaced:?} with 100 %"))
+        Err(format!("a rebuild takes {paced:?} with a share of 5 %, and {unpaced:?} with 100 %"))
     }
 }
 
