@@ -82,7 +82,8 @@ impl Controller {
         let capacity_bytes = request::size(&range, min_bytes)?;
         let old_key = origin.as_ref().and_then(|origin| origin.record.key.clone());
         let key = key.or(old_key.clone());
-        let (keys, user) = (Keys::of(&self.catalog.place()?.0), format!("{KEY_USER}{id}"));
+        let keys = Keys::of(&self.catalog.place()?.0);
+        let user = format!("{KEY_USER}{id}");
         let is_wanted = |name: &str| [&key, &old_key].iter().any(|key| key.as_deref() == Some(name));
         let requested_bytes =
             Some(if range.required_bytes > 0 { range.required_bytes } else { capacity_bytes });

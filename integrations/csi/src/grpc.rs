@@ -97,6 +97,7 @@ pub async fn serve(
     listener: UnixListener,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let (router, incoming) = (Router(driver), UnixListenerStream::new(listener));
+    let router = Router(driver);
+    let incoming = UnixListenerStream::new(listener);
     tonic::transport::Server::builder().serve_with_incoming_shutdown(router, incoming, shutdown).await
 }
