@@ -203,7 +203,9 @@ impl NoMaster {
     }
 
     pub(crate) fn is_denied(&self) -> bool {
-        self.is_permanent() && !self.tried.is_empty()
+        // A revocation is final, so one server's word will do. The server of a removed host no longer answers.
+        let is_revoked = self.tried.iter().any(|(_, error)| error.status() == Some(Status::TakenOut));
+        is_revoked || self.is_permanent() && !self.tried.is_empty()
     }
 }
 
@@ -250,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_denied_only_if_every_server_refuses_it() {
+    fn a_node_is_denied_only_if_it_is_revoked_or_every_server_refuses_it() {
         let wrong_key =
             || ConnectError::Refused { status: Status::WrongPassword, reason: "wrong key".into() };
         let denied = no_master(vec![wrong_key(), wrong_key()]);
@@ -259,5 +261,7 @@ mod tests {
         assert!(denied.to_string().contains("Tried 127.0.0.1:2510: wrong key. Run "), "{denied}");
         assert!(!no_master(vec![wrong_key(), ConnectError::Closed]).is_denied());
         assert!(!no_master(Vec::new()).is_denied());
+        let revoked = ConnectError::Refused { status: Status::TakenOut, reason: "revoked".into() };
+        assert!(no_master(vec![revoked, ConnectError::Closed]).is_denied());
     }
 }

@@ -20,6 +20,8 @@ use wire::mds_api::{MdsInfo, MdsRequest};
 use wire::rights::{Rights, Roles};
 
 const ENOUGH: &str = "the cluster has enough; --mds adds one";
+const ENOUGH_WITH_DOWN: &str =
+    "the cluster has enough, but one is down; if that is lost, run rm-mds, and then join again";
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -299,7 +301,11 @@ fn plan_new_mds(
     let is_owed = lost.is_some() || Mark::LostMds.is_set(setup)?;
     let max_count = (!arguments.mds && !is_owed).then_some(USUAL_MDS_COUNT);
     if max_count.is_some_and(|max| members.len() >= max) && members.iter().all(|mds| mds.addr != addr) {
-        return Ok(MdsPlan::Skip(ENOUGH));
+        return Ok(MdsPlan::Skip(if members.iter().all(|mds| mds.available) {
+            ENOUGH
+        } else {
+            ENOUGH_WITH_DOWN
+        }));
     }
     make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
     if let Some(lost) = lost {
