@@ -66,6 +66,8 @@ const KEEP_LINE: Duration = Duration::from_secs(10);
 
 /// What is at the address of a metadata server.
 pub enum Standing {
+    /// It has taken the connection and not answered, as when it starts, is overloaded or changes its keys.
+    Busy,
     Master,
     /// With the address of the master, if it knows one.
     Follower(Option<SocketAddr>),
@@ -221,6 +223,9 @@ impl MdsLink {
             Ok(_) => Standing::Master,
             Err(ConnectError::Refused { status, reason }) if status != Status::WrongCluster => {
                 Standing::Refuses(reason)
+            }
+            Err(ConnectError::Closed | ConnectError::Send(_) | ConnectError::TimedOut { .. }) => {
+                Standing::Busy
             }
             Err(_) => Standing::Silent,
         }

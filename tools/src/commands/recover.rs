@@ -317,6 +317,7 @@ fn refuse_running_cluster(context: &Context, copy: Option<&MetadataCopy>) -> Out
                 addr = master.filter(|master| !addrs.contains(master)).unwrap_or(addr);
                 std::thread::sleep(ELECTION / 10);
             }
+            Standing::Busy if began.elapsed() < ELECTION => std::thread::sleep(ELECTION / 10),
             Standing::Master => {
                 return Err(format!(
                     "cluster '{cluster}' has a master at {addr}, so there is nothing to recover. To replace a \
@@ -329,7 +330,7 @@ fn refuse_running_cluster(context: &Context, copy: Option<&MetadataCopy>) -> Out
                      Nothing was changed"
                 ));
             }
-            Standing::Follower(_) | Standing::Silent => return Ok(()),
+            Standing::Follower(_) | Standing::Busy | Standing::Silent => return Ok(()),
         }
     };
     std::thread::scope(|scope| {
