@@ -124,7 +124,9 @@ fn a_server_with_a_damaged_journal_is_replaced_by_the_commands_it_names() {
     let ended = run("pstorage-csd", &["-r", &c.dir.path("cs2"), "--etc", &etc]);
     let said = &ended.refused(&["shard-000/journal is corrupt"]).text;
     let commands: Vec<&str> = said.split('\'').filter_map(|part| part.strip_prefix("pstorage ")).collect();
-    let [remove, make] = commands[..] else { panic!("not two commands: {said}") };
+    let ["replace-disk 2 DEVICE", "replace-ssd 2 DEVICE", remove, make] = commands[..] else {
+        panic!("other commands: {said}")
+    };
     let follow = |command: &str, more: &[&str]| {
         let words: Vec<&str> = command.split(' ').chain(more.iter().copied()).collect();
         run("pstorage", &[&["--etc", &etc], &words[..]].concat()).ok();

@@ -205,7 +205,13 @@ impl Story {
             if unmet.is_empty() {
                 break;
             }
-            assert!(began.elapsed() < TIMEOUT, "at the end: {}\n{}", unmet.join(", "), self.daemons_say());
+            assert!(
+                began.elapsed() < TIMEOUT,
+                "at the end: {}\n{}\n{}",
+                unmet.join(", "),
+                self.machine(1).run("pstorage -c pcs1 health").text,
+                self.daemons_say()
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
         let first_word = |host, line: &str| {
