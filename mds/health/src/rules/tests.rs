@@ -113,7 +113,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
     use Code::*;
     let faults: &[(Code, &str, &str, Change)] = &[
         (HealthUnknown, "unknown", "reported", |s, _| (s.status, s.chunks.offline) = ("unknown".into(), 9)),
-        (NoRoomForRebuild, "degraded", "host host2 holds", |s, _| {
+        (NoRoomForRebuild, "degraded", "host host2 has", |s, _| {
             s.cs[1].total_bytes = 1 << 50;
             s.cs[1].free_bytes = 1 << 49;
             s.cs[1].replicas = 1 << 30;
