@@ -193,12 +193,13 @@ impl Disk {
     }
 
     pub fn sample(&self, is_throttling: bool) -> DiskSample {
-        let ids = self.in_flight.values().take(self.in_flight.len()).map(|(id, _)| *id);
+        let in_flight = || self.in_flight.values().take(self.in_flight.len());
+        let ids = in_flight().map(|(id, _)| *id);
         DiskSample {
             journal_waits: !self.journal.is_quiet(),
             batches: self.journal.durable_batches(),
             journal_bytes: self.journal.end().0,
-            reads_wait: self.has_reads(),
+            reads_wait: self.has_reads() || in_flight().any(|(_, op)| matches!(op, Op::MapPage(_))),
             completed: self.completed,
             oldest: ids.min_by_key(|id| id.0),
             is_throttling,
