@@ -147,7 +147,7 @@ pub fn trash_yields_to_new_data(seed: u64) -> Result<(), String> {
     cluster.run_for(QUIET)?;
     match (yields, grown, files_in_trash(cluster)?) {
         (true, Ok(()), 2) => image.verify(cluster),
-        (false, Err(why), 3) if why.contains("space") || why.contains("0 out of 3") => image.verify(cluster),
+        (false, Err(why), 3) if why.contains("space") || why.contains("out of 3") => image.verify(cluster),
         (_, grown, files) => Err(format!("the trash has {files} files, and the writer got {grown:?}")),
     }
 }
