@@ -15,7 +15,8 @@ pub enum Mood {
 /// Bytes as people read them.
 pub fn human(bytes: u64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB", "PB"];
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= 1024.0 && unit + 1 < units.len() {
         value /= 1024.0;
         unit += 1;

@@ -211,7 +211,8 @@ fn verify(context: &Context, arguments: &Verify) -> Outcome {
     lines.extend((pending > 0).then(|| format!("The copy still lacks {}.", plural(pending, "snapshot"))));
     let outcome =
         if findings.is_empty() { "no difference".into() } else { plural(findings.len(), "difference") };
-    let (of_files, of_snapshots) = (plural(files, "file"), plural(compared, "snapshot"));
+    let of_files = plural(files, "file");
+    let of_snapshots = plural(compared, "snapshot");
     lines.push(format!("Compared {of_files} of {} in {of_snapshots}: {outcome}.", tables::human(bytes)));
     let all = json!({
         "source": source, "copy": copy, "snapshot": snapshot, "snapshots": compared, "pending_snapshots": pending,
@@ -228,7 +229,8 @@ fn verify(context: &Context, arguments: &Verify) -> Outcome {
 
 fn status(context: &Context, path: &str) -> Outcome {
     let all = mirror::status(&connect(context)?, path)?;
-    let (mut table, mut listed) = (tables::table(&["PATH", "ROLE", "PEER", "LAG"]), Vec::new());
+    let mut table = tables::table(&["PATH", "ROLE", "PEER", "LAG"]);
+    let mut listed = Vec::new();
     for SideStatus { path: whole, lag_s, state: SideState { mirror, skipped } } in &all {
         let mut lag =
             tables::duration(*lag_s) + if mirror.has_synced { "" } else { ", no snapshot has arrived" };
@@ -290,7 +292,8 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
                     0 => String::new(),
                     count => format!(" except {}", plural(count, "file")),
                 };
-                let (name, bytes) = (&done.name, tables::human(done.data_bytes));
+                let name = &done.name;
+                let bytes = tables::human(done.data_bytes);
                 let sentence =
                     format!("{}:{} holds snapshot '{name}'{but}: {bytes} sent.", arguments.to, to_path);
                 context.announce(facts, &sentence);

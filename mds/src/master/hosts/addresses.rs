@@ -22,7 +22,7 @@ pub fn answer_as_follower(asker: Asker, request: Request, cx: &mut Context<'_>) 
 
 pub fn connect_back(asker: Asker, to: SocketAddr, cx: &mut Context<'_>) {
     let conn = cx.io.connect(to);
-    // The connection counts as that of a silent stranger, which bounds the number and the life of such connections.
+    // The connection counts as an unauthenticated one, which bounds the number and the life of such connections.
     cx.net.accepted(conn, to, cx.io);
     cx.reply(asker, &MdsReply::Done);
 }

@@ -115,7 +115,7 @@ impl Session {
                     return Ok(answer);
                 }
                 Err(error) => match explain(used.route(), &error) {
-                    // Waiting does not mend a certificate.
+                    // Waiting does not fix a certificate.
                     error @ StoreError::Tls { .. } => return Err(error),
                     error => (error, None),
                 },
