@@ -110,6 +110,7 @@ fn run(args: &Args) -> Result<(), String> {
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
     let heartbeats = HeartbeatBoard::of(control.shards);
     let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
+    let mut mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
         let config = CsShardConfig { budget: budget.clone(), heartbeats: heartbeats.clone(), ..config };
@@ -118,9 +119,11 @@ fn run(args: &Args) -> Result<(), String> {
         ring.short_events = true;
         ring.arena_bytes = (ARENA_BYTES / usize::from(control.shards)).clamp(4 << 20, 16 << 20);
         let disk_time = disk_time.clone();
+        // Only the first shard writes the file.
+        let mds_list = std::mem::take(&mut mds_list);
         let make = move || {
             core.into_iter().for_each(cores::pin);
-            CsShard::new(config).sharing(disk_time)
+            CsShard::new(config).sharing(disk_time).with_mds_list(mds_list)
         };
         // The shards compare their timestamps in `DiskTime`.
         let thread = match running.first() {

@@ -257,6 +257,7 @@ struct Session {
     registered: bool,
     /// Metadata servers as the master last named them; empty before it did.
     servers: Vec<SocketAddr>,
+    mds_list: discovery::mds_list::Writer,
     /// Which of the known servers to try next.
     next: usize,
     redirect: Option<SocketAddr>,
@@ -394,6 +395,12 @@ impl CsShard {
     pub fn sharing(mut self, disk: crate::disk_time::DiskTime) -> CsShard {
         self.replication.share_disk(disk.clone());
         self.coding.share_disk(disk);
+        self
+    }
+
+    /// Keeps this host's list of metadata servers current.
+    pub fn with_mds_list(mut self, writer: discovery::mds_list::Writer) -> CsShard {
+        self.session.mds_list = writer;
         self
     }
 

@@ -92,6 +92,7 @@ fn run(args: &Args) -> Result<(), String> {
     config.memory_bytes = shards::host::resident_bytes;
     config.cpu_time = shards::host::cpu_time;
     shards::closer::start();
+    config.mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
     let shard =
         ring::spawn(ring, move || MdsNode::new(config)).map_err(|e| format!("starting a thread: {e}"))?;
     let mut published = if args.no_mdns { None } else { publish(&control) };

@@ -87,12 +87,14 @@ impl Context {
     }
 
     /// The metadata servers that the administrator named, and those of bs.list as far as it can be read now: its names
-    /// may not be resolved. If none are named, those that are found.
+    /// may not be resolved. Those of mds.list follow. If none are named, those that are found.
     pub fn mds_by(&self, named: &[SocketAddr]) -> Outcome<Vec<SocketAddr>> {
         if named.is_empty() {
             return self.mds();
         }
-        Ok([named, &self.bs_list().unwrap_or_default()].concat())
+        let reported = discovery::mds_list::read(&self.etc, self.cluster()?);
+        let listed = wire::mds_api::mds_to_try(&self.bs_list().unwrap_or_default(), &reported);
+        Ok([named, &listed].concat())
     }
 
     /// Metadata servers of the cluster, as [`discovery`] finds them.

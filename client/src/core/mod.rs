@@ -185,6 +185,12 @@ impl ClientCore {
         self
     }
 
+    /// Keeps `mds.list` below `etc` current, so that this host finds the cluster after its metadata servers have changed.
+    pub fn with_mds_list(mut self, etc: &std::path::Path) -> Self {
+        self.session.set_mds_list(discovery::mds_list::Writer::start(etc, &self.config.cluster));
+        self
+    }
+
     /// Takes the keys of encrypted files from here, and not from below [`crate::setup::default_etc`].
     pub fn with_keys(mut self, keyring: Keyring) -> Self {
         self.keyring = Some(keyring);

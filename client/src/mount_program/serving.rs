@@ -191,10 +191,11 @@ pub(super) fn connect(
     let (lost, lost_files) = channel::<FileId>();
     let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), ledger.clone());
     let keyring = crate::keys::Keyring::on_host(etc, &config.cluster);
+    let etc = etc.to_path_buf();
     let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
     let cluster = Cluster::connect_with(config.clone(), move |core| {
         let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
-        core.with_handover(hands_over).with_keys(keyring).with_ledger(kept)
+        core.with_handover(hands_over).with_keys(keyring).with_mds_list(&etc).with_ledger(kept)
     });
     Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, lost_files })
 }

@@ -230,8 +230,9 @@ fn connect(
     };
     (config.host, config.mount_point, config.io_timeout) = (host.name.clone(), host.daemon.clone(), FOREVER);
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
-    let prepare = |core: client::ClientCore| {
-        let core = core.with_keys(keyring).awaiting_handovers();
+    let etc = arguments.etc.clone();
+    let prepare = move |core: client::ClientCore| {
+        let core = core.with_keys(keyring).with_mds_list(&etc).awaiting_handovers();
         core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;

@@ -432,6 +432,7 @@ impl CsShard {
                 self.replication.set_lease_timeout(Duration::from_millis(lease_timeout_ms.into()));
                 self.leases_known();
                 self.session.servers = mds_to_try(&mds, &self.config.mds);
+                self.session.mds_list.update(&mds);
                 let share = copy_bytes_per_s.div_ceil(u64::from(self.config.shards));
                 self.replication.set_copy_rate(share);
                 self.coding.set_copy_rate(share);

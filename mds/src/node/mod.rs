@@ -37,6 +37,8 @@ pub struct MdsConfig {
     pub memory_bytes: fn() -> u64,
     /// Processor time it has used.
     pub cpu_time: fn() -> Duration,
+    /// Keeps this host's list of metadata servers current.
+    pub mds_list: discovery::mds_list::Writer,
 }
 
 impl MdsConfig {
@@ -52,6 +54,7 @@ impl MdsConfig {
             slow_request: Duration::from_secs(1),
             memory_bytes: || 0,
             cpu_time: || Duration::ZERO,
+            mds_list: Default::default(),
         }
     }
 }

@@ -42,6 +42,17 @@ impl Server {
         self.net.set_members(&members, &leaving, io);
     }
 
+    /// A server that replays its log or has no master may know less than the other programs of its host.
+    pub(super) fn update_mds_list(&mut self) {
+        if self.consensus.leader().is_some()
+            && self.consensus.term_of(self.applied) == Some(self.consensus.term())
+        {
+            let members: Vec<SocketAddr> =
+                self.state.cluster().mds_list().map(|(_, record)| record.addr).collect();
+            self.config.mds_list.update(&members);
+        }
+    }
+
     /// Tells the master to which other servers this one has no connection: the master can't see that.
     pub(super) fn report_peers_down(&mut self, io: &mut dyn Io) {
         if io.now() < self.report_peers_at || !self.state.level().has(Feature::HealthReports) {

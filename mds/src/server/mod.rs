@@ -287,6 +287,7 @@ impl Server {
         }
         self.inbox.sweep(io.now());
         self.report_peers_down(io);
+        self.update_mds_list();
         self.report_clock(io);
     }
 

@@ -229,12 +229,13 @@ fn clusters_and_their_servers_are_found_by_dns() {
     fs::write(&list, format!("{}:2510\n", dead.ip)).unwrap();
     use_it("pstorage", "-c pcs1 stat").ok();
     fs::remove_file(&list).unwrap();
+    fs::remove_file(list.with_file_name("mds.list")).unwrap();
 
     // Name servers that are gone, and ones that don't answer.
     let gone = format!("{}no name server there", ns.ip.to_string() + ": ");
     kill(Pid::from_raw(named), Signal::SIGKILL).unwrap();
     wait_until("named to be gone", SOON, || {
-        let ended = use_it("pstorage", "-c pcs1 stat");
+        let ended = discover("pcs.test", "pcs1");
         ended.code != 0 && ended.text.contains(&gone)
     });
     net.switch.set(ns.port, admin.port, Line { cut: true, ..Line::default() });

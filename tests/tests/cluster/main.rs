@@ -52,6 +52,7 @@ mod long_operations;
 mod lost_answers;
 mod marks;
 mod mds_disk;
+mod mds_list;
 mod membership;
 mod messages;
 mod metadata_kills;

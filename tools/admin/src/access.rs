@@ -38,7 +38,9 @@ impl Access {
     /// A link that tries only these metadata servers, and the master that they name.
     pub fn link_to(&self, servers: &[SocketAddr]) -> Result<MdsLink> {
         let credentials = Credentials::load(&self.etc, &self.cluster).map_err(Error::HostSettings)?;
-        Ok(MdsLink::new(&self.cluster, credentials, servers).without(self.revoked_nodes()?))
+        Ok(MdsLink::new(&self.cluster, credentials, servers)
+            .without(self.revoked_nodes()?)
+            .with_mds_list(&self.etc))
     }
 
     pub fn keyring(&self) -> client::keys::Keyring {

@@ -7,6 +7,7 @@ use shards::blocking::BlockingConn;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use wire::auth::{Credentials, Member};
 use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
@@ -101,6 +102,8 @@ pub struct MdsLink {
     is_denied: bool,
     /// The [`MdsRequest::UseToken`] with which every connection to a master begins.
     token: Option<MdsRequest>,
+    /// The directory of settings whose mds.list this link keeps current.
+    etc: Option<PathBuf>,
 }
 
 impl MdsLink {
@@ -119,12 +122,17 @@ impl MdsLink {
             seals: false,
             is_denied: false,
             token: None,
+            etc: None,
         }
     }
 
     /// Talks to no server on these nodes.
     pub fn without(self, taken_out: BTreeSet<NodeId>) -> MdsLink {
         MdsLink { rules: Rules { taken_out, ..Rules::default() }, ..self }
+    }
+
+    pub(crate) fn with_mds_list(self, etc: &Path) -> MdsLink {
+        MdsLink { etc: Some(etc.into()), ..self }
     }
 
     /// Always uses TLS, to send secrets.
@@ -141,7 +149,7 @@ impl MdsLink {
     pub fn another(&self) -> MdsLink {
         let taken_out = self.rules.taken_out.clone();
         let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
-        MdsLink { token: self.token.clone(), ..link }
+        MdsLink { token: self.token.clone(), etc: self.etc.clone(), ..link }
     }
 
     /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
@@ -403,6 +411,7 @@ impl MdsLink {
                         if self.credentials.generation() < self.newest_generation {
                             self.renew(addr);
                         }
+                        self.update_mds_list(&reply);
                         return Ok(reply);
                     }
                     Err(error)
@@ -421,6 +430,18 @@ impl MdsLink {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
+    }
+
+    /// On a host without services only commands can keep the file current.
+    fn update_mds_list(&self, reply: &MdsReply) {
+        let Some(etc) = &self.etc else { return };
+        let members = match reply {
+            MdsReply::Stat(stat) => stat.mds.iter().map(|mds| mds.addr).collect(),
+            MdsReply::Rights(list) => list.mds.clone(),
+            _ => return,
+        };
+        // A user who can't write there may still run commands.
+        let _ = discovery::mds_list::store(etc, &self.cluster, &members);
     }
 
     /// Fetches this node's certificate by newer keys, and uses it. On a host without services nobody else does that.

@@ -80,16 +80,20 @@ pub fn servers(context: &Context, cluster: &str, verbose: bool) -> Outcome {
     struct All {
         cluster: String,
         methods: Vec<Report<SocketAddr>>,
-        /// Of the first method that knows any. Commands add those of the next if no server of bs.list answers.
+        /// Of the first method that knows any. Commands add those of the next if none of these answers.
         addrs: Vec<SocketAddr>,
     }
     wire::check_cluster_name(cluster)?;
     let mut system = System::new(&context.etc);
+    let order = system.address_methods(cluster);
+    // mds.list is shown last, because scripts may rely on the positions of the others.
     let methods: Vec<Report<SocketAddr>> = ADDRESS_METHODS
         .into_iter()
+        .chain(order.contains(&Method::MdsList).then_some(Method::MdsList))
         .map(|method| ask(context, verbose, method, || system.addrs(method, cluster)))
         .collect();
-    let addrs = methods.iter().find(|r| r.ok).map(|r| r.found.clone()).unwrap_or_default();
+    let first = order.iter().find_map(|method| methods.iter().find(|r| r.method == *method && r.ok));
+    let addrs = first.map(|r| r.found.clone()).unwrap_or_default();
     let all = All { cluster: cluster.into(), methods, addrs };
     if context.json {
         crate::print_json(&all)?;

@@ -182,8 +182,11 @@ pub(super) fn connect(
     config.io_timeout = timeout;
     config.mount_point = name.into();
     let keyring = context.keyring()?;
-    Cluster::connect_with(config, move |core| core.on_no_space(on_no_space).with_keys(keyring))
-        .map_err(|e| e.to_string())
+    let etc = context.etc.clone();
+    Cluster::connect_with(config, move |core| {
+        core.on_no_space(on_no_space).with_keys(keyring).with_mds_list(&etc)
+    })
+    .map_err(|e| e.to_string())
 }
 
 /// `--create`. A file that exists keeps its size, unless it is empty.

@@ -110,7 +110,8 @@ impl Site {
             Some(keyring) => core.with_keys(keyring),
             None => core.without_keys(),
         };
-        let cluster = Cluster::connect_with(config, prepare)?;
+        let etc = access.etc.clone();
+        let cluster = Cluster::connect_with(config, move |core| prepare(core).with_mds_list(&etc))?;
         Ok(Site {
             cluster,
             name: access.cluster.clone(),

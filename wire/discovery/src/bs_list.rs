@@ -122,11 +122,27 @@ fn resolve(
     (addrs, problems)
 }
 
-/// Whether an entry is this address in numbers. No name is resolved.
+/// The address of an entry that is written in numbers. No name is resolved.
+fn numeric(entry: &Address) -> Option<SocketAddr> {
+    if matches!(entry.host, Host::Name(_)) { None } else { entry.resolve(DEFAULT_MDS_PORT).ok()?.pop() }
+}
+
 fn is(entry: &Result<Address, String>, addr: SocketAddr) -> bool {
-    entry.as_ref().is_ok_and(|address| {
-        !matches!(address.host, Host::Name(_)) && address.resolve(DEFAULT_MDS_PORT) == Ok(vec![addr])
-    })
+    entry.as_ref().is_ok_and(|address| numeric(address) == Some(addr))
+}
+
+pub(crate) fn numeric_addresses(file: &TextFile) -> Vec<SocketAddr> {
+    file.entries()
+        .flat_map(entries)
+        .filter_map(|(_, entry)| numeric(&entry.ok()?))
+        .take(MAX_ADDRESSES)
+        .collect()
+}
+
+/// When bs.list or bs_list was last changed; `None` without these files.
+pub(crate) fn modified(etc: &Path, cluster: &str) -> Option<std::time::SystemTime> {
+    let own = path(etc, cluster);
+    [own.with_file_name("bs_list"), own].iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max()
 }
 
 /// The file with a line for `addr`; `None` if the file has that address.

@@ -18,6 +18,14 @@ pub enum Method {
     ZoneTransfer,
     /// Multicast DNS; it gives names and addresses.
     Avahi,
+    /// The file in which programs remember what the cluster has reported.
+    MdsList,
+}
+
+impl Method {
+    fn is_file(self) -> bool {
+        matches!(self, Method::BsList | Method::MdsList)
+    }
 }
 
 impl fmt::Display for Method {
@@ -28,6 +36,7 @@ impl fmt::Display for Method {
             Method::DnsTxt => "DNS TXT records",
             Method::ZoneTransfer => "DNS zone transfer",
             Method::Avahi => "Avahi",
+            Method::MdsList => "mds.list",
         })
     }
 }
@@ -54,6 +63,10 @@ pub trait Sources {
     /// Whether that file can't be a list at all. Other methods would only delay or hide the message.
     fn is_bs_list_refused(&self, _cluster: &str) -> bool {
         false
+    }
+    /// The methods that find the cluster's addresses, in the order in which they are asked.
+    fn address_methods(&self, _cluster: &str) -> Vec<Method> {
+        ADDRESS_METHODS.into()
     }
 }
 
@@ -83,22 +96,26 @@ fn sentences(tried: &[(Method, String)]) -> String {
     tried.iter().map(|(method, why)| format!(" {method}: {why}.")).collect()
 }
 
-/// Asks one method after the other until one knows addresses of `cluster`. bs.list may be outdated: if none of its
-/// servers answers, the addresses from the next method are added.
+/// Asks one method after the other until one knows addresses of `cluster`. A file may be outdated: if none of its
+/// servers answers, the addresses from the next method are added. So are those of mds.list if the servers in DNS are silent.
 pub fn mds_of(sources: &mut dyn Sources, cluster: &str) -> Result<Found, NotFound> {
     let mut tried = Vec::new();
     let mut silent: Option<Found> = None;
-    for by in ADDRESS_METHODS {
+    let methods = sources.address_methods(cluster);
+    for (position, &by) in methods.iter().enumerate() {
         match sources.addrs(by, cluster) {
             Ok(addrs) => {
                 let mut found = silent.take().unwrap_or(Found { by, addrs: Vec::new() });
+                let silent_count = found.addrs.len();
                 for addr in addrs {
                     if !found.addrs.contains(&addr) {
                         found.addrs.push(addr);
                     }
                 }
-                if by != Method::BsList || is_here(&found) || found.addrs.iter().any(|a| sources.answers(*a))
-                {
+                let has_file_left = methods[position + 1..].iter().any(|method| method.is_file());
+                let is_final = !has_file_left && (!by.is_file() || is_here(&found));
+                if is_final || found.addrs[silent_count..].iter().any(|addr| sources.answers(*addr)) {
+                    found.addrs.rotate_left(silent_count);
                     return Ok(found);
                 }
                 silent = Some(found);

@@ -1,8 +1,8 @@
 //! The sources of names and addresses on this machine.
 
 use crate::dns::Resolver;
-use crate::find::{Method, Outcome, Sources};
-use crate::{bs_list, mdns};
+use crate::find::{ADDRESS_METHODS, Method, Outcome, Sources};
+use crate::{bs_list, mdns, mds_list};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,6 +32,7 @@ impl Sources for System {
             Method::Avahi => mdns::browse(None)?.into_iter().map(|server| server.cluster).collect(),
             Method::BsList => bs_list::clusters(&self.etc)?,
             Method::DnsSrv => return Err("SRV records provide addresses, not cluster names".into()),
+            Method::MdsList => return Err("mds.list provides addresses, not cluster names".into()),
         };
         found.sort();
         found.dedup();
@@ -48,12 +49,14 @@ impl Sources for System {
         wire::check_cluster_name(cluster)?;
         let nothing = match method {
             Method::BsList => format!("no address in {}", self.bs_list(cluster)),
+            Method::MdsList => format!("no address in {}", mds_list::path(&self.etc, cluster).display()),
             _ => format!("no metadata server of '{cluster}' answered within {} s", mdns::WITHIN.as_secs()),
         };
         let found = match method {
             Method::BsList => {
                 bs_list::read(&self.etc, cluster).inspect_err(|why| self.bs_list_error = Some(why.clone()))?
             }
+            Method::MdsList => mds_list::read(&self.etc, cluster),
             Method::DnsSrv => resolver()?.mds_of(cluster).map_err(|e| e.to_string())?,
             Method::Avahi => mdns::browse(Some(cluster))?.into_iter().map(|server| server.addr).collect(),
             Method::DnsTxt | Method::ZoneTransfer => {
@@ -73,6 +76,21 @@ impl Sources for System {
 
     fn bs_list(&self, cluster: &str) -> String {
         bs_list::path(&self.etc, cluster).display().to_string()
+    }
+
+    /// The newer file comes first: an administrator's change takes effect at once, and servers that have left the cluster
+    /// since then cost no time. A host without a bs.list is set up for DNS, so that comes first there.
+    fn address_methods(&self, cluster: &str) -> Vec<Method> {
+        use Method::{Avahi, BsList, DnsSrv, MdsList};
+        let Ok(reported) = mds_list::path(&self.etc, cluster).metadata().and_then(|file| file.modified())
+        else {
+            return ADDRESS_METHODS.into();
+        };
+        match bs_list::modified(&self.etc, cluster) {
+            Some(edited) if edited < reported => vec![MdsList, BsList, DnsSrv, Avahi],
+            Some(_) => vec![BsList, MdsList, DnsSrv, Avahi],
+            None => vec![BsList, DnsSrv, MdsList, Avahi],
+        }
     }
 
     fn is_bs_list_refused(&self, cluster: &str) -> bool {

@@ -61,7 +61,9 @@ impl Options {
         config.busy_wait = busy_wait;
         config.io_timeout = self.timeout();
         let keyring = client::keys::Keyring::on_host(&self.etc, &self.cluster);
-        Cluster::connect_with(config, |core| core.with_keys(keyring)).map_err(Error::cluster(&self.name()))
+        let etc = self.etc.clone();
+        Cluster::connect_with(config, move |core| core.with_keys(keyring).with_mds_list(&etc))
+            .map_err(Error::cluster(&self.name()))
     }
 
     /// The address at which other hosts reach this one: the one from which it reaches the metadata servers.

@@ -93,6 +93,7 @@ pub enum SessionEvent {
 pub struct Session {
     state: SessionState,
     servers: Servers,
+    mds_list: discovery::mds_list::Writer,
     link: Option<Link>,
     calls: MdsCalls,
     record: SessionRecord,
@@ -170,6 +171,7 @@ impl Session {
         Session {
             state: SessionState::Connecting,
             servers,
+            mds_list: Default::default(),
             link: None,
             calls: MdsCalls::default(),
             record: SessionRecord::default(),
@@ -188,6 +190,10 @@ impl Session {
             fence: None,
             events: VecDeque::new(),
         }
+    }
+
+    pub fn set_mds_list(&mut self, writer: discovery::mds_list::Writer) {
+        self.mds_list = writer;
     }
 
     pub fn confine_to(&mut self, directory: FileId) {
@@ -507,6 +513,7 @@ impl Session {
                 }
                 env.config.silence = Duration::from_millis(silence_timeout_ms.into());
                 self.servers.set_addrs(mds_to_try(&mds, &env.config.mds));
+                self.mds_list.update(&mds);
                 self.confirm(env.io, client, revoked);
             }
             (MdsReply::Failed { status: Status::StaleHandle, detail, .. }, Some(client)) => {

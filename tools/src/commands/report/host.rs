@@ -112,9 +112,8 @@ pub fn settings(archive: &mut Archive, context: &Context) -> Outcome {
     }
     let dir = context.cluster_dir()?;
     let cluster = context.cluster()?;
-    let bs_list = dir.join("bs.list");
-    if bs_list.exists() {
-        archive.file(&format!("etc/clusters/{cluster}/bs.list"), &bs_list)?;
+    for name in ["bs.list", "mds.list"].into_iter().filter(|name| dir.join(name).exists()) {
+        archive.file(&format!("etc/clusters/{cluster}/{name}"), &dir.join(name))?;
     }
     let key = dir.join(KEY_FILE);
     let told = match fs::metadata(&key) {

@@ -81,9 +81,7 @@ fn advice(setup: &Setup, ip: IpAddr) -> Outcome<String> {
             "The only metadata server has moved: put {ip} into DNS or the bs.list of other hosts, and restart all \
              mounts, disk daemons, and the chunk servers of other hosts."
         ),
-        false => "Running hosts follow by themselves. Change DNS records that name the old address; 'pstorage join' \
-                  updates the bs.list of another host."
-            .into(),
+        false => "Running hosts follow by themselves. Change DNS records that name the old address.".into(),
     })
 }
 
