@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Has a file `NAME-DISKSEQ.json` for each disk.
-const REPORTS_DIR: &str = "/run/pstorage-smart";
+pub const REPORTS_DIR: &str = "/run/pstorage-smart";
 const RUN_EVERY: Duration = Duration::from_secs(1800);
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// A few remapped sectors are normal, and their count never falls: a warning for them could not be cleared.
@@ -44,7 +44,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     pub fn look(&mut self, disk: &Disk) -> Option<&Report> {
-        let output = match File::open(format!("{REPORTS_DIR}/{}-{}.json", disk.name, disk.sequence)) {
+        let output = match File::open(report_path(disk)) {
             Ok(file) => read(file),
             Err(_) if self.ran_at.is_some_and(|at| at.elapsed() < RUN_EVERY) => None,
             Err(_) => {
@@ -55,6 +55,10 @@ impl Monitor {
         self.last = output.as_deref().and_then(parse).or(self.last.take());
         self.last.as_ref()
     }
+}
+
+pub fn report_path(disk: &Disk) -> String {
+    format!("{REPORTS_DIR}/{}-{}.json", disk.name, disk.sequence)
 }
 
 fn read(source: impl Read) -> Option<Vec<u8>> {

@@ -390,3 +390,25 @@ fn the_report_of_a_drive_that_has_fallen_asleep_is_kept() {
         assert!(fs::read_to_string(dir.path("out/sdx-0.json")).unwrap().contains("smart_status"));
     }
 }
+
+#[test]
+fn drives_behind_a_raid_controller_are_read_until_they_are_pulled() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = Dir::on_disk("package_raid");
+    let smartctl = r#"#!/bin/sh
+[ "$1" = --scan ] || { echo "$*"; exit 8; }
+echo '/dev/sdx -d scsi # /dev/sdx, SCSI device'
+for n in $DRIVES; do echo "/dev/bus/2 -d megaraid,$n # /dev/bus/2 [megaraid_disk_$n], SCSI device"; done"#;
+    fs::write(dir.path("smartctl"), smartctl).unwrap();
+    fs::set_permissions(dir.path("smartctl"), fs::Permissions::from_mode(0o755)).unwrap();
+    let script =
+        fs::read_to_string(packaging().join("read-smart")).unwrap().replace("/sys/block", &dir.path("block"));
+    for (drives, count) in [("1 12", 2), ("12", 1)] {
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]).env("PATH", format!("{}:/usr/bin:/bin", dir.0.display()));
+        said(command.env("RUNTIME_DIRECTORY", dir.path("out")).env("DRIVES", drives));
+        assert_eq!(fs::read_dir(dir.path("out")).unwrap().count(), count);
+        let report = fs::read_to_string(dir.path("out/megaraid-2-12.json")).unwrap();
+        assert!(report.ends_with("-d megaraid,12 /dev/bus/2\n"), "{report}");
+    }
+}

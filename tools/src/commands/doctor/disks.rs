@@ -74,6 +74,7 @@ pub fn look(tree: &Tree, services: &[Service], asked: &[PathBuf]) -> Vec<Finding
         findings.extend(room(&disk.name, uses));
         findings.extend(shared(&disk, uses));
     }
+    findings.extend(super::smart::of_host(tree, by_device.into_keys()));
     findings
 }
 

@@ -25,6 +25,8 @@ pub fn look(context: &Context) -> Vec<Finding> {
             findings.extend(judge(&stat, &health));
             findings
                 .extend(root_encoding(&mut link).and_then(|encoding| spare_for_fragments(&stat, encoding)));
+            findings
+                .extend(super::smart::of_cluster(&stat, &admin::drives::ask(&mut link).unwrap_or_default()));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
         }

@@ -10,6 +10,7 @@ mod master;
 mod mounts;
 mod network;
 mod servers;
+mod smart;
 mod tree;
 
 use super::services;
