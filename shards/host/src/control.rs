@@ -11,10 +11,18 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 pub const FILE: &str = "control.json";
+/// Lets a repeated `make-cs` get the number that the cluster gave to an interrupted one.
+pub const NONCE_FILE: &str = "make-cs.nonce";
 /// What may be in a directory without a control file: a new file system's own, and what is made before that file, if the
 /// command was interrupted.
-const HARMLESS: [&str; 5] =
-    ["lost+found", "foundation", "foundation.new", "control.new", crate::machine::DIRECT_IO_PROBE];
+const HARMLESS: [&str; 6] = [
+    NONCE_FILE,
+    "lost+found",
+    "foundation",
+    "foundation.new",
+    "control.new",
+    crate::machine::DIRECT_IO_PROBE,
+];
 
 /// A kind of server.
 pub struct Kind {

@@ -1,6 +1,6 @@
 //! A command whose connection ends before the master's answer asks again, and reports what its first request has done.
 
-use crate::common::{Bare, Ended, run};
+use crate::common::{Bare, Ended, Running, run, wait_until};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -75,4 +75,35 @@ fn a_change_is_made_once_whichever_answer_is_lost() {
     }
     // A new command is no repetition.
     assert!(c.admin(&["clone", "/template", "/clone0"]).text.contains("exists"));
+}
+
+#[test]
+fn make_cs_that_is_killed_without_its_answer_leaves_no_second_server() {
+    let c = Bare::new("lost-make-cs").start();
+    let relay = Relay::to(c.port);
+    let etc = c.dir.path("etc");
+    for lost in 0.. {
+        let dir = c.dir.path(&format!("cs{lost}"));
+        let args =
+            ["-c", "bare", "--etc", &etc, "make-cs", "-r", &dir, "--shards=1", "--capacity=256M", "-s4M"];
+        std::fs::write(format!("{etc}/clusters/bare/bs.list"), format!("127.0.0.1:{}\n", relay.port))
+            .unwrap();
+        let _ = std::fs::remove_file(format!("{etc}/clusters/bare/mds.list")); // It would lead around the relay.
+        relay.passing.store(lost, SeqCst);
+        let mut command = Running::start("pstorage", &args);
+        wait_until("an answer is lost, or the command ends", std::time::Duration::from_secs(60), || {
+            relay.passing.load(SeqCst) < 0 || command.0.try_wait().unwrap().is_some()
+        });
+        drop(command);
+        let has_lost_one = relay.passing.swap(i64::MAX, SeqCst) < 0;
+        if !std::path::Path::new(&dir).join("control.json").exists() {
+            run("pstorage", &args).ok();
+        }
+        let stat: serde_json::Value = serde_json::from_str(c.admin(&["--json", "stat"]).ok()).unwrap();
+        assert_eq!(stat["cs"].as_array().unwrap().len() as i64, lost + 1);
+        if !has_lost_one {
+            assert!(lost > 2, "the command has not used the relay");
+            break;
+        }
+    }
 }

@@ -119,7 +119,8 @@ pub struct NewCs {
     /// Without `capacity_bytes`: the server takes at most so much, and does not grow with its file system.
     #[arg(skip)]
     pub most_capacity_bytes: Option<u64>,
-    /// With the same one, a repeated attempt gets the same number from the cluster. `None`: a random one.
+    /// With the same one, a repeated attempt gets the same number from the cluster. `None`: one that the directory keeps until the
+    /// server is created.
     #[arg(skip)]
     pub nonce: Option<[u8; 16]>,
 }
@@ -151,16 +152,29 @@ pub fn make_cs(context: &Context, new: &NewCs) -> Outcome {
     tell_made(context, "cs", cs.0.into(), &new.dir)
 }
 
-/// Refuses addresses at which a server on this host could not be reached.
-pub fn check_ip(ip: IpAddr) -> Outcome {
+/// Why a server on this host could not be reached at an address.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    #[error("{0}: specify the address that clients and other servers use")]
+    NotUnicast(IpAddr),
+    #[error("{0}: this host does not have this address ('ip address' lists its own)")]
+    NotOwn(IpAddr),
+}
+
+pub fn check_own_ip(ip: IpAddr) -> Result<(), AddressError> {
     if ip.is_unspecified() || ip.is_multicast() {
-        return Err(format!("-a {ip}: specify the address that clients and other servers use"));
+        return Err(AddressError::NotUnicast(ip));
     }
     let is_missing = |e: std::io::Error| e.kind() == ErrorKind::AddrNotAvailable;
     if UdpSocket::bind((ip, 0)).is_err_and(is_missing) {
-        return Err(format!("-a {ip}: this host does not have this address ('ip address' lists its own)"));
+        return Err(AddressError::NotOwn(ip));
     }
     Ok(())
+}
+
+/// [`check_own_ip`] for the value of `-a`.
+pub fn check_ip(ip: IpAddr) -> Outcome {
+    check_own_ip(ip).map_err(|why| format!("-a {why}"))
 }
 
 pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
@@ -193,7 +207,9 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         let known: Vec<SocketAddr> = link.members()?.iter().map(|member| member.addr).collect();
         context.add_to_bs_list(&known)?;
     }
-    let nonce = new.nonce.unwrap_or_else(shards::host::random_bytes);
+    let nonce_path = new.dir.join(shards::control::NONCE_FILE);
+    let nonce =
+        new.nonce.map_or_else(|| stored_nonce(&nonce_path), Ok).map_err(shards::text::at(&nonce_path))?;
     let cs = ask_number(&mut link, nonce)?;
     let mut control = CsControl {
         format: engine::control::format_at(link.stamp().level),
@@ -230,6 +246,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let made = make_cache_files(&control)
         .and_then(|()| reserve_journals(&control))
         .and_then(|()| engine::control::create(&new.dir, &control));
+    let _ = std::fs::remove_file(&nonce_path); // There is none if the caller has given the nonce.
     if let Err(why) = made {
         let journals =
             (0..shards).filter(|_| new.journal_dir.is_some()).map(|shard| control.journal_path(shard));
@@ -246,6 +263,17 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     }
     services::register(context, &new.dir)?;
     Ok(cs)
+}
+
+/// The nonce of an earlier attempt, or a new one. An attempt that never heard its number would otherwise leave a member
+/// that never runs.
+fn stored_nonce(path: &Path) -> std::io::Result<[u8; 16]> {
+    if let Some(nonce) = std::fs::read_to_string(path).ok().and_then(|text| shards::text::unhex(&text)) {
+        return Ok(nonce);
+    }
+    let nonce = shards::host::random_bytes();
+    std::fs::write(path, hex(&nonce))?;
+    Ok(nonce)
 }
 
 /// The number of a new chunk server. The same nonce gets the same number.

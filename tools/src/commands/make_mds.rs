@@ -240,12 +240,16 @@ fn ends_within(limit: Duration, addr: SocketAddr) -> bool {
 
 /// Refuses ports that another server on this host has, perhaps one of another cluster.
 pub fn check_ports(addrs: [SocketAddr; 2]) -> Outcome {
-    let in_use = |e: std::io::Error| e.kind() == ErrorKind::AddrInUse;
-    match addrs.into_iter().find(|addr| TcpListener::bind(addr).is_err_and(in_use)) {
+    match first_in_use(addrs) {
         Some(addr) => Err(format!(
             "{addr} is in use on this host: specify another port, such as -a {}",
             SocketAddr::new(addr.ip(), 2520)
         )),
         None => Ok(()),
     }
+}
+
+pub fn first_in_use(addrs: [SocketAddr; 2]) -> Option<SocketAddr> {
+    let in_use = |e: std::io::Error| e.kind() == ErrorKind::AddrInUse;
+    addrs.into_iter().find(|addr| TcpListener::bind(addr).is_err_and(in_use))
 }

@@ -153,8 +153,12 @@ fn a_failing_ssd_and_a_dead_one_are_replaced_between_kills() {
 
     site.kill(2, 2);
     site.kill(2, 3);
+    assert_eq!(site.on(2, "pstorage replace-ssd 3 $D3 --lost -n >plan; sort plan | uniq -d").ok().trim(), "");
     site.unmount(2, "$D4");
     site.on(2, "pstorage replace-ssd 3 $D3").refused(&["is not mounted", "--lost"]);
+    site.on(2, "pstorage replace-ssd 3 $D3 --device-dir /mistyped")
+        .refused(&["/mistyped", "Nothing was changed"]);
+    site.on(2, "mkdir /no-devices; pstorage replace-ssd 3 $D3 --device-dir /no-devices -n").ok();
     site.kill(1, 1);
     site.on(2, "wipefs -a $D4; pstorage replace-ssd 3 $D3")
         .refused(&["the only good replica", "Nothing was changed"]);

@@ -105,7 +105,10 @@ pub fn stop(setup: &Setup, dir: &Path, cs: CsId) -> Outcome {
 /// `cs` is `None` for a new server in a dry run.
 pub fn start(setup: &Setup, dir: &Path, cs: Option<CsId>) -> Outcome {
     let Setup { context, system, steps, .. } = setup;
-    let Some(cs) = cs else { return steps.ensure(false, &system.start_text("the chunk server"), || Ok(())) };
+    let Some(cs) = cs else {
+        let what = system.start_text(&format!("the chunk server in {}", dir.display()));
+        return steps.ensure(false, &what, || Ok(()));
+    };
     let is_started = system.is_server_started("cs", dir);
     let is_done = is_started && services::is_listed(context, dir)? && is_active(setup, cs)?;
     steps.ensure(is_done, &system.start_text(&format!("CS#{cs}")), || {

@@ -63,6 +63,8 @@ pub enum Refusal {
     NoSuchCs(CsId),
     #[error("the master does not know yet which chunk servers are up: see 'pstorage health', and try again")]
     NewMaster,
+    #[error("{0} is in use on this host: stop the program that listens there ('ss -ltnp' shows it)")]
+    PortInUse(std::net::SocketAddr),
     #[error("CS#{0} is on {1}: run this command there")]
     OnOtherHost(CsId, String),
     #[error(
@@ -122,8 +124,8 @@ pub enum Refusal {
 
     // Hosts.
     #[error(
-        "{from} can't connect to {to}. Let the firewalls pass TCP ports {ports} between all hosts, and check the address \
-         (-a). --no-network-check skips this test"
+        "{from} can't connect to {to}. Let the firewalls pass TCP ports {ports} between all hosts, and check the address. \
+         --no-network-check skips this test"
     )]
     Blocked { from: String, to: SocketAddr, ports: String },
     #[error("this host has no route to the cluster: specify -a")]

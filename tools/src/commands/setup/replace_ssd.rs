@@ -48,6 +48,9 @@ pub struct Arguments {
     /// Do not ask before servers whose journals are lost are created anew. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
+    /// Where to look for the old SSD if it is not mounted.
+    #[arg(long, value_name = "DIR", default_value = super::device::DIR)]
+    device_dir: PathBuf,
     #[command(flatten)]
     restarts: Restarts,
     #[command(flatten)]
@@ -93,7 +96,8 @@ pub fn replace_ssd(context: &Context, arguments: &Arguments) -> Outcome {
     if plan.is_in_place {
         lines.push(format!("The journals are in {}.", old.display()));
     } else {
-        for cs in &users {
+        // `recreate` has deleted the files of the others.
+        for cs in users.iter().filter(|cs| replaced.iter().all(|(lost, _)| lost != *cs)) {
             retire::clear_ssds(setup, *cs, std::slice::from_ref(old));
         }
         let shown = drive.map_or_else(|| old.display().to_string(), ToString::to_string);

@@ -98,7 +98,7 @@ fn plan(
     arguments: &Arguments,
 ) -> Outcome {
     let ip = arguments.ip;
-    make::check_ip(ip)?;
+    make::check_own_ip(ip).map_err(|why| why.to_string())?;
     let mut link = setup.context.link()?;
     let roster = match (Roster::through(&mut link), mds.as_ref()) {
         (Ok(roster), _) => roster,
@@ -139,7 +139,9 @@ pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Optio
     if new == old {
         return Ok(());
     }
-    make_mds::check_ports([new, mds::control::raft_addr_of(new)?])?;
+    if let Some(addr) = make_mds::first_in_use([new, mds::control::raft_addr_of(new)?]) {
+        return Err(Refusal::PortInUse(addr).into());
+    }
     let mut others = match roster {
         Some(roster) => roster.stat.mds.iter().map(|info| info.addr).collect(),
         None => [setup.context.bs_list()?, setup.context.mds().unwrap_or_default()].concat(),

@@ -64,6 +64,8 @@ impl Sizes {
 }
 
 pub fn make(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> {
+    // A mistyped directory would make an SSD that is only unmounted look dead.
+    arguments.device_dir.read_dir().map_err(shards::text::at(&arguments.device_dir))?;
     let may = Permission { wipe: arguments.wipe, file_system: arguments.fs, roster };
     let new = arguments.new.as_deref().map(|path| Ssd::examine(setup, path, &may)).transpose()?;
     let note = find_users(setup, roster, &arguments.old, new.as_ref())?;
@@ -318,7 +320,7 @@ fn check_losses(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Argumen
         return Ok(());
     }
     if !arguments.lost
-        && let Some(device) = unmounted_device(setup, old)?
+        && let Some(device) = unmounted_device(setup, old, &arguments.device_dir)?
         && Contents::of(&device, roster).space.is_some()
     {
         return Err(Refusal::SsdIsUnmounted(old.clone(), device.path).into());
@@ -335,13 +337,13 @@ fn check_losses(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Argumen
         .map_err(|_| Refusal::Declined(names))?)
 }
 
-fn unmounted_device(setup: &Setup, ssd: &Path) -> Outcome<Option<BlockDevice>> {
+fn unmounted_device(setup: &Setup, ssd: &Path, device_dir: &Path) -> Outcome<Option<BlockDevice>> {
     let entry = setup.system.fstab.entries()?.into_iter().find(|entry| entry.dir == ssd);
     let is_it = |device: &BlockDevice| {
         mount_point_in(ssd, device, &setup.cluster).is_some()
             || entry.as_ref().is_some_and(|entry| device.is_source_of(entry))
     };
     let named = entry.as_ref().and_then(|entry| BlockDevice::open(Path::new(&entry.source)).ok());
-    let found = named.or_else(|| device::all_in(Path::new(device::DIR)).find(is_it));
+    let found = named.or_else(|| device::all_in(device_dir).find(is_it));
     Ok(found.filter(|device| device.mount_point().is_none_or(|point| point != ssd)))
 }
