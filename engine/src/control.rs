@@ -208,24 +208,34 @@ pub fn create(dir: &Path, control: &CsControl) -> Result<(), String> {
     shards::control::write(dir, control)
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    #[error("{}: {}", .dir.join("lock").display(), shards::text::cause(.source))]
+    Io { dir: PathBuf, source: std::io::Error },
+    #[error(
+        "a pstorage-csd or configure-cs is running in {dir} (it holds {dir}/lock): stop it first, then repeat this"
+    )]
+    InUse { dir: PathBuf },
+}
+
+impl From<LockError> for String {
+    fn from(error: LockError) -> String {
+        error.to_string()
+    }
+}
+
 /// Lets only one process use the directory: the server, or configure-cs. The lock ends with the process.
 /// `wait`: how long the one before may take to end.
-pub fn lock(dir: &Path, wait: Duration) -> Result<Flock<File>, String> {
-    let file = shards::host::open_lock(dir).map_err(shards::text::at(&dir.join("lock")))?;
-    shards::host::lock_within(file, wait).ok_or_else(|| in_use(dir))
+pub fn lock(dir: &Path, wait: Duration) -> Result<Flock<File>, LockError> {
+    let file = shards::host::open_lock(dir).map_err(|source| LockError::Io { dir: dir.into(), source })?;
+    shards::host::lock_within(file, wait).ok_or_else(|| LockError::InUse { dir: dir.into() })
 }
 
 /// Like [`lock`], but waits for a killed server as long as it takes.
-pub(crate) fn lock_for_server(dir: &Path) -> Result<Flock<File>, String> {
-    let lock = shards::predecessor::lock_directory(dir).map_err(shards::text::at(&dir.join("lock")))?;
-    lock.ok_or_else(|| in_use(dir))
-}
-
-fn in_use(dir: &Path) -> String {
-    let dir = dir.display();
-    format!(
-        "a pstorage-csd or configure-cs is running in {dir} (it holds {dir}/lock): stop it first, then repeat this"
-    )
+pub(crate) fn lock_for_server(dir: &Path) -> Result<Flock<File>, LockError> {
+    let lock = shards::predecessor::lock_directory(dir)
+        .map_err(|source| LockError::Io { dir: dir.into(), source })?;
+    lock.ok_or_else(|| LockError::InUse { dir: dir.into() })
 }
 
 pub fn read(dir: &Path) -> Result<CsControl, String> {

@@ -1,6 +1,6 @@
 //! Finds the secrets of a key by its name: in a systemd credential, a file, or the output of a command.
 
-use super::{DataKey, Secrets};
+use super::{DataKey, KeyError, Secrets, SourceError};
 use crate::error::{ClientError, Result};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -23,7 +23,7 @@ const TRANSIENT_KEYS: &str = "/run/pstorage-keys";
 /// Names another place for such keys.
 const DIRECTORY_VARIABLE: &str = "PSTORAGE_KEYS";
 const MAX_TEXT_BYTES: usize = 64 << 10;
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// A program that opens many files runs the command only so often.
 const COMMAND_EVERY: Duration = Duration::from_secs(10);
 
@@ -140,7 +140,11 @@ impl Keyring {
     /// The secrets in the key's credential and files together, so that an old copy hides no newer one. If there are none,
     /// those of its command: then it may block for as long as that runs.
     pub fn secrets(&self, name: &str) -> std::result::Result<Secrets, String> {
-        check_key_name(name)?;
+        self.find_secrets(name).map_err(|error| error.to_string())
+    }
+
+    fn find_secrets(&self, name: &str) -> std::result::Result<Secrets, KeyError> {
+        check_key_name(name).map_err(KeyError::InvalidName)?;
         if let Some(given) = self.given.get(name) {
             return Ok(given.clone());
         }
@@ -154,33 +158,32 @@ impl Keyring {
                 }
             }
         }
-        let missing =
-            || format!("this host lacks the key '{name}': copy it to {}", self.file_of(name).display());
+        let missing = || KeyError::Missing { name: name.into(), file: self.file_of(name) };
         Secrets::merged(copies.iter()).ok_or_else(|| failure.unwrap_or_else(missing))
     }
 
     /// The data key of a file. The key's command is asked only if no other source has the secret.
-    pub fn data_key(&self, record: &KeyRecord) -> std::result::Result<DataKey, String> {
+    pub fn data_key(&self, record: &KeyRecord) -> std::result::Result<DataKey, KeyError> {
         let name = &record.name;
-        self.secrets(name)?.unlock(record).or_else(|why| {
+        self.find_secrets(name)?.unlock(record).map_err(KeyError::WrongSecret).or_else(|why| {
             let last = if self.given.contains_key(name) { None } else { self.sources_of(name).pop() };
             last.and_then(|source| self.secrets_in(&source, name).ok()?.unlock(record).ok()).ok_or(why)
         })
     }
 
     /// What one of [`Keyring::sources_of`] holds.
-    pub fn secrets_in(&self, source: &Source, name: &str) -> std::result::Result<Secrets, String> {
+    pub fn secrets_in(&self, source: &Source, name: &str) -> std::result::Result<Secrets, KeyError> {
         let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0); // Lowering a limit can't fail.
         let secrets = match source {
             Source::Credential(path) | Source::File(path) => {
-                File::open(path).map_err(|error| shards::text::cause(&error)).and_then(read)
+                File::open(path).map_err(SourceError::Io).and_then(read)
             }
             Source::Command(path) => self.ask_command(path, name),
         };
-        secrets.map_err(|why| format!("the key '{name}' in {source}: {why}"))
+        secrets.map_err(|why| KeyError::Unreadable { name: name.into(), place: source.clone(), source: why })
     }
 
-    fn ask_command(&self, path: &Path, name: &str) -> std::result::Result<Secrets, String> {
+    fn ask_command(&self, path: &Path, name: &str) -> std::result::Result<Secrets, SourceError> {
         let last =
             self.printed.lock().expect("no panic under this lock").entry(name.into()).or_default().clone();
         let mut last = last.lock().expect("no panic under this lock");
@@ -197,7 +200,7 @@ impl Keyring {
             (channel(), self.clone(), self.given.contains_key(&record.name));
         let work = move || {
             let key = keyring.data_key(&record);
-            let _ = tell.send(key.map_err(|why| ClientError::refused(Status::NoKey, why))); // The client has stopped.
+            let _ = tell.send(key.map_err(|why| ClientError::refused(Status::NoKey, why.to_string()))); // The client has stopped.
         };
         match is_given {
             true => work(),
@@ -212,34 +215,36 @@ fn credentials() -> Option<PathBuf> {
     std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from)
 }
 
-fn read(from: impl Read) -> std::result::Result<Secrets, String> {
+fn read(from: impl Read) -> std::result::Result<Secrets, SourceError> {
     // It never grows, so no copy stays in freed memory.
     let mut text = Zeroizing::new(Vec::with_capacity(MAX_TEXT_BYTES + 64));
-    from.take(MAX_TEXT_BYTES as u64 + 1)
-        .read_to_end(&mut text)
-        .map_err(|error| shards::text::cause(&error))?;
-    if text.len() > MAX_TEXT_BYTES { Err("it is longer than 64 KiB".into()) } else { Secrets::parse(&text) }
+    from.take(MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut text)?;
+    if text.len() > MAX_TEXT_BYTES {
+        Err(SourceError::TooLong)
+    } else {
+        Secrets::parse(&text).map_err(SourceError::Malformed)
+    }
 }
 
 /// What the command prints to its standard error goes to this process's.
-fn run(path: &Path, name: &str) -> std::result::Result<Secrets, String> {
+fn run(path: &Path, name: &str) -> std::result::Result<Secrets, SourceError> {
     let started = Command::new(path).arg(name).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-    let mut child = started.map_err(|error| shards::text::cause(&error))?;
+    let mut child = started?;
     let (output, (tell, hear), began) =
         (child.stdout.take().expect("it is piped"), channel(), Instant::now());
     // A child of the command can keep the pipe open.
     drop(std::thread::Builder::new().name("key".into()).spawn(move || drop(tell.send(read(output)))));
     let printed = hear.recv_timeout(COMMAND_TIMEOUT);
     loop {
-        match (child.try_wait().map_err(|error| error.to_string())?, &printed) {
-            (Some(status), _) if !status.success() => return Err(format!("it has failed ({status})")),
-            (Some(_), Ok(secrets)) => return secrets.clone(),
+        match (child.try_wait()?, &printed) {
+            (Some(status), _) if !status.success() => return Err(SourceError::Failed(status)),
+            (Some(_), Ok(_)) => return printed.expect("the output has come"),
             (None, Ok(_)) if began.elapsed() < COMMAND_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(1))
             }
             _ => {
                 let _ = child.kill().and_then(|()| child.wait()); // It may have exited.
-                return Err(format!("it has not ended within {} s", COMMAND_TIMEOUT.as_secs()));
+                return Err(SourceError::TimedOut);
             }
         }
     }

@@ -3,14 +3,16 @@
 //!
 //! | file | subject |
 //! |---|---|
-//! | `keyring` | where a host finds the secrets of a key |
+//! | `keyring`, `error` | where a host finds the secrets of a key, or why it does not |
 //! | `secret` | from a secret to a data key |
 //! | `xts` | the cipher of the blocks |
 
+mod error;
 mod keyring;
 mod secret;
 mod xts;
 
+pub use error::{KeyError, SourceError};
 pub use keyring::{Keyring, Source};
 pub use secret::{DataKey, Secret, Secrets};
 pub use xts::Cipher;

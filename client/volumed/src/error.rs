@@ -24,6 +24,8 @@ pub enum Error {
     #[error(transparent)]
     Grow(#[from] GrowError),
     #[error(transparent)]
+    Directory(#[from] shards::host::DirError),
+    #[error(transparent)]
     Ublk(#[from] ublk::Error),
     #[error("{}: {}", .0.display(), .1)]
     Store(PathBuf, StoreError),

@@ -235,13 +235,36 @@ pub fn clone_fuse(mount: std::os::fd::BorrowedFd<'_>) -> std::io::Result<std::os
     }
 }
 
+/// Why [`create_public_dir`] has failed.
+#[derive(Debug)]
+pub enum DirError {
+    Create(std::path::PathBuf, io::Error),
+    SetMode(std::path::PathBuf, io::Error),
+}
+
+impl std::fmt::Display for DirError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (DirError::Create(dir, error) | DirError::SetMode(dir, error)) = self;
+        write!(f, "{}: {}", dir.display(), crate::text::cause(error))
+    }
+}
+
+impl std::error::Error for DirError {}
+
+impl From<DirError> for String {
+    fn from(error: DirError) -> String {
+        error.to_string()
+    }
+}
+
 /// Like `mkdir -p`. Guests and servers run as other users and must pass through, whatever the umask is.
-pub fn create_public_dir(dir: &std::path::Path) -> Result<(), String> {
+pub fn create_public_dir(dir: &std::path::Path) -> Result<(), DirError> {
     use std::os::unix::fs::PermissionsExt;
     let missing: Vec<_> = dir.ancestors().take_while(|above| !above.exists()).collect();
-    std::fs::create_dir_all(dir).map_err(crate::text::at(dir))?;
+    std::fs::create_dir_all(dir).map_err(|error| DirError::Create(dir.into(), error))?;
     missing.into_iter().filter(|made| made.exists()).try_for_each(|made| {
-        std::fs::set_permissions(made, PermissionsExt::from_mode(0o755)).map_err(crate::text::at(made))
+        std::fs::set_permissions(made, PermissionsExt::from_mode(0o755))
+            .map_err(|error| DirError::SetMode(made.into(), error))
     })
 }
 

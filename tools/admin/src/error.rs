@@ -23,6 +23,8 @@ pub enum Error {
     NoMaster(#[from] NoMaster),
     #[error("no master has answered")]
     NotConnected,
+    #[error("the master does not know yet which chunk servers are up: see 'pstorage health', and try again")]
+    NewMaster,
     #[error("{addr}: {source}")]
     Server { addr: SocketAddr, source: ConnectError },
     #[error("unexpected reply from the metadata server")]
@@ -82,6 +84,7 @@ impl Error {
             | Discovery(_)
             | NoMaster(_)
             | NotConnected
+            | NewMaster
             | Server { .. }
             | UnexpectedReply
             | MemberAddress { .. }

@@ -99,7 +99,6 @@ pub struct MdsLink {
     answer: Duration,
     timeout: Duration,
     seals: bool,
-    is_denied: bool,
     /// The [`MdsRequest::UseToken`] with which every connection to a master begins.
     token: Option<MdsRequest>,
     /// The directory of settings whose mds.list this link keeps current.
@@ -120,7 +119,6 @@ impl MdsLink {
             answer: ANSWER,
             timeout: TIMEOUT,
             seals: false,
-            is_denied: false,
             token: None,
             etc: None,
         }
@@ -195,11 +193,6 @@ impl MdsLink {
     /// Whether a master has answered the last request, if only with a refusal.
     pub fn has_master(&self) -> bool {
         self.master.is_some()
-    }
-
-    /// Whether the last request has failed for this node's role or key, and not for want of a master.
-    pub fn is_denied(&self) -> bool {
-        self.is_denied
     }
 
     /// `None` in a cluster without a password.
@@ -368,7 +361,6 @@ impl MdsLink {
         let free_until = Instant::now() + busy_wait;
         // All tries have the same number, by which a master knows what an earlier one has done.
         let number = request_number();
-        self.is_denied = false;
         loop {
             let mut tried = Vec::new();
             let mut candidates: Vec<SocketAddr> =
@@ -404,7 +396,6 @@ impl MdsLink {
                         at -= 1;
                     }
                     Ok(MdsReply::Failed { status, detail, .. }) => {
-                        self.is_denied = status == Status::Denied;
                         return Err(Error::Refused { status, detail });
                     }
                     Ok(reply) => {
@@ -425,7 +416,6 @@ impl MdsLink {
             }
             let search = NoMaster { cluster: self.cluster.clone(), tried };
             if search.is_permanent() || Instant::now() > deadline {
-                self.is_denied = search.is_denied();
                 return Err(search.into());
             }
             std::thread::sleep(Duration::from_millis(100));

@@ -9,7 +9,7 @@ use wire::usage::{BusyFile, UsageReply, UsageRequest};
 
 /// What the metadata service said, or why it could not be asked.
 pub struct News {
-    pub stat: Result<Box<ClusterStat>, String>,
+    pub stat: crate::Result<Box<ClusterStat>>,
     pub health: Health,
     pub outage: Option<Outage>,
     /// Those that are new, the oldest first.
@@ -42,7 +42,7 @@ impl Watch {
             Err(why) => {
                 return News {
                     health: crate::health::unanswered(&why),
-                    stat: Err(why.to_string()),
+                    stat: Err(why),
                     events: Vec::new(),
                     files: Vec::new(),
                     outage: None,

@@ -68,7 +68,12 @@ pub fn health(stat: &ClusterStat) -> wire::mds_api::Health {
 }
 
 /// What a poll of a made-up cluster returns.
-pub fn news(stat: Result<Box<ClusterStat>, String>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
-    let health = stat.as_deref().map_or_else(|why| health::without_master(why.clone()), health);
+pub fn news(stat: crate::Result<Box<ClusterStat>>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
+    let health = stat.as_deref().map_or_else(|why| health::without_master(why.to_string()), health);
     crate::poll::News { stat, health, outage: None, events, files: Vec::new(), coding: None }
+}
+
+/// An error with this message.
+pub fn error(message: &str) -> crate::Error {
+    crate::Error::Refused { status: wire::Status::NotReady, detail: message.into() }
 }

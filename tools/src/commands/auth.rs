@@ -232,7 +232,7 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     context.say(&format!("This node is authenticated in cluster '{cluster}' as node {node}."));
     if !credentials.rights().is_admin()
         && let Ok(Some(list)) =
-            context.link().and_then(|mut link| roles::ask_list(&mut link, RightsRequest::Own))
+            context.link().and_then(|mut link| Ok(roles::ask_list(&mut link, RightsRequest::Own)?))
     {
         context.say(&format!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node))));
     }

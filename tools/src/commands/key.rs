@@ -184,7 +184,7 @@ fn list(context: &Context, link: &mut MdsLink, keyring: &Keyring) -> Outcome {
         for copy in copies {
             let is_current = secrets.as_ref().is_some_and(|secrets| copy.has(secrets.newest()));
             match &copy.secrets {
-                Err(why) => shards::input::warn(why),
+                Err(why) => shards::input::warn(&why.to_string()),
                 Ok(_) if is_current => {}
                 Ok(_) => shards::input::warn(&format!("{} lacks the newest secret of '{name}'", copy.source)),
             }
@@ -226,7 +226,7 @@ fn rotate(
     let copies = copies::read(keyring, name);
     // A copy that can't be read may have secrets that no other has, so it must not be replaced.
     if let Some(why) = copies.iter().find_map(|copy| copy.secrets.as_ref().err()) {
-        return Err(why.clone());
+        return Err(why.to_string());
     }
     let mut secrets = copies::merged(&copies).map_or_else(|| keyring.secrets(name), Ok)?;
     let newest_of_each = || copies.iter().flat_map(|copy| &copy.secrets).map(Secrets::newest);

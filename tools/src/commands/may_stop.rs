@@ -4,7 +4,7 @@
 use super::health::ask_with_stat;
 use super::services;
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, unexpected_answer};
+use crate::{Context, Outcome};
 use health::Code;
 use serde_json::json;
 use shards::plural;
@@ -103,7 +103,6 @@ fn await_leave(
         // An error comes only after the time of several elections.
         let looked = link
             .stat(&MdsRequest::ClusterStat)
-            .map_err(String::from)
             .and_then(|stat| Ok((risks(&mut link, &host, servers)?, stat)));
         let why = match looked {
             Ok((risks, _)) if risks.is_empty() => return Ok("it can spare them"),
@@ -120,8 +119,8 @@ fn await_leave(
             }
             Ok((risks, _)) => risks.join("; "),
             Err(_) if or_unused && !link.has_master() => return Ok("it has no master"),
-            Err(why) if link.is_denied() => return Err(why),
-            Err(why) => why,
+            Err(why) if why.is_denied() => return Err(why.into()),
+            Err(why) => why.to_string(),
         };
         if Instant::now() >= until {
             return Err(why);
@@ -141,7 +140,7 @@ fn hosts_of<'a>(clients: impl Iterator<Item = &'a ClientInfo>) -> String {
     hosts.into_iter().take(health::MAX_NAMED).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> Outcome<Vec<String>> {
+pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> admin::Result<Vec<String>> {
     if !link.stamp().level.has(Feature::HostServices) {
         let (stat, health) = ask_with_stat(link)?;
         return Ok(risks_by_counts(&stat, &health, servers));
@@ -151,9 +150,9 @@ pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> Outcom
     match link.ask(&request.into())? {
         MdsReply::Hosts(reply) => match *reply {
             HostReply::Risks(risks) => Ok(risks),
-            _ => unexpected_answer(),
+            _ => Err(admin::Error::UnexpectedReply),
         },
-        _ => unexpected_answer(),
+        _ => Err(admin::Error::UnexpectedReply),
     }
 }
 

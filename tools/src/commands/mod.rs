@@ -7,7 +7,6 @@ pub mod auth;
 pub mod backup;
 pub mod backups;
 pub mod check;
-mod check_coded;
 pub mod check_flush;
 pub mod check_metadata;
 pub mod clone;

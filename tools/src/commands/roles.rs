@@ -3,7 +3,7 @@
 use super::setup::token::JoinToken;
 use crate::mds_link::MdsLink;
 use crate::tables::{table, time};
-use crate::{Context, Outcome, Paths, parse_id, unexpected_answer};
+use crate::{Context, Outcome, Paths, parse_id};
 use serde_json::{Value, json};
 use shards::input;
 use shards::output::one_line;
@@ -124,12 +124,12 @@ pub fn of_node(list: Option<&RightsList>, node: NodeId) -> RightsInfo {
 }
 
 /// `None` below feature level 3, where every node has all rights.
-pub fn ask_list(link: &mut MdsLink, request: RightsRequest) -> Outcome<Option<Box<RightsList>>> {
+pub fn ask_list(link: &mut MdsLink, request: RightsRequest) -> admin::Result<Option<Box<RightsList>>> {
     match link.ask(&MdsRequest::Rights(Box::new(request))) {
         Ok(MdsReply::Rights(list)) => Ok(Some(list)),
-        Ok(_) => unexpected_answer(),
+        Ok(_) => Err(admin::Error::UnexpectedReply),
         Err(_) if link.has_answered_below(FeatureLevel::L3) => Ok(None),
-        Err(why) => Err(why.into()),
+        Err(why) => Err(why),
     }
 }
 

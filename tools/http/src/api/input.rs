@@ -154,7 +154,8 @@ impl Query {
 
 /// As forms encode: `+` is a space.
 fn decode(text: &str) -> Result<String> {
-    let (mut bytes, mut rest) = (Vec::new(), text.bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
         let mut digit =
             || rest.next().and_then(|digit| char::from(digit).to_digit(16)).ok_or(InputError::Encoding);

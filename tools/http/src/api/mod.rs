@@ -75,7 +75,8 @@ impl Service {
         let mut call = self.connect(&token)?;
         let answer = route.run(&mut call, request).unwrap_or_else(Problem::into_answer);
         if route.method != "GET" {
-            let (Request { peer, method, path, query, body, .. }, id) = (request, token.id);
+            let Request { peer, method, path, query, body, .. } = request;
+            let id = token.id;
             let body = String::from_utf8_lossy(&body[..body.len().min(1024)]);
             log(&format!("{peer} token {id}: {} {method} {path}?{query} {body}", answer.status));
         }

@@ -187,7 +187,8 @@ pub fn place_ids(text: &str) -> impl Iterator<Item = PlaceId> {
 
 /// A value of a query without its escapes.
 pub fn unescaped(value: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), value.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = value.as_bytes();
     while let [first, more @ ..] = rest {
         let digits = more.get(..2).filter(|_| *first == b'%').and_then(|d| std::str::from_utf8(d).ok());
         match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
@@ -221,7 +222,7 @@ mod tests {
         assert_eq!(told["findings"][0]["verdict"], "error");
         assert_eq!(told["conditions"][0]["code"], "QUORUM_AT_RISK");
         assert!(!told["findings"][0]["todo"].as_str().unwrap().is_empty());
-        model.on_news(admin::sample::news(Err("nobody".into()), Vec::new()), later(now, 9));
+        model.on_news(admin::sample::news(Err(admin::sample::error("nobody")), Vec::new()), later(now, 9));
         let told = status(&model, later(now, 9));
         assert_eq!(
             (&told["current"], &told["trouble"], &told["fs"]),
@@ -243,7 +244,7 @@ mod tests {
     fn without_any_figures_the_status_says_why() {
         let now = Moment::now();
         let mut model = Model::new("pcs1", std::time::Duration::from_secs(1), now);
-        model.on_news(admin::sample::news(Err("nobody".into()), Vec::new()), now);
+        model.on_news(admin::sample::news(Err(admin::sample::error("nobody")), Vec::new()), now);
         let told = status(&model, now);
         assert_eq!(
             (&told["age_ms"], &told["trouble"], told.get("fs")),
@@ -261,7 +262,7 @@ mod tests {
         assert_eq!((numbers.len(), &all["read_bytes_per_s"][4]), (5, &json!(3 << 20)));
         assert_eq!(samples(&model, numbers[3].as_u64().unwrap())["number"], json!([numbers[4]]));
         let news = vec![event(100, Severity::Err), event(101, Severity::Warn), event(102, Severity::Info)];
-        model.on_news(admin::sample::news(Err(String::new()), news), now);
+        model.on_news(admin::sample::news(Err(admin::Error::NotConnected), news), now);
         let told = events(&model, 2, Severity::Info);
         assert_eq!((&told["events"][0]["number"], &told["more"]), (&json!(102), &json!(true)));
         let told = events(&model, 9, Severity::Warn);

@@ -43,7 +43,8 @@ impl<T: Send + Sync + 'static> Feed<T> {
     pub fn get<E: Display>(&self, fetch: impl FnOnce() -> Result<T, E> + Send + 'static) -> Snapshot<T> {
         let mut state = lock(&self.shared.0);
         if !state.is_fetching && Instant::now() >= state.due {
-            let (shared, refresh) = (self.shared.clone(), self.refresh);
+            let shared = self.shared.clone();
+            let refresh = self.refresh;
             let work = move || {
                 let began = Instant::now();
                 let fetched = fetch();

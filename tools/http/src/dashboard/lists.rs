@@ -63,7 +63,8 @@ impl Lists {
     pub fn answer(&self, request: &Request, link: impl FnOnce() -> MdsLink) -> Option<Value> {
         let name = request.path.strip_prefix("/api/")?;
         let at = LISTS.iter().position(|(known, _)| *known == name)?;
-        let (etc, mut link) = (self.etc.clone(), link());
+        let etc = self.etc.clone();
+        let mut link = link();
         let Snapshot { value, trouble } = self.feeds[at].get(move || (LISTS[at].1)(&mut link, &etc));
         let Some((list, fetched_at)) = value else { return Some(json!({ "trouble": trouble })) };
         let mut page = select(&list.rows, request);
@@ -76,7 +77,9 @@ impl Lists {
 
 fn select(rows: &[Value], request: &Request) -> Value {
     let text = |name| request.parameter(name).map(unescaped).unwrap_or_default();
-    let (find, sort, is_reversed) = (text("find").to_lowercase(), text("sort"), text("reverse") == "1");
+    let find = text("find").to_lowercase();
+    let sort = text("sort");
+    let is_reversed = text("reverse") == "1";
     let only_unwell = text("unwell") == "1";
     let is_wanted =
         |row: &&Value| (!only_unwell || row["mood"] != "plain") && (find.is_empty() || contains(row, &find));
@@ -176,7 +179,8 @@ fn targets(link: &mut MdsLink, etc: &Path) -> Outcome<List> {
     };
     let mut rows = Vec::new();
     for directory in directories.iter().filter(|entry| check_iqn(&entry.name).is_ok()) {
-        let (file, name) = (directory.attr.file, format!("{}target", iscsi_records::store::RECORD));
+        let file = directory.attr.file;
+        let name = format!("{}target", iscsi_records::store::RECORD);
         let target: Target = match link.request(MdsRequest::GetXattr { file, name }) {
             Ok(MdsReply::Xattr { value }) => serde_json::from_slice(&value)
                 .map_err(|source| FetchError::TargetRecord { iqn: directory.name.clone(), source })?,
@@ -252,7 +256,8 @@ mod tests {
     #[test]
     fn rows_are_found_and_sorted_before_they_are_cut_into_pages() {
         let row = |n: u64| {
-            let (iops, mood) = ((n != 7).then_some(n), if n % 100 == 5 { "warn" } else { "plain" });
+            let iops = (n != 7).then_some(n);
+            let mood = if n % 100 == 5 { "warn" } else { "plain" };
             json!({ "path": format!("/Vm {n}"), "iops": iops, "mood": mood })
         };
         let rows: Vec<Value> = (0..250).map(row).collect();

@@ -223,7 +223,8 @@ mod tests {
             ("/api/../status", 404),
             ("/favicon.ico", 404),
         ];
-        let (open, closed) = (site(None), site(Some("secret")));
+        let open = site(None);
+        let closed = site(Some("secret"));
         for (path, status) in paths {
             assert_eq!(get(&open, path).status, status, "{path}");
             assert_eq!(get(&closed, path).status, 401, "{path}");

@@ -88,7 +88,7 @@ impl Model {
         self.conditions.clone_from(&news.health.conditions);
         let stat = match news.stat {
             Ok(stat) => stat,
-            Err(why) => return self.trouble = Some(why),
+            Err(why) => return self.trouble = Some(why.to_string()),
         };
         let window_ms = WINDOW.as_millis() as u64;
         self.samples.push_back(sample(self.next_sample, now.unix_ms, &stat));
@@ -127,7 +127,9 @@ fn sample(number: u64, unix_ms: u64, stat: &ClusterStat) -> Sample {
 }
 
 fn together(all: impl Iterator<Item = LatencyStat>) -> LatencyStat {
-    let (mut operations, mut time_us, mut max_us) = (0u64, 0u64, 0);
+    let mut operations = 0u64;
+    let mut time_us = 0u64;
+    let mut max_us = 0;
     for one in all {
         operations += u64::from(one.operations);
         time_us += u64::from(one.operations) * u64::from(one.mean_us);
@@ -183,7 +185,7 @@ pub mod tests {
     #[test]
     fn silence_keeps_the_last_figures_and_is_noticed_after_a_while() {
         let (mut model, now) = watched(3, 2);
-        model.on_news(admin::sample::news(Err("nobody".into()), Vec::new()), later(now, 1));
+        model.on_news(admin::sample::news(Err(admin::sample::error("nobody")), Vec::new()), later(now, 1));
         assert!(model.is_current(later(now, 1)), "an election is no reason for alarm");
         assert!(!model.is_current(later(now, 5)));
         assert!(model.stat.is_some() && model.trouble.as_deref() == Some("nobody"));

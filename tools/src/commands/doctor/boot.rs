@@ -4,9 +4,9 @@ use super::finding::Finding;
 use super::host::name_of;
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
-use crate::commands::setup::fstab::Entry;
 use shards::host::Mount;
 use std::path::PathBuf;
+use system::fstab::Entry;
 
 const KIND: &str = "fuse.pstorage";
 const UNITS: &str = "etc/systemd/system";

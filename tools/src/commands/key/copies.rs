@@ -11,7 +11,7 @@ use std::path::Path;
 pub struct KeyCopy {
     pub source: Source,
     pub lasts: bool,
-    pub secrets: Outcome<Secrets>,
+    pub secrets: Result<Secrets, client::keys::KeyError>,
 }
 
 impl KeyCopy {

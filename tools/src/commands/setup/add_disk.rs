@@ -1,6 +1,5 @@
 //! `add-disk`: formats and mounts devices, and runs a chunk server on each.
 
-use super::device::{BlockDevice, FileSystem};
 use super::disk::Disk;
 use super::network::NetworkCheck;
 use super::plan::{Kept, Plan, Planner};
@@ -14,6 +13,7 @@ use shards::input;
 use shards::text::at;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use system::device::{BlockDevice, FileSystem};
 use wire::CsId;
 use wire::mds_api::ClusterStat;
 

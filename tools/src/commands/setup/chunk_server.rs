@@ -2,7 +2,6 @@
 
 use super::refusal::Refusal;
 use super::roster::{Roster, is_this_host};
-use super::steps::wait_for;
 use super::{Setup, retire, ssd};
 use crate::Outcome;
 use crate::commands::configure::{self, Changes};
@@ -15,6 +14,7 @@ use shards::text::at;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use system::wait_for;
 use wire::CsId;
 use wire::mds_api::{CsStatus, MdsRequest};
 

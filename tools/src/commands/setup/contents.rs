@@ -3,7 +3,6 @@
 //! There are two witnesses, and either is enough. The cluster knows the mount points of its servers, whose names come from the
 //! UUID. And the file system is read, which also finds servers that were made by hand.
 
-use super::device::BlockDevice;
 use super::disk::Purpose;
 use super::roster::Roster;
 use super::ssd::Space;
@@ -13,6 +12,7 @@ use nix::mount::{MsFlags, mount, umount};
 use nix::sched::{CloneFlags, unshare};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
+use system::device::BlockDevice;
 use wire::{CsId, MdsId};
 
 /// A foreign file system may have millions of directories. Servers are near its top.

@@ -5,16 +5,17 @@
 
 use super::Setup;
 use super::contents::Contents;
-use super::device::{BlockDevice, FileSystem};
-use super::fstab::Entry;
 use super::refusal::Refusal;
 use super::roster::Roster;
 use super::ssd::{self, Space};
-use super::system::{find_program, mounted_at, run};
+use super::system::mounted_at;
 use crate::Outcome;
 use crate::commands::services;
 use crate::tables::human;
 use std::path::{Path, PathBuf};
+use system::device::{BlockDevice, FileSystem};
+use system::fstab::Entry;
+use system::programs::{find_program, run};
 use wire::CsId;
 
 /// The host boots without a disk that has died, and its servers still start after their disks.
@@ -254,16 +255,16 @@ impl Disk {
                 if !contents.is_empty() {
                     what += &format!(", which destroys {contents}");
                 }
-                setup.steps.run(&what, || device.format(kind, self.purpose.label(), &self.uuid))?;
+                setup.steps.run(&what, || Ok(device.format(kind, self.purpose.label(), &self.uuid)?))?;
             }
         }
         let what = format!("add {dir} to {}", fstab.path().display());
         let was_listed = self.is_listed(setup)?;
-        setup.steps.ensure(was_listed, &what, || fstab.add(entry))?;
+        setup.steps.ensure(was_listed, &what, || Ok(fstab.add(entry)?))?;
         let directly = || {
             let node = std::path::absolute(&device.path).map_err(shards::text::at(&device.path))?;
-            run(&find_program("mount")?, &[&"-t", &entry.kind, &"-o", &entry.options, &node, &entry.dir])
-                .map(drop)
+            run(&find_program("mount")?, &[&"-t", &entry.kind, &"-o", &entry.options, &node, &entry.dir])?;
+            Ok(())
         };
         setup.steps.ensure(self.is_mounted(), &format!("mount {shown} on {dir}"), || {
             if let Err(why) = setup.system.mount(entry, directly) {

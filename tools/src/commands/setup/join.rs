@@ -7,7 +7,7 @@ use super::refusal::{Refusal, unchanged};
 use super::rejoin::{self, Mark, Rejoin};
 use super::roster::{self, Roster, own_rights};
 use super::token::JoinToken;
-use super::{Common, Setup, address, chunk_server, device, set_address};
+use super::{Common, Setup, address, chunk_server, set_address};
 use crate::commands::{auth, make, make_mds, services};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
@@ -15,6 +15,7 @@ use serde_json::json;
 use shards::text::at;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use system::device;
 use wire::auth::Credentials;
 use wire::mds_api::{MdsInfo, MdsRequest};
 use wire::rights::{Rights, Roles};
@@ -165,7 +166,7 @@ fn compare(setup: &Setup, arguments: &Arguments, mds: Option<&LocalMds>) -> Outc
 fn connect(setup: &Setup) -> Outcome<MdsLink> {
     let mut link = setup.context.link()?;
     match own_rights(&mut link) {
-        Err(_) if link.is_denied() => return Err(Refusal::NeedsToken(setup.cluster.clone()).into()),
+        Err(why) if why.is_denied() => return Err(Refusal::NeedsToken(setup.cluster.clone()).into()),
         asked => asked?,
     };
     if !setup.steps.is_dry_run() {
@@ -183,7 +184,7 @@ fn authenticate(setup: &Setup, token: &JoinToken, has_key: bool) -> Outcome<Opti
         let mut link = context.link_by(&token.mds)?;
         link.know(token.mds.clone());
         let mut asked = own_rights(&mut link);
-        if asked.is_err() && !link.is_denied() {
+        if asked.as_ref().is_err_and(|why| !why.is_denied()) {
             link = context.link_by(&token.mds)?;
             asked = own_rights(&mut link);
         }
@@ -195,7 +196,7 @@ fn authenticate(setup: &Setup, token: &JoinToken, has_key: bool) -> Outcome<Opti
                 }
                 return Ok(Some(link));
             }
-            Err(why) if !link.is_denied() => return Err(why),
+            Err(why) if !why.is_denied() => return Err(why.into()),
             Err(_) if !services::of_host(context)?.is_empty() => {
                 let key = context.cluster_dir()?.join(wire::auth::KEY_FILE);
                 let host = shards::host::host_name();

@@ -1,11 +1,9 @@
 //! The steps for a host as a whole: its metadata server, backup timer, mount, disk daemon and key.
 
 use super::Setup;
-use super::fstab::Entry;
 use super::refusal::Refusal;
 use super::roster::Roster;
-use super::steps::wait_for;
-use super::system::{daemon, mounted_at, own_program, run};
+use super::system::{daemon, mounted_at};
 use crate::Outcome;
 use crate::commands::{auth, maintenance, make_mds, services};
 use mds::control::MdsControl;
@@ -14,6 +12,9 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use system::fstab::Entry;
+use system::programs::{own_program, run};
+use system::wait_for;
 use wire::mds_api::{MaintenanceRequest, MdsInfo, MdsRequest, NodeInfo};
 
 /// They survive the loss of one. A fourth adds nothing to that.
@@ -124,7 +125,7 @@ pub fn await_vote(setup: &Setup, dir: &Path) -> Outcome {
         let mut link = setup.context.link()?;
         let mut unlisted_since = None;
         // The inner result is final.
-        let members = wait_for(VOTE_TIMEOUT, || {
+        let members = wait_for(VOTE_TIMEOUT, || -> Outcome<_> {
             let has_ended = || !setup.system.is_server_started("mds", dir) && services::pid_of(dir).is_none();
             let members = match link.stat(&MdsRequest::ClusterStat) {
                 Err(why) if why.is_denied() || has_ended() => return Ok(Err(why.to_string())),
@@ -265,10 +266,11 @@ pub fn mount(setup: &Setup, entry: &Entry) -> Outcome {
     let Setup { context, cluster, system, steps, .. } = setup;
     let (fstab, dir) = (&system.fstab, entry.dir.display());
     let what = format!("add {dir} to {}", fstab.path().display());
-    steps.ensure(fstab.entries()?.contains(entry), &what, || fstab.add(entry))?;
+    steps.ensure(fstab.entries()?.contains(entry), &what, || Ok(fstab.add(entry)?))?;
     let directly = || {
         let program = own_program("pstorage-mount")?;
-        run(&program, &[&"-c", cluster, &"--etc", &context.etc, &"-o", &entry.options, &entry.dir]).map(drop)
+        run(&program, &[&"-c", cluster, &"--etc", &context.etc, &"-o", &entry.options, &entry.dir])?;
+        Ok(())
     };
     let what = format!("mount the cluster on {dir}");
     steps.ensure(mounted_at(&entry.dir).is_some(), &what, || system.mount(entry, directly))

@@ -11,16 +11,14 @@
 //! | `plan`, `disk`, `ssd`, `refusal` | planning: what becomes of each device, or why not |
 //! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
 //! | `steps` | progress, and `--dry-run` |
-//! | `system`, `fstab`, `device`, `address` | the host: units and mounts, `/etc/fstab`, block devices, its own address |
+//! | `system`, `address` | the host: its servers and mounts, through the crate `system`; its own address |
 //! | `token` | the token of `join` |
 
 pub mod add_disk;
 mod address;
 mod chunk_server;
 mod contents;
-mod device;
 mod disk;
-pub(super) mod fstab;
 pub mod init;
 pub mod join;
 mod leave;
@@ -43,12 +41,12 @@ mod steps;
 mod system;
 pub mod token;
 
+use self::system::System;
 use crate::{Context, Outcome};
 use shards::text::at;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use steps::Steps;
-use system::System;
 
 const BASE_DIR: &str = "/pstorage";
 

@@ -3,12 +3,12 @@
 use super::Setup;
 use super::refusal::Refusal;
 use super::roster::Roster;
-use super::steps::wait_for;
 use crate::Outcome;
 use crate::commands::make;
 use engine::PORTS;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
+use system::wait_for;
 use wire::mds_api::{HostRequest, MdsReply, MdsRequest};
 use wire::{Feature, Frame, Head, Kind};
 
@@ -74,7 +74,7 @@ impl NetworkCheck {
             };
             let Some(witness) = self.witnesses(roster).find(agrees) else { return Ok(()) };
             let blocked = |_| Refusal::Blocked { from: witness.ip().to_string(), to, ports: ports.into() };
-            wait_for(CONNECT_WITHIN, || Ok(listener.accept().map(drop).map_err(blocked)?))?;
+            wait_for(CONNECT_WITHIN, || listener.accept().map_err(blocked))?;
         }
         Ok(())
     }

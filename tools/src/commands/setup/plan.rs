@@ -1,7 +1,6 @@
 //! Decides what becomes of each device of `add-disk`, `replace-disk` and `join`, or refuses them all. Changes nothing.
 
 use super::add_disk::Options;
-use super::device::{self, BlockDevice};
 use super::disk::{Disk, Permission, Purpose};
 use super::refusal::Refusal;
 use super::roster::{Roster, is_this_host};
@@ -15,6 +14,7 @@ use engine::control::CsControl;
 use shards::{input, plural};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use system::device::{self, BlockDevice};
 use wire::CsId;
 use wire::rights::Roles;
 
@@ -192,7 +192,10 @@ impl<'a> Planner<'a> {
         {
             return Ok(None);
         }
-        let Some(device) = device::find(self.device_dir, &dir, &self.setup.cluster) else {
+        let has_named_dir = |device: &BlockDevice| {
+            super::contents::mount_point_in(&dir, device, &self.setup.cluster).is_some()
+        };
+        let Some(device) = device::all_in(self.device_dir).find(has_named_dir) else {
             return Ok(Some(dir));
         };
         let keep = Permission { wipe: false, ..self.permission() };

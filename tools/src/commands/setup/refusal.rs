@@ -61,8 +61,6 @@ pub enum Refusal {
     // Chunk servers.
     #[error("there is no CS#{0}: 'pstorage stat' lists them")]
     NoSuchCs(CsId),
-    #[error("the master does not know yet which chunk servers are up: see 'pstorage health', and try again")]
-    NewMaster,
     #[error("{0} is in use on this host: stop the program that listens there ('ss -ltnp' shows it)")]
     PortInUse(std::net::SocketAddr),
     #[error("CS#{0} is on {1}: run this command there")]
@@ -72,7 +70,7 @@ pub enum Refusal {
     )]
     NoServerOn(PathBuf),
     #[error("{0}. Name its chunk server by the number that 'pstorage list-drives' shows")]
-    NeedsNumber(String),
+    NeedsNumber(system::Error),
     #[error(
         "CS#{0} can't be read ({1}). If its disk is dead, use 'remove-disk {0}' or replace-disk; else mount it (add-disk)"
     )]

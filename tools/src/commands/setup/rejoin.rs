@@ -4,11 +4,12 @@ use super::add_disk::{self, Options};
 use super::contents::mount_point_in;
 use super::plan::{Plan, Planner};
 use super::roster::{self, Roster, is_this_host};
-use super::{Setup, chunk_server, device, member};
+use super::{Setup, chunk_server, member};
 use crate::Outcome;
 use crate::commands::{make, services};
 use shards::text::{at, none_if_missing};
 use std::path::{Path, PathBuf};
+use system::device;
 use wire::CsId;
 use wire::mds_api::{CsInfo, CsStatus};
 

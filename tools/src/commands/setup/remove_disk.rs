@@ -2,7 +2,6 @@
 
 use super::chunk_server::{self, LocalCs};
 use super::contents::mount_point_in;
-use super::device::{self, BlockDevice};
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::roster::Roster;
@@ -12,6 +11,7 @@ use crate::{Context, Outcome};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use system::device::{self, BlockDevice};
 use wire::CsId;
 
 #[derive(clap::Args)]

@@ -3,7 +3,6 @@
 use super::add_disk::{self, Added, Options};
 use super::chunk_server::LocalCs;
 use super::contents::{Contents, Held};
-use super::device::BlockDevice;
 use super::disk::{self, Disk, Purpose};
 use super::plan::{Plan, Planner, Predecessor};
 use super::refusal::{Refusal, unchanged};
@@ -16,6 +15,7 @@ use crate::tables::human;
 use crate::{Context, Outcome, parse_id};
 use serde_json::json;
 use std::path::PathBuf;
+use system::device::BlockDevice;
 use wire::CsId;
 use wire::mds_api::{CsInfo, CsStatus};
 

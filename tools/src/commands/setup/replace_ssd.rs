@@ -4,7 +4,6 @@
 mod note;
 mod plan;
 
-use super::device::FileSystem;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::restarts::Restarts;
@@ -20,6 +19,7 @@ use serde_json::json;
 use shards::text::at;
 use std::fs;
 use std::path::{Path, PathBuf};
+use system::device::FileSystem;
 use wire::CsId;
 
 #[derive(clap::Args)]
@@ -49,7 +49,7 @@ pub struct Arguments {
     #[arg(short = 'y', long)]
     yes: bool,
     /// Where to look for the old SSD if it is not mounted.
-    #[arg(long, value_name = "DIR", default_value = super::device::DIR)]
+    #[arg(long, value_name = "DIR", default_value = system::device::DIR)]
     device_dir: PathBuf,
     #[command(flatten)]
     restarts: Restarts,

@@ -2,10 +2,10 @@
 
 use super::Setup;
 use super::refusal::Refusal;
-use super::steps::wait_for;
 use crate::Outcome;
 use crate::commands::may_stop::{self, Servers};
 use std::time::Duration;
+use system::wait_for;
 use wire::mds_api::{MdsRequest, STOP_GRANT_S};
 
 /// The grant of another host, which has run the same command a moment ago, ends within this time.

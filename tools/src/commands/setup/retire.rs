@@ -2,13 +2,13 @@
 //! mount of its disk. The data on its disk stays.
 
 use super::Setup;
-use super::fstab::Entry;
 use crate::Outcome;
 use crate::commands::services;
 use shards::text::at;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use system::fstab::Entry;
 use wire::CsId;
 
 /// Beside the directory of a server that `replace-disk` has made: the number of the one that it replaces.

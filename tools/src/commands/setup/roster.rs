@@ -2,13 +2,13 @@
 
 use super::Setup;
 use super::refusal::Refusal;
-use super::steps::wait_for;
 use crate::commands::roles;
 use crate::mds_link::MdsLink;
 use crate::{Outcome, unexpected_answer};
 use admin::drives::{self, Known};
 use std::path::PathBuf;
 use std::time::Duration;
+use system::wait_for;
 use wire::mds_api::{
     ClusterStat, CsInfo, CsStatus, HostReply, HostRequest, MdsReply, MdsRequest, NodeInfo, RightsRequest,
 };
@@ -27,13 +27,13 @@ pub struct Roster {
 
 impl Roster {
     pub fn ask(setup: &Setup) -> Outcome<Roster> {
-        Roster::through(&mut setup.context.link()?)
+        Ok(Roster::through(&mut setup.context.link()?)?)
     }
 
-    pub fn through(link: &mut MdsLink) -> Outcome<Roster> {
+    pub fn through(link: &mut MdsLink) -> admin::Result<Roster> {
         // A new master shows running servers as down until they have registered, and those would be dropped undrained.
         let stat = wait_for(REGISTERED_WITHIN, || match link.stat(&MdsRequest::ListServices) {
-            Ok(stat) if is_provisional(&stat) => Err(Refusal::NewMaster.into()),
+            Ok(stat) if is_provisional(&stat) => Err(admin::Error::NewMaster),
             answer => Ok(answer),
         })??;
         Ok(Roster { stat, stamp: link.stamp(), drives: drives::ask(link)?, rights: own_rights(link)? })
@@ -78,7 +78,7 @@ pub fn is_this_host(name: &str) -> bool {
     name.eq_ignore_ascii_case(&shards::host::host_name())
 }
 
-pub fn own_rights(link: &mut MdsLink) -> Outcome<Rights> {
+pub fn own_rights(link: &mut MdsLink) -> admin::Result<Rights> {
     let list = roles::ask_list(link, RightsRequest::Own)?;
     Ok(roles::of_node(list.as_deref(), link.node().unwrap_or_default()).rights)
 }

@@ -5,7 +5,6 @@ use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::restarts::Restarts;
 use super::roster::Roster;
-use super::steps::wait_for;
 use super::{Common, Setup, address, chunk_server};
 use crate::commands::configure::Changes;
 use crate::commands::may_stop::Servers;
@@ -17,6 +16,7 @@ use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use system::wait_for;
 use wire::Feature;
 use wire::auth::Credentials;
 use wire::mds_api::HostRequest;
@@ -103,8 +103,8 @@ fn plan(
     let roster = match (Roster::through(&mut link), mds.as_ref()) {
         (Ok(roster), _) => roster,
         // The quorum may need this host's server, which needs its new address.
-        (Err(_), Some(mds)) if !link.is_denied() => return check_mds(setup, mds, ip, None),
-        (Err(why), _) => return Err(why),
+        (Err(why), Some(mds)) if !why.is_denied() => return check_mds(setup, mds, ip, None),
+        (Err(why), _) => return Err(why.into()),
     };
     mds.take_if(|mds| roster.stat.mds.iter().all(|info| info.mds != mds.control.id));
     servers.retain(|(_, control)| !roster.is_removed(control.id));

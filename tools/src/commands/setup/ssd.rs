@@ -1,7 +1,6 @@
 //! The SSD for journals and read caches: a device or a directory, and the space that it has to give.
 
 use super::Setup;
-use super::device::BlockDevice;
 use super::disk::{Disk, Permission, Purpose};
 use super::retire;
 use crate::Outcome;
@@ -10,6 +9,7 @@ use crate::commands::{make, services};
 use engine::control::CsControl;
 use shards::text::at;
 use std::path::{Path, PathBuf};
+use system::device::BlockDevice;
 use wire::CsId;
 
 /// On an SSD: the last value of `--journal-slots`.

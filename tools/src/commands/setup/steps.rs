@@ -3,9 +3,9 @@
 use crate::Outcome;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const POLL_EVERY: Duration = Duration::from_millis(200);
+const REDRAW_EVERY: Duration = Duration::from_millis(200);
 
 pub struct Steps {
     is_dry_run: bool,
@@ -29,7 +29,7 @@ impl Steps {
             let style = ProgressStyle::with_template("[{elapsed:>4}] {wide_msg}").expect("a valid template");
             let bar = ProgressBar::new_spinner().with_style(style);
             bar.set_message(shards::output::one_line(what).into_owned());
-            bar.enable_steady_tick(POLL_EVERY);
+            bar.enable_steady_tick(REDRAW_EVERY);
             let outcome = work();
             bar.finish_and_clear();
             outcome
@@ -80,16 +80,5 @@ impl Steps {
     pub fn to_json(&self) -> serde_json::Value {
         let step = |(state, what): &(&str, String)| serde_json::json!({ "state": state, "step": what });
         self.shown.borrow().iter().map(step).collect()
-    }
-}
-
-/// Repeats `check` until it succeeds. After the timeout, fails with its last error.
-pub fn wait_for<T>(timeout: Duration, mut check: impl FnMut() -> Outcome<T>) -> Outcome<T> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
-            outcome => return outcome,
-        }
     }
 }

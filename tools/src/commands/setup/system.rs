@@ -1,20 +1,20 @@
 //! Starts servers and mounts file systems: through systemd where it has our units, else directly.
 
-use super::fstab::{Entry, Fstab};
-use super::steps::wait_for;
 use crate::commands::services;
 use crate::{Context, Outcome};
 use nix::mount::MntFlags;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use shards::text::at;
-use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::io::{Read, Seek};
+use std::fs;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use system::fstab::{Entry, Fstab};
+use system::programs::{capture_errors, own_program, text_of};
+use system::units::{escaped, start, stop, systemctl, unit_of};
+use system::wait_for;
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,12 +51,12 @@ impl System {
 
     pub fn start_unit(&self, unit: &str) -> Outcome {
         systemctl(&["enable", unit])?;
-        start(unit)
+        Ok(start(unit)?)
     }
 
     /// Starts it too, unless its program runs: one that was started by hand holds the directory.
     pub fn enable_unit(&self, unit: &str, is_running: bool) -> Outcome {
-        if is_running { systemctl(&["enable", unit]) } else { self.start_unit(unit) }
+        if is_running { Ok(systemctl(&["enable", unit])?) } else { self.start_unit(unit) }
     }
 
     /// `service` is `mds` or `cs`.
@@ -120,7 +120,7 @@ impl System {
         }
         // As a unit, the process of a mount does not belong to the administrator's session.
         systemctl(&["daemon-reload"])?;
-        start(&escaped("--suffix=mount", &entry.dir)?)
+        Ok(start(&escaped("--suffix=mount", &entry.dir)?)?)
     }
 
     /// Unmounts a disk, which may be dead, and removes its line from fstab.
@@ -154,78 +154,4 @@ pub fn mounted_at(dir: &Path) -> Option<shards::host::Mount> {
     let parent = dir.parent().and_then(|parent| parent.canonicalize().ok())?;
     let real = parent.join(dir.file_name()?);
     shards::host::mount_of(&real).filter(|mount| mount.dir == real)
-}
-
-/// One of our programs, of the same version as this one.
-pub fn own_program(name: &str) -> Outcome<PathBuf> {
-    Ok(std::env::current_exe().map_err(|e| format!("the path of this program: {e}"))?.with_file_name(name))
-}
-
-/// A program of the system. After `su`, PATH lacks the directories of most.
-pub fn find_program(name: &str) -> Outcome<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
-    dirs.map(|dir| dir.join(name))
-        .find(|path| path.is_file())
-        .ok_or_else(|| format!("{name} is not installed"))
-}
-
-/// Runs a program to its end, and returns its output.
-pub fn run(program: &Path, arguments: &[&dyn AsRef<OsStr>]) -> Outcome<String> {
-    let mut command = Command::new(program);
-    let mut errors = capture_errors(command.args(arguments).env("LC_ALL", "C"))?;
-    let mut output = tempfile::tempfile().map_err(temporary_file_error)?;
-    let status =
-        command.stdout(output.try_clone().map_err(temporary_file_error)?).status().map_err(at(program))?;
-    if status.success() {
-        return Ok(text_of(&mut output));
-    }
-    let name = program.file_name().unwrap_or_default().display();
-    Err(format!("{name} has failed ({status}): {}", text_of(&mut errors)))
-}
-
-/// A file, because a pipe would stay open in what the program leaves running.
-fn capture_errors(command: &mut Command) -> Outcome<File> {
-    let file = tempfile::tempfile().map_err(temporary_file_error)?;
-    command.stdin(Stdio::null()).stderr(file.try_clone().map_err(temporary_file_error)?);
-    Ok(file)
-}
-
-fn temporary_file_error(error: std::io::Error) -> String {
-    at(&std::env::temp_dir())(error)
-}
-
-fn text_of(file: &mut File) -> String {
-    let mut bytes = Vec::new();
-    let _ = file.rewind().and_then(|()| file.read_to_end(&mut bytes)); // Then there is nothing to show.
-    String::from_utf8_lossy(&bytes).lines().map(str::trim).collect::<Vec<_>>().join(" ")
-}
-
-fn systemctl(arguments: &[&str]) -> Outcome {
-    let arguments: Vec<&dyn AsRef<OsStr>> = arguments.iter().map(|word| word as _).collect();
-    run(Path::new("systemctl"), &arguments).map(drop)
-}
-
-/// A failure quotes the unit's log: systemctl only says where to look.
-fn start(unit: &str) -> Outcome {
-    let _ = systemctl(&["reset-failed", unit]); // It fails for a unit that has never run.
-    systemctl(&["start", unit]).map_err(|why| {
-        let log =
-            run(Path::new("journalctl"), &[&"--quiet", &"--output=cat", &"--lines=5", &"--unit", &unit]);
-        log.ok().filter(|log| !log.is_empty()).map_or(why, |log| format!("{unit} has failed: {log}"))
-    })
-}
-
-fn stop(unit: &str) {
-    // These fail if systemd has forgotten the unit already.
-    let _ = systemctl(&["stop", unit]);
-    let _ = systemctl(&["reset-failed", unit]);
-}
-
-fn escaped(how: &str, dir: &Path) -> Outcome<String> {
-    run(Path::new("systemd-escape"), &[&"--path", &how, &dir])
-}
-
-fn unit_of(service: &str, dir: &Path) -> Outcome<String> {
-    escaped(&format!("--template=pstorage-{service}@.service"), dir)
 }

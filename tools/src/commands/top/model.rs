@@ -141,7 +141,7 @@ impl Model {
                 self.conditions = crate::commands::health::codes(&news.health);
                 self.trouble = None;
             }
-            Err(why) => self.trouble = Some(why),
+            Err(why) => self.trouble = Some(why.to_string()),
         }
     }
 

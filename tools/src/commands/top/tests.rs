@@ -122,10 +122,10 @@ fn keys_change_what_is_shown() {
 fn silence_of_the_metadata_servers_is_said_and_the_last_picture_stays() {
     let mut m = Model::new(Conf::default()).expect("a model");
     assert!(has(&picture(&m, 80, 24), "Connecting"));
-    m.on_news(crate::sample::news(Err("no metadata server answers".into()), Vec::new()));
+    m.on_news(crate::sample::news(Err(admin::sample::error("no metadata server answers")), Vec::new()));
     assert!(has(&picture(&m, 80, 24), "no metadata server answers"));
     let mut m = model(3);
-    m.on_news(crate::sample::news(Err("no metadata server\nanswers".into()), Vec::new()));
+    m.on_news(crate::sample::news(Err(admin::sample::error("no metadata server\nanswers")), Vec::new()));
     let lines = picture(&m, 80, 24);
     assert!(has(&lines, "NOT CURRENT: no metadata server answers") && has(&lines, "Cluster 'pcs1'"));
     m.on_news(crate::sample::news(Ok(cluster(3)), Vec::new()));

@@ -8,7 +8,6 @@ use crate::commands::make::{self, NewCs};
 use crate::commands::may_stop::Servers;
 use crate::commands::setup::chunk_server::{self, LocalCs};
 use crate::commands::setup::contents::{Contents, mount_point_in};
-use crate::commands::setup::device::{self, BlockDevice};
 use crate::commands::setup::disk::Permission;
 use crate::commands::setup::refusal::Refusal;
 use crate::commands::setup::roster::{Roster, is_this_host};
@@ -19,6 +18,7 @@ use engine::control::CsControl;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use system::device::{self, BlockDevice};
 use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, CsId};
 

@@ -1,7 +1,7 @@
 //! Adds and removes lines of `fstab`. All other bytes of the file stay as they are.
 
-use crate::Outcome;
-use shards::text::{at, none_if_missing};
+use crate::error::{Result, at};
+use shards::text::none_if_missing;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -24,7 +24,8 @@ impl Entry {
             ESCAPES.iter().rev().fold(word.to_string(), |word, (to, from)| word.replace(from, to))
         };
         let mut words = line.split_ascii_whitespace().map(plain);
-        let (source, dir) = (words.next().filter(|word| !word.starts_with('#'))?, words.next()?.into());
+        let source = words.next().filter(|word| !word.starts_with('#'))?;
+        let dir = words.next()?.into();
         Some(Entry {
             source,
             dir,
@@ -53,30 +54,31 @@ impl Fstab {
         &self.0
     }
 
-    fn bytes(&self) -> Outcome<Vec<u8>> {
+    fn bytes(&self) -> Result<Vec<u8>> {
         Ok(none_if_missing(fs::read(&self.0)).map_err(at(&self.0))?.unwrap_or_default())
     }
 
-    pub fn entries(&self) -> Outcome<Vec<Entry>> {
+    pub fn entries(&self) -> Result<Vec<Entry>> {
         Ok(self.bytes()?.split(|byte| *byte == b'\n').filter_map(Entry::parse).collect())
     }
 
-    pub fn add(&self, entry: &Entry) -> Outcome {
+    pub fn add(&self, entry: &Entry) -> Result {
         let mut bytes = self.bytes()?;
         bytes.extend(bytes.last().is_some_and(|last| *last != b'\n').then_some(b'\n'));
         self.replace(&[&bytes, entry.to_line().as_bytes()].concat())
     }
 
-    pub fn remove(&self, dir: &Path) -> Outcome {
+    pub fn remove(&self, dir: &Path) -> Result {
         let bytes = self.bytes()?;
         let stays = |line: &&[u8]| Entry::parse(line).is_none_or(|entry| entry.dir != dir);
         self.replace(&bytes.split_inclusive(|byte| *byte == b'\n').filter(stays).collect::<Vec<_>>().concat())
     }
 
     /// Atomically: a host with half an fstab does not boot.
-    fn replace(&self, bytes: &[u8]) -> Outcome {
+    fn replace(&self, bytes: &[u8]) -> Result {
         let path = self.0.canonicalize().unwrap_or_else(|_| self.0.clone());
-        let (dir, fail) = (path.parent().expect("an absolute path of a file"), at(&path));
+        let dir = path.parent().expect("an absolute path of a file");
+        let fail = at(&path);
         let mode = path.metadata().map_or(Permissions::from_mode(0o644), |found| found.permissions());
         let mut aside = tempfile::Builder::new().prefix(".fstab-").tempfile_in(dir).map_err(fail)?;
         aside.write_all(bytes).and_then(|()| aside.as_file().set_permissions(mode)).map_err(fail)?;
@@ -93,7 +95,8 @@ mod tests {
     #[test]
     fn a_line_comes_and_goes_and_the_rest_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let (real, fstab) = (dir.path().join("real"), Fstab::at(dir.path().join("fstab")));
+        let real = dir.path().join("real");
+        let fstab = Fstab::at(dir.path().join("fstab"));
         let before = b"# Gr\xf6\xdfe\n#/dev/sdb /a\\040b xfs\n/dev/sda1\t/  ext4 defaults 0 1";
         fs::write(&real, before)
             .and_then(|()| fs::set_permissions(&real, Permissions::from_mode(0o640)))

@@ -3,10 +3,9 @@
 //!
 //! Invariant: no block is used or returned before it has matched the base's table.
 
-use super::PIECE_BLOCKS;
 use super::read::Piece;
-use crate::Outcome;
-use crate::mds_link::MdsLink;
+use super::{Error, PIECE_BLOCKS, Result};
+use admin::mds_link::MdsLink;
 use engine::BaseTable;
 use shards::BLOCK_BYTES;
 use std::ops::Range;
@@ -28,7 +27,7 @@ fn fetch(
     placed: &PlacedBase,
     fragment: usize,
     blocks: Range<u32>,
-) -> Outcome<Option<Piece>> {
+) -> Result<Option<Piece>> {
     match placed.places[fragment].addr {
         down if down.port() == 0 => Ok(None),
         addr => Piece::fetch(link, addr, (placed.base.fragment(fragment), Epoch::OF_FRAGMENTS), blocks),
@@ -37,9 +36,9 @@ fn fetch(
 
 impl<'a> BaseReader<'a> {
     /// `None` if no fragment has an intact table.
-    pub fn new(link: &mut MdsLink, placed: &'a PlacedBase) -> Outcome<Option<BaseReader<'a>>> {
+    pub fn new(link: &mut MdsLink, placed: &'a PlacedBase) -> Result<Option<BaseReader<'a>>> {
         if !placed.is_valid() {
-            return Err("the master has described a malformed base".into());
+            return Err(Error::MalformedBase);
         }
         let geometry = placed.base.geometry;
         for fragment in 0..placed.places.len() {
@@ -58,20 +57,22 @@ impl<'a> BaseReader<'a> {
     }
 
     /// Puts a block of the chunk into `to`. Returns false, and leaves that as it is, if the block is lost.
-    pub fn read(&mut self, link: &mut MdsLink, block: u32, to: &mut [u8]) -> Outcome<bool> {
+    pub fn read(&mut self, link: &mut MdsLink, block: u32, to: &mut [u8]) -> Result<bool> {
         let geometry = self.placed.base.geometry;
         if block >= geometry.blocks {
             return Ok(false);
         }
         let span = geometry.locate(&(block..block + 1));
-        let (wanted, row) = (span.fragment, span.blocks.start);
+        let wanted = span.fragment;
+        let row = span.blocks.start;
         self.load(link, wanted, row)?;
         if let Some(bytes) = self.intact(wanted, row) {
             to.copy_from_slice(bytes);
             return Ok(true);
         }
         (0..self.pieces.len()).try_for_each(|fragment| self.load(link, fragment, row))?;
-        let (needed, mut decoded) = (usize::from(geometry.encoding.data), ZEROS);
+        let needed = usize::from(geometry.encoding.data);
+        let mut decoded = ZEROS;
         let intact =
             (0..self.pieces.len()).filter_map(|fragment| Some((fragment, self.intact(fragment, row)?)));
         let sources: Vec<(usize, &[u8])> = intact.take(needed).collect();
@@ -90,7 +91,7 @@ impl<'a> BaseReader<'a> {
         self.table.of(fragment, &(row..row + 1))[0]
     }
 
-    fn load(&mut self, link: &mut MdsLink, fragment: usize, row: u32) -> Outcome {
+    fn load(&mut self, link: &mut MdsLink, fragment: usize, row: u32) -> Result {
         if self.expected(fragment, row) != BlockCrc::HOLE && !self.pieces[fragment].0.contains(&row) {
             let blocks = row..self.placed.base.geometry.coded_blocks().min(row + PIECE_BLOCKS);
             self.pieces[fragment] = (blocks.clone(), fetch(link, self.placed, fragment, blocks)?);

@@ -3,9 +3,9 @@
 //!
 //! Invariant: the tool writes nothing. A repair is a request to the master, whose rebuild overwrites no good block.
 
-use crate::Outcome;
-use crate::mds_link::MdsLink;
+use super::{Error, Result};
 use admin::coding;
+use admin::mds_link::MdsLink;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -91,7 +91,7 @@ fn name(info: &FragmentInfo) -> String {
     format!("fragment {}{}", info.fragment, info.cs.map_or_else(String::new, |cs| format!(" on CS#{cs}")))
 }
 
-type Shared = Arc<OnceLock<Outcome<Option<BaseVerdict>>>>;
+type Shared = Arc<OnceLock<Result<Option<BaseVerdict>>>>;
 
 /// The verdicts on bases that several chunks use, so that each is read once.
 #[derive(Default)]
@@ -99,13 +99,13 @@ pub struct Bases(Mutex<BTreeMap<ChunkId, Shared>>);
 
 impl Bases {
     /// `None` if the chunk has no complete base.
-    pub fn check(&self, link: &mut MdsLink, map: &ChunkMap, repair: bool) -> Outcome<Option<BaseVerdict>> {
+    pub fn check(&self, link: &mut MdsLink, map: &ChunkMap, repair: bool) -> Result<Option<BaseVerdict>> {
         if !map.epoch.may_have_base() {
             return Ok(None);
         }
         let Some(coded) = describe(link, map.chunk)? else { return Ok(None) };
         if coded.stage == CodingStage::Unconfirmed {
-            return Err("the recovery has not found its base yet".into());
+            return Err(Error::BaseUnconfirmed);
         }
         let Some(base) = &coded.base else { return Ok(None) };
         let shared = match coded.users {
@@ -120,22 +120,22 @@ impl Bases {
     }
 }
 
-fn describe(link: &mut MdsLink, chunk: ChunkId) -> Outcome<Option<CodedChunk>> {
+fn describe(link: &mut MdsLink, chunk: ChunkId) -> Result<Option<CodedChunk>> {
     Ok(coding::describe(link, &[chunk])?.pop())
 }
 
 /// The chunk as it is now, if it still has the same base.
-fn again(link: &mut MdsLink, coded: &CodedChunk) -> Outcome<Option<CodedChunk>> {
+fn again(link: &mut MdsLink, coded: &CodedChunk) -> Result<Option<CodedChunk>> {
     Ok(describe(link, coded.chunk)?.filter(|newer| newer.base == coded.base))
 }
 
 /// Replicas that can't be read are left to `check`, which reports them.
-fn check_header(link: &mut MdsLink, map: &ChunkMap, coded: &CodedChunk) -> Outcome<Option<String>> {
+fn check_header(link: &mut MdsLink, map: &ChunkMap, coded: &CodedChunk) -> Result<Option<String>> {
     let Some(base) = coded.base.as_ref().filter(|_| coded.stage == CodingStage::Coded) else {
         return Ok(None);
     };
-    let (request, wanted) =
-        (map.checksums_request(HEADER_BLOCK..HEADER_BLOCK + 1), BlockCrc::of(&base.to_header()));
+    let request = map.checksums_request(HEADER_BLOCK..HEADER_BLOCK + 1);
+    let wanted = BlockCrc::of(&base.to_header());
     let Some(primary) = map.grant.primary() else { return Ok(None) };
     let answer =
         link.ask_shard(primary.addr, &request).ok().filter(|answer| answer.head.status == Status::Ok);
@@ -149,7 +149,7 @@ fn check_header(link: &mut MdsLink, map: &ChunkMap, coded: &CodedChunk) -> Outco
 }
 
 /// `None` if the chunk has left its base meanwhile.
-fn check_base(link: &mut MdsLink, mut coded: CodedChunk, repair: bool) -> Outcome<Option<BaseVerdict>> {
+fn check_base(link: &mut MdsLink, mut coded: CodedChunk, repair: bool) -> Result<Option<BaseVerdict>> {
     let base = coded.base.clone().expect("the base is complete");
     let mut verdict = BaseVerdict { parity: base.geometry.encoding.parity.into(), ..BaseVerdict::default() };
     for _ in 0..TRIES {
@@ -182,7 +182,8 @@ fn fault(link: &mut MdsLink, base: &Base, info: &FragmentInfo) -> Option<Fault> 
         FragmentState::Down => return Some(Fault::Unreachable("the server is down".into())),
         FragmentState::Ok | FragmentState::Writing | FragmentState::Damaged => {}
     }
-    let (chunk, end) = (info.fragment, base.geometry.table().end);
+    let chunk = info.fragment;
+    let end = base.geometry.table().end;
     let map = ChunkMap {
         chunk,
         epoch: Epoch::OF_FRAGMENTS,
@@ -211,27 +212,25 @@ fn fault(link: &mut MdsLink, base: &Base, info: &FragmentInfo) -> Option<Fault> 
 }
 
 /// Has the master rebuild a fragment, and waits until it is whole.
-fn rebuild(link: &mut MdsLink, coded: &CodedChunk, fragment: ChunkId, deadline: Instant) -> Outcome<String> {
-    let (base, began) = (coded.base.as_ref().expect("the base is complete"), Instant::now());
+fn rebuild(link: &mut MdsLink, coded: &CodedChunk, fragment: ChunkId, deadline: Instant) -> Result<String> {
+    let base = coded.base.as_ref().expect("the base is complete");
+    let began = Instant::now();
     loop {
-        let now = again(link, coded)?.ok_or("the chunk no longer needs it")?;
-        let info =
-            now.fragments.iter().find(|info| info.fragment == fragment).ok_or("the base has changed")?;
+        let now = again(link, coded)?.ok_or(Error::FragmentUnused)?;
+        let info = now.fragments.iter().find(|info| info.fragment == fragment).ok_or(Error::BaseChanged)?;
         match (fault(link, base, info), info.moving_to) {
             (None, _) => return Ok(format!("{} was rebuilt from the others", name(info))),
-            _ if Instant::now() > deadline => return Err("it is not whole yet. See 'explain CHUNK'".into()),
+            _ if Instant::now() > deadline => return Err(Error::RebuildTimedOut),
             (_, Some(_)) => {}
             (Some(Fault::Unreachable(_)), None) => {
-                return Err("start its server; or remove that (rm-cs -f), and it is rebuilt elsewhere".into());
+                return Err(Error::FragmentUnreachable);
             }
             (Some(Fault::Lost), None) if began.elapsed() > PLACED_WITHIN => {
-                return Err("no server has taken it yet. See 'explain CHUNK'".into());
+                return Err(Error::FragmentUnplaced);
             }
             (Some(Fault::Lost), None) => {}
             (Some(_), None) if info.state == FragmentState::Damaged && began.elapsed() > PLACED_WITHIN => {
-                return Err(
-                    "it is still damaged: the other fragments lack these blocks too. See get-event".into()
-                );
+                return Err(Error::FragmentStillDamaged);
             }
             (Some(_), None) => {
                 _ = link.ask(&MdsRequest::Coding(Box::new(CodingRequest::Verify { fragment })))?

@@ -3,8 +3,8 @@
 //! It does not use the client library, which writes under its own lease: that is newer than the lease of a guest that
 //! waits for the chunk, and chunk servers would refuse the guest's writes from then on.
 
-use crate::mds_link::MdsLink;
-use crate::{Outcome, unexpected_answer};
+use super::{Error, Result};
+use admin::mds_link::MdsLink;
 use shards::{BLOCK_BYTES, Buf};
 use std::time::{Duration, Instant};
 use wire::data::block_crcs;
@@ -23,15 +23,15 @@ const KEEP_ALIVE_EVERY: Duration = Duration::from_millis(300);
 pub struct Session(Option<ClientId>);
 
 impl Session {
-    pub fn create(&mut self, link: &mut MdsLink, policy: ReplicaPolicy) -> Outcome<Copy> {
+    pub fn create(&mut self, link: &mut MdsLink, policy: ReplicaPolicy) -> Result<Copy> {
         let client = match self.0.take() {
             Some(client) => client,
             None => {
-                let (host, nonce) =
-                    (shards::host::host_name(), u64::from_le_bytes(shards::host::random_bytes()));
+                let host = shards::host::host_name();
+                let nonce = u64::from_le_bytes(shards::host::random_bytes());
                 match link.ask(&MdsRequest::OpenSession { host, mount_point: "salvage".into(), nonce })? {
                     MdsReply::Session { client, .. } => client,
-                    _ => return unexpected_answer(),
+                    _ => return Err(admin::Error::UnexpectedReply.into()),
                 }
             }
         };
@@ -40,7 +40,7 @@ impl Session {
         let MdsReply::Created { attr, lease: Some(lease), .. } =
             link.ask(&MdsRequest::Posix(Box::new(PosixRequest { client, change })))?
         else {
-            return unexpected_answer();
+            return Err(admin::Error::UnexpectedReply.into());
         };
         self.0 = Some(client);
         Ok(Copy {
@@ -56,7 +56,9 @@ impl Session {
 
     /// Otherwise it ends after `mds.lease.timeout`.
     pub fn close(self, link: &mut MdsLink) {
-        self.0.into_iter().for_each(|client| drop(link.ask(&MdsRequest::CloseSession { client })));
+        if let Some(client) = self.0 {
+            drop(link.ask(&MdsRequest::CloseSession { client }));
+        }
     }
 }
 
@@ -81,7 +83,7 @@ impl Copy {
     }
 
     /// Blocks of zeros stay holes.
-    pub fn write(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Outcome {
+    pub fn write(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Result {
         if self.heard_at.elapsed() >= KEEP_ALIVE_EVERY {
             let Copy { client, file, lease, .. } = *self;
             link.ask(&MdsRequest::Extend { client, file, lease, size_bytes: 0, mtime_ns: 0 })?;
@@ -102,15 +104,15 @@ impl Copy {
         Ok(())
     }
 
-    fn first_map(link: &mut MdsLink, request: MdsRequest) -> Outcome<ChunkMap> {
+    fn first_map(link: &mut MdsLink, request: MdsRequest) -> Result<ChunkMap> {
         match link.ask(&request)? {
             MdsReply::Maps { mut chunks } if chunks.len() == 1 => Ok(chunks.remove(0)),
-            _ => unexpected_answer(),
+            _ => Err(admin::Error::UnexpectedReply.into()),
         }
     }
 
     /// One server is enough: the others may be the ones that are lost, and the data is to be read before new ones come.
-    fn allocate(&self, link: &mut MdsLink) -> Outcome<ChunkMap> {
+    fn allocate(&self, link: &mut MdsLink) -> Result<ChunkMap> {
         let Copy { client, file, lease, policy: ReplicaPolicy { normal, tier, domain, .. }, .. } = *self;
         for (name, value) in [
             ("replicas", format!("{normal}:1")),
@@ -122,12 +124,13 @@ impl Copy {
         Copy::first_map(link, MdsRequest::Allocate { client, file, lease, first: 0, count: 1 })
     }
 
-    fn write_run(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Outcome {
+    fn write_run(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Result {
         let began = Instant::now();
         let mut map = self.map.take().map_or_else(|| self.allocate(link), Ok)?;
         loop {
             let ChunkMap { chunk, epoch, .. } = map;
-            let (offset_bytes, length_bytes) = (first * BLOCK_BYTES as u32, data.len() as u32);
+            let offset_bytes = first * BLOCK_BYTES as u32;
+            let length_bytes = data.len() as u32;
             let head = Head {
                 chunk,
                 epoch,
@@ -136,20 +139,21 @@ impl Copy {
                 flags: flags::GRANT,
                 ..Head::new(Kind::Write, 1)
             };
-            let (grant, crcs) = (Some(map.grant.clone()), block_crcs(data).collect());
+            let grant = Some(map.grant.clone());
+            let crcs = block_crcs(data).collect();
             let meta = DataMeta { lease: self.writes_as, grant, crcs, ..DataMeta::default() };
-            let primary = *map.grant.primary().ok_or("the new chunk has no primary")?;
+            let primary = *map.grant.primary().ok_or(Error::NoPrimary)?;
             let answer = link.ask_shard(primary.addr, &Frame::data(head, &meta, Buf::from_slice(data)));
             let why = match answer.map(|answer| answer.head.status) {
                 Ok(Status::Ok) => break,
                 Ok(status @ (Status::NoSpace | Status::LeaseLost)) => {
-                    return Err(format!("CS#{}: {status}", primary.cs));
+                    return Err(Error::WriteRefused { cs: primary.cs, status });
                 }
-                Ok(status) => status.to_string(),
-                Err(why) => why.to_string(),
+                Ok(status) => admin::Error::Refused { status, detail: status.to_string() },
+                Err(why) => why,
             };
             if began.elapsed() > WRITE_TIMEOUT {
-                return Err(format!("the copy can't be written to CS#{}: {why}", primary.cs));
+                return Err(Error::WriteTimedOut { cs: primary.cs, source: why });
             }
             std::thread::sleep(RETRY_AFTER);
             map = Copy::first_map(link, MdsRequest::Refresh { chunk, epoch, unreachable: Vec::new() })?;

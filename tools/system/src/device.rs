@@ -1,10 +1,9 @@
 //! A block device: what is on it, whether anything uses it, and formatting it.
 
-use super::fstab::Entry;
-use super::system::{find_program, run};
-use crate::Outcome;
+use crate::error::{Error, Result, at};
+use crate::fstab::Entry;
+use crate::programs::{find_program, run};
 use engine::drives::sysfs;
-use shards::text::at;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -21,7 +20,7 @@ pub enum FileSystem {
 
 impl FileSystem {
     /// XFS if this host can create it.
-    pub fn choose(asked: Option<FileSystem>) -> Outcome<FileSystem> {
+    pub fn choose(asked: Option<FileSystem>) -> Result<FileSystem> {
         let usable = |kind: FileSystem| kind.mkfs().map(|_| kind);
         match asked {
             Some(kind) => usable(kind),
@@ -36,9 +35,10 @@ impl FileSystem {
         }
     }
 
-    fn mkfs(self) -> Outcome<PathBuf> {
+    fn mkfs(self) -> Result<PathBuf> {
         let package = if self == FileSystem::Xfs { "xfsprogs" } else { "e2fsprogs" };
-        find_program(&format!("mkfs.{}", self.name())).map_err(|why| format!("{why}: install {package}"))
+        let program = format!("mkfs.{}", self.name());
+        find_program(&program).map_err(|_| Error::NeedsPackage { program, package })
     }
 }
 
@@ -90,20 +90,15 @@ pub struct BlockDevice {
 }
 
 impl BlockDevice {
-    pub fn open(path: &Path) -> Outcome<BlockDevice> {
+    pub fn open(path: &Path) -> Result<BlockDevice> {
         let found = path.metadata().map_err(at(path))?;
         if !found.file_type().is_block_device() {
-            let hint =
-                if found.is_dir() { ". 'make-cs -r DIR' creates a chunk server in a directory" } else { "" };
-            return Err(format!(
-                "{} is not a block device: 'lsblk' lists those of this host{hint}",
-                path.display()
-            ));
+            return Err(Error::NotBlockDevice { path: path.into(), is_dir: found.is_dir() });
         }
         let sys = sysfs::dir_of(found.rdev()).canonicalize().map_err(at(path))?;
         let number = |name: &str| fs::read_to_string(sys.join(name)).ok()?.trim().parse::<u64>().ok();
         if number("ro") == Some(1) {
-            return Err(format!("{} is read-only", path.display()));
+            return Err(Error::ReadOnly { path: path.into() });
         }
         let nodes = names_in(&sys).filter(|name| sys.join(name).join("partition").exists());
         // A container may lack them.
@@ -114,13 +109,13 @@ impl BlockDevice {
             bytes: number("size").unwrap_or(0) * 512,
             node: path.canonicalize().map_err(at(path))?,
             signatures: signatures(path)?,
-            partitions: nodes.map(|node| BlockDevice::open(&node)).collect::<Outcome<_>>()?,
+            partitions: nodes.map(|node| BlockDevice::open(&node)).collect::<Result<_>>()?,
             sys,
         })
     }
 
     /// `None` for a directory, or a path that does not exist.
-    pub fn open_if_device(path: &Path) -> Outcome<Option<BlockDevice>> {
+    pub fn open_if_device(path: &Path) -> Result<Option<BlockDevice>> {
         let is_device = path.metadata().is_ok_and(|found| found.file_type().is_block_device());
         is_device.then(|| BlockDevice::open(path)).transpose()
     }
@@ -203,7 +198,7 @@ impl BlockDevice {
     }
 
     /// Fails if the device or one of its partitions is in use, or would be after a boot.
-    pub fn check_unused(&self, fstab: &[Entry]) -> Outcome {
+    pub fn check_unused(&self, fstab: &[Entry]) -> Result {
         self.partitions.iter().try_for_each(|partition| partition.check_unused(fstab))?;
         let holder = names_in(&self.sys.join("holders")).next().map(|name| {
             let mapped = fs::read_to_string(self.sys.join("holders").join(&name).join("dm/name"));
@@ -218,14 +213,14 @@ impl BlockDevice {
             .or_else(|| {
                 fstab.iter().find(|entry| self.is_source_of(entry)).map(|e| Usage::InFstab(e.dir.clone()))
             });
-        usage.map_or(Ok(()), |usage| Err(format!("{} {usage}", self.path.display())))
+        usage.map_or(Ok(()), |usage| Err(Error::InUse { path: self.path.clone(), usage }))
     }
 
     /// A process that has it open, such as a guest: those don't claim their disks.
     fn opener(&self) -> Option<String> {
         names_in(Path::new("/proc")).filter(|pid| pid.parse::<u32>().is_ok()).find_map(|pid| {
-            let (dir, name) =
-                (PathBuf::from(format!("/proc/{pid}/fd")), fs::read_to_string(format!("/proc/{pid}/comm")));
+            let dir = PathBuf::from(format!("/proc/{pid}/fd"));
+            let name = fs::read_to_string(format!("/proc/{pid}/comm"));
             // Only a name is compared first, because stat of a file on a dead mount hangs.
             let is_it = |fd: &PathBuf| {
                 fs::read_link(fd).is_ok_and(|file| file.file_name() == self.node.file_name())
@@ -238,14 +233,15 @@ impl BlockDevice {
     }
 
     /// Destroys all that is on it.
-    pub fn format(&self, kind: FileSystem, label: &str, uuid: &str) -> Outcome {
+    pub fn format(&self, kind: FileSystem, label: &str, uuid: &str) -> Result {
         // The kernel closes the files of a server that has just stopped a little later.
-        super::steps::wait_for(std::time::Duration::from_secs(5), || self.check_unused(&[]))?;
+        crate::wait_for(std::time::Duration::from_secs(5), || self.check_unused(&[]))?;
         let wipefs = find_program("wipefs")?;
         for device in self.partitions.iter().chain([self]) {
             run(&wipefs, &[&"--all", &"--quiet", &device.node])?;
         }
-        let (mkfs, node) = (kind.mkfs()?, &self.node);
+        let mkfs = kind.mkfs()?;
+        let node = &self.node;
         match kind {
             FileSystem::Xfs => {
                 run(&mkfs, &[&"-q", &"-f", &"-L", &UNFINISHED_LABEL, &"-m", &format!("uuid={uuid}"), node])?;
@@ -288,11 +284,6 @@ pub fn all_in(dir: &Path) -> impl Iterator<Item = BlockDevice> {
         .filter_map(|path| BlockDevice::open(&path).ok())
 }
 
-/// The device whose file system has given a part of `dir` its name.
-pub fn find(device_dir: &Path, dir: &Path, cluster: &str) -> Option<BlockDevice> {
-    all_in(device_dir).find(|device| super::contents::mount_point_in(dir, device, cluster).is_some())
-}
-
 /// Does not read the device: a dead one may still be mounted, also when its node is gone.
 pub fn mount_point_of(node: &Path) -> Option<PathBuf> {
     let found = node.metadata();
@@ -315,7 +306,7 @@ fn names_in(dir: &Path) -> impl Iterator<Item = String> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
 }
 
-fn signatures(device: &Path) -> Outcome<Vec<Signature>> {
+fn signatures(device: &Path) -> Result<Vec<Signature>> {
     #[derive(serde::Deserialize)]
     struct Listed {
         signatures: Vec<Signature>,
@@ -324,7 +315,7 @@ fn signatures(device: &Path) -> Outcome<Vec<Signature>> {
     let read_start = |mut file: File| std::io::Read::read_exact(&mut file, &mut [0; 512]);
     File::open(device)
         .and_then(read_start)
-        .map_err(|error| format!("{} can't be read: {error}", device.display()))?;
+        .map_err(|source| Error::Unreadable { path: device.into(), source })?;
     let device = std::path::absolute(device).map_err(at(device))?;
     let json =
         run(&find_program("wipefs")?, &[&"--no-act", &"--json", &"--output=TYPE,UUID,LABEL", &device])?;
@@ -332,5 +323,5 @@ fn signatures(device: &Path) -> Outcome<Vec<Signature>> {
         return Ok(Vec::new());
     }
     let listed = serde_json::from_str::<Listed>(&json);
-    listed.map(|listed| listed.signatures).map_err(|why| format!("the output of wipefs can't be read: {why}"))
+    listed.map(|listed| listed.signatures).map_err(Error::Signatures)
 }

@@ -2,8 +2,8 @@
 //! the base, or else it is lost.
 
 use super::base::BaseReader;
-use crate::Outcome;
-use crate::mds_link::MdsLink;
+use super::{Error, Result};
+use admin::mds_link::MdsLink;
 use shards::{BLOCK_BYTES, Buf};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -35,22 +35,22 @@ impl Piece {
         addr: SocketAddr,
         (chunk, epoch): (ChunkId, Epoch),
         blocks: Range<u32>,
-    ) -> Outcome<Option<Piece>> {
-        let (offset_bytes, length_bytes) =
-            (blocks.start * BLOCK_BYTES as u32, (blocks.len() * BLOCK_BYTES) as u32);
+    ) -> Result<Option<Piece>> {
+        let offset_bytes = blocks.start * BLOCK_BYTES as u32;
+        let length_bytes = (blocks.len() * BLOCK_BYTES) as u32;
         let request =
             Frame::bare(Head { chunk, epoch, offset_bytes, length_bytes, ..Head::new(Kind::Fetch, 1) });
         let Frame { head, meta, payload: data } = link.ask_shard(addr, &request)?;
         match head.status {
             Status::Ok => {}
             Status::UnknownChunk => return Ok(None),
-            other => return Err(format!("{addr}: {other}")),
+            status => return Err(Error::ReadRefused { addr, status }),
         }
-        let meta = DataMeta::decode(&meta)?;
+        let meta = DataMeta::decode(&meta).map_err(Error::MalformedReply)?;
         let version = Version::told_by(&meta);
         let crcs = meta.crcs;
         if crcs.len() != blocks.len() || first_mismatch(&data, &crcs).is_some() {
-            return Err(format!("{addr}: the data was damaged on its way"));
+            return Err(Error::DamagedInTransit { addr });
         }
         Ok(Some(Piece { first: blocks.start, data, crcs, version }))
     }
@@ -90,7 +90,7 @@ pub struct Reader<'a> {
     own_base: Option<ChunkId>,
 }
 
-fn holes_of(link: &mut MdsLink, addr: SocketAddr, (chunk, epoch): (ChunkId, Epoch)) -> Outcome<Holes> {
+fn holes_of(link: &mut MdsLink, addr: SocketAddr, (chunk, epoch): (ChunkId, Epoch)) -> Result<Holes> {
     if !epoch.may_have_base() {
         return Ok(Holes::Zeros);
     }
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
         link: &mut MdsLink,
         chunk: &'a UnreadableChunk,
         ancestors: &'a [(Ancestor, Option<PlacedBase>)],
-    ) -> Outcome<Reader<'a>> {
+    ) -> Result<Reader<'a>> {
         let mut sources = Vec::new();
         for source in &chunk.sources {
             let id = (chunk.chunk, chunk.epoch);
@@ -140,9 +140,9 @@ impl<'a> Reader<'a> {
     }
 
     /// The data, with zeros for what is lost, and the quality of each block.
-    pub fn read(&mut self, link: &mut MdsLink, blocks: Range<u32>) -> Outcome<(Vec<u8>, Vec<Quality>)> {
-        let (mut data, mut qualities) =
-            (vec![0; blocks.len() * BLOCK_BYTES], vec![Quality::Lost; blocks.len()]);
+    pub fn read(&mut self, link: &mut MdsLink, blocks: Range<u32>) -> Result<(Vec<u8>, Vec<Quality>)> {
+        let mut data = vec![0; blocks.len() * BLOCK_BYTES];
+        let mut qualities = vec![Quality::Lost; blocks.len()];
         for source in &self.sources {
             if !qualities.contains(&Quality::Lost) {
                 break;

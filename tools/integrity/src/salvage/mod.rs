@@ -1,6 +1,6 @@
-//! `salvage`: replaces the chunks that can't be read with what is left of them (docs/internals/damage.md, "Salvage").
+//! Replaces the chunks that can't be read with what is left of them (docs/internals/damage.md, "Salvage").
 //!
-//! Invariant: every byte of the new chunk is either the last that was acknowledged, or in a range that is printed.
+//! Invariant: every byte of the new chunk is either the last that was acknowledged, or in a range that is reported.
 //!
 //! | file | job |
 //! |---|---|
@@ -9,15 +9,16 @@
 //! | `write` | stores the result in a new chunk |
 
 mod base;
+mod error;
 mod read;
 mod write;
 
-use super::marks::shown;
-use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, print_json, unexpected_answer};
-use read::{Quality, Reader};
-use serde_json::{Value, json};
-use shards::{BLOCK_BYTES, plural};
+pub use error::{Error, Result};
+pub use read::Quality;
+
+use admin::mds_link::MdsLink;
+use read::Reader;
+use shards::BLOCK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ use wire::mds_api::{
     Ancestor, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, SalvageRequest, Salvaged, UnreadableChunk,
     UnreadablePage, WhatIfReply, WhatIfRequest,
 };
-use wire::{ChunkId, CsId, Feature, FileId};
+use wire::{ChunkId, Feature, FileId};
 use write::{Copy, Session};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -38,88 +39,84 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Of the copy of one chunk.
 const MAX_REPEATS: u32 = 5;
 
-#[derive(clap::Args)]
-pub struct Arguments {
-    /// Do it. Without this option the command only reports.
-    #[arg(short, long)]
-    yes: bool,
-    #[command(flatten)]
-    pub paths: Paths,
-    /// A file or a directory, with its snapshots and its trash; or PATH@SNAPSHOT.
-    pub path: String,
-}
-
 /// The blocks of a chunk that are not known to be current.
-type Losses = Vec<(Range<u32>, Quality)>;
+pub type Losses = Vec<(Range<u32>, Quality)>;
 
 /// What was found for a chunk, or why nothing was done.
-struct Finding {
-    chunk: UnreadableChunk,
-    losses: Outcome<Losses>,
+pub struct Finding {
+    pub chunk: UnreadableChunk,
+    pub losses: Result<Losses>,
 }
 
-fn ask(link: &mut MdsLink, request: SalvageRequest) -> Outcome<UnreadablePage> {
+fn ask(link: &mut MdsLink, request: SalvageRequest) -> Result<UnreadablePage> {
     match link.ask(&MdsRequest::Salvage(Box::new(request)))? {
         MdsReply::Unreadable(page) => Ok(*page),
-        _ => unexpected_answer(),
+        _ => Err(admin::Error::UnexpectedReply.into()),
     }
 }
 
-fn ancestors_of(link: &mut MdsLink, chunk: ChunkId) -> Outcome<Vec<(Ancestor, Option<PlacedBase>)>> {
+fn ancestors_of(link: &mut MdsLink, chunk: ChunkId) -> Result<Vec<(Ancestor, Option<PlacedBase>)>> {
     if !link.stamp().level.has(Feature::Ancestry) {
         return Ok(Vec::new());
     }
     match link.ask(&MdsRequest::Salvage(Box::new(SalvageRequest::Ancestors { chunk })))? {
         MdsReply::Ancestors(ancestors) => Ok(ancestors),
-        _ => unexpected_answer(),
+        _ => Err(admin::Error::UnexpectedReply.into()),
     }
 }
 
-pub fn salvage(context: &Context, arguments: &Arguments) -> Outcome {
-    let mut link = context.link()?;
-    let top = link.resolve(&arguments.path)?.file;
-    link.stamp().level.require(Feature::Salvage)?;
-    let (mut unreadable, mut next) = (Vec::new(), Some(ChunkId(0)));
+/// The chunks at or below `top` that can't be read. The cluster must have [`Feature::Salvage`].
+pub fn list(link: &mut MdsLink, top: FileId) -> Result<Vec<UnreadableChunk>> {
+    let mut unreadable = Vec::new();
+    let mut next = Some(ChunkId(0));
     while let Some(after) = next {
-        let page = ask(&mut link, SalvageRequest::List { top, after })?;
+        let page = ask(link, SalvageRequest::List { top, after })?;
         unreadable.extend(page.chunks);
         next = page.next;
     }
-    let paths = paths_of(&mut link, &unreadable)?;
-    let (mut findings, mut session) = (Vec::new(), Session::default());
-    let (bar, waits_until) =
-        (transfer::progress_bar(unreadable.iter().map(length_of).sum()), Instant::now() + OBSTACLES_END);
-    for mut chunk in unreadable {
-        let losses = match arguments.yes {
-            true => replace(&mut link, &mut session, &mut chunk, waits_until),
-            false => {
-                read_all(&mut link, &chunk, &mut |_, _, _| Ok(())).map(|losses| if_needed(&chunk, losses))
-            }
-        };
-        bar.inc(length_of(&chunk));
-        findings.extend(losses.transpose().map(|losses| Finding { chunk, losses }));
-    }
-    bar.finish_and_clear();
-    session.close(&mut link);
-    report(context, arguments, &findings, &paths)?;
-    match findings.iter().filter(|finding| finding.losses.is_err()).count() {
-        0 => Ok(()),
-        failed if arguments.yes => {
-            Err(format!("{} of {} were not salvaged: see above", failed, plural(findings.len(), "chunk")))
-        }
-        failed => Err(format!("{} could not be read: see above", plural(failed, "chunk"))),
-    }
+    Ok(unreadable)
 }
 
-fn paths_of(link: &mut MdsLink, chunks: &[UnreadableChunk]) -> Outcome<BTreeMap<FileId, String>> {
+#[derive(Clone, Copy)]
+pub enum Mode {
+    /// Reads what is left, and changes nothing.
+    Report,
+    Replace,
+}
+
+/// Chunks that turn out to need no salvage get no finding. `progress` gets the bytes of each chunk that is done.
+pub fn run(
+    link: &mut MdsLink,
+    chunks: Vec<UnreadableChunk>,
+    mode: Mode,
+    progress: impl Fn(u64),
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut session = Session::default();
+    let waits_until = Instant::now() + OBSTACLES_END;
+    for mut chunk in chunks {
+        let losses = match mode {
+            Mode::Replace => replace(link, &mut session, &mut chunk, waits_until),
+            Mode::Report => {
+                read_all(link, &chunk, &mut |_, _, _| Ok(())).map(|losses| if_needed(&chunk, losses))
+            }
+        };
+        progress(length_of(&chunk));
+        findings.extend(losses.transpose().map(|losses| Finding { chunk, losses }));
+    }
+    session.close(link);
+    findings
+}
+
+pub fn paths_of(link: &mut MdsLink, chunks: &[UnreadableChunk]) -> Result<BTreeMap<FileId, String>> {
     let files: BTreeSet<FileId> =
         chunks.iter().flat_map(|chunk| &chunk.files).map(|(file, _)| *file).collect();
     let mut paths = BTreeMap::new();
     for page in Vec::from_iter(files).chunks(MAX_WHAT_IF_PATHS) {
         let reply = link.ask(&MdsRequest::WhatIf(Box::new(WhatIfRequest::Paths(page.to_vec()))))?;
-        let MdsReply::WhatIf(reply) = reply else { return unexpected_answer() };
-        let WhatIfReply::Paths(found) = *reply else { return unexpected_answer() };
-        paths.extend(page.iter().copied().zip(found.iter().map(|path| shown(path))));
+        let MdsReply::WhatIf(reply) = reply else { return Err(admin::Error::UnexpectedReply.into()) };
+        let WhatIfReply::Paths(found) = *reply else { return Err(admin::Error::UnexpectedReply.into()) };
+        paths.extend(page.iter().copied().zip(found));
     }
     Ok(paths)
 }
@@ -129,7 +126,7 @@ fn start_of(chunk: &UnreadableChunk) -> u64 {
 }
 
 /// The bytes of a chunk that are within one of its files.
-fn length_of(chunk: &UnreadableChunk) -> u64 {
+pub fn length_of(chunk: &UnreadableChunk) -> u64 {
     let longest = chunk.files.iter().map(|(_, size)| *size).max().unwrap_or(0);
     longest.saturating_sub(start_of(chunk)).min(chunk.chunk_bytes.into())
 }
@@ -147,8 +144,8 @@ fn if_needed(chunk: &UnreadableChunk, losses: Losses) -> Option<Losses> {
 fn read_all(
     link: &mut MdsLink,
     chunk: &UnreadableChunk,
-    take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Outcome,
-) -> Outcome<Losses> {
+    take: &mut dyn FnMut(&mut MdsLink, u32, &[u8]) -> Result,
+) -> Result<Losses> {
     let ancestors = ancestors_of(link, chunk.chunk)?;
     let mut reader = Reader::new(link, chunk, &ancestors)?;
     let blocks = length_of(chunk).div_ceil(BLOCK) as u32;
@@ -171,7 +168,7 @@ fn read_all(
             .collect()
     };
     if !vouched_for(&ancestors).is_subset(&vouched_for(&ancestors_of(link, chunk.chunk)?)) {
-        return Err("a chunk that it was forked from has changed meanwhile: repeat the command".into());
+        return Err(Error::AncestorChanged);
     }
     Ok(losses)
 }
@@ -182,14 +179,14 @@ fn replace(
     session: &mut Session,
     chunk: &mut UnreadableChunk,
     waits_until: Instant,
-) -> Outcome<Option<Losses>> {
+) -> Result<Option<Losses>> {
     let mut repeats = 0;
     loop {
         // Before the chunk is described: a writer that opens the file later has a newer lease than the copy's.
         let mut copy = session.create(link, chunk.policy)?;
         let done = describe(link, chunk).and_then(|is_unreadable| match &chunk.obstacle {
             _ if !is_unreadable => Ok(None),
-            Some(obstacle) => Err(obstacle.clone()),
+            Some(obstacle) => Err(Error::Obstacle(obstacle.clone())),
             None => replace_with(link, &mut copy, chunk),
         });
         copy.discard(link);
@@ -210,12 +207,12 @@ fn replace(
 }
 
 /// Updates `chunk`. Returns false if it needs no salvage any more.
-fn describe(link: &mut MdsLink, chunk: &mut UnreadableChunk) -> Outcome<bool> {
+fn describe(link: &mut MdsLink, chunk: &mut UnreadableChunk) -> Result<bool> {
     let now = ask(link, SalvageRequest::Get { chunk: chunk.chunk })?.chunks.pop();
     Ok(now.map(|now| *chunk = now).is_some())
 }
 
-fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) -> Outcome<Option<Losses>> {
+fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) -> Result<Option<Losses>> {
     copy.stay_writable_for(chunk.oldest_lease);
     let losses = read_all(link, chunk, &mut |link, first, data| copy.write(link, first, data))?;
     let Some(losses) = if_needed(chunk, losses) else { return Ok(None) };
@@ -236,7 +233,7 @@ fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) ->
 }
 
 /// The ranges of bytes of each file, in order and merged.
-fn by_file(findings: &[Finding]) -> BTreeMap<FileId, Vec<(Range<u64>, Quality)>> {
+pub fn by_file(findings: &[Finding]) -> BTreeMap<FileId, Vec<(Range<u64>, Quality)>> {
     let mut files: BTreeMap<FileId, Vec<(Range<u64>, Quality)>> = BTreeMap::new();
     for Finding { chunk, losses } in findings {
         for (losses, (file, size)) in
@@ -256,81 +253,4 @@ fn by_file(findings: &[Finding]) -> BTreeMap<FileId, Vec<(Range<u64>, Quality)>>
         });
     }
     files
-}
-
-fn report(
-    context: &Context,
-    arguments: &Arguments,
-    findings: &[Finding],
-    paths: &BTreeMap<FileId, String>,
-) -> Outcome {
-    let path = |file: &FileId| paths.get(file).cloned().unwrap_or_else(|| format!("file {file}"));
-    let mut files: Vec<_> =
-        by_file(findings).into_iter().map(|(file, ranges)| (path(&file), ranges)).collect();
-    files.sort_by(|a, b| a.0.cmp(&b.0));
-    let salvaged =
-        if arguments.yes { findings.iter().filter(|finding| finding.losses.is_ok()).count() } else { 0 };
-    if context.json {
-        let of_file = |(path, ranges): &(String, Vec<(Range<u64>, Quality)>)| {
-            let such = |wanted| ranges.iter().filter(move |(_, quality)| *quality == wanted);
-            let listed = |wanted| {
-                such(wanted).map(|(r, _)| json!({ "start": r.start, "end": r.end })).collect::<Value>()
-            };
-            json!({ "path": path, "old": listed(Quality::Old), "lost": listed(Quality::Lost) })
-        };
-        let of_chunk = |Finding { chunk, losses }: &Finding| {
-            json!({
-                "chunk": chunk.chunk, "index": chunk.index, "down": chunk.down.iter().map(|(cs, _)| cs).collect::<Vec<_>>(),
-                "sources": chunk.sources.iter().map(|source| source.cs).collect::<Vec<_>>(),
-                "obstacle": chunk.obstacle, "error": losses.as_ref().err(),
-            })
-        };
-        let (files, chunks): (Value, Value) =
-            (files.iter().map(of_file).collect(), findings.iter().map(of_chunk).collect());
-        return print_json(&json!({ "salvaged": salvaged, "files": files, "chunks": chunks }));
-    }
-    if findings.is_empty() {
-        println!(
-            "{} has nothing to salvage: no chunk is offline, or known to have lost blocks.",
-            arguments.path
-        );
-        return Ok(());
-    }
-    let down: BTreeMap<CsId, u64> =
-        findings.iter().flat_map(|finding| finding.chunk.down.iter().copied()).collect();
-    println!("Chunks that can't be read: {}", findings.len());
-    for (cs, seconds) in &down {
-        println!("CS#{cs} has their data, and has been down for {seconds} s");
-    }
-    for (path, ranges) in &files {
-        if ranges.is_empty() {
-            println!("{path}: nothing is lost");
-        }
-        for (Range { start, end }, quality) in ranges {
-            let fate = if *quality == Quality::Old { "may be old" } else { "are lost (zeros)" };
-            println!("{path}: bytes {start} to {end} {fate}");
-        }
-    }
-    for Finding { chunk, losses } in findings {
-        if let Some(why) = losses.as_ref().err().or(chunk.obstacle.as_ref()) {
-            eprintln!("chunk {} of {} can't be salvaged: {why}", chunk.chunk, path(&chunk.files[0].0));
-        }
-    }
-    if !arguments.yes {
-        let advice = if down.is_empty() { "" } else { "Start these servers if you can. " };
-        println!(
-            "Nothing was changed. {advice}With --yes the files get these contents, and can be used again."
-        );
-    } else if salvaged > 0 {
-        println!(
-            "Salvaged: {}. Files that have lost data stay marked until 'pstorage accept PATH'.",
-            plural(salvaged, "chunk")
-        );
-        if !down.is_empty() {
-            println!(
-                "Other chunks may still wait for the lost servers: drop each with 'pstorage rm-cs -f N'."
-            );
-        }
-    }
-    Ok(())
 }
