@@ -226,6 +226,7 @@ fn clusters_and_their_servers_are_found_by_dns() {
 
     // An outdated list does no harm.
     let list = admin.dir.join("etc/clusters/pcs1/bs.list");
+    fs::remove_file(list.with_file_name("mds.list")).unwrap();
     fs::write(&list, format!("{}:2510\n", dead.ip)).unwrap();
     use_it("pstorage", "-c pcs1 stat").ok();
     fs::remove_file(&list).unwrap();

@@ -10,8 +10,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn hosts_find_the_cluster_after_the_only_server_of_their_list_was_replaced() {
     let mut c = Bare::new("mds-list").start();
-    let hosts = ["cs", "volumed", "commands", "mds"].map(|name| c.dir.path(&format!("etc-{name}")));
-    let [of_cs, of_volumed, of_commands, of_mds] = &hosts;
+    let hosts = ["cs", "mount", "volumed", "commands", "mds"].map(|name| c.dir.path(&format!("etc-{name}")));
+    let [of_cs, of_mount, of_volumed, of_commands, of_mds] = &hosts;
     let on = |etc: &str, args: &[&str]| run("pstorage", &[&["-c", "bare", "--etc", etc], args].concat());
     let by_hand = format!("127.0.0.1:{} # by hand\n", c.port);
     for etc in &hosts {
@@ -22,6 +22,9 @@ fn hosts_find_the_cluster_after_the_only_server_of_their_list_was_replaced() {
     on(of_cs, &["make-cs", "-r", &cs, "--shards", "2", "--capacity", "256M", "-s", "8M"]).ok();
     let _cs = Running::start("pstorage-csd", &["-r", &cs, "--etc", of_cs]);
     let _volumed = Running::start("pstorage-volumed", &["-c", "bare", "-r", &disks, "--etc", of_volumed]);
+    let [mnt, log] = ["mnt", "mount.log"].map(|name| c.dir.path(name));
+    fs::create_dir(&mnt).unwrap();
+    run("pstorage-mount", &["-c", "bare", "--etc", of_mount, "-l", &log, &mnt]).ok();
     let await_list = |count: usize| {
         for etc in &hosts {
             wait_until(&format!("{count} addresses below {etc}"), TIMEOUT, || {
@@ -50,4 +53,5 @@ fn hosts_find_the_cluster_after_the_only_server_of_their_list_was_replaced() {
         on(etc, &["stat"]).ok();
         assert_eq!(fs::read_to_string(format!("{etc}/clusters/bare/bs.list")).unwrap(), by_hand);
     }
+    crate::common::unmount_below(&c.dir.0);
 }

@@ -153,17 +153,18 @@ fn a_failing_ssd_and_a_dead_one_are_replaced_between_kills() {
 
     site.kill(2, 2);
     site.kill(2, 3);
+    site.on(2, "mkdir /devices; ln -s $D3 $D4 /devices").ok();
     assert_eq!(site.on(2, "pstorage replace-ssd 3 $D3 --lost -n >plan; sort plan | uniq -d").ok().trim(), "");
     site.unmount(2, "$D4");
-    site.on(2, "pstorage replace-ssd 3 $D3").refused(&["is not mounted", "--lost"]);
+    site.on(2, "pstorage replace-ssd 3 $D3 --device-dir /devices").refused(&["is not mounted", "--lost"]);
     site.on(2, "pstorage replace-ssd 3 $D3 --device-dir /mistyped")
         .refused(&["/mistyped", "Nothing was changed"]);
     site.on(2, "mkdir /no-devices; pstorage replace-ssd 3 $D3 --device-dir /no-devices -n").ok();
     site.kill(1, 1);
-    site.on(2, "wipefs -a $D4; pstorage replace-ssd 3 $D3")
+    site.on(2, "wipefs -a $D4; pstorage replace-ssd 3 $D3 --device-dir /devices")
         .refused(&["the only good replica", "Nothing was changed"]);
     site.json(1, "join");
-    site.interrupt(2, "replace-ssd 3 $D3");
+    site.interrupt(2, "replace-ssd 3 $D3 --device-dir /devices");
     assert_eq!(site.servers("active"), [1, 4, 5]);
     assert_eq!(site.files_on(2, "$D3", ".journal"), 2);
     assert_eq!(site.fstab(2).lines().count(), 3);
@@ -275,7 +276,8 @@ fn a_firewall_is_found_and_hosts_get_new_addresses() {
     site.json(1, "add-disk $D2 --no-network-check -n");
     rule(1, "del", "31999");
 
-    site.on(2, "pstorage host set-address 10.30.100.112").refused(&["does not have this address"]);
+    site.on(2, "pstorage host set-address 10.30.100.112")
+        .refused(&["pstorage: 10.30.100.112: this host does not have"]);
     ip(2, "address add 10.30.100.112/32 dev lo");
     site.interrupt(2, "host set-address 10.30.100.112 --force");
     site.assert_intact();
