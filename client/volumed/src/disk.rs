@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
+use wire::FileId;
 use wire::mds_api::{AttachmentRecord, AttachmentState, VolumeResize};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -429,4 +430,9 @@ impl Disk {
             _ => None,
         }
     }
+}
+
+pub(crate) fn writable_files(disks: &[Arc<Disk>]) -> Vec<FileId> {
+    let writers = disks.iter().filter(|disk| !disk.attachment.options.read_only);
+    writers.map(|disk| disk.attachment.file()).collect()
 }

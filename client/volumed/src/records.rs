@@ -3,7 +3,7 @@
 //!
 //! In one case the record decides: a disk that another host has taken over is detached here, once it has no guest.
 
-use crate::disk::{Disk, Host};
+use crate::disk::{Disk, Host, writable_files};
 use crate::error::Result;
 use crate::spawn;
 use crate::table::Table;
@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
-use wire::mds_api::{AttachmentChange, AttachmentRecord, AttachmentState, recorded_volumes};
+use wire::mds_api::{
+    AttachmentChange, AttachmentRecord, AttachmentState, Export, HostRequest, MdsRequest, recorded_volumes,
+};
 use wire::{Feature, FileId, ROOT};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -37,20 +39,28 @@ pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Resul
     Ok(records)
 }
 
+/// A command that waits until its result is recorded.
+struct Waiter {
+    /// The files that it has attached for writing, or detached.
+    files: Vec<FileId>,
+    /// Dropped when the records are current.
+    _recorded: SyncSender<()>,
+}
+
 /// A command's way to the [`Recorder`].
-pub(crate) struct Requests(Sender<SyncSender<()>>);
+pub(crate) struct Requests(Sender<Waiter>);
 
 impl Requests {
-    pub fn record_now(&self) {
+    pub fn record_now(&self, changed: &[Arc<Disk>]) {
         let (tell, hear) = sync_channel(0);
-        let _ = self.0.send(tell); // The recorder ends only with the process.
+        let waiter = Waiter { files: writable_files(changed), _recorded: tell };
+        let _ = self.0.send(waiter); // The recorder ends only with the process.
         let _ = hear.recv_timeout(RECORD_WITHIN);
     }
 }
 
 pub(crate) struct Recorder {
-    /// Each is dropped when the records are current.
-    waiters: Receiver<SyncSender<()>>,
+    waiters: Receiver<Waiter>,
     known: Records,
     read_at: Option<Instant>,
 }
@@ -68,7 +78,8 @@ impl Recorder {
                 let waiters: Vec<_> = first.into_iter().chain(self.waiters.try_iter()).collect();
                 self.read_at = self.read_at.filter(|at| waiters.is_empty() && at.elapsed() < READ_EVERY);
                 if let Some(cluster) = host.cluster()
-                    && let Err(error) = self.reconcile(cluster, &table, &host)
+                    && let Err(error) = set_exports(&waiters, cluster, &table, &host)
+                        .and_then(|()| self.reconcile(cluster, &table, &host))
                 {
                     tracing::debug!(%error, "attachments_not_recorded");
                     self.read_at = None;
@@ -95,7 +106,7 @@ impl Recorder {
             let known = stale.get(&key);
             match known.map(|known| known.state) {
                 Some(AttachmentState::TakenOver) if is_requested => {
-                    send(cluster, file, AttachmentChange::Remove(record.clone()))?
+                    send(cluster, AttachmentChange::Remove(record.clone()).request(file))?
                 }
                 Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
                     tracing::warn!(path = disk.attachment.path, "disk_taken_over: another host has it now");
@@ -107,14 +118,24 @@ impl Recorder {
                 _ => {}
             }
             if stale.remove(&key).as_ref() != Some(&record) {
-                send(cluster, file, AttachmentChange::Put(record.clone()))?;
+                send(cluster, AttachmentChange::Put(record.clone()).request(file))?;
             }
             self.known.insert(key, record);
         }
-        stale
-            .into_iter()
-            .try_for_each(|((file, ..), record)| send(cluster, file, AttachmentChange::Remove(record)))
+        stale.into_iter().try_for_each(|((file, ..), record)| {
+            send(cluster, AttachmentChange::Remove(record).request(file))
+        })
     }
+}
+
+/// The master derives the exports from the daemon's reports too, but later: by then either of them may have stopped.
+fn set_exports(waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host) -> Result {
+    for &file in waiters.iter().flat_map(|waiter| &waiter.files) {
+        let export = Export { host: host.name.clone(), program: host.daemon.clone(), has_failover: false };
+        let is_started = writable_files(&table.disks()).contains(&file);
+        send(cluster, HostRequest::SetExport { file, export, is_started }.into())?;
+    }
+    Ok(())
 }
 
 fn is_unused(disk: &Disk, record: &AttachmentRecord) -> bool {
@@ -123,9 +144,9 @@ fn is_unused(disk: &Disk, record: &AttachmentRecord) -> bool {
     !has_claim && !disk.is_requested() && !disk.may_have_guest()
 }
 
-/// A refusal, as for a file that was deleted, must not hold up the other disks. The next reading repeats the change.
-fn send(cluster: &Cluster, file: FileId, change: AttachmentChange) -> Result {
-    match cluster.mds(change.request(file)) {
+/// A refusal, as for a file that was deleted, must not hold up the other disks. The next reading or report repeats the change.
+fn send(cluster: &Cluster, request: MdsRequest) -> Result {
+    match cluster.mds(request) {
         Err(why) if why.status().is_none() => Err(why.into()),
         _ => Ok(()),
     }

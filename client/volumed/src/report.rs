@@ -1,6 +1,6 @@
 //! The counters of each disk: their sums for Prometheus, and the report to the master, whose answer brings resizes.
 
-use super::disk::{Disk, Host};
+use super::disk::{Disk, Host, writable_files};
 use super::table::Table;
 use super::{lock, spawn};
 use crate::error::Result;
@@ -208,8 +208,7 @@ impl Reporter {
         let disks = table.disks();
         let volumes = disks.iter().filter_map(describe).collect();
         host.quarantine.report(cluster, disks.iter().map(|disk| disk.attachment.file()));
-        let writers = disks.iter().filter(|disk| !disk.attachment.options.read_only);
-        let writable = writers.map(|disk| disk.attachment.file()).collect();
+        let writable = writable_files(&disks);
         let request = VolumeRequest::Report { client: Default::default(), volumes, writable }.into();
         let events = self.events.clone();
         self.unanswered += 1;

@@ -156,6 +156,7 @@ impl Table {
         self.host.quarantine.lift(file);
         let frontend = disk.wait_until_served(CLUSTER_WITHIN).map_err(|why| {
             let undone = if is_new { self.remove(std::slice::from_ref(&disk)) } else { Ok(()) };
+            self.tell_master(std::slice::from_ref(&disk));
             undone.err().unwrap_or(why)
         })?;
         if is_new {
@@ -163,8 +164,7 @@ impl Table {
         } else if is_incoming {
             frontend.announce()?;
         }
-        self.events.report_now();
-        self.records.record_now();
+        self.tell_master(std::slice::from_ref(&disk));
         let (attachment, size_bytes) =
             (disk.attachment.clone(), disk.volume().map_or(0, |volume| volume.size()));
         Ok(Attached {
@@ -174,6 +174,13 @@ impl Table {
             link: frontend.device().map(|(_, link)| link),
             can_grow: frontend.can_grow(),
         })
+    }
+
+    /// Waits until the metadata has a command's result, unless the cluster does not answer.
+    fn tell_master(&self, changed: &[Arc<Disk>]) {
+        // The report goes first, because the master would restore the exports of the previous one.
+        self.events.report_now();
+        self.records.record_now(changed);
     }
 
     fn find(&self, like: &Attachment) -> Option<Arc<Disk>> {
@@ -243,8 +250,7 @@ impl Table {
             return Ok(Vec::new());
         }
         self.remove(&disks)?;
-        self.events.report_now();
-        self.records.record_now();
+        self.tell_master(&disks);
         Ok(disks.iter().map(|disk| disk.attachment.clone()).collect())
     }
 

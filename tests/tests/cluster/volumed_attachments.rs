@@ -134,3 +134,23 @@ fn the_disks_of_a_dead_daemon_are_listed_and_taken_over_and_it_returns_without_t
     wait_until("all of them", TIMEOUT, || stored(&c, "dead")["attachments"][0].is_null());
     Nbd::connect(&socket).unwrap().write(0, &[1; 512]);
 }
+
+#[test]
+fn the_result_of_a_command_outlasts_a_crash_of_daemon_and_master() {
+    let c = cluster("attached-crash", "1");
+    create(&c, "a");
+    create(&c, "b");
+    let is_missed = |path: &str| c.try_admin(&["health"]).text.contains(&format!("{path} (pstorage-volumed"));
+    let daemon = Daemon::start(&c, "d");
+    daemon.attach("a", "--nbd");
+    daemon.attach("b", "--nbd");
+    daemon.end("-TERM");
+    wait_until("both disks are missed", TIMEOUT, || is_missed("/a") && is_missed("/b"));
+
+    let daemon = Daemon::start(&c, "d");
+    daemon.ask(&["detach", "/b"]).ok();
+    c.kill("mds1");
+    daemon.end("-KILL");
+    c.up();
+    wait_until("only the attached disk is missed", TIMEOUT, || is_missed("/a") && !is_missed("/b"));
+}
