@@ -3,7 +3,7 @@
 use crate::ownership::{self, Role, Started};
 use crate::peers;
 use crate::record::{Lun, Owner, Target, Way};
-use crate::store::Store;
+use crate::store::{ExportState, Store};
 use crate::unit::Unit;
 use crate::worker::{Mailbox, Message, Place, Worker};
 use crate::{Error, Result};
@@ -442,17 +442,17 @@ impl Gateway {
                 "{iqn} has no LUN: create one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
             ));
         }
-        // Before all that can fail: the cluster must miss a target that is started in vain.
-        self.store.set_export(&target, &self.identity.host, true)?;
         // Earlier releases have let LUNs share a serial number. Refusing them now would take disks away.
         if let Err(error) = target.luns.iter().try_for_each(|lun| target.check_serial(iqn, lun)) {
             tracing::warn!(iqn, %error, "iscsi_serial_not_unique");
         }
-        let info = self.info(&target)?;
-        let listening: Result = way.portals.iter().try_for_each(|portal| self.listen(*portal));
-        if listening.is_err() {
-            self.unlisten();
-            return listening;
+        let prepared = self.info(&target).and_then(|info| Ok((info, self.bind(&way.portals)?)));
+        let export = if prepared.is_ok() { ExportState::Started } else { ExportState::Failed };
+        self.store.set_export(&target, &self.identity.host, export)?;
+        let (info, listeners) = prepared?;
+        for (portal, listener) in listeners {
+            self.state().portals.push(portal);
+            self.workers[0].post(Message::Listen(listener, portal));
         }
         let started = Arc::new(Started::new(iqn, way.portals.clone()));
         let (gateway, kept) = (self.clone(), started.clone());
@@ -467,7 +467,7 @@ impl Gateway {
         self.list_targets();
         let ended = self.end(iqn);
         // Once more: a start that was under way may have set it again.
-        ended.and(self.store.set_export(&self.store.target(iqn)?, &self.identity.host, false))
+        ended.and(self.store.set_export(&self.store.target(iqn)?, &self.identity.host, ExportState::Stopped))
     }
 
     /// Stops serving a target. If it has other gateways, one of them takes over.
@@ -638,20 +638,23 @@ impl Gateway {
 
     // Portals.
 
-    fn listen(&self, portal: SocketAddr) -> Result {
-        if self.state().portals.contains(&portal) {
-            return Ok(());
+    /// Binds those of the portals that no other target has opened.
+    fn bind(&self, portals: &[SocketAddr]) -> Result<BTreeMap<SocketAddr, TcpListener>> {
+        let mut listeners = BTreeMap::new();
+        for &portal in portals {
+            if self.state().portals.contains(&portal) || listeners.contains_key(&portal) {
+                continue;
+            }
+            let failed = |error: std::io::Error| {
+                Error::Refused(format!(
+                    "listening on {portal}: {error}; 'pstorage-iscsi set -a IP[:PORT]' gives a target another address"
+                ))
+            };
+            let listener = TcpListener::bind(portal).map_err(failed)?;
+            listener.set_nonblocking(true).map_err(failed)?;
+            listeners.insert(portal, listener);
         }
-        let failed = |error: std::io::Error| {
-            Error::Refused(format!(
-                "listening on {portal}: {error}; 'pstorage-iscsi set -a IP[:PORT]' gives a target another address"
-            ))
-        };
-        let listener = TcpListener::bind(portal).map_err(failed)?;
-        listener.set_nonblocking(true).map_err(failed)?;
-        self.state().portals.push(portal);
-        self.workers[0].post(Message::Listen(listener, portal));
-        Ok(())
+        Ok(listeners)
     }
 
     /// Closes portals that no target needs any more.

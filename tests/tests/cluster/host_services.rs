@@ -77,6 +77,36 @@ fn a_target_that_nobody_serves_is_not_started() {
 }
 
 #[test]
+fn a_gateway_without_its_portal_is_missed_while_another_serves_the_target() {
+    let c = cluster("host-portal");
+    let a = Gateway::start(&c, "a");
+    let mut b = Gateway::start(&c, "b");
+    let portal = format!("127.0.0.1:{}", free_ports());
+    a.admin(&["create", "-n", "vm", "-s", "1M", "-a", &format!("127.0.0.1:{}", free_ports())]);
+    a.admin(&["start", "-t", "vm"]);
+    b.admin(&["register", "-t", "vm", "-a", &portal]);
+    b.admin(&["start", "-t", "vm"]);
+    let health = || c.try_admin(&["health"]).text;
+    for is_stopped in [false, true] {
+        drop(b);
+        let squatter = std::net::TcpListener::bind(&portal).unwrap();
+        b = Gateway::start(&c, "b");
+        wait_until("the failure is reported", TIMEOUT, || health().contains("(pstorage-iscsid:failed on b)"));
+        let list = a.admin(&["list"]);
+        assert!(list.contains(" started ") && list.contains(" unserved "), "{list}");
+        wait_until("the other gateway is needed", TIMEOUT, || {
+            c.try_admin(&["maintenance", "start", "-n", "a"]).text.contains("1 file in use")
+        });
+        if is_stopped {
+            b.admin(&["stop", "-t", "vm"]);
+        } else {
+            drop(squatter);
+        }
+        wait_until("the warning ends", TIMEOUT, || !health().contains("DISK_NOT_SERVED"));
+    }
+}
+
+#[test]
 fn a_server_may_stop_only_while_the_others_are_there() {
     let c = cluster("host-may-stop");
     std::fs::write(c.dir.path("mnt/disk"), "data").unwrap();

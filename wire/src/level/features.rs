@@ -74,6 +74,7 @@ features! {
     L8 BackupFaults "reporting damaged backups and marking what is restored from them";
     L8 ChunkBatches "making several forks and new chunks with one log entry";
     L8 CommitNotes "sending the watermarks of several chunks together";
+    L8 FailedTargets "reporting an iSCSI target that a running gateway can't start";
     L8 HostAddresses "testing the ports of a host, and changing the address of a metadata server";
     L8 HostFences "fencing a host";
     L8 CopyShares "giving each copy a share of the disks by its risk";

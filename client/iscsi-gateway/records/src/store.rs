@@ -25,13 +25,24 @@ use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
 use wire::mds_api::{DirEntry, Export, FileKind, HostReply, HostRequest, MdsReply, MdsRequest, SnapshotInfo};
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, Feature, FileId, Status};
 
 /// How the names of attributes with records begin.
 pub const RECORD: &str = "trusted.iscsi.";
 const ACCOUNTS: &str = "accounts";
 /// The name of a gateway among the clients of the cluster.
 pub const GATEWAY: &str = "pstorage-iscsid";
+/// The program in the export of a target that a gateway can't start. No session has this name, so it is never served.
+const FAILED_GATEWAY: &str = "pstorage-iscsid:failed";
+
+/// What the gateway of one host does with a target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ExportState {
+    Stopped,
+    Started,
+    /// The target is marked as started, but the gateway can't offer it.
+    Failed,
+}
 /// How long to wait for a record that somebody else is changing.
 const LOCK_TIME: Duration = Duration::from_secs(15);
 
@@ -70,7 +81,7 @@ impl Locked {
     pub fn write(&self) -> Result {
         // First, so that an interrupted command leaves no export that the record does not explain.
         for host in self.started.iter().filter(|host| self.target.way(host).is_none_or(|way| !way.started)) {
-            self.store.set_export(&self.target, host, false)?;
+            self.store.set_export(&self.target, host, ExportState::Stopped)?;
         }
         self.store.write(&self.target.iqn, "target", &self.target)
     }
@@ -445,9 +456,20 @@ impl Store {
     }
 
     /// Tells the cluster whether the gateway of a host must serve a target, so that `health` misses it.
-    pub fn set_export(&self, target: &Target, host: &str, is_started: bool) -> Result {
-        let export = Export { host: host.into(), program: GATEWAY.into(), has_failover: true };
-        self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started }).map(drop)
+    pub fn set_export(&self, target: &Target, host: &str, state: ExportState) -> Result {
+        let set = |program: &str, is_started| {
+            let export = Export { host: host.into(), program: program.into(), has_failover: true };
+            self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started })
+                .map(drop)
+        };
+        if !self.cluster.stamp().map_err(Error::cluster(&target.iqn))?.level.has(Feature::FailedTargets) {
+            return set(GATEWAY, state != ExportState::Stopped);
+        }
+        // The new export is set first, so that a started target has one at all times.
+        let [new, old] =
+            if state == ExportState::Failed { [FAILED_GATEWAY, GATEWAY] } else { [GATEWAY, FAILED_GATEWAY] };
+        set(new, state != ExportState::Stopped)?;
+        set(old, false)
     }
 
     /// The hosts on which a target is started, but not served.
