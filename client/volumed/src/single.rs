@@ -53,7 +53,8 @@ impl SingleDisk {
                 NbdSocket::Unix(socket) => Listener::bind(socket, None),
                 NbdSocket::Tcp(listener) => Ok(Listener::tcp(listener)),
             });
-        let protocol = Protocol::Nbd { export: Arc::new(export), allows_resize: true };
+        let protocol =
+            Protocol::Nbd { export: Arc::new(export.for_reconnecting_clients()), allows_resize: true };
         SingleDisk::start(SocketServer { guests, protocol }, listener, &path)
     }
 

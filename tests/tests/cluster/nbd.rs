@@ -220,7 +220,7 @@ impl Raw {
 }
 
 #[test]
-fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
+fn a_served_file_grows_and_a_server_that_stops_fails_no_request() {
     let c = Cluster::new("nbd-resize");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
     let (etc, socket) = (c.dir.path("etc"), c.dir.path("sock"));
@@ -242,18 +242,13 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
     // Two reads fill the window, so the write still waits when the server stops.
     (0..2).for_each(|_| old.send(0, 0, 32 << 20, &[]));
     old.send(1, 0, 512, &[9; 512]);
-    let mut replies = vec![old.reply()];
+    assert_eq!(old.reply(), (0, 0));
     served.signal("-TERM");
     wait_until("the server stops reading", TIMEOUT, || old.0.write(&[]).is_err());
     old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
-    for _ in 0..2 {
-        replies.push(old.reply());
-        if replies.last() == Some(&(0, 0)) {
-            old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
-        }
-    }
-    replies.sort();
-    assert_eq!(replies, [(0, 0), (0, 0), (1, 108)]);
+    assert_eq!(old.reply(), (0, 0));
+    old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
+    assert!(old.try_reply().is_err(), "QEMU repeats only a request that has got no reply");
     wait_until("the file is released", TIMEOUT, || fs::File::open(c.mnt("vm.raw")).is_ok());
     let bytes = fs::read(c.mnt("vm.raw")).expect("it is free again");
     assert_eq!((bytes.len(), bytes[0], bytes[32 << 20]), (48 << 20, 0, 7));
