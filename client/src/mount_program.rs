@@ -100,6 +100,9 @@ struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
+    /// Succeed if the same directory of the cluster is mounted at DIR already, with whatever options.
+    #[arg(long, conflicts_with_all = ["foreground", "upgrade"])]
+    if_needed: bool,
     /// Replace the process that serves the mount at DIR by this program. Open files stay open, and the options stay.
     #[arg(long, conflicts_with_all = ["options", "foreground", "subdir", "log", "user", "group", "mode", "cache", "cache_mb"])]
     upgrade: bool,
@@ -154,8 +157,14 @@ pub fn main() -> ExitCode {
         Err(why) => return fail(&why),
     }
     if !args.foreground && !args.daemon {
+        let is_needless = || args.if_needed && is_mounted(&args);
+        if is_needless() {
+            return ExitCode::SUCCESS;
+        }
         return match start_daemon(&args, &words[1..]) {
             Ok(()) => ExitCode::SUCCESS,
+            // Another command has mounted it meanwhile.
+            Err(_) if is_needless() => ExitCode::SUCCESS,
             Err(why) => fail(&why),
         };
     }
@@ -463,6 +472,14 @@ fn check_mount_point(dir: &Path, options: &MountOptions) -> Result<PathBuf, Stri
         ));
     }
     Ok(at)
+}
+
+/// Whether the mount point has a working mount of the directory that the arguments name.
+fn is_mounted(args: &Args) -> bool {
+    let Ok((_, extras)) = parse_options(args) else { return false };
+    let found = args.dir.canonicalize().ok().and_then(|at| mounted_at(&at));
+    // The kernel still lists a mount whose process has exited, and never answers `statfs` from a cache.
+    found == Some(fuse::source_of(&args.cluster, &extras)) && shards::host::space(&args.dir).is_ok()
 }
 
 /// The cluster that is mounted at `dir`.

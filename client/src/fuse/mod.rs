@@ -184,8 +184,13 @@ pub(crate) fn connect(
     extras: &MountExtras,
 ) -> io::Result<Connection> {
     let lanes = cluster.lanes(extras.lane_count(options)).map_err(io::Error::other)?;
-    let source = format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""));
+    let source = source_of(name, extras);
     Connection::mount(&source, dir, options, lanes.len())
+}
+
+/// What the kernel lists as the source of a mount of this cluster.
+pub(crate) fn source_of(name: &str, extras: &MountExtras) -> String {
+    format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""))
 }
 
 /// Serves each device on a lane. `ledger`: the one that the cluster's client keeps.

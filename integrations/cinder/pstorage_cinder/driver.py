@@ -16,7 +16,7 @@ from cinder.volume import (  # type: ignore[import-not-found]
     volume_types,
     volume_utils,
 )
-from oslo_concurrency import lockutils, processutils  # type: ignore[import-not-found]
+from oslo_concurrency import processutils  # type: ignore[import-not-found]
 from oslo_config import cfg  # type: ignore[import-not-found]
 
 from . import attributes
@@ -117,13 +117,11 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
         self._mount()
 
     def _mount(self) -> None:
-        """os-brick mounts on first use and without a lock, so one of two copies that start together would fail."""
+        """Mounts ahead of the first copy, so that the log shows at once if this host can't."""
         connection = self._connection("")
         connector = volume_utils.brick_get_connector(connection["driver_volume_type"], conn=connection)
         try:
-            # Each backend is a process, and those of a cluster share the mount.
-            with lockutils.lock("pstorage-mount", external=True):
-                connector.connect_volume(connection["data"])
+            connector.connect_volume(connection["data"])
         except (OSError, processutils.ProcessExecutionError) as error:
             # Only copies need the mount.
             LOG.warning("Can't mount the cluster. The next copy of an image or a backup will try again: %s", error)
@@ -307,7 +305,14 @@ class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
         return {
             "driver_volume_type": "vzstorage",
             "mount_point_base": self.configuration.pstorage_mount_point_base,
-            "data": {"export": self.configuration.pstorage_cluster, "name": name, "format": "raw", "discard": True},
+            "data": {
+                "export": self.configuration.pstorage_cluster,
+                "name": name,
+                "format": "raw",
+                "discard": True,
+                # os-brick looks for the mount and makes it without a lock. Nova has a lock, and its own options.
+                "options": "--if-needed",
+            },
         }
 
     def terminate_connection(self, volume: Any, connector: Any, **kwargs: Any) -> None:

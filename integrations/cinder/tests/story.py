@@ -264,7 +264,7 @@ def a_confined_key():
 
 
 wait_until("both backends", lambda: len(cinder.pools.list()) == 2)
-assert Path("/proc/mounts").read_text().count(f" {Path.cwd()}/cinder/mnt/") == 1, "the first copies would race to mount"
+assert Path("/proc/mounts").read_text().count(f" {Path.cwd()}/cinder/mnt/") == 1, "the driver mounts when it starts"
 new_type("plain", {})
 new_type("gold", {"replicas": "2:1", "iops-limit": "5000"})
 new_type("confined", {}, "confined")

@@ -25,6 +25,26 @@ impl Drop for Mounts<'_> {
 }
 
 #[test]
+fn commands_that_mount_if_needed_share_one_mount() {
+    let cluster = Bare::new("openstack-race").start();
+    let _mounts = Mounts(&cluster.dir);
+    let [etc, dir, log] = ["etc", "shared", "mount.log"].map(|name| cluster.dir.path(name));
+    fs::create_dir(&dir).unwrap();
+    let mount =
+        |options: &[&str]| run("pstorage-mount", &[&["--etc", &etc, "-l", &log, &dir], options].concat());
+    std::thread::scope(|threads| {
+        for _ in 0..3 {
+            threads.spawn(|| _ = mount(&["-c", "bare", "--if-needed"]).ok());
+        }
+    });
+    mount(&["-c", "bare", "--if-needed"]).ok();
+    assert_eq!(fs::read_to_string("/proc/mounts").unwrap().matches(&dir).count(), 1);
+    fs::create_dir(format!("{dir}/below")).unwrap();
+    mount(&["-c", "bare", "--if-needed", "--subdir", "/below"]).refused(&["is mounted on"]);
+    mount(&["-c", "other", "--if-needed"]).refused(&["is mounted on"]);
+}
+
+#[test]
 fn the_commands_of_the_driver_authenticate_and_mount() {
     let cluster = Bare::new("openstack").start();
     let _mounts = Mounts(&cluster.dir);
