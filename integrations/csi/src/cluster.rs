@@ -3,14 +3,18 @@
 use crate::catalog::{Item, Kind};
 use crate::messages::Parameters;
 use crate::request::KEY_PARAMETER;
-use crate::{Outcome, at, internal, tool};
+use crate::{Outcome, at, internal, none_if_missing, tool};
 use serde::Deserialize;
+use std::fs::DirEntry;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use tonic::Status;
 
 /// Begins the name of a snapshot that exists only while a directory is cloned.
 const TEMPORARY: &str = "csi-clone-";
+/// The unlisted directory in which the mount shows snapshots. A real entry of this name hides it.
+const SNAPSHOTS_VIEW: &str = ".snapshots";
 
 fn pstorage(words: &[&str], path: &Path) -> Command {
     let mut command = Command::new("pstorage");
@@ -112,15 +116,55 @@ pub fn prepare_deletion(item: &Path) -> Outcome {
     for path in [item, &item.join("data")] {
         for name in snapshots(path)? {
             if !name.starts_with(TEMPORARY) {
-                let path = path.display();
-                return Err(Status::failed_precondition(format!(
-                    "{path} has the snapshot {name}: delete it with 'pstorage snapshot delete'"
-                )));
+                return Err(has_snapshot(path, &name));
             }
             delete_snapshot(path, &name)?;
         }
     }
+    check_no_snapshots_within(item)
+}
+
+/// Walks the tree, and asks the mount for the snapshots of each directory and of its files.
+fn check_no_snapshots_within(top: &Path) -> Outcome {
+    let mut directories = vec![top.to_path_buf()];
+    while let Some(directory) = directories.pop() {
+        let mut is_view_hidden = false;
+        for entry in entries(&directory)? {
+            let entry = entry?;
+            is_view_hidden |= entry.file_name() == SNAPSHOTS_VIEW;
+            if entry.file_type().map_err(at(&directory))?.is_dir() {
+                directories.push(entry.path());
+            }
+        }
+        if is_view_hidden {
+            continue;
+        }
+        for entry in entries(&directory.join(SNAPSHOTS_VIEW))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            match name.rsplit_once('@') {
+                Some((file, name)) => return Err(has_snapshot(&directory.join(file), name)),
+                None if name.starts_with(TEMPORARY) => {}
+                None => return Err(has_snapshot(&directory, &name)),
+            }
+        }
+    }
     Ok(())
+}
+
+/// A missing directory has none. Nor has one whose path is too long, or a pod could keep its volume from being deleted.
+fn entries(directory: &Path) -> Outcome<impl Iterator<Item = Outcome<DirEntry>>> {
+    let listing = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::InvalidFilename => None,
+        listing => none_if_missing(listing, directory)?,
+    };
+    Ok(listing.into_iter().flatten().map(move |entry| entry.map_err(at(directory))))
+}
+
+fn has_snapshot(path: &Path, name: &str) -> Status {
+    let path = path.display();
+    Status::failed_precondition(format!(
+        "{path} has the snapshot {name}: delete it with 'pstorage snapshot delete'"
+    ))
 }
 
 /// Returns when no host can write to the volume through a descriptor that is open now.

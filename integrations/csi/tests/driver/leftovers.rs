@@ -67,6 +67,28 @@ fn a_creation_that_ends_at_any_step_leaves_nothing() {
 }
 
 #[test]
+fn a_volume_with_a_snapshot_inside_is_not_deleted_in_part() {
+    let Some(site) = Site::new() else { return };
+    site.create(&creating("a", 8, &mounted("", MULTI_NODE_MULTI_WRITER)));
+    let data = site.cluster.path("mnt/kubernetes/volumes/a/data");
+    let files = ["first", "deep/down/a@file", "own/.snapshots/1"].map(|file| data.join(file));
+    for file in &files {
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        write_synced(file, "kept").unwrap();
+    }
+    for owner in ["deep/down/a@file", "deep/down", "first"] {
+        let path = format!("/kubernetes/volumes/a/data/{owner}");
+        site.cluster.pstorage(&["snapshot", "create", &path, "mine"]);
+        let why = refused(site.controller.act("DeleteVolume", &by_id("a")), tonic::Code::FailedPrecondition);
+        assert!(why.contains(&format!("{owner} has the snapshot mine")), "{why}");
+        assert!(files.iter().all(|file| fs::read(file).unwrap() == b"kept"));
+        site.cluster.pstorage(&["snapshot", "delete", &path, "mine"]);
+    }
+    site.controller.twice::<Empty>("DeleteVolume", &by_id("a"));
+    assert!(fs::File::open(&data).is_err());
+}
+
+#[test]
 fn a_sweep_finishes_a_deletion_and_spares_a_running_call() {
     let Some(site) = Site::new() else { return };
     let shared = mounted("", MULTI_NODE_MULTI_WRITER);
