@@ -17,7 +17,7 @@ pub struct Policies {
 }
 
 /// A node that is confined to a directory can't choose a policy, and the master picks one for its files.
-fn unless_denied<T>(result: Result<T>) -> Result<()> {
+pub(crate) fn unless_denied<T>(result: Result<T>) -> Result<()> {
     match result {
         Err(error) if error.status() != Some(Status::Denied) => Err(error),
         _ => Ok(()),
@@ -28,6 +28,11 @@ impl Policies {
     /// `listing`: [`tree::names`] of the destination; for a new one, only the directory above it, as the root.
     pub fn of(listing: Vec<(String, FileAttr)>) -> Policies {
         Policies { places: listing.into_iter().collect() }
+    }
+
+    /// The file that had this path at the destination when that was listed.
+    pub(crate) fn file_at(&self, path: &str) -> Option<FileId> {
+        self.places.get(path).map(|attr| attr.file)
     }
 
     /// Gives a new file the policy of the file that has its path, or else of the nearest directory above that.

@@ -154,3 +154,24 @@ fn the_copy_follows_the_policy_of_its_place_and_coded_files_are_verified() {
     in_step(&a, &b);
     assert!(read(&b.mnt("vms/same")) == read(&a.mnt("vms/same")));
 }
+
+#[test]
+fn the_trash_of_the_copy_keeps_deleted_files_but_not_renamed_ones() {
+    let a = small("mirror-trash-a");
+    let b = small("mirror-trash-b");
+    fs::create_dir(b.mnt("vms")).unwrap();
+    b.admin(&["set-attr", "/vms", "quota=4M", "chunk-size=1M", "trash=1d"]);
+    shell(&a, "mkdir -p mnt/vms/old && cd mnt/vms && echo 1 >old/deleted && echo 2 >left && echo 3 >right")
+        .ok();
+    write_synced(&a.mnt("vms/old/disk"), &pattern(1, 512));
+    once(&a, &b, &[]).ok();
+    shell(&a, "cd mnt/vms && rm old/deleted && mv old new && mv left x && mv right left && mv x right").ok();
+    once(&a, &b, &[]).ok();
+    write_synced(&a.mnt("vms/more"), &pattern(2, 256));
+    once(&a, &b, &[]).ok();
+    in_step(&a, &b);
+    b.admin(&["mirror", "promote", "/vms"]);
+    b.admin(&["trash", "restore", "/vms/old"]);
+    assert_eq!(fs::read(b.mnt("vms/old/deleted")).unwrap(), b"1\n");
+    assert!(fs::File::open(b.mnt("vms/old/disk")).is_err());
+}

@@ -10,12 +10,14 @@
 //! | `transfer` | the files of a round, and those that are left out |
 //! | `staged` | the tree that is being received, and how far it has got |
 //! | `snapshots` | users' snapshots |
+//! | `renames` | keeps renamed files out of the copy's trash |
 //! | `verify` | the comparison of both sides |
 
 mod base;
 mod control;
 mod error;
 mod receipt;
+mod renames;
 mod roles;
 mod round;
 mod side;

@@ -9,7 +9,7 @@ use super::side::{DIVERGED, ROUND, Side, common, is_named_by_time, is_of_round, 
 use super::snapshots::UserSnapshots;
 use super::staged::{self, Staged};
 use super::transfer::{Pace, Transfer, Transferred};
-use super::{MirrorError, Stop, directory, roles};
+use super::{MirrorError, Stop, directory, renames, roles};
 use crate::Result;
 use crate::apply::Destination;
 use crate::plan::{Plan, Purpose, list};
@@ -128,6 +128,11 @@ impl Job<'_> {
         let of_users = UserSnapshots::of(&pair, &staged, &policies, &files, self.keep)?;
         check_unchanged(target, &theirs)?;
         of_users.clear_way(&arrived, is_demoted, self.notify)?;
+        // A demoted side may have changed its files since the starting snapshot.
+        let renamed = match is_demoted {
+            true => Vec::new(),
+            false => renames::find(target, &policies, &base, &files, &receipt).map_err(at_target)?,
+        };
         // The lag is that of the last snapshot that has arrived whole.
         let before = if is_demoted { &ours } else { &theirs };
         let synced_ms = if receipt.skipped == 0 { snapshot.created_ms } else { before.synced_ms };
@@ -135,6 +140,7 @@ impl Job<'_> {
         there
             .set_mirror(target.directory, Some(&theirs), Some(&copy), Some(arrived.root))
             .map_err(at_target)?;
+        renames::purge(target, &renamed).map_err(at_target)?;
         note_synced(source, ours.pair, synced_ms)?;
 
         let delivered = of_users.deliver([&snapshot, &arrived], (&files, &base), &receipt, &mut pace)?;
