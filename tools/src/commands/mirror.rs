@@ -99,6 +99,9 @@ pub struct Run {
     /// How many of the received snapshots the copy keeps.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     keep: u16,
+    /// Give the copy's files and directories the quotas and I/O limits that they have here, in place of their own.
+    #[arg(long)]
+    copy_limits: bool,
     /// Exit when the present contents have arrived, or with 1 at the first error or if anything was left out.
     #[arg(long, conflicts_with = "every_s")]
     once: bool,
@@ -273,6 +276,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
         to_path: to_path.clone(),
         limit: arguments.limit,
         keep: arguments.keep.into(),
+        copies_limits: arguments.copy_limits,
         max_lag_s: arguments.max_lag_s.or(usual_lag_s),
         stop: &stop,
         notify: &|notice| eprintln!("pstorage mirror: {notice}"),

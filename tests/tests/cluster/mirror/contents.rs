@@ -175,3 +175,37 @@ fn the_trash_of_the_copy_keeps_deleted_files_but_not_renamed_ones() {
     assert_eq!(fs::read(b.mnt("vms/old/deleted")).unwrap(), b"1\n");
     assert!(fs::File::open(b.mnt("vms/old/disk")).is_err());
 }
+
+#[test]
+fn quotas_and_limits_follow_their_files_if_asked_to() {
+    let a = small("mirror-limits-a");
+    let b = small("mirror-limits-b");
+    let has = |path: &str, setting: &str| b.admin(&["get-attr", path]).contains(setting);
+    fs::create_dir_all(a.mnt("vms/tenant")).unwrap();
+    write_synced(&a.mnt("vms/tenant/disk"), &pattern(1, 256));
+    a.admin(&["set-attr", "/vms", "quota=1G", "iops-limit=900"]);
+    a.admin(&["set-attr", "/vms/tenant", "quota=1M", "bandwidth-limit=70M"]);
+    a.admin(&["set-attr", "/vms/tenant/disk", "iops-limit=500"]);
+    once(&a, &b, &[]).ok();
+    assert!(!has("/vms/tenant", "quota=1M"));
+    once(&a, &b, &["--copy-limits"]).ok();
+    assert!(has("/vms", "iops-limit=900") && !has("/vms", "quota=1G"));
+    assert!(has("/vms/tenant", "quota=1M") && has("/vms/tenant", "bandwidth-limit=70M"));
+
+    // The tenant outgrows the quota that the copy still has.
+    a.admin(&["set-attr", "/vms/tenant", "quota=8M", "bandwidth-limit=none"]);
+    write_synced(&a.mnt("vms/tenant/more"), &pattern(2, 256));
+    fs::rename(a.mnt("vms/tenant/disk"), a.mnt("vms/tenant/renamed")).unwrap();
+    once(&a, &b, &["--copy-limits"]).ok();
+    in_step(&a, &b);
+    b.admin(&["mirror", "promote", "/vms"]);
+    assert!(has("/vms/tenant", "quota=8M") && !has("/vms/tenant", "bandwidth-limit=70M"));
+    assert!(has("/vms/tenant/renamed", "iops-limit=500"));
+
+    // The same in a failback, which starts from a snapshot that the first site took under the old quota.
+    b.admin(&["set-attr", "/vms/tenant", "quota=16M"]);
+    write_synced(&b.mnt("vms/tenant/large"), &pattern(3, 2048));
+    a.admin(&["mirror", "demote", "/vms"]);
+    once(&b, &a, &["--copy-limits"]).ok();
+    assert!(a.admin(&["get-attr", "/vms/tenant"]).contains("quota=16M"));
+}

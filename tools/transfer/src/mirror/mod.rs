@@ -11,11 +11,13 @@
 //! | `staged` | the tree that is being received, and how far it has got |
 //! | `snapshots` | users' snapshots |
 //! | `renames` | keeps renamed files out of the copy's trash |
+//! | `limits` | copies quotas and I/O limits |
 //! | `verify` | the comparison of both sides |
 
 mod base;
 mod control;
 mod error;
+mod limits;
 mod receipt;
 mod renames;
 mod roles;

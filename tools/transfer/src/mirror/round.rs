@@ -9,7 +9,7 @@ use super::side::{DIVERGED, ROUND, Side, common, is_named_by_time, is_of_round, 
 use super::snapshots::UserSnapshots;
 use super::staged::{self, Staged};
 use super::transfer::{Pace, Transfer, Transferred};
-use super::{MirrorError, Stop, directory, renames, roles};
+use super::{MirrorError, Stop, directory, limits, renames, roles};
 use crate::Result;
 use crate::apply::Destination;
 use crate::plan::{Plan, Purpose, list};
@@ -26,6 +26,8 @@ pub struct Job<'a> {
     /// Bytes per second.
     pub limit: Option<u64>,
     pub keep: usize,
+    /// The copy's files get the quotas and I/O limits of the source's.
+    pub copies_limits: bool,
     /// `None` leaves it as it is.
     pub max_lag_s: Option<u64>,
     pub stop: &'a Stop,
@@ -42,7 +44,7 @@ pub struct Done {
     pub snapshots: usize,
     /// The files that were left out.
     pub skipped: Vec<String>,
-    /// A sentence for each file and snapshot that was not sent.
+    /// A sentence for each file, snapshot and limit that was not sent.
     pub problems: Vec<String>,
 }
 
@@ -142,6 +144,9 @@ impl Job<'_> {
             .map_err(at_target)?;
         renames::purge(target, &renamed).map_err(at_target)?;
         note_synced(source, ours.pair, synced_ms)?;
+        if self.copies_limits {
+            problems.extend(limits::copy(&pair, &files)?);
+        }
 
         let delivered = of_users.deliver([&snapshot, &arrived], (&files, &base), &receipt, &mut pace)?;
         // That may have taken so long that a failback has begun, with snapshots of its own.
