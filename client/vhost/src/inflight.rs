@@ -13,6 +13,7 @@
 //!
 //! Each step is one store, so a kill between any two leaves a record that [`Inflight::recover`] understands.
 
+use crate::error::Error;
 use crate::virtqueue::Virtqueue;
 use client::owner::{Generation, Standing};
 use shards::faults::MemoryGuard;
@@ -64,15 +65,15 @@ pub struct Inflight {
 }
 
 impl Inflight {
-    pub fn new(mapping: Arc<Mapping>, queue: usize, size: u16) -> Result<Inflight, String> {
+    pub fn new(mapping: Arc<Mapping>, queue: usize, size: u16) -> Result<Inflight, Error> {
         let offset = queue * BYTES_PER_QUEUE;
         let fits = offset + BYTES_PER_QUEUE <= mapping.bytes() && usize::from(size) <= MAX_QUEUE_SIZE;
         if !fits || !mapping.is_aligned(offset, 8) {
-            return Err("it does not fit the frontend's inflight region".into());
+            return Err(Error::InflightSize);
         }
         match mapping.u16(offset).load(Acquire) {
             0 | VERSION => Ok(Inflight { mapping, offset, last_number: 0 }),
-            version => Err(format!("its inflight region has version {version}: start the newer server")),
+            version => Err(Error::InflightVersion(version)),
         }
     }
 

@@ -17,6 +17,7 @@
 pub mod blk;
 mod drain;
 pub mod driver;
+mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod guest;
@@ -29,4 +30,5 @@ mod session;
 mod virtqueue;
 mod worker;
 
+pub use error::Error;
 pub use server::{MAX_QUEUES, Server, resize};

@@ -1,5 +1,6 @@
 //! The guest's memory as the frontend shares it, and the log of the pages that the server has changed.
 
+use crate::error::Error;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,22 +45,22 @@ impl GuestMemory {
         self.regions.len()
     }
 
-    pub fn add(&mut self, region: Region) -> Result<(), String> {
+    pub fn add(&mut self, region: Region) -> Result<(), Error> {
         let start = region.guest_address;
         let end = start.checked_add(region.mapping.bytes() as u64);
         let at = self.regions.partition_point(|other| other.guest_address < start);
         let fits = |end| self.regions.get(at).is_none_or(|next| next.guest_address >= end);
         if !end.is_some_and(fits) || self.locate(start).is_some() {
-            return Err(format!("the memory region at {start:#x} overlaps another"));
+            return Err(Error::OverlappingRegion(start));
         }
         self.regions.insert(at, region);
         self.find_largest();
         Ok(())
     }
 
-    pub fn remove(&mut self, guest_address: u64) -> Result<(), String> {
+    pub fn remove(&mut self, guest_address: u64) -> Result<(), Error> {
         let at = self.regions.iter().position(|region| region.guest_address == guest_address);
-        self.regions.remove(at.ok_or_else(|| format!("there is no memory region at {guest_address:#x}"))?);
+        self.regions.remove(at.ok_or(Error::NoRegion(guest_address))?);
         self.find_largest();
         Ok(())
     }

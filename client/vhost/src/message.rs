@@ -1,6 +1,7 @@
 //! Messages of the vhost-user protocol on a Unix socket: request, flags and length, then the payload, in the host's byte
 //! order. Open files come with the first byte.
 
+use crate::error::Error;
 use crate::memory::Region;
 use shards::descriptors;
 use shards::faults::MemoryGuard;
@@ -94,29 +95,25 @@ impl Message {
         Ok(Some(Message { request, flags, payload, files }))
     }
 
-    fn field<const N: usize>(&self, offset: usize) -> Result<[u8; N], String> {
+    fn field<const N: usize>(&self, offset: usize) -> Result<[u8; N], Error> {
         let bytes = self.payload.get(offset..).and_then(<[u8]>::first_chunk);
-        bytes.copied().ok_or_else(|| "the payload is too short".into())
+        bytes.copied().ok_or(Error::ShortPayload)
     }
 
-    pub fn u16(&self, offset: usize) -> Result<u16, String> {
+    pub fn u16(&self, offset: usize) -> Result<u16, Error> {
         self.field(offset).map(u16::from_ne_bytes)
     }
 
-    pub fn u32(&self, offset: usize) -> Result<u32, String> {
+    pub fn u32(&self, offset: usize) -> Result<u32, Error> {
         self.field(offset).map(u32::from_ne_bytes)
     }
 
-    pub fn u64(&self, offset: usize) -> Result<u64, String> {
+    pub fn u64(&self, offset: usize) -> Result<u64, Error> {
         self.field(offset).map(u64::from_ne_bytes)
     }
 
-    pub fn take_file(&mut self) -> Result<File, String> {
-        if self.files.is_empty() {
-            Err("a file descriptor is missing".into())
-        } else {
-            Ok(self.files.remove(0))
-        }
+    pub fn take_file(&mut self) -> Result<File, Error> {
+        if self.files.is_empty() { Err(Error::MissingFile) } else { Ok(self.files.remove(0)) }
     }
 }
 
@@ -137,16 +134,14 @@ pub fn pair(queue: u32, number: u32) -> Vec<u8> {
 }
 
 /// Maps the message's next file as its region number `index`.
-pub fn region(message: &mut Message, index: usize, guard: &Arc<MemoryGuard>) -> Result<Region, String> {
+pub fn region(message: &mut Message, index: usize, guard: &Arc<MemoryGuard>) -> Result<Region, Error> {
     let file = message.take_file()?;
     let field = |number: usize| message.u64(8 + index * REGION_BYTES + 8 * number);
-    let mapping = Mapping::guarded(&file, field(3)?, field(1)?, guard)
-        .map_err(|error| format!("mapping memory: {error}"))?;
+    let mapping = Mapping::guarded(&file, field(3)?, field(1)?, guard).map_err(Error::Mapping)?;
     Ok(Region { guest_address: field(0)?, user_address: field(2)?, mapping: Arc::new(mapping) })
 }
 
 /// Maps the file of a message whose payload begins with a size and an offset.
-pub fn sized_mapping(message: &mut Message, guard: &Arc<MemoryGuard>) -> Result<Mapping, String> {
-    Mapping::guarded(&message.take_file()?, message.u64(8)?, message.u64(0)?, guard)
-        .map_err(|error| error.to_string())
+pub fn sized_mapping(message: &mut Message, guard: &Arc<MemoryGuard>) -> Result<Mapping, Error> {
+    Mapping::guarded(&message.take_file()?, message.u64(8)?, message.u64(0)?, guard).map_err(Error::Mapping)
 }

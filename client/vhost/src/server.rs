@@ -2,6 +2,7 @@
 
 use crate::blk::{Disk, SECTOR_BYTES, SERIAL_BYTES};
 use crate::drain::Drain;
+use crate::error::Error;
 use crate::guest::Served;
 use crate::message::{self, Message, REPLY, RESIZE};
 use crate::session::{Lanes, Session};
@@ -56,37 +57,37 @@ impl Server {
     }
 
     /// Grows the disk, and tells the guest.
-    pub fn grow(&self, bytes: u64) -> Result<(), String> {
+    pub fn grow(&self, bytes: u64) -> Result<(), Error> {
         if bytes % SECTOR_BYTES != 0 {
-            return Err(format!("{bytes} is not a multiple of {SECTOR_BYTES} bytes"));
+            return Err(Error::PartialSector(bytes));
         }
-        self.served.kept.grow(bytes).map_err(|error| error.to_string())
+        Ok(self.served.kept.grow(bytes)?)
     }
 
     /// Serves one connection until it ends. An error concerns only this connection. `admit` tells the keeper of a frontend's
     /// guest, and its result is dropped when none of the guest's requests is in flight any more.
-    pub fn serve<T, E: From<String>>(
+    pub fn serve<T, E: From<Error>>(
         &self,
         socket: UnixStream,
         admit: impl FnOnce(&UnixStream) -> Result<T, E>,
     ) -> Result<(), E> {
-        let Some(first) = Message::receive(&socket).map_err(|error| error.to_string())? else {
+        let Some(first) = Message::receive(&socket).map_err(Error::Io)? else {
             return Ok(());
         };
         if first.request == RESIZE {
-            let refusal = self.resize(&socket, &first).err().unwrap_or_default();
+            let refusal = self.resize(&socket, &first).err().map(|why| why.to_string()).unwrap_or_default();
             return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[])
-                .map_err(|e| e.to_string().into());
+                .map_err(|error| Error::Io(error).into());
         }
         let socket = Arc::new(socket);
-        let drain = Drain::new(&socket).map_err(|error| error.to_string())?;
+        let drain = Drain::new(&socket).map_err(Error::Io)?;
         // A frontend that was killed and started again waits for the requests of its former self.
         let waited = self
             .frontend_left
             .wait_while(self.frontend(), |frontend| frontend.as_deref().is_some_and(is_closed));
         let mut frontend = waited.expect("no panic under this lock");
         if frontend.is_some() {
-            return Err("another frontend is connected".to_string().into());
+            return Err(Error::SecondFrontend.into());
         }
         let admission = admit(&socket)?;
         *frontend = Some(socket.clone());
@@ -102,13 +103,13 @@ impl Server {
         self.frontend.lock().expect("no panic under this lock")
     }
 
-    fn resize(&self, socket: &UnixStream, message: &Message) -> Result<(), String> {
+    fn resize(&self, socket: &UnixStream, message: &Message) -> Result<(), Error> {
         // The socket is usually given to QEMU's user, who must not be able to grow its own disk.
         if !is_peer_privileged(socket) {
-            return Err("only root and the server's user may resize the disk".into());
+            return Err(Error::ResizeDenied);
         }
         if message.u64(8)? != self.served.kept.volume().file().0 {
-            return Err("that server has another file".into());
+            return Err(Error::OtherFile);
         }
         self.grow(message.u64(0)?)
     }

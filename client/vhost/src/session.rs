@@ -5,6 +5,7 @@
 
 use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX, config_offset};
 use crate::drain::Drain;
+use crate::error::Error;
 use crate::guest::{Guest, Served};
 use crate::inflight::{self, GuestRecord, Inflight};
 use crate::memory::{DirtyLog, GuestMemory};
@@ -47,9 +48,9 @@ struct Vring {
 }
 
 impl Vring {
-    fn pause(&mut self, drain: &Drain<'_>) -> Result<&mut Vring, String> {
+    fn pause(&mut self, drain: &Drain<'_>) -> Result<&mut Vring, Error> {
         if let Some(running) = self.running.take() {
-            self.next_available = running.stop(drain).ok_or("the client has stopped")?;
+            self.next_available = running.stop(drain).ok_or(Error::ClientStopped)?;
         }
         Ok(self)
     }
@@ -110,14 +111,14 @@ impl<'a> Session<'a> {
     }
 
     /// Serves until the connection ends. Then no request is in flight.
-    pub fn run(mut self, first: Message) -> Result<(), String> {
+    pub fn run(mut self, first: Message) -> Result<(), Error> {
         let served = self.serve(first);
         let paused = self.pause_all();
         self.guest.paused();
         served.and(paused)
     }
 
-    fn serve(&mut self, mut message: Message) -> Result<(), String> {
+    fn serve(&mut self, mut message: Message) -> Result<(), Error> {
         loop {
             let silence_ms =
                 if message.request == REM_MEM_REG { RESUME_AFTER_REMOVAL_MS } else { RESUME_AFTER_MS };
@@ -125,17 +126,17 @@ impl<'a> Session<'a> {
             if !is_readable(self.socket, silence_ms.into()) {
                 self.resume_until_message()?;
             }
-            match Message::receive(self.socket).map_err(|error| error.to_string())? {
+            match Message::receive(self.socket)? {
                 Some(next) => message = next,
                 None => return Ok(()),
             }
         }
     }
 
-    fn resume_until_message(&mut self) -> Result<(), String> {
+    fn resume_until_message(&mut self) -> Result<(), Error> {
         loop {
             let _ = self.served.news.read(); // It fails if there are none.
-            self.drain.check().map_err(|why| why.to_string())?;
+            self.drain.check()?;
             self.guest.store();
             self.resume()?;
             let mut all = [self.socket.as_fd(), self.served.news.as_fd(), self.drain.guard.as_fd()]
@@ -146,12 +147,12 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn answer(&mut self, mut message: Message) -> Result<(), String> {
+    fn answer(&mut self, mut message: Message) -> Result<(), Error> {
         let (request, wants_ack) = (message.request, message.flags & NEED_REPLY != 0);
         let has_reply = matches!(request, GET_VRING_BASE | GET_CONFIG | GET_INFLIGHT_FD | SET_LOG_BASE);
         let reply = |payload: &[u8], files: &[_]| message::send(self.socket, request, REPLY, payload, files);
         let handled = self.handle(&mut message);
-        self.drain.check().map_err(|why| why.to_string())?;
+        self.drain.check()?;
         self.drain.is_repeatable = self.inflight.is_some();
         let sent = match handled {
             Ok(Reply::Done) if wants_ack => reply(&0u64.to_ne_bytes(), &[]),
@@ -159,16 +160,16 @@ impl<'a> Session<'a> {
             Ok(Reply::Payload(payload)) => reply(&payload, &[]),
             Ok(Reply::WithFile(payload, file)) => reply(&payload, &[file.as_raw_fd()]),
             Err(why) if wants_ack && !has_reply => {
-                tracing::warn!(request, why, "vhost_message_refused");
+                tracing::warn!(request, why = why.to_string(), "vhost_message_refused");
                 reply(&1u64.to_ne_bytes(), &[])
             }
             // Closing the connection is the only way to refuse this one.
-            Err(why) => return Err(format!("request {request}: {why}")),
+            Err(why) => return Err(Error::Request(request, Box::new(why))),
         };
-        sent.map_err(|error| error.to_string())
+        Ok(sent?)
     }
 
-    fn handle(&mut self, message: &mut Message) -> Result<Reply, String> {
+    fn handle(&mut self, message: &mut Message) -> Result<Reply, Error> {
         let offered = self.served.disk.features() | F_LOG_ALL | F_PROTOCOL_FEATURES;
         match message.request {
             GET_FEATURES => return Ok(number(offered)),
@@ -197,12 +198,12 @@ impl<'a> Session<'a> {
             SET_CONFIG => {
                 match (config_offset(message.u32(0)?), message.payload.get(CONFIG_HEADER_BYTES..)) {
                     (CONFIG_WRITEBACK, Some(&[writeback])) => self.writeback = writeback,
-                    _ => return Err("only the field 'writeback' can be set".into()),
+                    _ => return Err(Error::ReadOnlyField),
                 }
             }
             SET_BACKEND_REQ_FD => {
                 let channel = UnixStream::from(OwnedFd::from(message.take_file()?));
-                channel.set_nonblocking(true).map_err(|error| error.to_string())?;
+                channel.set_nonblocking(true)?;
                 self.backend_channel = Some(channel);
             }
             SET_MEM_TABLE => {
@@ -213,7 +214,7 @@ impl<'a> Session<'a> {
                 self.pause_all()?;
                 self.memory = memory;
             }
-            ADD_MEM_REG if self.memory.region_count() >= MAX_REGIONS => return Err("too many regions".into()),
+            ADD_MEM_REG if self.memory.region_count() >= MAX_REGIONS => return Err(Error::TooManyRegions),
             ADD_MEM_REG => {
                 self.pause_all()?;
                 self.memory.add(region(message, 0, &self.drain.guard)?)?;
@@ -240,19 +241,16 @@ impl<'a> Session<'a> {
             }
             SET_VRING_NUM | SET_VRING_ADDR | SET_VRING_BASE | SET_VRING_ENABLE => self.set_vring(message)?,
             SET_VRING_KICK | SET_VRING_CALL | SET_VRING_ERR => self.set_eventfd(message)?,
-            _ => return Err("it is not supported".into()),
+            _ => return Err(Error::Unsupported),
         }
         Ok(Reply::Done)
     }
 
-    fn paused(&mut self, index: u32) -> Result<&mut Vring, String> {
-        self.vrings
-            .get_mut(index as usize)
-            .ok_or_else(|| format!("there is no queue {index}"))?
-            .pause(&self.drain)
+    fn paused(&mut self, index: u32) -> Result<&mut Vring, Error> {
+        self.vrings.get_mut(index as usize).ok_or(Error::NoQueue(index))?.pause(&self.drain)
     }
 
-    fn pause_all(&mut self) -> Result<(), String> {
+    fn pause_all(&mut self) -> Result<(), Error> {
         self.vrings.iter().flat_map(|vring| &vring.running).for_each(Running::begin_stop);
         let mut paused = Ok(());
         for vring in &mut self.vrings {
@@ -261,12 +259,12 @@ impl<'a> Session<'a> {
         paused
     }
 
-    fn set_vring(&mut self, message: &Message) -> Result<(), String> {
+    fn set_vring(&mut self, message: &Message) -> Result<(), Error> {
         let (vring, value) = (self.paused(message.u32(0)?)?, message.u32(4)?);
         match message.request {
             SET_VRING_NUM => {
                 let size = u16::try_from(value).ok().filter(|size| size.is_power_of_two());
-                vring.size = size.ok_or_else(|| format!("{value} is not a size of a queue"))?;
+                vring.size = size.ok_or(Error::QueueSize(value))?;
             }
             SET_VRING_ADDR => {
                 vring.addresses = Addresses {
@@ -282,17 +280,17 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn set_eventfd(&mut self, message: &mut Message) -> Result<(), String> {
+    fn set_eventfd(&mut self, message: &mut Message) -> Result<(), Error> {
         let value = message.u64(0)?;
         let file = if value & NO_FILE == 0 { Some(message.take_file()?) } else { None };
         if let Some(file) = &file {
             // A full pipe or counter must not block a lane.
-            fcntl(file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| error.to_string())?;
+            fcntl(file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(std::io::Error::from)?;
         }
         let vring = self.paused((value & QUEUE_MASK) as u32)?;
         match message.request {
             SET_VRING_KICK => {
-                let kick = file.ok_or("a queue without kicks is not supported")?;
+                let kick = file.ok_or(Error::NoKicks)?;
                 vring.kick = Some(Arc::new(kick));
             }
             SET_VRING_CALL => vring.call = file.map(Arc::new),
@@ -301,7 +299,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn get_config(&mut self, message: &Message) -> Result<Reply, String> {
+    fn get_config(&mut self, message: &Message) -> Result<Reply, Error> {
         if self.announced_sectors.is_none() {
             self.served.kept.refresh_size();
         }
@@ -321,13 +319,13 @@ impl<'a> Session<'a> {
         Ok(Reply::Payload(payload))
     }
 
-    fn create_inflight(&self, message: &Message) -> Result<Reply, String> {
+    fn create_inflight(&self, message: &Message) -> Result<Reply, Error> {
         let bytes = u64::from(message.u16(16)?) * inflight::BYTES_PER_QUEUE as u64;
-        let file = anonymous_file("vhost-inflight", bytes).map_err(|error| error.to_string())?;
+        let file = anonymous_file("vhost-inflight", bytes)?;
         Ok(Reply::WithFile([&bytes.to_ne_bytes(), &[0; 8], &message.payload[16..]].concat(), file))
     }
 
-    fn inflight_of(&self, index: usize) -> Result<Option<Inflight>, String> {
+    fn inflight_of(&self, index: usize) -> Result<Option<Inflight>, Error> {
         self.inflight
             .clone()
             .map(|mapping| Inflight::new(mapping, index, self.vrings[index].size))
@@ -335,7 +333,7 @@ impl<'a> Session<'a> {
     }
 
     /// Call this only with the lease, or to give up: until then an earlier server may still be draining the queue.
-    fn build_queue(&self, index: usize, kick: Arc<File>) -> Result<(Queue, Notifiers), String> {
+    fn build_queue(&self, index: usize, kick: Arc<File>) -> Result<(Queue, Notifiers), Error> {
         let Vring { size, addresses, next_available, ref call, .. } = self.vrings[index];
         let log = self.log.clone().filter(|_| self.features & F_LOG_ALL != 0);
         let has_event_index = self.features & F_EVENT_IDX != 0;
@@ -353,9 +351,9 @@ impl<'a> Session<'a> {
         Ok((queue, Notifiers { kick, call: call.clone() }))
     }
 
-    fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, String> {
+    fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, Error> {
         let lane = (self.lanes.first + index) % self.lanes.count;
-        let lanes = self.served.kept.volume().cluster().lanes(lane + 1).map_err(|error| error.to_string())?;
+        let lanes = self.served.kept.volume().cluster().lanes(lane + 1)?;
         Ok(Running::start(&lanes[lane], self.served.kept.volume().clone(), queue, notifiers))
     }
 
@@ -365,7 +363,7 @@ impl<'a> Session<'a> {
     }
 
     /// Runs each queue that is started and enabled, as soon as the lease is held.
-    fn resume(&mut self) -> Result<(), String> {
+    fn resume(&mut self) -> Result<(), Error> {
         let lacks_log = self.features & F_LOG_ALL != 0 && self.log.is_none();
         if self.vrings.iter().all(|vring| vring.kick.is_none())
             || !self.guest.runs(self.has_run())
@@ -385,7 +383,7 @@ impl<'a> Session<'a> {
                 }
                 // The guest chooses where its rings are, so this concerns only the one queue.
                 Err(why) => {
-                    tracing::warn!(queue = index, why, "vhost_queue_not_started");
+                    tracing::warn!(queue = index, why = why.to_string(), "vhost_queue_not_started");
                     error.iter().for_each(worker::signal);
                 }
             }
@@ -401,7 +399,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn stop_queue(&mut self, index: u32) -> Result<Reply, String> {
+    fn stop_queue(&mut self, index: u32) -> Result<Reply, Error> {
         let kick = self.paused(index)?.kick.take();
         let at = index as usize;
         // The inflight record does not migrate: what a killed server left in it must be returned before the reply.
@@ -416,7 +414,7 @@ impl<'a> Session<'a> {
                 Ok((queue, notifiers)) => {
                     self.vrings[at].next_available = worker::fail_replays(queue, &notifiers)
                 }
-                Err(why) => tracing::warn!(queue = index, why, "vhost_queue_not_started"),
+                Err(why) => tracing::warn!(queue = index, why = why.to_string(), "vhost_queue_not_started"),
             }
         }
         let next_available = self.paused(index)?.next_available;

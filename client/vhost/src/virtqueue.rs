@@ -1,5 +1,6 @@
 //! The device's side of a split virtqueue (virtio 1.2, section 2.7): descriptor table, available ring and used ring.
 
+use crate::error::Error;
 use crate::memory::{Area, DirtyLog, GuestMemory, Segment};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
@@ -162,13 +163,13 @@ impl Virtqueue {
         next_available: u16,
         has_event_index: bool,
         log: Option<Arc<DirtyLog>>,
-    ) -> Result<Virtqueue, String> {
+    ) -> Result<Virtqueue, Error> {
         if !size.is_power_of_two() {
-            return Err(format!("its size, {size}, is not a power of two"));
+            return Err(Error::QueueSize(size.into()));
         }
-        let area = |name: &str, address, len, alignment| {
+        let area = |name, address, len, alignment| {
             let found = memory.area(address, len, alignment);
-            found.ok_or_else(|| format!("its {name} is misaligned or outside the shared memory"))
+            found.ok_or(Error::MisplacedArea(name))
         };
         let ring_bytes =
             |entry_bytes| ENTRIES + entry_bytes * usize::from(size) + 2 * usize::from(has_event_index);

@@ -136,7 +136,7 @@ pub fn ask<T: DeserializeOwned>(dir: &Path, command: &Command) -> Result<T> {
         let stream = connect(dir, &command.cluster)?;
         match send(&stream, command).and_then(|()| receive(&stream, MAX_ANSWER_BYTES, ANSWER_WITHIN)) {
             Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(why)) => return Err(Error::Reported(why)),
+            Ok(Err(why)) => return Err(Error::Refused(why)),
             Err(why) if why.kind() == ErrorKind::WouldBlock => break,
             Err(why) if why.kind() == ErrorKind::InvalidData => return Err(at(dir)(why)),
             Err(_) => {}

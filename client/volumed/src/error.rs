@@ -31,9 +31,25 @@ pub enum Error {
     Store(PathBuf, StoreError),
     #[error("{0}: {1}")]
     Volume(String, Arc<Error>),
-    /// From the daemon, or from a library that has only a text for it.
+    #[error(transparent)]
+    Vhost(#[from] vhost::Error),
+    #[error(transparent)]
+    Metrics(#[from] metrics::MetricsError),
+    #[error(transparent)]
+    Arguments(#[from] clap::Error),
+    /// The daemon's refusal of a command, which the control socket carries as text.
     #[error("{0}")]
-    Reported(String),
+    Refused(String),
+
+    // The released functions behind these three return only a text.
+    /// The cluster's name, key or addresses.
+    #[error("{0}")]
+    Configuration(String),
+    /// A local file, a socket or the log can't be used.
+    #[error("{0}")]
+    Host(String),
+    #[error("{0}")]
+    Supervisor(String),
 
     #[error("{} already exists, and is not a socket that was left behind", .0.display())]
     NotASocket(PathBuf),
@@ -88,12 +104,6 @@ pub enum Error {
 impl Error {
     pub(crate) fn about(self, path: &str) -> Error {
         Error::Volume(path.into(), Arc::new(self))
-    }
-}
-
-impl From<String> for Error {
-    fn from(text: String) -> Error {
-        Error::Reported(text)
     }
 }
 

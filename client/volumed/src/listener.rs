@@ -57,7 +57,7 @@ impl Listener {
 
     /// Only its `owner`, or else this process's user, can connect.
     pub fn bind(path: &Path, owner: Option<u32>) -> Result<Listener> {
-        shards::host::remove_stale_socket(path)?;
+        shards::host::remove_stale_socket(path).map_err(Error::Host)?;
         let bound = UnixListener::bind(path).map_err(|why| match why.kind() {
             io::ErrorKind::AddrInUse => Error::NotASocket(path.into()),
             _ => at(path)(why),

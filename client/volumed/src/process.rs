@@ -93,14 +93,12 @@ pub fn serve() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let is_first = kept.is_empty();
-    let ended = Arguments::try_parse_from(words).map_err(|why| Error::Reported(why.to_string())).and_then(
-        |arguments| {
-            shards::service::start_log(None, "info")?;
-            let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
-            let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
-            run(arguments, kept, is_first, termination)
-        },
-    );
+    let ended = Arguments::try_parse_from(words).map_err(Error::Arguments).and_then(|arguments| {
+        shards::service::start_log(None, "info").map_err(Error::Host)?;
+        let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
+        let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
+        run(arguments, kept, is_first, termination)
+    });
     let Err(why) = ended else { return ExitCode::SUCCESS };
     eprintln!("{PROGRAM}: {why}");
     link.say("failed", &why.to_string());
@@ -110,11 +108,11 @@ pub fn serve() -> ExitCode {
 /// Shows that this program can serve, while the old one still does. Returns when that one has exited.
 fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> Result<Vec<(OsString, File)>> {
     for (_, ledger) in kept.iter().filter(|(name, _)| name == LEDGER) {
-        Ledger::check(ledger).map_err(|why| why.to_string())?;
+        Ledger::check(ledger)?;
     }
     Store::new(&arguments.dir(), &arguments.cluster).load()?;
     let probe =
-        Cluster::connect(setup::load(&arguments.etc, &arguments.cluster)?).map_err(|why| why.to_string())?;
+        Cluster::connect(setup::load(&arguments.etc, &arguments.cluster).map_err(Error::Configuration)?)?;
     let _ = probe.close(); // Nothing was written, and the session expires by itself.
     link.say("prepared", "");
     let told = link.receive_kept().and_then(|kept| link.wait_for("go").map(|_| kept));
@@ -122,12 +120,12 @@ fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> R
 }
 
 fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Termination) -> Result {
-    let credentials = Credentials::load(&arguments.etc, &arguments.cluster)?;
-    arguments.metrics.check().map_err(|why| why.to_string())?;
-    let dir = std::path::absolute(arguments.dir()).map_err(|why| format!("-r: {why}"))?;
+    let credentials = Credentials::load(&arguments.etc, &arguments.cluster).map_err(Error::Configuration)?;
+    arguments.metrics.check()?;
+    let dir = std::path::absolute(arguments.dir()).map_err(at(&arguments.dir()))?;
     shards::host::create_public_dir(&dir)?;
     let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
-    let door = if is_first { arguments.metrics.listen().map_err(|why| why.to_string())? } else { None };
+    let door = if is_first { arguments.metrics.listen()? } else { None };
     let store = Store::new(&dir, &arguments.cluster);
     let attachments = store.load()?;
     let commands = kept.take_or_keep(CONTROL, || Ok(OwnedFd::from(control::listen(&dir)?).into()))?;
@@ -226,7 +224,9 @@ fn connect(
     let mut config = match adoption::servers(&ledger) {
         // Discovery can take seconds, and the predecessor knew the servers.
         Some(servers) => ClientConfig::new(&arguments.cluster, credentials, servers),
-        None => setup::load_within(&arguments.etc, &arguments.cluster, FOREVER)?,
+        None => {
+            setup::load_within(&arguments.etc, &arguments.cluster, FOREVER).map_err(Error::Configuration)?
+        }
     };
     (config.host, config.mount_point, config.io_timeout) = (host.name.clone(), host.daemon.clone(), FOREVER);
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
@@ -235,7 +235,7 @@ fn connect(
         let core = core.with_keys(keyring).with_mds_list(&etc).awaiting_handovers();
         core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
-    let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;
+    let (cluster, leases) = adoption::connect(config, ledger, prepare)?;
     tracing::info!(inherited_leases = leases.len(), "cluster_reached");
     if let Some(identity) = cluster.stamp()?.id {
         table.belongs_to(identity)?;

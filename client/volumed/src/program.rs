@@ -1,7 +1,7 @@
 //! `pstorage-volumed`: the command line, and the supervisor. Its child, [`crate::process`], serves the disks.
 
 use crate::PROGRAM;
-use crate::error::{Result, at};
+use crate::error::{Error, Result, at};
 use clap::Parser;
 use shards::supervisor;
 use std::ffi::OsString;
@@ -63,11 +63,12 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments, words: &[OsString]) -> Result<ExitCode> {
-    wire::check_cluster_name(&arguments.cluster)?;
+    wire::check_cluster_name(&arguments.cluster).map_err(Error::Configuration)?;
     if arguments.upgrade {
         let dir = arguments.dir();
         let (found, shown) = (dir.metadata().map_err(at(&dir))?, format!("The daemon of {}", dir.display()));
-        let pid = supervisor::upgrade_daemon(&crate::identity(&found), found.uid(), &shown)?;
+        let pid = supervisor::upgrade_daemon(&crate::identity(&found), found.uid(), &shown)
+            .map_err(Error::Supervisor)?;
         println!("{shown} is served by process {pid}, version {}.", env!("CARGO_PKG_VERSION"));
         return Ok(ExitCode::SUCCESS);
     }
@@ -75,6 +76,6 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Result<ExitCode> {
     shards::host::allow_open_files();
     // When memory runs out, guests should end first. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
-    shards::service::start_log(None, "info")?;
-    Ok(supervisor::run_as(PROGRAM, words, false)?)
+    shards::service::start_log(None, "info").map_err(Error::Host)?;
+    supervisor::run_as(PROGRAM, words, false).map_err(Error::Supervisor)
 }

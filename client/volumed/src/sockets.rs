@@ -1,6 +1,6 @@
 //! A disk on a socket, by vhost-user-blk or by NBD.
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::frontend::{Frontend, Stop};
 use crate::guests::{Guests, Role};
 use crate::listener::Connection;
@@ -95,7 +95,7 @@ impl Frontend for SocketServer {
 
     fn grow(&self, size_bytes: u64) -> Result {
         match &self.protocol {
-            Protocol::VhostUser(server) => server.grow(size_bytes).map_err(Error::Reported),
+            Protocol::VhostUser(server) => Ok(server.grow(size_bytes)?),
             Protocol::Nbd { .. } => Ok(self.guests.kept.grow(size_bytes)?),
         }
     }

@@ -119,7 +119,7 @@ impl Store {
     }
 
     pub fn load(&self) -> Result<Vec<Attachment>> {
-        let Some(text) = read_if_there(&self.path)? else { return Ok(Vec::new()) };
+        let Some(text) = read_if_there(&self.path).map_err(Error::Host)? else { return Ok(Vec::new()) };
         let contents = self.contents_of(&text).map_err(|why| Error::Store(self.path.clone(), why))?;
         *lock(&self.identity) = contents.cluster_id;
         Ok(contents.attachments)

@@ -112,7 +112,9 @@ impl Server {
         shards::host::create_public_dir(&dir.join("devices"))?;
         let standing = match is_new {
             true => of_new_device()?,
-            false => read_if_there(&stored)?.map_or(Standing::New, |text| parse_standing(text.trim())),
+            false => read_if_there(&stored)
+                .map_err(Error::Host)?
+                .map_or(Standing::New, |text| parse_standing(text.trim())),
         };
         let commands = Arc::default();
         let started = take_disk(&kept, standing, stored)
