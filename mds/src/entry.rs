@@ -3,10 +3,19 @@
 //! The commands of a batch are applied in their order, each with the index of the entry, and mean what they would mean
 //! in entries of their own. So the state knows nothing of batches.
 
-use crate::state::Command;
+use crate::state::{Command, CommandError};
 
 /// The first byte of a batch. That of a command is its feature level.
 const BATCH: u8 = 0x88;
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum EntryError {
+    /// Commands are counted from 1.
+    #[error("command {nth} of the batch is cut off")]
+    Truncated { nth: usize },
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
 
 /// Joins encoded commands.
 pub fn encode(mut commands: Vec<Vec<u8>>) -> Vec<u8> {
@@ -23,14 +32,14 @@ pub fn encode(mut commands: Vec<Vec<u8>>) -> Vec<u8> {
 }
 
 /// Returns at least one command.
-pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, String> {
+pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, EntryError> {
     let Some(mut rest) = bytes.strip_prefix(&[BATCH]) else { return Ok(vec![Command::decode(bytes)?]) };
     let mut commands = Vec::new();
     while commands.is_empty() || !rest.is_empty() {
         let (command, behind) = rest
             .split_first_chunk()
             .and_then(|(len, body)| body.split_at_checked(u32::from_le_bytes(*len) as usize))
-            .ok_or_else(|| format!("command {} of the batch is cut off", commands.len() + 1))?;
+            .ok_or(EntryError::Truncated { nth: commands.len() + 1 })?;
         commands.push(Command::decode(command)?);
         rest = behind;
     }
@@ -48,7 +57,7 @@ mod tests {
     fn a_batch_keeps_its_bytes() {
         assert_eq!(encode(vec![vec![1, 2], vec![3]]), [0x88, 2, 0, 0, 0, 1, 2, 1, 0, 0, 0, 3]);
         assert_eq!(encode(vec![vec![1, 2]]), [1, 2]);
-        assert!(decode(&[BATCH]).is_err());
+        assert_eq!(decode(&[BATCH]), Err(EntryError::Truncated { nth: 1 }));
     }
 
     #[test]

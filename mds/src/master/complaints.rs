@@ -64,7 +64,7 @@ impl Complaints<'_> {
                     view.is_some_and(|view| view.role_of(*cs) == Some(Role::Learner))
                 };
                 // Counted once for all chunks that fail together.
-                if !self.registry.rests(*cs, now)
+                if !self.registry.is_suspected(*cs, now)
                     && let Some(report) = chunks.iter().find(is_learner)
                     && !self.registry.is_gone(*cs, report.chunk, now)
                 {
@@ -122,20 +122,20 @@ impl Complaints<'_> {
             (spared && told).then_some(SetChange { chunk: report.chunk, epoch: report.epoch, action })
         };
         let mut changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
-        let rest = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
+        let period = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
         if !changes.is_empty() {
-            match self.registry.found_slow(slow, rest, now) {
-                SlowVerdict::RestsAlready => {}
+            match self.registry.found_slow(slow, period, now) {
+                SlowVerdict::AlreadyExcluded => {}
                 // It is dropped nevertheless, as all requests would wait for it.
                 SlowVerdict::Needed if hangs => self.registry.suspect(slow, cx.now()),
                 SlowVerdict::Needed => changes.clear(),
-                SlowVerdict::Rests(rest) => {
+                SlowVerdict::Excluded(period) => {
                     // Its other chunks would be slow too.
                     self.repair.look_at_server(slow, cx.state);
                     self.progress.announce(slow, now);
                     let message = format!(
                         "CS#{slow} is slow: {text} (measured by CS#{primary}). Where possible, it is not used for {} sec",
-                        rest.as_secs()
+                        period.as_secs()
                     );
                     cx.log_event("MDS", Severity::Warn, message);
                 }

@@ -54,7 +54,7 @@ impl Master {
         self.recovery.tell_roster(None, &self.registry, cx);
         self.tell_changes(cx);
         self.tell_health(cx);
-        self.tell_rested(cx);
+        self.tell_readmitted(cx);
         self.quorum.tell_lagging(cx);
         quorum::reconcile_members(cx);
         self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
@@ -191,18 +191,18 @@ impl Master {
         }
     }
 
-    /// Servers that rested because they were slow, or not reached by a primary, are used again.
-    fn tell_rested(&mut self, cx: &mut Context<'_>) {
-        let rested = self.registry.take_rested(cx.now());
-        for cs in &rested {
+    /// Servers that readmitted because they were slow, or not reached by a primary, are used again.
+    fn tell_readmitted(&mut self, cx: &mut Context<'_>) {
+        let readmitted = self.registry.take_readmitted(cx.now());
+        for cs in &readmitted {
             self.health.paths.forget_server(*cs);
             self.topology.invalidate();
             self.repair.look_at_server(*cs, cx.state);
         }
         for cs in self.registry.take_unsuspected(cx.now()) {
-            self.repair.has_rested(cs, cx.state);
+            self.repair.suspicion_ended(cs, cx.state);
         }
-        for cs in rested {
+        for cs in readmitted {
             cx.log_event("MDS", Severity::Info, format!("CS#{cs} is no longer excluded, and is tried again"));
         }
     }

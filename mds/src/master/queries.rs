@@ -59,7 +59,7 @@ impl Master {
                     ancestors::offer_as_donors(*chunk, read.asker.conn, &self.registry, cx);
                     match verdict {
                         Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
-                        Err(detail) => cx.refuse(read.asker, Status::Busy, detail),
+                        Err(why) => cx.refuse(read.asker, Status::Busy, why.to_string()),
                     }
                 }
                 &Request::Cs(CsRequest::Permits { node, rights, ref chunks }) => {

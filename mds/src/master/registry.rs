@@ -26,14 +26,14 @@ pub const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub const GRACE: Duration = Duration::from_secs(2);
 /// This much more for each shard: all come at once, and their handshakes take the metadata servers a third of this.
 pub const GRACE_PER_SHARD: Duration = Duration::from_micros(500);
-/// A server found slow again within this time after its rest rests twice as long, up to 16 times.
+/// A server found slow again within this time after its exclusion is excluded twice as long, up to 16 times.
 const AGAIN: Duration = Duration::from_secs(600);
 /// Only times away that are shorter add up: then the process crashes and is restarted. A reboot takes longer.
 const RESTART: Duration = Duration::from_secs(60);
-/// At most one in this many servers rests because it is slow; one always may.
+/// At most one in this many servers is excluded because it is slow; one always may be.
 const SLOW_SHARE: usize = 5;
 /// After a primary complained about a CS, it gets no repairs for this long.
-const SUSPECT_REST: Duration = Duration::from_secs(3);
+const SUSPECTED_FOR: Duration = Duration::from_secs(3);
 
 /// A server that is heard this long after another has claimed its number is alive: its last heartbeats are not just late.
 const PROVES_ALIVE: Duration = Duration::from_secs(2);
@@ -59,13 +59,13 @@ struct Rates {
     write_bytes: u64,
 }
 
-/// A server that was found slow rests: it gets no replicas.
+/// A server that was found slow is excluded: it gets no replicas.
 #[derive(Clone, Copy)]
-struct SlowRest {
+struct SlowPeriod {
     until: Timestamp,
     /// How often it was found slow in a row.
     times: u32,
-    /// Whether the end of the rest was reported.
+    /// Whether the end of the period was reported.
     ended: bool,
 }
 
@@ -81,10 +81,10 @@ pub struct Exclusion {
 /// Outcome of a complaint that a server is slow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlowVerdict {
-    /// It rests from now on, for this time.
-    Rests(Duration),
-    RestsAlready,
-    /// So many others rest already that this one is needed.
+    /// It is excluded from now on, for this time.
+    Excluded(Duration),
+    AlreadyExcluded,
+    /// So many others are excluded already that this one is needed.
     Needed,
 }
 
@@ -109,7 +109,7 @@ struct Server {
     /// Since when a process at another address has claimed to be this server.
     contested_since: Option<Timestamp>,
     suspected_at: Option<Timestamp>,
-    slow: Option<SlowRest>,
+    slow: Option<SlowPeriod>,
     exclusion: Option<Exclusion>,
     /// The state last written to the event log.
     told: Option<Liveness>,
@@ -529,32 +529,32 @@ impl CsRegistry {
     }
 
     /// A primary found a server slow.
-    pub fn found_slow(&mut self, cs: CsId, rest: Duration, now: Timestamp) -> SlowVerdict {
-        self.found_slow_beside(cs, rest, |other| other == cs, now)
+    pub fn found_slow(&mut self, cs: CsId, period: Duration, now: Timestamp) -> SlowVerdict {
+        self.found_slow_beside(cs, period, |other| other == cs, now)
     }
 
     /// The same, but servers that are exempt do not count towards the limit of excluded ones.
     pub fn found_slow_beside(
         &mut self,
         cs: CsId,
-        rest: Duration,
+        period: Duration,
         is_exempt: impl Fn(CsId) -> bool,
         now: Timestamp,
     ) -> SlowVerdict {
-        let resting =
+        let excluded =
             self.servers.keys().filter(|other| self.is_slow(**other, now) && !is_exempt(**other)).count();
         let most = (self.servers.len() / SLOW_SHARE).max(1);
         let Some(server) = self.servers.get_mut(&cs) else { return SlowVerdict::Needed };
         let times = match server.slow {
-            Some(slow) if slow.until > now => return SlowVerdict::RestsAlready,
-            _ if resting >= most => return SlowVerdict::Needed,
+            Some(slow) if slow.until > now => return SlowVerdict::AlreadyExcluded,
+            _ if excluded >= most => return SlowVerdict::Needed,
             Some(slow) if now.since(slow.until) < AGAIN => slow.times + 1,
             _ => 1,
         };
-        let rest = rest * (1 << (times - 1).min(4));
-        server.slow = Some(SlowRest { until: now.after(rest), times, ended: false });
+        let period = period * (1 << (times - 1).min(4));
+        server.slow = Some(SlowPeriod { until: now.after(period), times, ended: false });
         self.version += 1;
-        SlowVerdict::Rests(rest)
+        SlowVerdict::Excluded(period)
     }
 
     /// Excludes a server that was found slow, until [`CsRegistry::readmit`].
@@ -580,43 +580,43 @@ impl CsRegistry {
         self.exclusion(cs).is_some_and(|exclusion| exclusion.is_stalled)
     }
 
-    /// Whether it rests because it was found slow.
+    /// Whether it is excluded because it was found slow.
     pub fn is_slow(&self, cs: CsId, now: Timestamp) -> bool {
         self.servers.get(&cs).and_then(|s| s.slow).is_some_and(|slow| slow.until > now)
     }
 
-    /// Servers whose rest has ended, each once.
-    pub fn take_rested(&mut self, now: Timestamp) -> Vec<CsId> {
-        let mut rested = Vec::new();
+    /// Servers whose exclusion has ended, each once.
+    pub fn take_readmitted(&mut self, now: Timestamp) -> Vec<CsId> {
+        let mut readmitted = Vec::new();
         for (cs, server) in &mut self.servers {
             if let Some(slow) = server.slow.as_mut().filter(|s| !s.ended && s.until <= now) {
                 slow.ended = true;
-                rested.push(*cs);
+                readmitted.push(*cs);
             }
         }
-        rested
+        readmitted
     }
 
-    /// Servers whose rest after a complaint is over, each once.
+    /// Servers that are no longer suspected, each once.
     pub fn take_unsuspected(&mut self, now: Timestamp) -> Vec<CsId> {
         let is_over =
-            |server: &mut Server| server.suspected_at.take_if(|at| now.since(*at) >= SUSPECT_REST).is_some();
+            |server: &mut Server| server.suspected_at.take_if(|at| now.since(*at) >= SUSPECTED_FOR).is_some();
         self.servers.iter_mut().filter_map(|(cs, server)| is_over(server).then_some(*cs)).collect()
     }
 
     /// Whether a primary complained about a server a moment ago.
-    pub fn rests(&self, cs: CsId, now: Timestamp) -> bool {
-        self.servers.get(&cs).and_then(|s| s.suspected_at).is_some_and(|at| now.since(at) < SUSPECT_REST)
+    pub fn is_suspected(&self, cs: CsId, now: Timestamp) -> bool {
+        self.servers.get(&cs).and_then(|s| s.suspected_at).is_some_and(|at| now.since(at) < SUSPECTED_FOR)
     }
 
-    /// Liveness for repairs: a CS rests first after a complaint, and a stalled one is replaced like one that is away.
+    /// Liveness for repairs: a suspected CS counts as inactive, and a stalled one is replaced like one that is away.
     pub fn repair_liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
         let stalled = self.exclusion(cs).filter(|exclusion| exclusion.is_stalled);
         match self.liveness(cs, now, offline_after) {
             _ if stalled.is_some_and(|stalled| now.since(stalled.since) >= offline_after) => {
                 Liveness::Offline
             }
-            Liveness::Active if stalled.is_some() || self.rests(cs, now) => Liveness::Inactive,
+            Liveness::Active if stalled.is_some() || self.is_suspected(cs, now) => Liveness::Inactive,
             other => other,
         }
     }
@@ -946,22 +946,30 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_server_rests_and_never_too_many_at_once() {
-        let (rest, mut r) = (Duration::from_secs(60), CsRegistry::new(at(0)));
+    fn a_slow_server_is_excluded_and_never_too_many_at_once() {
+        let (period, mut r) = (Duration::from_secs(60), CsRegistry::new(at(0)));
         for n in 1..=3 {
             let shard = Registration { cs: CsId(n), ..registration(0, 5) };
             r.register(ConnId(u64::from(n)), &shard, at(0)).unwrap();
         }
-        assert_eq!(r.found_slow(CsId(1), rest, at(0)), SlowVerdict::Rests(rest));
-        assert_eq!(r.found_slow(CsId(1), rest, at(1000)), SlowVerdict::RestsAlready);
-        assert_eq!(r.found_slow(CsId(2), rest, at(1000)), SlowVerdict::Needed);
+        assert_eq!(r.found_slow(CsId(1), period, at(0)), SlowVerdict::Excluded(period));
+        assert_eq!(r.found_slow(CsId(1), period, at(1000)), SlowVerdict::AlreadyExcluded);
+        assert_eq!(r.found_slow(CsId(2), period, at(1000)), SlowVerdict::Needed);
         assert!(r.is_slow(CsId(1), at(59_999)) && !r.is_slow(CsId(1), at(60_000)));
-        assert!(r.take_rested(at(59_999)).is_empty());
-        assert_eq!(r.take_rested(at(60_000)), [CsId(1)]);
-        assert!(r.take_rested(at(60_000)).is_empty());
-        assert_eq!(r.found_slow(CsId(1), rest, at(70_000)), SlowVerdict::Rests(rest * 2), "again");
-        assert_eq!(r.found_slow(CsId(2), rest, at(190_000)), SlowVerdict::Rests(rest), "it is its turn");
-        assert_eq!(r.found_slow(CsId(1), rest, at(790_001)), SlowVerdict::Rests(rest), "well for long");
+        assert!(r.take_readmitted(at(59_999)).is_empty());
+        assert_eq!(r.take_readmitted(at(60_000)), [CsId(1)]);
+        assert!(r.take_readmitted(at(60_000)).is_empty());
+        assert_eq!(r.found_slow(CsId(1), period, at(70_000)), SlowVerdict::Excluded(period * 2), "again");
+        assert_eq!(
+            r.found_slow(CsId(2), period, at(190_000)),
+            SlowVerdict::Excluded(period),
+            "it is its turn"
+        );
+        assert_eq!(
+            r.found_slow(CsId(1), period, at(790_001)),
+            SlowVerdict::Excluded(period),
+            "well for long"
+        );
     }
 
     #[test]

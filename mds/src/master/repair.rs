@@ -172,10 +172,10 @@ impl<'a> World<'a> {
             .filter(|step| self.may_place || *step != RepairStep::Place)
     }
 
-    /// Whether a chunk needs something, now or when a server has rested.
+    /// Whether a chunk needs something, now or when a server is no longer suspected.
     fn wants(&self, view: &ChunkView) -> bool {
         !lost_learners(view, self).is_empty()
-            || view.with_role(Role::Stale).any(|cs| self.registry.rests(cs, self.now))
+            || view.with_role(Role::Stale).any(|cs| self.registry.is_suspected(cs, self.now))
             || self.slow_member(view).is_some()
             || self.evacuation(view).is_some()
             || self.step(view, &|cs| self.live(cs)).is_some()
@@ -358,8 +358,8 @@ pub struct Repair {
     scan_at: Timestamp,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
     unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
-    /// Chunks with a replica that can be filled once its server has rested after a complaint.
-    resting: SortedMap<CsId, SortedSet<ChunkId>>,
+    /// Chunks with a replica that can be filled once its server is no longer suspected.
+    on_suspects: SortedMap<CsId, SortedSet<ChunkId>>,
     /// Chunks whose last in-sync replica has damaged blocks that it may not give up yet.
     held_up: SortedSet<ChunkId>,
 }
@@ -422,9 +422,9 @@ impl Repair {
         (*times >= MOST_TRIES_TO_FILL).then(|| (*times, now.since(*last)))
     }
 
-    /// A server no longer rests after a complaint.
-    pub fn has_rested(&mut self, cs: CsId, state: &State) {
-        for chunk in self.resting.remove(&cs).unwrap_or_default() {
+    /// A server is no longer suspected.
+    pub fn suspicion_ended(&mut self, cs: CsId, state: &State) {
+        for chunk in self.on_suspects.remove(&cs).unwrap_or_default() {
             self.look_at(chunk, state);
         }
     }
@@ -432,7 +432,7 @@ impl Repair {
     /// A server has left the cluster.
     pub fn forget_server(&mut self, cs: CsId) {
         self.unfilled.retain(|(primary, other), _| *primary != cs && *other != cs);
-        self.resting.remove(&cs);
+        self.on_suspects.remove(&cs);
     }
 
     /// A primary that can't read some blocks was told whether it may go on without them.
@@ -745,11 +745,15 @@ impl Repair {
         }
         match plan {
             Plan::Nothing => {
-                let rests = |cs: &CsId| world.registry.rests(*cs, world.now);
-                for cs in
-                    world.state.chunk(chunk).iter().flat_map(|view| view.with_role(Role::Stale)).filter(rests)
+                let is_suspected = |cs: &CsId| world.registry.is_suspected(*cs, world.now);
+                for cs in world
+                    .state
+                    .chunk(chunk)
+                    .iter()
+                    .flat_map(|view| view.with_role(Role::Stale))
+                    .filter(is_suspected)
                 {
-                    self.resting.entry(cs).or_default().insert(chunk);
+                    self.on_suspects.entry(cs).or_default().insert(chunk);
                 }
                 None
             }
@@ -986,7 +990,7 @@ impl Repair {
                 let is_slow = world.registry.is_slow(cs, world.now) && !world.is_leaving(cs);
                 let writes_wait = view.in_sync().count() < usize::from(view.policy.minimum);
                 if is_slow && !is_needed && !writes_wait {
-                    return Plan::Nothing; // Looked at again when its rest is over.
+                    return Plan::Nothing; // Looked at again when its exclusion ends.
                 }
                 // On a server that is to leave, or crashes again and again, it would only have to leave again.
                 let better_elsewhere = world.is_leaving(cs) || !is_ready(cs);
@@ -1145,7 +1149,7 @@ fn move_closer(
     let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none()
             && !is_unfillable(c.cs)
-            && !world.registry.rests(c.cs, world.now)
+            && !world.registry.is_suspected(c.cs, world.now)
             && c.room_for(Claim::Repair) > 0
     };
     if view.replicas.len() >= MAX_REPLICAS {

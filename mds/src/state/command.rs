@@ -408,6 +408,18 @@ pub enum SetAction {
     Lead { cs: CsId },
 }
 
+/// Why bytes are no [`Command`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error("empty command")]
+    Empty,
+    #[error("command version {0}; this program understands {COMMAND_VERSION}: start a newer pstorage-mdsd")]
+    UnknownVersion(u8),
+    /// With what the validation has found.
+    #[error("{0}")]
+    Malformed(String),
+}
+
 impl Command {
     /// The lowest feature level at which all metadata servers can apply this command.
     pub fn level(&self) -> FeatureLevel {
@@ -439,13 +451,13 @@ impl Command {
         bytes
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Command, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Command, CommandError> {
         match bytes.split_first() {
-            None => Err("empty command".into()),
-            Some((&(1..=COMMAND_VERSION), body)) => wire::decode!(Command, body),
-            Some((&version, _)) => Err(format!(
-                "command version {version}; this program understands {COMMAND_VERSION}: start a newer pstorage-mdsd"
-            )),
+            None => Err(CommandError::Empty),
+            Some((&(1..=COMMAND_VERSION), body)) => {
+                wire::decode!(Command, body).map_err(CommandError::Malformed)
+            }
+            Some((&version, _)) => Err(CommandError::UnknownVersion(version)),
         }
     }
 

@@ -53,7 +53,7 @@ pub use chunks::{
 pub use cluster::{
     Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, ServerId, no_such_mds,
 };
-pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
+pub use command::{COMMAND_VERSION, Command, CommandError, Internal, Op, Placement, SetAction, SetChange};
 pub use format::{ReadError, StateReader, StateWriter};
 pub use leases::{Fence, Fences, Leases, Obstacle};
 pub use namespace::{DEFAULT_POLICY, Footprint, LeaseRecord, MARK_XATTR, Namespace};

@@ -678,8 +678,8 @@ fn who_left_a_set_below_its_minimum_missed_nothing() {
     );
     b.set(chunk, 2, drop(2));
     assert_eq!((whole(&b), b.state.chunks().history().below_minimum_since(chunk)), (vec![2], Some(Epoch(3))));
-    assert!(give_up(&b, 3, Liveness::Offline).unwrap_err().starts_with("CS#2 has all"));
-    assert!(give_up(&b, 2, Liveness::Offline).unwrap_err().contains("another epoch"));
+    assert!(give_up(&b, 3, Liveness::Offline).unwrap_err().to_string().starts_with("CS#2 has all"));
+    assert!(give_up(&b, 2, Liveness::Offline).unwrap_err().to_string().contains("another epoch"));
     b.set(chunk, 3, learn(1));
     b.set(chunk, 4, drop(1));
     assert_eq!(
@@ -704,7 +704,7 @@ fn who_left_a_set_below_its_minimum_missed_nothing() {
     b.apply(policy("3:2"));
     assert_eq!(whole(&b), [0; 0], "{:?}", b.state.chunk(chunk));
     assert_eq!(give_up(&b, 6, Liveness::Offline), Ok(()));
-    assert!(give_up(&b, 6, Liveness::Inactive).unwrap_err().contains("may come back"));
+    assert!(give_up(&b, 6, Liveness::Inactive).unwrap_err().to_string().contains("may come back"));
 
     // A replica that joins ends it.
     b.set(chunk, 6, learn(2));
@@ -1270,7 +1270,7 @@ fn golden_command() {
     assert_eq!(bytes[0], 1);
     // Every entry is as long as the longest variant: with a longer one older entries would be unreadable.
     assert_eq!(bytes.len(), 1 + 80);
-    assert!(Command::decode(&[99, 1, 2]).unwrap_err().contains("version 99"));
+    assert!(Command::decode(&[99, 1, 2]).unwrap_err().to_string().contains("version 99"));
     assert!(Command::decode(&[]).is_err());
 }
 

@@ -234,21 +234,22 @@ impl Suspect {
     /// Returns false if too many others are excluded.
     fn exclude(&mut self, cs: CsId, cause: Cause, registry: &mut CsRegistry, cx: &mut Context<'_>) -> bool {
         let now = cx.now();
-        let rest = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
+        let period = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
         // A port, a controller or the SSD of the journals fails for all servers of a host. And a disk that completes
         // nothing is of no use, however many others are excluded.
         let is_exempt =
             |other| cause == Cause::DiskHangs || host_of(other, cx.state) == host_of(cs, cx.state);
-        let rest = match registry.found_slow_beside(cs, rest, is_exempt, now) {
-            SlowVerdict::Rests(rest) => rest,
-            SlowVerdict::RestsAlready => rest,
+        let period = match registry.found_slow_beside(cs, period, is_exempt, now) {
+            SlowVerdict::Excluded(period) => period,
+            SlowVerdict::AlreadyExcluded => period,
             SlowVerdict::Needed => {
                 self.close();
                 return false;
             }
         };
         // A slow disk looks well as soon as nobody reads from it.
-        self.probation = if matches!(cause, Cause::SlowDisk { .. }) { rest } else { rest / PROBATION_SHARE };
+        self.probation =
+            if matches!(cause, Cause::SlowDisk { .. }) { period } else { period / PROBATION_SHARE };
         let is_stalled = !cause.is_slowness() && cause != Cause::PortFlaps;
         registry.exclude(cs, Exclusion { cause, since: now, is_stalled });
         let state = if cause.is_slowness() { "is slow" } else { "makes no progress" };

@@ -427,7 +427,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.connect(cs[3]);
     b.registry.suspect(cs[3], b.now);
     b.turns(100);
-    assert_eq!(b.copies(), 20, "it rests after a complaint");
+    assert_eq!(b.copies(), 20, "it is suspected after a complaint");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
     assert_eq!(b.copies_to, SortedMap::from([(cs[1], 20), (cs[3], 20)]));
     b.disconnect(cs[3]);

@@ -62,7 +62,7 @@ pub use recovery::{
 };
 pub(super) use redundancy::chunk_policy;
 pub use redundancy::{Wish, min_parity_of, placement_policy, wish_of_chunk, wish_of_file};
-pub use repair::{RepairStep, may_give_up, repair_step};
+pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
 pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};
 pub use rights::{
     describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,

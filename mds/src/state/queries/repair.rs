@@ -73,6 +73,21 @@ pub fn repair_step(state: &State, view: &ChunkView, live: &dyn Fn(CsId) -> Liven
     None
 }
 
+/// Why unreadable blocks may not be given up yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum GiveUpError {
+    #[error("chunk {chunk} has another epoch than {epoch}")]
+    OtherEpoch { chunk: ChunkId, epoch: Epoch },
+    #[error("CS#{cs} is not the only in-sync replica of chunk {chunk}")]
+    NotLastReplica { chunk: ChunkId, cs: CsId },
+    #[error("CS#{cs} has all that was acknowledged of chunk {chunk}, and is waited for")]
+    AwaitsCurrentReplica { chunk: ChunkId, cs: CsId },
+    #[error("CS#{cs} may come back, with all blocks of chunk {chunk}")]
+    AwaitsStaleReplica { chunk: ChunkId, cs: CsId },
+    #[error("CS#{cs} may come back, with some blocks of chunk {chunk}")]
+    AwaitsDonor { chunk: ChunkId, cs: CsId },
+}
+
 /// The last in-sync replica can't read some blocks of a chunk that has to be copied: says why they may not be given
 /// up yet. A replica that has everything acknowledged is waited for, connected or not, however long it takes; so is
 /// one that may come back and lacks less than the learner. Repair makes that one the learner when it is up.
@@ -82,25 +97,25 @@ pub fn may_give_up(
     chunk: ChunkId,
     epoch: Epoch,
     live: &dyn Fn(CsId) -> Liveness,
-) -> Result<(), String> {
+) -> Result<(), GiveUpError> {
     let Some(view) = state.chunk(chunk).filter(|v| v.epoch == epoch) else {
-        return Err(format!("chunk {chunk} has another epoch than {epoch}"));
+        return Err(GiveUpError::OtherEpoch { chunk, epoch });
     };
     if !view.in_sync().eq([primary]) {
-        return Err(format!("CS#{primary} is not the only in-sync replica of chunk {chunk}"));
+        return Err(GiveUpError::NotLastReplica { chunk, cs: primary });
     }
     let mut stale = view.with_role(Role::Stale);
-    if let Some(whole) = stale.find(|cs| state.chunks().history().missed_nothing(chunk, *cs)) {
-        return Err(format!("CS#{whole} has all that was acknowledged of chunk {chunk}, and is waited for"));
+    if let Some(cs) = stale.find(|cs| state.chunks().history().missed_nothing(chunk, *cs)) {
+        return Err(GiveUpError::AwaitsCurrentReplica { chunk, cs });
     }
     let awaited = view.ahead_of_learners().find(|(cs, _)| live(*cs) != Liveness::Offline);
     match awaited {
-        Some((other, _)) => Err(format!("CS#{other} may come back, with all blocks of chunk {chunk}")),
+        Some((cs, _)) => Err(GiveUpError::AwaitsStaleReplica { chunk, cs }),
         // It left earlier, or because of damage in other blocks. Those that are up are asked for theirs.
         None => {
             let of_ancestors = ancestors_elsewhere(state, chunk).flat_map(|ancestor| ancestor.servers);
             match view.with_role(Role::Stale).chain(of_ancestors).find(|cs| live(*cs) == Liveness::Inactive) {
-                Some(donor) => Err(format!("CS#{donor} may come back, with some blocks of chunk {chunk}")),
+                Some(cs) => Err(GiveUpError::AwaitsDonor { chunk, cs }),
                 None => Ok(()),
             }
         }

@@ -33,7 +33,7 @@ fn learner_when_allowed(b: &mut Bench) -> Result<CsId, String> {
         b.repair.may_give_up(view.chunk, view.epoch, verdict.is_ok(), &b.state);
         match verdict {
             Ok(()) => return Ok(learner),
-            Err(why) => refusal = why,
+            Err(why) => refusal = why.to_string(),
         }
     }
     Err(refusal)
