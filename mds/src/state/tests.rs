@@ -12,6 +12,7 @@ mod properties;
 mod recorded;
 mod redundancy;
 mod rollback;
+mod saved_attributes;
 mod tenants;
 mod trash;
 mod verify;

@@ -83,6 +83,7 @@ features! {
     L8 PendingDiscards "a discard in a fork that no checkpoint has yet";
     L8 ProgressReports "reporting overdue requests and probing their servers";
     L8 RecordedOwners "recording attachments and announcing a migration";
+    L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
 }
 

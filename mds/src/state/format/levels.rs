@@ -81,7 +81,7 @@ wire::variant_levels! {
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
-        L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions;
+        L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -89,6 +89,7 @@ pub(in crate::state) enum Block {
     Attachments(Vec<(FileId, Vec<wire::mds_api::AttachmentRecord>)>),
     Migrations(Vec<(FileId, Migration)>),
     Suspensions(Vec<(FileId, Suspension)>),
+    Successors(Vec<(FileId, FileId)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

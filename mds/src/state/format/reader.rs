@@ -107,7 +107,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Suspensions(_)
         | B::Holders(_)
         | B::ToolAnswers(_) => leases::load(leases, block),
-        B::Frozen(_) | B::TenantSnapshots(_) | B::Rollback(_) => {
+        B::Frozen(_) | B::TenantSnapshots(_) | B::Rollback(_) | B::Successors(_) => {
             snapshots::load(snapshots, namespace, block)?
         }
         B::Level(_) | B::Journals(_) | B::Maintenance(_) | B::Drives(_) | B::Rights(_) | B::Events(_) => {

@@ -22,7 +22,7 @@ pub(super) use inode::{Body, FILL_XATTR, Inode};
 pub use inode::{Footprint, LeaseRecord};
 pub(super) use links::Links;
 pub use marks::MARK_XATTR;
-pub(super) use properties::Properties;
+pub(super) use properties::{Properties, Saved};
 pub(super) use rows::{from_head, load, write};
 pub(super) use runs::Runs;
 pub(super) use trash::{Trash, Trashed};

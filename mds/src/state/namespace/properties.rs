@@ -6,6 +6,30 @@ use smol_str::SmolStr;
 use wire::FileId;
 use wire::property::QUOTA;
 
+/// When an attribute of a live file was saved on a frozen inode. The row's name has a prefix, so that nothing acts on it.
+#[derive(Clone, Copy)]
+pub(in crate::state) enum Saved {
+    AtSnapshot,
+    AtDeletion,
+}
+
+impl Saved {
+    fn prefix(self) -> &'static str {
+        match self {
+            Saved::AtSnapshot => "frozen:",
+            Saved::AtDeletion => "deleted:",
+        }
+    }
+
+    pub fn row(self, name: &str) -> String {
+        [self.prefix(), name].concat()
+    }
+
+    pub fn is_row(name: &str) -> bool {
+        [Saved::AtSnapshot, Saved::AtDeletion].iter().any(|saved| name.starts_with(saved.prefix()))
+    }
+}
+
 #[derive(Clone, Default)]
 pub struct Properties {
     rows: CowMap<(FileId, SmolStr), SmolStr>,
@@ -20,6 +44,10 @@ impl Properties {
 
     pub fn own(&self, file: FileId, name: &str) -> Option<&str> {
         self.rows.get(&(file, SmolStr::new(name))).map(SmolStr::as_str)
+    }
+
+    pub(in crate::state) fn has_any(&self, file: FileId) -> bool {
+        self.rows_from(file, "").next().is_some_and(|(of, ..)| of == file)
     }
 
     /// The files that have a value of their own, in order. It reads the whole table.

@@ -4,6 +4,7 @@
 
 use super::files::unlinked;
 use super::rollback::{create_like, restore_chunks, restore_inode};
+use super::saved_attributes::{check_keeps_restraints, restore_attributes, restores_attributes};
 use super::tenants::restrain_copy;
 use super::trash::keep_in_trash;
 use crate::state::answer::{Effect, Refusal, refuse};
@@ -11,7 +12,7 @@ use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
-use crate::state::queries::{is_live_within, path_below, salt_of};
+use crate::state::queries::{is_live_within, path_below, placement_policy, salt_of};
 use crate::state::snapshots::{Merge, MergePhase, Pair, Removal, RemovalStep, Snapshots};
 use wire::mds_api::FileKind;
 use wire::{Feature, FileId, Status};
@@ -39,8 +40,8 @@ pub(super) fn advance_merge(
                 remove_next(namespace, chunks, leases, snapshots, cluster, merge, effects)
             }
             MergePhase::Adding => {
-                if add_next(namespace, chunks, snapshots, merge, effects) {
-                    budget -= 1;
+                if let Some(work) = add_next(namespace, chunks, leases, snapshots, merge, effects) {
+                    budget = budget.saturating_sub(work);
                     continue;
                 }
                 if restore_chunks(namespace, chunks, snapshots, cluster, merge.pair(), budget, effects) {
@@ -78,6 +79,7 @@ fn pair_next(
         merge.enter(MergePhase::Pairing, next);
     } else {
         check_keeps_snapshots(namespace, snapshots, merge)?;
+        check_keeps_restraints(namespace, snapshots, merge)?;
         // As after a writer: caches are dropped, and one that was cut off can't continue.
         merge.end_pairing(leases.take_id());
     }
@@ -163,18 +165,20 @@ pub(super) fn step_removal(
     Some(work)
 }
 
-/// Returns false if the frozen inode has no further entry.
+/// Returns the work done, or `None` if the frozen inode has no further entry.
 fn add_next(
     namespace: &mut Namespace,
     chunks: &mut Chunks,
-    snapshots: &Snapshots,
+    leases: &Leases,
+    snapshots: &mut Snapshots,
     merge: &mut Merge,
     effects: &mut Vec<Effect>,
-) -> bool {
+) -> Option<usize> {
     let (live, frozen) = merge.pair();
     let now = merge.now();
     let entry = namespace.is_directory(live).then(|| merge.next_entry(frozen, namespace));
-    let Some((name, child)) = entry.flatten() else { return false };
+    let (name, child) = entry.flatten()?;
+    let has_attributes = restores_attributes(namespace, snapshots, merge.rollback());
     // A kept inode can lose its last name meanwhile, if that is a hard link outside the tree.
     let known = merge.restored_as(child).filter(|file| namespace.inode(*file).is_ok());
     let file = known.unwrap_or_else(|| create_like(namespace, child, now));
@@ -185,10 +189,16 @@ fn add_next(
         merge.note_restored((file, child));
         if merge.rollback().is_by_tenant {
             restrain_copy(namespace, chunks, snapshots, file, child, effects);
+        } else if has_attributes {
+            let policy = placement_policy(namespace, snapshots, child);
+            namespace.get_mut(file).expect("it was just created").policy = policy;
         }
     }
     merge.push((file, child));
-    true
+    if !has_attributes {
+        return Some(1);
+    }
+    Some(1 + restore_attributes(namespace, leases, snapshots, merge, (file, child), &name, known.is_none()))
 }
 
 fn restore_pair(

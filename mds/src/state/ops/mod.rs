@@ -32,6 +32,7 @@ mod recovery;
 mod rights;
 mod rollback;
 mod salvage;
+mod saved_attributes;
 mod servers;
 mod sessions;
 mod sets;

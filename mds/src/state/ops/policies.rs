@@ -5,13 +5,13 @@ use super::sets::policy_changed;
 use super::tenants::mark_as_tenants;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
-use crate::state::namespace::{Body, Namespace};
-use crate::state::queries::{is_live_file, set_export};
+use crate::state::namespace::{Body, Namespace, Saved};
+use crate::state::queries::{is_live_file, is_placement, set_export};
 use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
 use wire::mds_api::{Export, MdsReply};
-use wire::{ChunkId, FileId, Status, property};
+use wire::{ChunkId, Feature, FileId, Status, property};
 
 /// How many files and chunks of files one command changes an attribute of: a few ms of work. Never change it: it
 /// decides what an entry of the log does, and servers with another number would come to another state.
@@ -126,21 +126,27 @@ fn change_below(
     let mut directories = directories.to_vec();
     let mut changed = 0;
     let mut room = MOST_AT_ONCE;
+    let reaches_snapshots = namespace.has(Feature::SnapshotAttributes) && is_placement(attribute);
+    let roots_of =
+        |owner| -> Vec<FileId> { snapshots.roots_of(owner).filter(|_| reaches_snapshots).collect() };
     while let Some(directory) = directories.pop() {
         let entries = namespace.entries(directory, std::mem::take(&mut after)).take(room);
         let entries: Vec<_> = entries.map(|(name, file)| (name.clone(), file)).collect();
         for (name, file) in entries {
-            let look = |namespace: &Namespace| namespace.get(file).map(|i| (i.policy, i.chunk_bytes));
-            let before = look(namespace);
-            // Refused where a file with data keeps its chunk size.
-            let _ = set_attribute(namespace, chunks, snapshots, file, attribute, false, effects);
-            changed += u64::from(look(namespace) != before);
+            changed += change_one(namespace, chunks, snapshots, file, attribute, effects);
             let count = match namespace.get(file).map(|inode| &inode.body) {
                 Some(Body::Directory { .. }) => {
                     directories.push(file);
                     0
                 }
-                Some(Body::File { chunks: runs, .. }) => runs.len() as usize,
+                Some(Body::File { chunks: runs, .. }) => {
+                    let count = runs.len() as usize;
+                    let roots = roots_of(file);
+                    for &root in &roots {
+                        changed += change_one(namespace, chunks, snapshots, root, attribute, effects);
+                    }
+                    count + roots.len()
+                }
                 _ => 0,
             };
             room = room.saturating_sub(1 + count);
@@ -149,8 +155,37 @@ fn change_below(
                 return MdsReply::SetBelow { changed, directories, after: name.to_string() };
             }
         }
+        for root in roots_of(directory) {
+            changed += change_one(namespace, chunks, snapshots, root, attribute, effects);
+            directories.push(root);
+            room = room.saturating_sub(1);
+        }
+        if room == 0 {
+            break;
+        }
     }
     MdsReply::SetBelow { changed, directories, after: String::new() }
+}
+
+/// Returns 1 if that makes a difference, which it does not for a frozen file that follows its original.
+fn change_one(
+    namespace: &mut Namespace,
+    chunks: &mut Chunks,
+    snapshots: &Snapshots,
+    file: FileId,
+    attribute: Attribute,
+    effects: &mut Vec<Effect>,
+) -> u64 {
+    let original = snapshots.placed_like(namespace, file);
+    let look = |namespace: &Namespace| namespace.get(original).map(|i| (i.policy, i.chunk_bytes));
+    let before = look(namespace);
+    // No walk comes to an original in the trash, which still decides where the snapshot's data is.
+    let removed = (original != file && namespace.named_policy(original).is_none()).then_some(original);
+    for file in removed.into_iter().chain([file]) {
+        // Refused where a file with data keeps its chunk size.
+        let _ = set_attribute(namespace, chunks, snapshots, file, attribute, false, effects);
+    }
+    u64::from(look(namespace) != before)
 }
 
 pub(in crate::state) fn set_property(
@@ -162,7 +197,8 @@ pub(in crate::state) fn set_property(
     if !namespace.inode(file)?.is_named(file) {
         return refuse(Status::NotFound, format!("file {file} was removed"));
     }
-    if recursive {
+    // A value that was saved for a rollback goes too, or that would bring it back.
+    for name in [name, &Saved::AtDeletion.row(name)].into_iter().filter(|_| recursive) {
         let setters = namespace.properties().files_with(name).map(|(setter, _)| setter);
         let below: Vec<FileId> = setters.filter(|setter| namespace.lies_in(*setter, file)).collect();
         for setter in below {

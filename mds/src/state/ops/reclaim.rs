@@ -6,6 +6,7 @@
 //! Invariant: such an inode has no name and no lease, and stays only because its chunks name it.
 
 use super::chunks::give_up_chunks;
+use super::saved_attributes::save_at_deletion;
 use crate::state::answer::Effect;
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
@@ -33,6 +34,7 @@ pub(super) fn drop_if_unused(
     if cluster.level().has(Feature::SteppedDeletions) && start_of_step(namespace, chunks, file).is_some() {
         return namespace.set_reclaiming(file, true);
     }
+    save_at_deletion(namespace, snapshots, file);
     snapshots.forget_inode(file);
     if let Some(runs) = namespace.remove(file) {
         let all: Vec<ChunkId> = runs.chunks().collect();

@@ -6,6 +6,7 @@
 use super::nanoseconds;
 use super::reclaim::{drop_if_unused, reclaim_step};
 use super::rollback::{ROLLBACK_STEP, begin_rollback, step_rollback};
+use super::saved_attributes::save_at_snapshot;
 use super::sweep::{delete_snapshot, sweep};
 use crate::state::answer::{Effect, Refusal};
 use crate::state::chunks::Chunks;
@@ -208,6 +209,10 @@ fn freeze(
         chunks.share_with_copy(file, copy, runs);
     }
     snapshots.note_frozen(copy, file, snapshots.is_tenants_snapshot(taken.root));
+    // Only the root has a parent yet. Its owner can't be removed, so no rollback brings that back.
+    if parent == FileId(0) {
+        save_at_snapshot(namespace, file, copy);
+    }
     taken.last = copy;
     copy
 }

@@ -14,7 +14,9 @@ use crate::state::cluster::Cluster;
 use crate::state::command::Op;
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
-use crate::state::queries::{RATES, Restraints, administrators_property, is_tighter, marker, restraints_of};
+use crate::state::queries::{
+    RATES, Restraints, administrators_property, is_tighter, marker, own_or_saved, restraints_of,
+};
 use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
@@ -139,11 +141,11 @@ pub(in crate::state) fn tenant_op(
                 0..end,
                 effects,
             )?;
-            let source = snapshots.placed_like(namespace, from);
+            let source = snapshots.limited_like(namespace, from);
             let mut rates = restraints_of(namespace, source).rates;
             // A directory's limit stays behind, as it does when `cp` reads and writes.
             for (rate, (limit, _)) in rates.iter_mut().zip(RATES) {
-                rate.0 = namespace.properties().own(source, limit).map_or(0, |_| rate.0);
+                rate.0 = own_or_saved(namespace, source, limit).map_or(0, |_| rate.0);
             }
             if impose(namespace, to, Restraints { rates, own_encoding: None }) {
                 effects.push(Effect::LimitsChanged { below: to });
@@ -192,6 +194,7 @@ pub(super) fn restrain_copy(
     source: FileId,
     effects: &mut Vec<Effect>,
 ) {
+    let restraints = restraints_of(namespace, snapshots.limited_like(namespace, source));
     let source = snapshots.placed_like(namespace, source);
     let around = |file| namespace.directory_of(file).and_then(|directory| namespace.policy(directory).ok());
     // A snapshot's attributes are those of its time, and another directory's may be for its own quota.
@@ -199,7 +202,7 @@ pub(super) fn restrain_copy(
     if let Some(policy) = if keeps_policy { namespace.policy(source).ok() } else { around(copy) } {
         replace_policy(namespace, chunks, snapshots, copy, policy, effects);
     }
-    impose(namespace, copy, restraints_of(namespace, source));
+    impose(namespace, copy, restraints);
 }
 
 /// Returns whether the file had another one.
@@ -222,7 +225,7 @@ fn replace_policy(
 }
 
 /// Returns whether a limit has changed.
-fn impose(namespace: &mut Namespace, file: FileId, restraints: Restraints) -> bool {
+pub(super) fn impose(namespace: &mut Namespace, file: FileId, restraints: Restraints) -> bool {
     let present = restraints_of(namespace, file);
     let mut has_changed = false;
     for (((limit, burst), rate), present) in RATES.into_iter().zip(restraints.rates).zip(present.rates) {

@@ -69,11 +69,12 @@ pub use rights::{
     valid_leases,
 };
 pub(super) use snapshots::check_removable;
+pub(super) use snapshots::is_placement;
 pub use snapshots::{
     against_snapshot, changed_by, check_frozen, check_new_snapshot, check_rollback, check_snapshot_now,
     is_live_within, query_snapshots, reaches_into, snapshots_need_step, unshared_chunks,
 };
-pub(super) use tenants::{RATES, Restraints, is_tighter, marker, restraints_of};
+pub(super) use tenants::{RATES, Restraints, is_tighter, marker, own_or_saved, restraints_of};
 pub use tenants::{administrators_property, attribute_against_move};
 pub use trash::path_in_trash;
 pub use views::has_view;

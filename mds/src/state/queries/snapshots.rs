@@ -11,11 +11,12 @@ use crate::state::leases::Leases;
 use crate::state::namespace::{Body, LeaseRecord, Namespace};
 use crate::state::snapshots::{NewSnapshot, Snapshots, Taken};
 use shards::sabotage::{Sabotage, on};
+use wire::attribute::Attribute;
 use wire::mds_api::{
     FileKind, LeaseMode, MAX_SNAPSHOTS, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply,
     SnapshotRequest, check_snapshot_name,
 };
-use wire::{FileId, Status};
+use wire::{Feature, FileId, Status};
 
 /// Files and chunks that one request for unshared chunks looks at.
 const UNSHARED_AT_ONCE: usize = 2048;
@@ -61,6 +62,11 @@ pub fn snapshots_need_step(state: &State) -> bool {
         || state.namespace().next_to_reclaim().is_some()
 }
 
+/// Whether an attribute says only where data is stored, so that it can change in a snapshot.
+pub(in crate::state) fn is_placement(attribute: Attribute) -> bool {
+    !matches!(attribute, Attribute::ChunkBytes(_))
+}
+
 /// Refuses a request that would change a snapshot. Every request with a rule in [`wire::rights::rules`] is covered.
 pub fn check_frozen(state: &State, request: &mut MdsRequest) -> Result<(), Refusal> {
     if !state.snapshots().has_frozen_files() {
@@ -70,11 +76,22 @@ pub fn check_frozen(state: &State, request: &mut MdsRequest) -> Result<(), Refus
         let frozen = leases.iter_mut().filter(|lease| state.snapshots().is_frozen(lease.file));
         frozen.for_each(|lease| (lease.size_bytes, lease.mtime_ns) = (None, None));
     }
+    let places = |name: &str, value: &str| {
+        state.level().has(Feature::SnapshotAttributes)
+            && Attribute::parse(name, value).is_ok_and(is_placement)
+    };
+    let why = match &*request {
+        MdsRequest::SetPolicyBelow { name, value, .. } if places(name, value) => return Ok(()),
+        MdsRequest::SetPolicy { name, value, .. } if places(name, value) => {
+            "snapshots are read-only: 'set-attr -R' on a directory also moves the data of its snapshots"
+        }
+        _ => "snapshots are read-only",
+    };
     match changed_by(request)
         .into_iter()
         .any(|file| state.snapshots().is_frozen(file) || behind_view(file) != file)
     {
-        true => refuse(Status::ReadOnly, "snapshots are read-only"),
+        true => refuse(Status::ReadOnly, why),
         false => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
 //! The attributes that bind a tenant (docs/internals/limits.md).
 
 use crate::state::State;
-use crate::state::namespace::Namespace;
+use crate::state::namespace::{Namespace, Saved};
 use wire::FileId;
 use wire::mds_api::FileKind;
 use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, ENCODING, IOPS_BURST, IOPS_LIMIT};
@@ -37,11 +37,25 @@ pub fn administrators_property<'a>(namespace: &'a Namespace, file: FileId, name:
         .filter(|_| namespace.properties().own(file, &marker(name)).is_none())
 }
 
+/// The file's own value; for a frozen file, the last one of its deleted counterpart.
+pub(in crate::state) fn own_or_saved<'a>(
+    namespace: &'a Namespace,
+    file: FileId,
+    name: &str,
+) -> Option<&'a str> {
+    let properties = namespace.properties();
+    if !properties.has_any(file) {
+        return None;
+    }
+    properties.own(file, name).or_else(|| properties.own(file, &Saved::AtDeletion.row(name)))
+}
+
 pub(in crate::state) fn restraints_of(namespace: &Namespace, file: FileId) -> Restraints {
-    let number = |name| namespace.inherited(file, name).and_then(|value| value.parse().ok()).unwrap_or(0);
+    let inherited = |name| namespace.counted_upwards(file).find_map(|at| own_or_saved(namespace, at, name));
+    let number = |name| inherited(name).and_then(|value| value.parse().ok()).unwrap_or(0);
     Restraints {
         rates: RATES.map(|(limit, burst)| (number(limit), number(burst))),
-        own_encoding: namespace.properties().own(file, ENCODING).map(String::from),
+        own_encoding: own_or_saved(namespace, file, ENCODING).map(String::from),
     }
 }
 

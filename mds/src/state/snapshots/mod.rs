@@ -16,6 +16,7 @@
 
 mod merge;
 mod rows;
+mod successors;
 mod verify;
 
 pub(super) use merge::{Merge, MergePhase, MergeRows, Pair, Removal, RemovalStep};
@@ -29,6 +30,7 @@ use crate::state::namespace::Namespace;
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
+use successors::Successors;
 use wire::mds_api::SnapshotRequest;
 use wire::{ClientId, FileId, Status};
 
@@ -105,6 +107,7 @@ pub(in crate::state) enum Job {
 pub struct Snapshots {
     /// Every frozen inode, and the one that it is a copy of.
     origins: CowMap<FileId, FileId>,
+    successors: Successors,
     /// The frozen inodes of the snapshots that tenants have taken.
     of_tenants: CowSet<FileId>,
     /// The snapshots of each owner, the oldest first.
@@ -130,6 +133,21 @@ impl Snapshots {
         self.origins.get(&frozen).copied()
     }
 
+    /// The file that a frozen inode stands for: its successor, or else its original. It may have been deleted.
+    pub(in crate::state) fn counterpart_of(&self, frozen: FileId) -> Option<FileId> {
+        self.successors.of(frozen).or_else(|| self.origin_of(frozen))
+    }
+
+    /// The frozen inodes whose original or successor a file is.
+    pub(in crate::state) fn frozen_of(&self, file: FileId) -> impl Iterator<Item = FileId> {
+        self.successors.frozen_of(file)
+    }
+
+    pub(in crate::state) fn set_counterpart(&mut self, frozen: FileId, file: FileId) {
+        let is_original = self.origin_of(frozen) == Some(file);
+        self.successors.set(frozen, (!is_original).then_some(file));
+    }
+
     /// Whether a frozen inode is of a snapshot that a tenant has taken, or that its schedule has.
     pub fn is_tenants_snapshot(&self, file: FileId) -> bool {
         self.of_tenants.contains(&file)
@@ -144,6 +162,11 @@ impl Snapshots {
     pub(in crate::state) fn placed_like(&self, namespace: &Namespace, file: FileId) -> FileId {
         let origin = self.origins.get(&file).copied();
         origin.filter(|origin| namespace.contains(*origin)).unwrap_or(file)
+    }
+
+    /// The file whose limits pass to a tenant's copy of this one. A frozen file has those of a deleted counterpart itself.
+    pub(in crate::state) fn limited_like(&self, namespace: &Namespace, file: FileId) -> FileId {
+        self.counterpart_of(file).filter(|counterpart| namespace.contains(*counterpart)).unwrap_or(file)
     }
 
     /// The listed snapshot that a frozen file belongs to.
@@ -267,6 +290,7 @@ impl Snapshots {
 
     pub(in crate::state) fn note_frozen(&mut self, copy: FileId, origin: FileId, is_tenants: bool) {
         self.origins.insert(copy, origin);
+        self.successors.note_frozen(copy, origin);
         if is_tenants {
             self.of_tenants.insert(copy);
         }
@@ -274,8 +298,10 @@ impl Snapshots {
 
     /// An inode is gone, which may have been frozen.
     pub(in crate::state) fn forget_inode(&mut self, file: FileId) {
-        if !on(Sabotage::DeletedInodeStaysFrozen) {
-            self.origins.remove(&file);
+        if !on(Sabotage::DeletedInodeStaysFrozen)
+            && let Some(origin) = self.origins.remove(&file)
+        {
+            self.successors.forget(file, origin);
         }
         self.of_tenants.remove(&file);
     }

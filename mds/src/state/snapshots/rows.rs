@@ -29,7 +29,11 @@ pub(in crate::state) fn load(
 ) -> Result<(), ReadError> {
     match block {
         Block::Frozen(rows) => match *rows {
-            FrozenRows::Origins(rows) => snapshots.origins.extend(rows),
+            FrozenRows::Origins(rows) => {
+                for (copy, origin) in rows {
+                    snapshots.note_frozen(copy, origin, false);
+                }
+            }
             FrozenRows::Copies(rows) => snapshots.copies.extend(rows),
             FrozenRows::Taken(rows) => {
                 rows.iter()
@@ -42,6 +46,11 @@ pub(in crate::state) fn load(
                 snapshots.doomed = doomed;
             }
         },
+        Block::Successors(rows) => {
+            for (frozen, successor) in rows {
+                snapshots.successors.set(frozen, Some(successor));
+            }
+        }
         Block::TenantSnapshots(rows) => snapshots.of_tenants.extend(rows),
         Block::Rollback(_) if snapshots.creation().is_some() => return Err(ReadError::RollbackOutOfOrder),
         Block::Rollback(rows) => {
@@ -58,7 +67,7 @@ pub(in crate::state) fn write(snapshots: &Snapshots, sections: &mut Sections) {
     fn block(rows: FrozenRows) -> Block {
         Block::Frozen(Box::new(rows))
     }
-    let Snapshots { origins, of_tenants, taken, job, copies, doomed } = snapshots.clone();
+    let Snapshots { origins, successors, of_tenants, taken, job, copies, doomed } = snapshots.clone();
     let pair = |one: &FileId, other: &FileId| (*one, *other);
     sections.add(Order::Frozen, of_map(origins, ROWS, pair, |rows| block(FrozenRows::Origins(rows))));
     sections.add(Order::Frozen, of_map(copies, ROWS, pair, |rows| block(FrozenRows::Copies(rows))));
@@ -67,6 +76,7 @@ pub(in crate::state) fn write(snapshots: &Snapshots, sections: &mut Sections) {
         of_map(taken, FEW_ROWS, |owner, all| (*owner, all.clone()), |rows| block(FrozenRows::Taken(rows))),
     );
     sections.add(Order::TenantSnapshots, of_set(of_tenants, Block::TenantSnapshots));
+    sections.add(Order::Frozen, of_map(successors.into_rows(), ROWS, pair, Block::Successors));
     let mut work = Work { copying: None, doomed };
     match job {
         Job::Idle => {}

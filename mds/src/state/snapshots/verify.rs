@@ -1,7 +1,7 @@
 //! The rules of [`Snapshots`], and those that tie snapshots to inodes.
 
 use super::{Copying, Job, Snapshots, Taken};
-use crate::state::namespace::Namespace;
+use crate::state::namespace::{Namespace, Saved};
 use crate::state::verify::{ROW_HAS_FILE, Report, require};
 use std::collections::BTreeSet;
 use wire::FileId;
@@ -10,6 +10,11 @@ use wire::mds_api::FileKind;
 pub(in crate::state) fn verify(snapshots: &Snapshots, namespace: &Namespace, report: &mut Report) {
     verify_lists(snapshots, namespace, report);
     verify_frozen(snapshots, namespace, report);
+    snapshots.successors.verify(snapshots, report);
+    for (file, name, _) in namespace.properties().rows_from(FileId(0), "") {
+        let is_right = snapshots.is_frozen(file) || !Saved::is_row(name);
+        require!(report, is_right, "only a frozen inode has saved attributes", "{name} of file {file}");
+    }
     for file in snapshots.frozen_for_tenants().chain(snapshots.copies.values().copied()) {
         require!(report, snapshots.is_frozen(file), "an inode of a snapshot is frozen", "file {file}");
     }

@@ -669,6 +669,7 @@ fn state_at_level_8() -> State {
     let fence =
         Fence { number: 1, since_ms: 46, by: "b".into(), leases: vec![LeaseId(47); 2], is_complete: true };
     load(&mut state, [Block::Fences(vec![("fenced".into(), fence)])]);
+    load(&mut state, [Block::Successors(vec![(FileId(48), FileId(49)), (FileId(50), FileId(51))])]);
     super::owners::add_records_of_level_8(&mut state);
     state
 }
@@ -696,7 +697,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Owners
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
-        | Attachments | Migrations | Suspensions
+        | Attachments | Migrations | Suspensions | Successors
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

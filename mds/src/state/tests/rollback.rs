@@ -8,13 +8,17 @@ use wire::{ClusterId, FeatureLevel};
 
 impl Bench {
     pub(super) fn at_newest_level() -> Bench {
+        Bench::raised_to(FeatureLevel::NEWEST)
+    }
+
+    pub(super) fn raised_to(level: FeatureLevel) -> Bench {
         let mut b = Bench::new();
         ops::raise_level(
             &mut b.state.namespace,
             &mut b.state.chunks,
             &mut b.state.cluster,
             1,
-            FeatureLevel::NEWEST,
+            level,
             ClusterId([1; 16]),
             &mut Vec::new(),
         );
@@ -152,17 +156,40 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
 
 #[test]
 fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
-    for seed in 0..30 {
-        let (mut b, mut rng) = (Bench::at_newest_level(), Rng::new(seed));
+    for seed in 0..50 {
+        let level = if seed < 30 { FeatureLevel::L7 } else { FeatureLevel::NEWEST };
+        let mut b = Bench::raised_to(level);
+        let mut rng = Rng::new(seed);
         b.make_directory("/d");
         if seed % 2 == 0 {
             b.set_at("/d", "trash", "60");
         }
         b.stir(60, &mut rng);
+        for (file, _) in queries::policies_from(&b.state, b.at("/d")).step_by(3).collect::<Vec<_>>() {
+            let name = if b.state.namespace().is_directory(file) { "quota" } else { "iops-limit" };
+            b.set_at(&b.state.path_of(file), name, "4096");
+        }
         b.take("/d", "s");
         b.stir(60, &mut rng);
         let (top, to, mut expected) = (b.at("/d"), b.at("/d@s"), restored(&b.state));
-        roll_back_as_released(&mut expected, top, to, 7);
+        if level == FeatureLevel::L7 {
+            roll_back_as_released(&mut expected, top, to, 7);
+        } else {
+            let State { namespace, chunks, leases, snapshots, cluster, .. } = &mut expected;
+            let whole = NewRollback::plain(top, to);
+            ops::begin_rollback(
+                namespace,
+                chunks,
+                leases,
+                snapshots,
+                cluster,
+                &whole,
+                usize::MAX,
+                7,
+                &mut Vec::new(),
+            )
+            .unwrap();
+        }
         ops::begin_rollback(
             &mut b.state.namespace,
             &mut b.state.chunks,
@@ -176,6 +203,8 @@ fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
         )
         .unwrap();
         while b.state.snapshots().being_rolled_back().is_some() {
+            // Quotas are charged after a command, and these steps are none.
+            b.state.advance_backlogs();
             if rng.one_in(4) {
                 b.state = restored(&b.state);
             }
@@ -191,6 +220,8 @@ fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
         }
         assert_eq!(b.tree("/d"), b.tree("/d@s"), "seed {seed}");
         assert_eq!(b.state.digest(), expected.digest(), "seed {seed}");
+        b.state.advance_backlogs();
+        assert_eq!(b.state.verify(), [], "seed {seed}");
     }
 }
 

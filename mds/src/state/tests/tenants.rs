@@ -63,7 +63,7 @@ impl Bench {
         if let Reply::Wire(MdsReply::Failed { status, .. }) = reply { Some(status) } else { None }
     }
 
-    fn tenant_sets(
+    pub(super) fn tenant_sets(
         &mut self,
         path: &str,
         name: &str,
@@ -79,7 +79,7 @@ impl Bench {
         self.tenant(MdsRequest::Properties(Box::new(set)))
     }
 
-    fn tenant_clones(&mut self, from: &str, to: &str) -> Option<Status> {
+    pub(super) fn tenant_clones(&mut self, from: &str, to: &str) -> Option<Status> {
         let (parent, name) = self.parent_of(to);
         self.tenant(MdsRequest::Clone { client: ME, file: self.at(from), parent, name: name.into() })
     }
@@ -98,7 +98,7 @@ impl Bench {
         })
     }
 
-    fn tenant_takes(&mut self, path: &str, name: &str) -> Option<Status> {
+    pub(super) fn tenant_takes(&mut self, path: &str, name: &str) -> Option<Status> {
         let (file, id, name) = (self.at(path), SnapshotId(id_of(name)), name.into());
         self.tenant(MdsRequest::Snapshot(Box::new(SnapshotRequest::Create {
             file,
@@ -109,26 +109,26 @@ impl Bench {
         })))
     }
 
-    fn tenant_rolls(&mut self, path: &str, to: &str) -> Option<Status> {
+    pub(super) fn tenant_rolls(&mut self, path: &str, to: &str) -> Option<Status> {
         let (file, to) = (self.at(path), self.at(to));
         self.tenant(MdsRequest::Snapshot(Box::new(SnapshotRequest::Rollback { client: ME, file, to })))
     }
 
     /// Replicas, tier, and the limit of IOPS.
-    fn attributes(&self, path: &str) -> (u8, u8, u64) {
+    pub(super) fn attributes(&self, path: &str) -> (u8, u8, u64) {
         let (file, policy) = (self.at(path), self.state.namespace().policy(self.at(path)).unwrap());
         (policy.normal, policy.tier, self.state.namespace().property_number(file, IOPS_LIMIT).unwrap_or(0))
     }
 
     /// In blocks. A restarted server must have the same.
-    fn used(&self, path: &str) -> u64 {
+    pub(super) fn used(&self, path: &str) -> u64 {
         let of = |state: &State| state.quotas_over(self.at(path)).next().unwrap().used_bytes;
         assert_eq!(of(&self.state), of(&restored(&self.state)));
         of(&self.state) / BLOCK
     }
 }
 
-fn with_tenant() -> Bench {
+pub(super) fn with_tenant() -> Bench {
     let mut b = Bench::at_newest_level();
     b.make_directory("/t");
     b.put_file("/t/disk", 10 * BLOCK);
