@@ -182,7 +182,8 @@ impl Master {
                 return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
             }
             MdsRequest::Coding(request) => {
-                super::coding::requests::answer(request, self, cx).unwrap_or_else(MdsReply::from)
+                super::coding::requests::answer(request, cx.net.sender(read.asker.conn).is_admin(), self, cx)
+                    .unwrap_or_else(MdsReply::from)
             }
             MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
                 return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);

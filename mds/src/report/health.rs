@@ -167,7 +167,7 @@ impl Report<'_, '_> {
     }
 
     /// Each pair of an encoding and a failure domain that is set, with an example.
-    fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, FailureDomain, String)> {
+    pub fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, FailureDomain, String)> {
         let (state, mut found) = (self.cx.state, Vec::new());
         for (file, value) in state
             .namespace()

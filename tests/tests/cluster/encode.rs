@@ -230,3 +230,11 @@ fn a_recovery_waits_for_a_base_without_enough_fragments() {
     c.try_admin(&["recovery", "--finish"]).refused(&["has not been found for 1 coded chunk"]);
     c.try_admin(&["health"]).refused(&["RECOVERY_WAITING"]);
 }
+
+#[test]
+fn doctor_misses_the_spare_domain_of_any_directory() {
+    let c = cluster("encode-doctor", "1", "3");
+    fs::create_dir(c.mnt("cold")).unwrap();
+    c.admin(&["set-attr", "-p", "/cold", "encoding=2+1"]);
+    assert_has(&c.try_admin(&["--json", "doctor"]).text, &["encoding=2+1 in /cold: if one fails"]);
+}

@@ -285,3 +285,21 @@ fn blocks_that_all_replicas_have_lost_become_holes() {
     c.wait_healthy();
     c.check();
 }
+
+#[test]
+fn encode_ends_at_a_damaged_block_and_goes_on_once_it_is_written_again() {
+    let c = cluster("encode-damage", 3);
+    let image = pattern(1, 2048);
+    c.admin(&["set-attr", "/", "chunk-size=4M", "replicas=1"]);
+    write_synced(&c.mnt("disk"), &image);
+    let cs = format!("cs{}", c.json(&["explain", "/disk"])["chunks"][0]["replicas"][0]["cs"]);
+    stop(&c, &cs);
+    damage(&c, &cs, &image[..4096]);
+    let _back = start(&c, &cs);
+    wait_for_status(&c, &cs, "active");
+    c.admin(&["set-attr", "/disk", "encoding=2+1"]);
+    c.try_admin(&["encode", "--wait", "/disk"]).refused(&["1 chunk can't be converted", "/disk"]);
+    write_at(&c, "disk", 0, &image[..4096]);
+    assert_eq!(c.json(&["encode", "--wait", "/disk"])["coded"], 2);
+    assert!(read(&c.mnt("disk")) == image);
+}

@@ -7,7 +7,7 @@ use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::auth::Credentials;
-use wire::coding::Encoding;
+use wire::coding::EncodingInUse;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health, HealthCondition, HealthSeverity};
 
 /// Of the physical space. At this level the event log warns too.
@@ -18,10 +18,11 @@ const SLOWER_TIMES: u32 = 10;
 const SLOW_US: u32 = 10_000;
 
 /// Is there a failure domain in which to rebuild fragments? With too few for all of them, a health condition is raised.
-pub fn spare_for_fragments(stat: &ClusterStat, encoding: Encoding) -> Option<Finding> {
-    let (kind, name) = (stat.default_policy.domain, "encoding");
+pub fn spare_for_fragments(stat: &ClusterStat, in_use: &EncodingInUse) -> Option<Finding> {
+    let &EncodingInUse { encoding, domain: kind, ref path } = in_use;
+    let name = "encoding";
     let places = there(stat).map(|cs| domain_of(cs, kind)).collect::<BTreeSet<_>>().len();
-    let found = format!("{} for encoding={encoding} in /", plural(places, &kind.to_string()));
+    let found = format!("{} for encoding={encoding} in {path}", plural(places, &kind.to_string()));
     if places.checked_sub(encoding.fragments())? > 0 {
         return Some(Finding::ok(name, "", found));
     }

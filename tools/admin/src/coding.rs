@@ -4,9 +4,11 @@ use crate::display::human;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
 use shards::plural;
-use wire::coding::{CodedChunk, CodingReply, CodingRequest, CodingStat, DESCRIBED_CHUNKS, Progress};
-use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ChunkId, FeatureLevel};
+use wire::coding::{
+    CodedChunk, CodingReply, CodingRequest, CodingStat, DESCRIBED_CHUNKS, Encoding, EncodingInUse, Progress,
+};
+use wire::mds_api::{ClusterStat, MdsReply, MdsRequest};
+use wire::{ChunkId, FeatureLevel, FileId};
 
 fn ask(link: &mut MdsLink, request: CodingRequest) -> Result<CodingReply> {
     match link.ask(&MdsRequest::Coding(Box::new(request)))? {
@@ -30,6 +32,32 @@ pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
 pub fn progress(link: &mut MdsLink, request: CodingRequest) -> Result<Progress> {
     match ask(link, request)? {
         CodingReply::Progress(progress) => Ok(progress),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// See [`CodingReply::Failures`]. A master below level 8 reports none.
+pub fn failures(link: &mut MdsLink, file: FileId) -> Result<u64> {
+    if link.has_answered_below(FeatureLevel::L8) {
+        return Ok(0);
+    }
+    match ask(link, CodingRequest::Failures { file })? {
+        CodingReply::Failures(chunks) => Ok(chunks),
+        _ => Err(Error::UnexpectedReply),
+    }
+}
+
+/// The encodings that are set. Below level 8 only that of the root is known.
+pub fn encodings(link: &mut MdsLink, stat: &ClusterStat) -> Result<Vec<EncodingInUse>> {
+    if link.has_answered_below(FeatureLevel::L8) {
+        let properties = crate::properties::of(link, wire::ROOT)?;
+        let set = properties.iter().filter(|property| property.name == wire::property::ENCODING);
+        let of_root =
+            |encoding| EncodingInUse { encoding, domain: stat.default_policy.domain, path: "/".into() };
+        return Ok(set.filter_map(|property| Encoding::parse(&property.value).ok()).map(of_root).collect());
+    }
+    match ask(link, CodingRequest::Encodings)? {
+        CodingReply::Encodings(all) => Ok(all),
         _ => Err(Error::UnexpectedReply),
     }
 }

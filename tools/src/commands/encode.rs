@@ -45,6 +45,8 @@ struct Subject {
     /// When the master was first seen to have finished with it.
     finished_at: Option<Instant>,
     blocked_at: Option<Instant>,
+    /// Chunks that can't be converted, once nothing else is left to do.
+    failures: u64,
 }
 
 impl Subject {
@@ -54,6 +56,9 @@ impl Subject {
     }
 
     fn chunks_left(&self) -> u64 {
+        if self.failures > 0 {
+            return 0;
+        }
         let Progress { encoding, pending, requested, .. } = self.progress;
         // No writer adds to the thaws of a file that is to be replicated.
         match encoding.is_some() && self.finished_at.is_some_and(|at| at.elapsed() > SETTLES_WITHIN) {
@@ -132,6 +137,7 @@ fn subjects(link: &mut MdsLink, path: &str, top: &FileAttr) -> Outcome<Vec<Subje
         progress: Progress::default(),
         finished_at: None,
         blocked_at: None,
+        failures: 0,
     };
     match top.kind {
         FileKind::File => return Ok(vec![subject(top.file, path.into())]),
@@ -197,6 +203,10 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
             if subject.progress.term != term {
                 subject.ask(link, CodingRequest::Encode { file })?;
             }
+            if subject.has_work() {
+                // The next question for the progress reports an error that lasts.
+                subject.failures = coding::failures(link, file).unwrap_or(0);
+            }
             if let Some(why) = subject
                 .obstacle()
                 .filter(|_| subject.blocked_at.is_some_and(|at| at.elapsed() > OBSTACLE_TIMEOUT))
@@ -223,7 +233,14 @@ fn wait(context: &Context, link: &mut MdsLink, subjects: &mut [Subject]) -> Outc
         }
     }
     bar.finish_and_clear();
-    Ok(())
+    let Some(Subject { path, .. }) = subjects.iter().find(|subject| subject.failures > 0) else {
+        return Ok(());
+    };
+    let chunks = plural(subjects.iter().map(|subject| subject.failures).sum::<u64>(), "chunk");
+    Err(format!(
+        "{chunks} can't be converted, the first in {path}; all others are done. 'check' and 'get-event' show why. \
+         Restore any lost blocks, and run encode again"
+    ))
 }
 
 fn tell(context: &Context, arguments: &Arguments, kind: FileKind, subjects: &[Subject]) -> Outcome {

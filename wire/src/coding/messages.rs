@@ -139,6 +139,14 @@ pub enum CodingRequest {
         root: FileId,
         from: (FileId, u32),
     },
+
+    // Level 8.
+    /// Answered by Failures.
+    Failures {
+        file: FileId,
+    },
+    /// Answered by Encodings.
+    Encodings,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -151,6 +159,19 @@ pub enum CodingReply {
         bytes: u64,
         next: Option<(FileId, u32)>,
     },
+
+    // Level 8.
+    /// The number of a file's chunks that can't be converted. It is 0 until the master has finished with all the others.
+    Failures(u64),
+    /// Each pair of an encoding and a failure domain that is set, with a path that has it.
+    Encodings(Vec<EncodingInUse>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct EncodingInUse {
+    pub encoding: Encoding,
+    pub domain: crate::mds_api::FailureDomain,
+    pub path: String,
 }
 
 /// How far the chunks of a file follow its `encoding`.

@@ -128,9 +128,9 @@ crate::variant_levels! {
     ArchiveReply { L7: Slots, Data, Failed { status }; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
     CodingCommand { L5: Survey, Convert { conversion }, Rebuild; }
-    CodingReply { L5: Progress, Stat, Chunks, Unshared; }
+    CodingReply { L5: Progress, Stat, Chunks, Unshared; L8: Failures, Encodings; }
     CodingReport { L5: Surveyed, Ended { end }, Suspect, Locate; }
-    CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; }
+    CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; L8: Failures, Encodings; }
     CodingStage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
     Conversion { L5: Seal, Attach, Thaw, Measure; }
     CsStatus { L1: Active, Inactive, Offline, Dropped; }

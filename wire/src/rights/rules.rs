@@ -250,7 +250,8 @@ impl MdsRequest {
             R::Coding(request) => match &mut **request {
                 CodingRequest::Encode { file } => Demand::writes(file),
                 CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Demand::reads(file),
-                CodingRequest::Stat => Demand::of(STATUS),
+                CodingRequest::Failures { file } => Demand::reads(file),
+                CodingRequest::Stat | CodingRequest::Encodings => Demand::of(STATUS),
                 CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Demand::of(ADMIN),
             },
 

@@ -1,6 +1,7 @@
 //! Golden samples of what protocol 9 (feature level 8) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
+use crate::coding::{CodingReply, CodingRequest, EncodingInUse};
 use crate::cs_api::{CsCommand, CsRequest, NewChunks};
 use crate::mds_api::*;
 use crate::progress::*;
@@ -52,11 +53,14 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(AttachmentState: Attached, Owned, Incoming, Fenced, TakenOver),
         variants!(MdsRequest: Overview),
         variants!(MdsReply: Overview(_)),
+        variants!(CodingRequest: Failures { file }, Encodings),
+        variants!(CodingReply: Failures(_), Encodings(_)),
     ];
     lists.concat()
 }
 
 filled_structs! {
+    EncodingInUse { encoding, domain, path }
     Overview { health, outage, hosts }
     Outage { summary, remedy, codes }
     HostStat { name, mds, cs, mds_down, cs_down, is_down, is_in_maintenance, is_fenced }

@@ -402,11 +402,13 @@ fn only_administrators_learn_where_fragments_are() {
         Stat,
         Chunks(vec![ChunkId(1)]),
         Verify { fragment: ChunkId(1) },
+        Failures { file: ROOT },
+        Encodings,
     ];
     for (rights, allowed) in [
-        (client_of(ROOT, true), [true, true, false, false, false]),
-        (Rights::of(Roles::CS), [false, false, true, false, false]),
-        (Rights::ALL, [true; 5]),
+        (client_of(ROOT, true), [true, true, false, false, false, true, false]),
+        (Rights::of(Roles::CS), [false, false, true, false, false, false, true]),
+        (Rights::ALL, [true; 7]),
     ] {
         let mut b = Bench::new();
         let key = b.node(rights);

@@ -45,6 +45,9 @@ const MAX_DOUBLINGS: u8 = 6;
 /// The event log tells of a chunk when so many of its jobs have failed in a row.
 const TELL_AT_FAILURES: u32 = 6;
 
+/// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
+const GIVE_UP_AT_FAILURES: u32 = 7;
+
 pub(super) struct ConvertTask {
     link: Link,
     epoch: Epoch,
@@ -197,12 +200,35 @@ impl Converter {
         }
     }
 
-    pub fn hurry(&mut self, file: FileId, state: &State) {
+    pub fn hurry(&mut self, file: FileId, jobs: &mut Jobs, state: &State) {
         let chunks = state.chunks_of(file, 0).map(|view| view.chunk);
         for chunk in chunks {
             self.todo.insert(chunk);
             self.hurried.insert(chunk);
+            // The administrator may have removed the cause.
+            if jobs.failures(chunk) >= GIVE_UP_AT_FAILURES {
+                jobs.forget_failures(chunk);
+            }
         }
+    }
+
+    /// See [`wire::coding::CodingReply::Failures`].
+    pub fn failures(&self, file: FileId, jobs: &Jobs, state: &State) -> u64 {
+        let mut failures = 0;
+        for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
+            if self.hurried.contains(&chunk) {
+                if jobs.failures(chunk) < GIVE_UP_AT_FAILURES {
+                    return 0;
+                }
+                failures += 1;
+            } else if state.chunks().losses().of(chunk).next().is_some()
+                && state.chunks().coded().base_link(chunk).is_none()
+                && matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_))
+            {
+                failures += 1;
+            }
+        }
+        failures
     }
 
     pub fn progress(&self, file: FileId, servers: Servers<'_>) -> Result<Progress, Refusal> {
@@ -454,7 +480,7 @@ impl Converter {
             }
             (stage, end) => return self.failed(chunk, stage, &end, jobs, cx),
         };
-        jobs.has_succeeded(chunk);
+        jobs.forget_failures(chunk);
         op.into_iter().for_each(|op| _ = jobs.propose(chunk, op, cx));
     }
 

@@ -368,7 +368,7 @@ impl Rebuilder {
         self.look_at(base);
         let step = match end {
             JobEnd::Rebuilt { blocks } => {
-                jobs.has_succeeded(id);
+                jobs.forget_failures(id);
                 if blocks > 0 && !moves {
                     let message = format!(
                         "CS#{on} has repaired {} of fragment {id} from the others",

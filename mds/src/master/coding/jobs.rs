@@ -120,7 +120,7 @@ impl Jobs {
         *times
     }
 
-    pub fn has_succeeded(&mut self, subject: ChunkId) {
+    pub fn forget_failures(&mut self, subject: ChunkId) {
         self.failed.remove(&subject);
     }
 }

@@ -4,18 +4,32 @@ use crate::master::Master;
 use crate::server::Context;
 use crate::state::Refusal;
 use wire::Status;
-use wire::coding::{CodingReply, CodingRequest, DESCRIBED_CHUNKS, Progress};
+use wire::coding::{CodingReply, CodingRequest, DESCRIBED_CHUNKS, EncodingInUse, Progress};
 use wire::mds_api::MdsReply;
 
-pub fn answer(request: &CodingRequest, master: &mut Master, cx: &Context<'_>) -> Result<MdsReply, Refusal> {
+pub fn answer(
+    request: &CodingRequest,
+    shows_paths: bool,
+    master: &mut Master,
+    cx: &Context<'_>,
+) -> Result<MdsReply, Refusal> {
     let reply = match *request {
         CodingRequest::Encode { file } | CodingRequest::Progress { file } => {
             if matches!(request, CodingRequest::Encode { .. }) {
-                master.coding.converter.hurry(file, cx.state);
+                master.coding.converter.hurry(file, &mut master.coding.jobs, cx.state);
             }
             let progress = master.coding.converter.progress(file, master.registry.servers(cx))?;
             let space = master.report(cx).coding_stat_of(file);
             CodingReply::Progress(Progress { term: master.term(), space, ..progress })
+        }
+        CodingRequest::Failures { file } => {
+            CodingReply::Failures(master.coding.converter.failures(file, &master.coding.jobs, cx.state))
+        }
+        CodingRequest::Encodings => {
+            let all = master.report(cx).encodings(shows_paths).into_iter();
+            CodingReply::Encodings(
+                all.map(|(encoding, domain, path)| EncodingInUse { encoding, domain, path }).collect(),
+            )
         }
         CodingRequest::Stat => CodingReply::Stat(master.report(cx).coding_stat()),
         CodingRequest::Chunks(ref chunks) => {

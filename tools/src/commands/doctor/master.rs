@@ -7,7 +7,6 @@ use admin::checks::{judge, password, spare_for_fragments};
 use health::Code;
 use wire::Status;
 use wire::auth::Credentials;
-use wire::coding::Encoding;
 
 pub fn look(context: &Context) -> Vec<Finding> {
     let failed = |code: Code, why: String| {
@@ -24,9 +23,9 @@ pub fn look(context: &Context) -> Vec<Finding> {
             let mut findings = vec![Finding::ok("master", "", "answers"), password(&stat, &credentials)];
             findings.extend(judge(&stat, &health));
             findings
-                .extend(root_encoding(&mut link).and_then(|encoding| spare_for_fragments(&stat, encoding)));
-            findings
                 .extend(super::smart::of_cluster(&stat, &admin::drives::ask(&mut link).unwrap_or_default()));
+            let encodings = admin::coding::encodings(&mut link, &stat).unwrap_or_default();
+            findings.extend(encodings.iter().filter_map(|in_use| spare_for_fragments(&stat, in_use)));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
         }
@@ -38,9 +37,4 @@ pub fn look(context: &Context) -> Vec<Finding> {
         Err(error) if error.is_denied() => failed(Code::AccessDenied, error.into()),
         Err(error) => failed(Code::NoMaster, error.into()),
     }
-}
-
-fn root_encoding(link: &mut crate::mds_link::MdsLink) -> Option<Encoding> {
-    let properties = admin::properties::of(link, wire::ROOT).ok()?;
-    Encoding::parse(&properties.iter().find(|property| property.name == wire::property::ENCODING)?.value).ok()
 }
