@@ -38,6 +38,7 @@
 //! # }
 //! ```
 
+pub mod absent_writer;
 pub mod adoption;
 pub mod call;
 pub mod changes;

@@ -20,9 +20,15 @@ fn unexpected<T>(reply: impl std::fmt::Debug) -> Result<T> {
 
 impl Cluster {
     /// Takes a snapshot of a file, or of a directory with all below it at one moment. Writers on all hosts pause briefly.
+    /// If the host of one is dead, it waits until that lease has ended.
     pub fn snapshot_create(&self, path: &str, name: &str) -> Result<SnapshotInfo> {
         let file = self.resolve(path)?.file;
-        self.create_snapshot(file, file, name, SnapshotId(shards::host::random_bytes()), None)
+        let id = SnapshotId(shards::host::random_bytes());
+        crate::absent_writer::retry(
+            || self.create_snapshot(file, file, name, id, None),
+            ClientError::status,
+            |_| (),
+        )
     }
 
     /// Makes the contents of `staged` a snapshot of `path`, with the identity that it has in another cluster. Neither

@@ -210,6 +210,11 @@ impl Net {
         Net { cluster: cluster.to_string(), credentials, me, generation, next_request: 1, ..Net::default() }
     }
 
+    /// Whether a command is at the other end, and not a client with a session.
+    pub fn is_tool(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| matches!(c.role, Role::Peer(Peer::Tool)))
+    }
+
     fn identity(&self) -> Peer {
         Peer::Mds { mds: self.me, generation: self.generation }
     }

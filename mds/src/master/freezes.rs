@@ -14,7 +14,7 @@ use super::sessions::Sessions;
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{
-    Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, State,
+    Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, Refusal, State,
     changed_by, queries,
 };
 use shards::sabotage::{Sabotage, on};
@@ -81,6 +81,8 @@ struct Attempt {
     laggards: Vec<FileId>,
     /// Readers that were asked to give up their leases.
     readers: Vec<(ClientId, FileId)>,
+    /// A holder that did not answer at some time. It stays noted, because its lease may end too late for this attempt.
+    absent: Option<ClientId>,
 }
 
 enum Phase {
@@ -108,6 +110,13 @@ pub(super) fn propose(op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
     let op = Op::Frozen(Box::new(op));
     let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
     cx.propose(&command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
+}
+
+/// Refuses a snapshot or clone so that the asker repeats it: the writer either returns, or loses its lease.
+pub(super) fn writer_is_away(client: ClientId, state: &State) -> MdsReply {
+    let host = state.leases().host_of(client).unwrap_or("a host");
+    let detail = format!("a writer on {host} (client {client}) does not answer");
+    Refusal { status: Status::HolderAway, detail }.into()
 }
 
 /// The form of a rollback that takes as many entries as its tree needs.
@@ -157,7 +166,17 @@ impl Goal {
 impl Attempt {
     fn new(goal: Goal, is_by_tenant: bool, asker: Option<(Asker, MdsRequest)>, now: Timestamp) -> Attempt {
         let (until, phase, round) = (now.after(goal.timeout()), Phase::Preparing, FIRST_ROUND);
-        Attempt { goal, is_by_tenant, asker, until, phase, round, laggards: Vec::new(), readers: Vec::new() }
+        Attempt {
+            goal,
+            is_by_tenant,
+            asker,
+            until,
+            phase,
+            round,
+            laggards: Vec::new(),
+            readers: Vec::new(),
+            absent: None,
+        }
     }
 
     fn barrier(&self) -> Option<(FileId, Barrier)> {
@@ -252,6 +271,8 @@ impl Attempt {
         }
         let obstacles = self.goal.obstacles(state);
         self.laggards.retain(|laggard| obstacles.iter().any(|(file, _)| file == laggard));
+        let mut holders = obstacles.iter().map(|(_, lease)| lease.client);
+        self.absent = holders.find(|client| sessions.is_unheard(*client, now)).or(self.absent);
         let is_first = |(file, lease): &&(FileId, LeaseRecord)| {
             queries::delegate_of(state.namespace(), *file).is_some()
                 || self.laggards.contains(file)
@@ -534,6 +555,12 @@ impl Master {
     fn end_attempt(&mut self, attempt: Attempt, cx: &mut Context<'_>) {
         for (client, file) in attempt.readers {
             self.sessions.tell(client, &ClientNote::LookAgain { file }, cx);
+        }
+        if let (Goal::Snapshot(new), Some((asker, _)), Some(holder)) =
+            (&attempt.goal, &attempt.asker, attempt.absent)
+            && queries::check_new_snapshot(cx.state.namespace(), cx.state.snapshots(), new).is_ok()
+        {
+            return cx.reply(*asker, &writer_is_away(holder, cx.state));
         }
         match (attempt.goal, attempt.asker) {
             // The state tells what has become of it, once the quorum has confirmed this master.

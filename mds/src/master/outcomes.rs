@@ -9,7 +9,7 @@ use shards::sorted::SortedMap;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::mds_api::Severity;
 use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
-use wire::{ChunkId, ClientId, CsId, FileId, Kind, Status};
+use wire::{ChunkId, ClientId, CsId, Feature, FileId, Kind, Status};
 
 impl Master {
     /// Announces new chunks, proposes the commands that are queued, and asks the quorum to confirm the reads that wait.
@@ -61,6 +61,17 @@ impl Master {
                 if views.len() == 1 =>
             {
                 self.forks.hold_answer(*to, writer, views.remove(0), cx.now())
+            }
+            // A refused clone. Programs that use the library repeat theirs on `FileBusy`, so they keep getting that.
+            (
+                Waiter::Client(asker),
+                Reply::Wire(MdsReply::Failed { status: Status::FileBusy, .. }),
+                [Effect::TellClient { client, note: ClientNote::Settle { .. } }],
+            ) if cx.state.level().has(Feature::AbsentWriters)
+                && cx.net.is_tool(asker.conn)
+                && self.sessions.is_unheard(*client, cx.now()) =>
+            {
+                cx.reply(asker, &super::freezes::writer_is_away(*client, cx.state))
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),
         }

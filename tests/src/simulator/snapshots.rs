@@ -322,7 +322,11 @@ impl Shared {
         let info = loop {
             match self.ask(self.admin, request.clone()).await {
                 Ok(reply) => break created(reply)?,
-                Err(error) if matches!(error.status(), None | Some(Status::FileBusy | Status::NoSpace)) => {}
+                Err(error)
+                    if matches!(
+                        error.status(),
+                        None | Some(Status::FileBusy | Status::HolderAway | Status::NoSpace)
+                    ) => {}
                 Err(error) => return Err(format!("a snapshot is refused: {error}")),
             }
         };

@@ -241,6 +241,47 @@ fn a_schedule_keeps_its_count_and_no_mount_can_change_it() {
     });
 }
 
+#[test]
+fn a_snapshot_a_clone_and_a_backup_wait_for_the_lease_of_a_dead_writer() {
+    let c = small("dead-writer");
+    c.admin(&["set-config", "mds.lease.timeout=20000"]);
+    fs::create_dir(c.mnt("d")).unwrap();
+    write_synced(&c.mnt("d/disk"), &pattern(1, 16));
+    let [etc, socket, key, repository] = ["etc", "socket", "key", "repository"].map(|name| c.dir.path(name));
+    fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
+    let writer =
+        Running::start("pstorage", &["-c", "local", "--etc", &etc, "nbd", "/d/disk", "--socket", &socket]);
+    wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
+    writer.signal("-KILL");
+    let commands: [&[&str]; 3] = [
+        &["snapshot", "create", "/d", "s"],
+        &["clone", "/d/disk", "/clone"],
+        &["backup", "create", "/d", "--to", &repository, "--key-file", &key],
+    ];
+    let told = std::thread::scope(|scope| {
+        commands.map(|command| scope.spawn(|| c.admin(command))).map(|thread| thread.join().unwrap())
+    });
+    assert!(told.concat().contains("does not answer. Waiting"), "{told:?}");
+    for copy in ["d/.snapshots/s/disk", "clone"] {
+        assert!(read(&c.mnt(copy)) == pattern(1, 16), "{copy}");
+    }
+}
+
+#[test]
+fn a_rollback_brings_a_quota_back_and_a_removed_file_changes_its_tier() {
+    let c = small("saved-attributes");
+    fs::create_dir_all(c.mnt("d/tenant")).unwrap();
+    write_synced(&c.mnt("d/tenant/disk"), &pattern(1, 256));
+    c.admin(&["set-attr", "/d/tenant", "quota=1536K"]);
+    c.admin(&["snapshot", "create", "/d", "s"]);
+    fs::remove_dir_all(c.mnt("d/tenant")).unwrap();
+    c.admin(&["set-attr", "-R", "/", "tier=1"]);
+    assert_eq!(c.json(&["get-attr", "/d@s/tenant/disk"])["tier"], 1);
+    c.admin(&["snapshot", "rollback", "/d", "s"]);
+    c.try_admin(&["clone", "/d/tenant/disk", "/d/tenant/clone"]).refused(&["quota"]);
+    c.admin(&["check-metadata"]);
+}
+
 /// Prints the pause of a writer, the first write after a snapshot, and the speed with 100 snapshots.
 #[test]
 #[ignore = "a measurement"]

@@ -27,4 +27,5 @@ pub mod properties;
 pub mod sample;
 
 pub use access::Access;
+pub use client::absent_writer;
 pub use error::{ConnectError, Error, NoMaster, Result};

@@ -17,8 +17,9 @@ pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
         let made = serde_json::json!({ "path": to, "size": original.size_bytes });
         return context.tell(made, &format!("{to} is a clone of {from}."));
     }
-    let attr =
-        clones::create(&mut link, original.file, to).map_err(|why| format!("{to} from {from}: {why}"))?;
+    let create = || clones::create(&mut link, original.file, to);
+    let attr = client::absent_writer::retry(create, admin::Error::status, super::snapshot::tell_of_wait)
+        .map_err(|why| format!("{to} from {from}: {why}"))?;
     let made = serde_json::json!({ "path": to, "size": attr.size_bytes });
     context.tell(made, &format!("{to} is a clone of {from}."))
 }

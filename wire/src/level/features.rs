@@ -70,6 +70,7 @@ features! {
     L7 WaitReports "reporting the files whose requests wait";
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";
+    L8 AbsentWriters "waiting for the lease of a dead writer before a clone";
     L8 Ancestry "using the ancestors of a fork";
     L8 BackupFaults "reporting damaged backups and marking what is restored from them";
     L8 ChunkBatches "making several forks and new chunks with one log entry";

@@ -434,7 +434,7 @@ impl Shared {
                     let info = created(reply).expect("a snapshot is answered with itself");
                     (info.root, snapshot(SnapshotRequest::Delete { client, file, id: info.id }))
                 }
-                Err(error) if error.status() == Some(Status::FileBusy) => {
+                Err(error) if matches!(error.status(), Some(Status::FileBusy | Status::HolderAway)) => {
                     self.pause(10, None).await;
                     continue;
                 }

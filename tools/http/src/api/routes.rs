@@ -139,7 +139,8 @@ fn create_clone(call: &mut Call, _: (), NewClone { source, path }: NewClone) -> 
             checked => checked?,
         }
     }
-    let is_new = clones::create_or_find(&mut call.link, &original, &path)?.is_new;
+    let create = || clones::create_or_find(&mut call.link, &original, &path);
+    let is_new = admin::absent_writer::retry(create, admin::Error::status, |_| ())?.is_new;
     Ok(Created { value: listing::one(&mut call.link, &path)?, is_new })
 }
 
@@ -156,7 +157,8 @@ fn create_snapshot(
 ) -> Reply<Created<Snapshot>> {
     let file = call.file_or_directory(&path)?.file;
     call.check_links(&path, file)?;
-    let (info, is_new) = match snapshots::create(&mut call.link, file, &name.0) {
+    let create = || snapshots::create(&mut call.link, file, &name.0);
+    let (info, is_new) = match admin::absent_writer::retry(create, admin::Error::status, |_| ()) {
         Ok(info) => (info, true),
         Err(error) if error.status().is_none() => return Err(error.into()),
         // A repetition may also be refused for a quota or a limit that its first try has reached.

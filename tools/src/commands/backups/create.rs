@@ -120,9 +120,13 @@ fn back_up(context: &Context, site: &Site, key: &Outcome<Key>, arguments: &Argum
     let id = shards::host::random_bytes();
     let now_s = shards::host::unix_ms() / 1000;
     let name = backup::manifest::name_of(&path, now_s, &id);
-    let snapshot = site
-        .freeze(top.file, top.file, &Identity { id, name: format!("{prefix}{name}") }, None)
-        .map_err(at)?;
+    let freeze = || site.freeze(top.file, top.file, &Identity { id, name: format!("{prefix}{name}") }, None);
+    let snapshot = client::absent_writer::retry(
+        freeze,
+        client::ClientError::status,
+        crate::commands::snapshot::tell_of_wait,
+    )
+    .map_err(at)?;
     let _held = site.hold(&snapshot).map_err(at)?;
     let mut head = Manifest::new(name, site.name.clone(), path.clone(), snapshot.created_ms, id);
     catalog.number(&mut head);

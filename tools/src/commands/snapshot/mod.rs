@@ -135,7 +135,13 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
         Snapshot::Create { of: Of { path, .. }, name } => {
             let (path, name) = if name.is_some() { (path, name) } else { reference::resolve(context, path)? };
             let name = name.unwrap_or_else(name_by_time);
-            let made = change(context, &path, &name, snapshots::create)?;
+            let made = change(context, &path, &name, |cluster, file, name| {
+                client::absent_writer::retry(
+                    || snapshots::create(cluster, file, name),
+                    admin::Error::status,
+                    tell_of_wait,
+                )
+            })?;
             context.tell(facts(&path, &made), &format!("Snapshot {} was created.", at(&path, &name)))
         }
         Snapshot::Diff(arguments) => export::diff(context, &arguments),
@@ -170,6 +176,10 @@ fn change(
 ) -> Outcome<SnapshotInfo> {
     let run = |cluster: &Cluster| Ok(operation(&mut cluster.clone(), cluster.stat(path)?.file, name));
     with_cluster(context, path, run)?.map_err(|error| format!("{path}: {error}"))
+}
+
+pub(crate) fn tell_of_wait(refusal: &impl std::fmt::Display) {
+    eprintln!("pstorage: {refusal}. Waiting until it does, or until its lease ends (mds.lease.timeout).");
 }
 
 /// Works in a session, in which a change is made exactly once. Errors are said to be about `path`.

@@ -74,9 +74,11 @@ impl Job<'_> {
         let begun = last.filter(|snapshot| Some(snapshot.id.0) == begun).filter(is_new);
         let snapshot = match begun {
             Some(begun) => begun.clone(),
-            None => here
-                .freeze(source.directory, source.directory, &named_by_time(ROUND), None)
-                .map_err(at_source)?,
+            None => {
+                let freeze = || here.freeze(source.directory, source.directory, &named_by_time(ROUND), None);
+                client::absent_writer::retry(freeze, client::ClientError::status, |_| ())
+                    .map_err(at_source)?
+            }
         };
         let _held = here.hold(&snapshot).map_err(at_source)?;
         // Rounds that keep failing must not pile up snapshots on either side.
