@@ -48,14 +48,20 @@ fn a_volume_is_created_once_only_grows_and_is_not_deleted_in_use() {
 
     // What an interrupted creation leaves.
     File::create(c.mnt("empty")).unwrap();
-    wait_until("the lease is back", TIMEOUT, || c.try_admin(&["volume", "create", "/empty", "1M"]).code == 0);
+    c.admin(&["volume", "create", "/empty", "1M"]);
     assert_eq!(size("/empty"), 1 << 20);
+
+    // The mount returns the lease only after the close.
+    for n in 0..20 {
+        std::fs::write(c.mnt(&format!("closed{n}")), pattern(n, 256)).unwrap();
+        c.admin(&["volume", "delete", "-y", &format!("/closed{n}")]);
+    }
 
     let open = File::options().write(true).open(c.mnt("vms/a/disk")).unwrap();
     c.try_admin(&["volume", "resize", "/vms/a/disk", "2G"]).refused(&["open for writing"]);
     c.try_admin(&["volume", "delete", "/vms/a/disk"]).refused(&["in use on"]);
     drop(open);
-    wait_until("it has grown", TIMEOUT, || c.try_admin(&["volume", "resize", "/vms/a/disk", "2G"]).code == 0);
+    c.admin(&["volume", "resize", "/vms/a/disk", "2G"]);
     assert_eq!(
         c.json(&["volume", "resize", c.mnt("vms/a/disk").to_str().unwrap(), "2G"])["path"],
         "/vms/a/disk"

@@ -26,8 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// So much longer for a request for which the master reads or changes all chunks of some servers.
 const LONG_WORK: Duration = Duration::from_secs(600);
 /// How long to wait for a file that another client has open, and how often to ask.
-const BUSY_WAIT: Duration = Duration::from_secs(1);
-const BUSY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const BUSY_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a clone waits for the writer of the file to finish what it has begun.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// For commands that poll.

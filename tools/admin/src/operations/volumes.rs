@@ -1,8 +1,9 @@
 //! Creates, grows and deletes volumes. Creating and growing may be repeated, also after an interruption.
 
 use super::{Created, Metadata, listing, resolve_file, set_xattr, split};
-use crate::mds_link::MdsLink;
+use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result};
+use std::time::Instant;
 use wire::mds_api::{Export, HostReply, HostRequest, MdsReply, RecordedVolume, recorded_volumes};
 use wire::mds_api::{
     FileKind, LeaseMode, MIN_VOLUME_BYTES, MdsRequest, VOLUME_SECTOR_BYTES, VOLUME_XATTR, is_volume,
@@ -137,7 +138,13 @@ fn set_size(
 
 /// Refuses a volume that is attached or open, or has snapshots. Its directory's trash keeps it like any file.
 pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
-    let volume = listing::one(link, path)?;
+    let mut volume = listing::one(link, path)?;
+    // A client that has just closed the file returns its lease a moment later.
+    let began = Instant::now();
+    while volume.host.is_some() && began.elapsed() < BUSY_WAIT {
+        std::thread::sleep(BUSY_PAUSE);
+        volume = listing::one(link, path)?;
+    }
     // Whatever an interrupted creation may have left can be deleted too, although no list shows it.
     let may_be_unfinished = volume.size_bytes == 0 || is_volume_size(volume.size_bytes);
     if !may_be_unfinished && !counts_as_volume(link, FileId(volume.id), path, volume.size_bytes)? {
