@@ -5,9 +5,14 @@ use super::recover::time_text;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, print_json, unexpected_answer};
 use serde_json::json;
+use std::time::{Duration, Instant};
 use wire::FileId;
 use wire::mds_api::{MarkRequest, MdsReply, MdsRequest};
 use wire::recovery::{RecoveryStat, change};
+
+/// How long running chunk servers get to find a new master and list their chunks, and how often to ask.
+const LISTED_WITHIN: Duration = Duration::from_secs(15);
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Each bit of [`change`], its word, and what that means.
 const CHANGES: [(u8, &str, &str); 6] = [
@@ -46,9 +51,24 @@ fn ask(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
     Ok(Some(stat))
 }
 
+/// Like [`ask`], but gives the chunk servers time. The master would advise to remove one that it has not heard yet.
+fn ask_when_listed(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
+    let is_listed =
+        |stat: &RecoveryStat| stat.is_serving && stat.missing.is_empty() && stat.waiting_chunks == 0;
+    let began = Instant::now();
+    loop {
+        let stat = ask(link)?;
+        if stat.as_ref().is_none_or(is_listed) || began.elapsed() >= LISTED_WITHIN {
+            return Ok(stat);
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
 pub fn recovery(context: &Context, finish: bool) -> Outcome {
     let mut link = context.link()?;
-    let Some(stat) = ask(&mut link)? else {
+    let stat = if finish { ask_when_listed(&mut link) } else { ask(&mut link) };
+    let Some(stat) = stat? else {
         return context.tell(json!({ "open": false }), "No recovery is in progress.");
     };
     // A master of 0.6 marks nothing, and has no /lost+found.
