@@ -10,12 +10,11 @@ pub fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWORK[2], 100 + host as u8)
 }
 
-/// The last line replaces the shell, so that signals reach the program.
+/// The last command, which may have several lines, replaces the shell, so that signals reach the program.
 pub fn in_background(command: &str) -> String {
-    match command.trim_end().rsplit_once('\n') {
-        Some((before, last)) if !before.ends_with('\\') => format!("{before}\nexec {last}"),
-        _ => format!("exec {command}"),
-    }
+    let mut line_ends = command.trim_end().rmatch_indices('\n').map(|(at, _)| at);
+    let start = line_ends.find(|at| !command[..*at].ends_with('\\')).map_or(0, |at| at + 1);
+    format!("{}exec {}", &command[..start], &command[start..])
 }
 
 /// Adds words to each command, before a trailing comment.

@@ -218,7 +218,10 @@ impl Story {
             let ended = self.machine(host).run(line);
             ended.ok().split_whitespace().next().expect("a sum").to_string()
         };
-        let written = first_word(1, "head -c 8M /dev/urandom >/mnt/pcs1/end && sha256sum /mnt/pcs1/end");
+        let written = first_word(
+            1,
+            "dd if=/dev/urandom of=/mnt/pcs1/end bs=8M count=1 status=none && sha256sum /mnt/pcs1/end",
+        );
         assert_eq!(written, first_word(2, "sha256sum /mnt/pcs1/end"));
     }
 
