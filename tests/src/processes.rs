@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Once;
+use std::sync::{Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -232,9 +232,17 @@ pub fn shrink_journal(mds_dir: &str) {
     fs::write(&path, control.to_string()).expect("written");
 }
 
-/// A free port with a free one above it.
+/// A free port with a free one above it. No port is returned twice, since its server may not listen yet.
 pub fn free_ports() -> u16 {
-    shards::host::free_ports().expect("two free ports in a row")
+    static GIVEN: Mutex<Vec<u16>> = Mutex::new(Vec::new());
+    let mut given = GIVEN.lock().expect("no panic under this lock");
+    loop {
+        let port = shards::host::free_ports().expect("two free ports in a row");
+        if given.iter().all(|other| other.abs_diff(port) > 1) {
+            given.push(port);
+            return port;
+        }
+    }
 }
 
 /// A process that is killed with the value that owns it.
@@ -328,14 +336,19 @@ pub fn wait_until(what: &str, within: Duration, mut ready: impl FnMut() -> bool)
 }
 
 /// The time limit for something fast, on this machine as it is now. `idle` is the limit for the idle machine that it
-/// was set on. The result is larger if a piece of pure computing takes longer than it did there.
+/// was set on. The result is larger if a piece of pure computing takes longer than it did there, or if threads
+/// have queued for the cores in the last minute: the load that caused a stall may be over by now.
 pub fn at_most(idle: Duration) -> Duration {
     const STEPS: u64 = 20_000_000;
     const STEPS_TOOK: Duration = Duration::from_millis(30);
     let began = Instant::now();
     let sum = (0..STEPS).fold(1u64, |x, n| std::hint::black_box((x ^ n).wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     std::hint::black_box(sum);
-    idle.mul_f64((began.elapsed().as_secs_f64() / STEPS_TOOK.as_secs_f64()).clamp(1.0, 10.0))
+    let slowness = began.elapsed().div_duration_f64(STEPS_TOOK);
+    let loads = fs::read_to_string("/proc/loadavg").expect("/proc");
+    let load: f64 = loads.split(' ').next().and_then(|load| load.parse().ok()).expect("a load average");
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    idle.mul_f64(slowness.max(load / cores as f64).clamp(1.0, 10.0))
 }
 
 /// Command lines of processes that contain `text`, without zombies.

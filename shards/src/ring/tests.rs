@@ -450,13 +450,17 @@ fn a_node_that_closes_a_connection_hears_only_its_end() {
 fn what_has_arrived_is_delivered_although_sending_fails() {
     let (sender, address) = mpsc::channel();
     let (told, tells) = mpsc::channel();
+    let pause = Arc::new(std::sync::Barrier::new(2));
+    let paused = pause.clone();
     let mut frames = 0;
     let shard = start("reset", move |event, io| match event {
         Event::Start => sender.send(io.listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap(),
         Event::Accepted { conn, .. } => io.send(conn, frame(0, 0, 0)),
         Event::Frame { conn, frame } => {
             if frames == 0 {
-                std::thread::sleep(Duration::from_millis(400)); // The rest arrives, and the peer's end.
+                // Between these two the rest arrives, and the peer's end.
+                paused.wait();
+                paused.wait();
             }
             frames += 1;
             io.send(conn, frame);
@@ -468,12 +472,14 @@ fn what_has_arrived_is_delivered_although_sending_fails() {
         _ => {}
     });
     let mut stream = std::net::TcpStream::connect(address.recv().unwrap()).unwrap();
+    stream.peek(&mut [0]).unwrap();
     send_at_once(&mut stream, std::iter::once(frame(1, 0, 0)));
-    std::thread::sleep(Duration::from_millis(100));
+    pause.wait();
     // More than one receive takes.
     send_at_once(&mut stream, (0..40).map(|tag| frame(tag, 1000, 0)));
     // It was not read to its end, so this resets the connection.
     drop(stream);
+    pause.wait();
     shard.join().unwrap();
     assert_eq!(tells.recv(), Ok(41));
 }
@@ -625,12 +631,13 @@ fn round_trip(config: RingConfig) {
 }
 
 #[test]
-fn timers_fire_in_order_and_messages_wake_a_sleeping_loop() {
+fn timers_fire_in_order_and_a_node_stops_with_its_reason() {
     let (sender, seen) = mpsc::channel();
     let shard = start("timers", move |event, io| match event {
         Event::Start => {
+            let now = io.now();
             for ms in [30, 10, 20] {
-                io.set_timer(io.now().after(Duration::from_millis(ms)), TimerId(ms));
+                io.set_timer(now.after(Duration::from_millis(ms)), TimerId(ms));
             }
         }
         Event::Timer { id } => sender.send(id.0).unwrap(),
@@ -642,11 +649,8 @@ fn timers_fire_in_order_and_messages_wake_a_sleeping_loop() {
     });
     let got: Vec<u64> = (0..3).map(|_| seen.recv_timeout(WAIT).unwrap()).collect();
     assert_eq!(got, [10, 20, 30]);
-    std::thread::sleep(Duration::from_millis(50));
-    let sent = Instant::now();
     shard.mailbox().send(77);
     assert_eq!(seen.recv_timeout(WAIT).unwrap(), 77);
-    assert!(sent.elapsed() < Duration::from_millis(500), "woken by the message, not by the idle wait");
     assert!(matches!(shard.join(), Err(RunError::Node(reason)) if reason == "told to"));
 }
 

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const LONG: Duration = Duration::from_secs(60);
 const SHAPE: [&str; 6] = ["--shards", "2", "--capacity", "1G", "--journal-size", "8M"];
@@ -24,24 +24,13 @@ fn start_restored(c: &Cluster) -> Running {
     running
 }
 
-/// Clients are served before all chunk servers have listed their chunks.
-fn finish_recovery(c: &Cluster) {
-    wait_until("the recovery to end", LONG, || c.try_admin(&["recovery", "--finish"]).code == 0);
-}
-
-fn wait_archived(c: &Cluster, holders: usize) {
-    wait_until("the archive to catch up", LONG, || {
-        // The lag begins at the master's next tick.
-        std::thread::sleep(Duration::from_millis(200));
-        // A file that was being written at a loss is marked, which is a warning.
-        let health: serde_json::Value =
-            serde_json::from_str(&c.try_admin(&["--json", "health"]).text).unwrap();
-        let archive = &health["archive"];
-        archive["lag_ms"] == 0 && archive["holders"].as_array().unwrap().len() == holders
-    });
-}
-
 /// The drill of the guide.
+/// The generations of the archive that a chunk server has in its directory.
+fn heads(dir: &str) -> Vec<wire::archive::GenerationHead> {
+    let files = (0..3).map(|slot| fs::read(format!("{dir}/shard-000/archive-{slot}")).unwrap());
+    files.filter_map(|file| Some(engine::archive::newest_head(&file)?.1)).collect()
+}
+
 #[test]
 fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
     let c = Cluster::new("drill");
@@ -50,10 +39,10 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
     let (mds, addr) = (c.dir.path("mds1"), address_of(&c.dir.path("mds1")));
     let restore = ["restore-metadata", "--from-chunk-servers", "-r", &mds, "-a", &addr];
     c.try_admin(&restore).refused(&["has a master", "Nothing was changed"]);
-    wait_archived(&c, 3);
+    c.wait_archived(3);
 
     let (synced, is_over) = (Mutex::new(Vec::new()), AtomicBool::new(false));
-    let (restored, destroyed_at) = std::thread::scope(|scope| {
+    let (restored, archived) = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             // A command that inherited a file would close it when it starts, and that waits for a metadata server.
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES).unwrap();
@@ -61,20 +50,23 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
                 let write = |mut file: File| file.write_all(&pattern(n, 2)).and_then(|()| file.sync_all());
                 // The file of the last moment may be gone.
                 if File::create(c.mnt(&format!("file{n}"))).and_then(write).is_ok() {
-                    synced.lock().unwrap().push((n, Instant::now()));
+                    synced.lock().unwrap().push(n);
                 }
                 std::thread::sleep(Duration::from_millis(10));
             }
         });
         let outcome = std::panic::catch_unwind(|| {
-            let has_run = |seconds| {
-                synced.lock().unwrap().first().is_some_and(|(_, at)| at.elapsed().as_secs() >= seconds)
+            let count = || synced.lock().unwrap().len();
+            let await_files = || {
+                let before = count();
+                wait_until("the load to run", LONG, || count() >= before + 30);
             };
-            wait_until("the load to run", LONG, || has_run(1));
+            await_files();
             let holder = c.json(&["health"])["archive"]["holders"][0].to_string();
             c.admin(&["rm-cs", "--wait", &holder]);
-            wait_until("the load to run", LONG, || has_run(5));
-            let destroyed_at = Instant::now();
+            await_files();
+            let archived = count();
+            c.wait_archived(3);
             c.kill_all(&["mds1", "mds2", "mds3"]);
             is_over.store(true, Ordering::Relaxed);
             (1..=3).for_each(|n| fs::remove_dir_all(c.dir.path(&format!("mds{n}"))).unwrap());
@@ -83,7 +75,7 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
                 (&facts["archive"]["missing_cs"], &facts["archive"]["warnings"]),
                 (&json!([]), &json!([]))
             );
-            (start_restored(&c), destroyed_at)
+            (start_restored(&c), archived)
         });
         is_over.store(true, Ordering::Relaxed);
         if outcome.is_err() {
@@ -92,7 +84,7 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
         load.join().unwrap();
         outcome.unwrap()
     });
-    finish_recovery(&c);
+    c.admin(&["recovery", "--finish"]);
     // Another mount, so that no cache answers.
     c.kill("mount");
     let mount = c.dir.path("again");
@@ -102,13 +94,10 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
         &["-c", "local", &mount, "--etc", &c.dir.path("etc"), "-l", &c.dir.path("logs/again.log")],
     )
     .ok();
-    let mut safe = synced.into_inner().unwrap();
-    safe.retain(|(_, at)| *at + Duration::from_secs(2) <= destroyed_at);
-    assert!(safe.len() >= 3, "the load has synced {} files", safe.len());
-    for (n, _) in safe {
+    for n in synced.into_inner().unwrap().into_iter().take(archived) {
         assert!(read(format!("{mount}/file{n}").as_ref()) == pattern(n, 2), "file{n}");
     }
-    wait_archived(&c, 3);
+    c.wait_archived(3);
     c.check();
     drop(restored);
 }
@@ -121,11 +110,11 @@ fn a_backup_and_a_survivor_roll_forward_past_a_damaged_archive_and_an_earlier_re
     c.admin(&["backup-metadata", &backup]);
     c.kill("mds1");
     write_synced(&c.mnt("first"), &pattern(1, 4));
-    wait_until("the archive to catch up", LONG, || {
-        std::thread::sleep(Duration::from_millis(200));
-        let health: Value = serde_json::from_str(&c.try_admin(&["--json", "health"]).text).unwrap();
-        health["archive"]["lag_ms"] == 0 && health["archive"]["holders"] == json!([1, 2, 3])
-    });
+    c.wait_archived(3);
+    // Any two copies count as archived, but only this one will be left.
+    let last_index = |cs: &str| heads(&c.dir.path(cs)).iter().map(|head| head.last_index).max();
+    let archived = last_index("cs1").max(last_index("cs3"));
+    wait_until("CS#2 to catch up", LONG, || last_index("cs2") >= archived);
     c.kill_all(&["mds2", "mds3", "mount"]);
     for (cs, slot) in [1, 3].into_iter().flat_map(|cs| (0..3).map(move |slot| (cs, slot))) {
         let file = File::options()
@@ -140,7 +129,7 @@ fn a_backup_and_a_survivor_roll_forward_past_a_damaged_archive_and_an_earlier_re
     assert_eq!(recovered["archive"]["read_from_cs"], json!([2]), "{recovered}");
     let running = start_restored(&c);
     c.admin(&["clone", "-p", "/first", "/second"]);
-    wait_archived(&c, 3);
+    c.wait_archived(3);
     drop(running);
 
     let files_after = |options: &[&str]| {
@@ -154,7 +143,7 @@ fn a_backup_and_a_survivor_roll_forward_past_a_damaged_archive_and_an_earlier_re
     assert_eq!(files_after(&["--before-recovery"]), in_backup + 1);
     assert_eq!(files_after(&[]), in_backup + 2);
     let _running = start_restored(&c);
-    finish_recovery(&c);
+    c.admin(&["recovery", "--finish"]);
     wait_until("the chunk to be healthy", LONG, || c.json(&["stat"])["chunks"]["healthy"] == 1);
 }
 
@@ -163,9 +152,7 @@ fn a_host_without_a_key_restores_from_a_directory_with_the_newest_password() {
     let mut b = Bare::new("archive-password").start();
     let _cs = b.start_cs();
     fs::write(b.dir.path("new-password"), "another password of the cluster\n").unwrap();
-    let heads = || (0..3).map(|slot| fs::read(b.dir.path(&format!("cs/shard-000/archive-{slot}"))).unwrap());
-    let salts =
-        || heads().filter_map(|file| Some(engine::archive::newest_head(&file)?.1.salt)).collect::<Vec<_>>();
+    let salts = || heads(&b.dir.path("cs")).iter().map(|head| head.salt).collect::<Vec<_>>();
     wait_until("the first generation", LONG, || salts().len() == 1);
     let first = salts();
     b.admin(&["passwd", "--password-file", &b.dir.path("new-password")]).ok();
@@ -190,5 +177,5 @@ fn a_host_without_a_key_restores_from_a_directory_with_the_newest_password() {
     assert!(!done.ok().contains("was not read"), "{}", done.text);
     shrink_journal(&target);
     let _restored = Running::start("pstorage-mdsd", &["-r", &target, "--etc", &etc]);
-    wait_until("the recovery to end", LONG, || b.admin(&["recovery", "--finish"]).code == 0);
+    b.admin(&["recovery", "--finish"]).ok();
 }

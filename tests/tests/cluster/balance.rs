@@ -26,6 +26,7 @@ fn look(c: &Cluster) -> (Vec<u64>, u64, Vec<f64>) {
 fn an_added_server_gets_its_share_and_nothing_moves_twice() {
     let c = Cluster::new("balance");
     c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "256M"]);
+    c.tolerate_silence();
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     let image = pattern(6, 100 << 8);
     write_synced(&c.mnt("image"), &image);

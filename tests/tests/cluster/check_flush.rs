@@ -47,7 +47,6 @@ impl Bench {
             self.recorded().iter().all(|c| *c > 40)
         });
         drop(client);
-        std::thread::sleep(Duration::from_millis(300)); // Let the server record what was sent.
     }
 
     /// Acknowledged counters by thread, of the run that was not compared yet.

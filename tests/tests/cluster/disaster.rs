@@ -95,8 +95,12 @@ fn a_backup_from_before_chunks_moved_brings_back_all_acknowledged_data() {
     write_synced(&c.mnt("new"), &pattern(6, 300));
     assert!(fs::metadata(c.mnt("new")).unwrap().ino() > lost_inode);
 
+    // Clients are served before all chunk servers have listed their chunks.
+    wait_until("all chunks to be listed", LONG, || {
+        let recovery = c.json(&["recovery"]);
+        recovery["missing_cs"] == json!([]) && recovery["waiting_chunks"] == 0
+    });
     let recovery = c.json(&["recovery"]);
-    assert_eq!((&recovery["missing_cs"], &recovery["waiting_chunks"]), (&json!([]), &json!(0)), "{recovery}");
     assert!(recovery["unknown_chunks"].as_u64() >= Some(1), "the chunk of 'later' is kept: {recovery}");
     for (path, change) in
         [("/disk", "written"), ("/thin", "extended"), ("/vm", "extended"), ("/base", "written")]

@@ -35,9 +35,10 @@ fn content(dir: &str) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn output_that_nobody_reads_on_ends_without_a_word() {
     let program = common::programs().join("pstorage");
-    let line = format!("(sleep 0.3; {} completion bash) | true", program.display());
-    let ended = run_command(Command::new("sh").args(["-c", &line]));
-    assert_eq!(ended.ok(), "", "{}", ended.text);
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let ended = Command::new(program).args(["completion", "bash"]).stdout(writer).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&ended.stderr), "");
 }
 
 #[test]
@@ -190,7 +191,7 @@ fn wrong_passwords_keys_and_clusters_are_told_apart() {
     fs::write(b.dir.path("etc/clusters/bare/auth_digest.key"), "junk").unwrap();
     b.mds = Some(Running::start("pstorage-mdsd", &["-r", &b.dir.path("mds"), "--etc", &b.dir.path("etc")]));
     let auth = ["auth-node", "--password-file", &b.dir.path("password")];
-    wait_until("a master that admits the node", Duration::from_secs(20), || b.admin(&auth).code == 0);
+    b.admin(&auth).ok();
     b.admin(&["stat"]).ok();
 }
 
@@ -200,7 +201,7 @@ fn unreachable_metadata_servers_are_listed_with_the_reason_of_each() {
     // One server refuses connections, one accepts them and stays silent, one is stopped.
     let (refuses, silent) = (free_ports(), TcpListener::bind("127.0.0.1:0").unwrap());
     let silent_port = silent.local_addr().unwrap().port();
-    b.mds.as_ref().unwrap().signal("-STOP");
+    let mds = common::halt(b.mds.as_ref().unwrap().0.id());
     let list = format!("127.0.0.1:{refuses}\n127.0.0.1:{silent_port}\n127.0.0.1:{}\n", b.port);
     fs::write(b.dir.path("etc/clusters/bare/bs.list"), list).unwrap();
     let mnt = b.dir.path("mnt");
@@ -223,7 +224,16 @@ fn unreachable_metadata_servers_are_listed_with_the_reason_of_each() {
         assert!(ended.took < at_most(Duration::from_secs(25)), "took {:?}", ended.took);
     }
     b.mds.as_ref().unwrap().signal("-CONT");
-    b.admin(&["stat"]).ok();
+    let stat = b.admin(&["stat"]);
+    let threads = || {
+        run_command(
+            Command::new("sh")
+                .args(["-c", &format!("cd /proc/{mds}; tail task/*/stat task/*/stack task/*/syscall")]),
+        )
+        .text
+    };
+    let log = common::log_tail(&b.dir.0.join("mds/logs/mdsd.log"), 20);
+    assert!(stat.code == 0, "{}{}{log}", stat.text, threads());
 }
 
 /// Outside systemd's process group it would hang at the directory of an automount, waiting for itself.
@@ -298,7 +308,7 @@ fn a_full_file_system_refuses_new_data_in_time_and_loses_nothing() {
     assert_eq!(refused.raw_os_error(), Some(28), "{refused}");
     println!("{taken} writes of 64 KiB were taken");
     assert!(read(&c.mnt("kept")) == kept, "older data can't be read{}", c.logs());
-    std::thread::sleep(Duration::from_secs(3)); // It is written back meanwhile.
+    wait_for_checkpoint(&c);
     disk.fill(2 << 20);
     assert!(run("pstorage", &["--json", "local", "status", &root]).ok().contains("\"running\": true"));
     // Blocks that have their place can still be overwritten.
@@ -373,6 +383,13 @@ pub fn batches(journal: &[u8]) -> Vec<(usize, usize)> {
         found.push((at, bytes));
         position += bytes as u64;
     }
+}
+
+/// Waits until the first shard of CS#1 has written back all that its journal holds.
+pub fn wait_for_checkpoint(c: &Cluster) {
+    wait_until("an empty journal", Duration::from_secs(60), || {
+        batches(&fs::read(c.dir.path("cs1/shard-000/journal")).unwrap()).is_empty()
+    });
 }
 
 pub fn flip(path: &str, offset: usize) {

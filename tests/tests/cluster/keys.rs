@@ -81,7 +81,7 @@ fn no_front_end_leaves_plaintext_or_the_key_in_any_file() {
     let (etc, socket) = (c.dir.path("etc"), c.dir.path("nbd.sock"));
     let server =
         Running::start("pstorage", &["-c", "local", "--etc", &etc, "nbd", "/t/nbd", "--socket", &socket]);
-    wait_until("NBD listens", TIMEOUT, || Path::new(&socket).exists());
+    wait_until("NBD listens", TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok());
     let (mut guest, _) = nbd::Raw::connect(&socket);
     for _ in 0..2 {
         guest.send(1, 0, data.len() as u32, &data);

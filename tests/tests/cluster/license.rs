@@ -9,6 +9,13 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// An update must have been issued in a later second than the installed license.
+fn await_next_second() {
+    let second = || shards::host::unix_ms() / 1000;
+    let before = second();
+    wait_until("the next second", TIMEOUT, || second() > before);
+}
+
 #[test]
 fn an_ended_licence_stops_new_data_and_nothing_else() {
     let c = Cluster::new("license");
@@ -79,7 +86,7 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     gateway.admin(&["start", "-t", "vm1"]);
 
     // An expired one: reads, overwrites and removals still work.
-    std::thread::sleep(Duration::from_millis(1100));
+    await_next_second();
     let (ended, _) = sign(&key, "ended", &["--number", "PS.1", "--expires", "2020-01-01"]);
     assert!(c.admin(&["update-license", "-f", &ended]).contains("nothing new can be stored"));
     wait_until("it has ended", TIMEOUT, || c.admin(&["stat"]).contains("License: EXPIRED"));
@@ -112,21 +119,21 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     assert_eq!(fs::read(c.mnt("stored")).unwrap()[..4096], stored[..4096]);
 
     // In the grace period, and above the capacity.
-    std::thread::sleep(Duration::from_millis(1100));
+    await_next_second();
     let (graced, _) =
         sign(&key, "graced", &["--number", "PS.1", "--expires", "2020-01-01", "--grace-days", "99999"]);
     c.admin(&["update-license", "-f", &graced]);
     wait_until("grace", TIMEOUT, || c.admin(&["stat"]).contains("License: GRACED"));
     assert!(is_raised("LICENSE_GRACE") && !is_raised("LICENSE_INVALID"));
     fs::write(c.mnt("new"), &stored).unwrap();
-    std::thread::sleep(Duration::from_millis(1100));
+    await_next_second();
     let (small, _) = sign(&key, "small", &["--number", "PS.1", "--capacity", "1K"]);
     c.admin(&["update-license", "-f", &small]);
     wait_until("too much", TIMEOUT, || c.admin(&["stat"]).contains("License: EXCEEDED"));
     assert!(is_raised("LICENSE_INVALID") && !is_raised("LICENSE_GRACE"));
 
     // After renewal everything works again.
-    std::thread::sleep(Duration::from_millis(1100));
+    await_next_second();
     let (renewed, _) = sign(&key, "renewed", &["--number", "PS.1", "--expires", "2099-12-31"]);
     c.admin(&["update-license", "-f", &renewed]);
     wait_until("it is well again", TIMEOUT, || c.admin(&["stat"]).contains("License: ACTIVE (expiration"));

@@ -103,6 +103,7 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
         start(&c, "pstorage-csd", "cs2", &[], &[("PSTORAGE_METRICS", &cs2.to_string())]),
     ];
     c.wait_healthy();
+    c.tolerate_silence();
     let options = format!("metrics={mount},cachesize=16,cache={}", c.dir.path("watched.cache"));
     let watched = Mount::new(&c, "watched", &["-o", &options]);
     let (volumed, dir) = (address(), c.dir.path("volumed"));
@@ -145,13 +146,13 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     assert_eq!(sum(&after[0], "pstorage_cluster_provisioned_bytes", ""), 10.0 * MIB as f64);
     assert_eq!(sum(&after[0], "pstorage_cluster_volume_size_bytes", r#"path="/vms/a\"b""#), MIB as f64);
     assert_eq!(sum(&after[0], "pstorage_cluster_volume_status", r#"path="/f",health="healthy""#), 1.0);
-    let stat = c.json(&["stat"]);
-    let told = scrape(mds);
-    assert_eq!(
-        sum(&told, "pstorage_cluster_physical_size_bytes", ""),
-        stat["fs"]["total_bytes"].as_f64().unwrap()
-    );
-    assert_eq!(sum(&told, "pstorage_cluster_chunks", ""), stat["chunks"]["total"].as_f64().unwrap());
+    // Chunks that were allocated ahead may go between the two answers.
+    wait_until("the figures of stat", TIMEOUT, || {
+        let stat = c.json(&["stat"]);
+        let told = scrape(mds);
+        stat["fs"]["total_bytes"] == sum(&told, "pstorage_cluster_physical_size_bytes", "")
+            && stat["chunks"]["total"] == sum(&told, "pstorage_cluster_chunks", "")
+    });
 
     for (of, name, label) in [
         (0, "pstorage_mds_request_seconds", "request=\"create\""),

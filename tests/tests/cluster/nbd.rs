@@ -249,7 +249,7 @@ fn a_served_file_grows_and_a_server_that_stops_fails_no_request() {
     assert_eq!(old.reply(), (0, 0));
     old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
     assert!(old.try_reply().is_err(), "QEMU repeats only a request that has got no reply");
-    wait_until("the file is released", TIMEOUT, || fs::File::open(c.mnt("vm.raw")).is_ok());
+    wait_until("the server has ended", TIMEOUT, || !pstorage_tests::real::is_running(served.0.id() as i32));
     let bytes = fs::read(c.mnt("vm.raw")).expect("it is free again");
     assert_eq!((bytes.len(), bytes[0], bytes[32 << 20]), (48 << 20, 0, 7));
 }

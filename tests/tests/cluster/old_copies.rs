@@ -1,6 +1,8 @@
 //! Servers that start on an old copy of their directory, with real processes.
 
-use crate::common::{Bare, Cluster, Running, pattern, read, run, run_command, wait_until, write_synced};
+use crate::common::{
+    Bare, Cluster, Running, halt, pattern, read, run, run_command, wait_until, write_synced,
+};
 use crate::read_cache::Mount;
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,9 +19,16 @@ fn an_old_copy_of_a_chunk_server_is_refused_and_the_server_itself_is_not() {
     let (old, new) = (pattern(1, 256), pattern(2, 256));
     write_synced(&c.mnt("file"), &old);
     // Copy the directory, as a snapshot of a virtual machine or a backup does.
+    halt(c.pid("cs2"));
     run_command(Command::new("cp").args(["-a", &server, &copy])).ok();
+    c.signal("cs2", "-CONT");
+    c.wait_healthy();
     write_synced(&c.mnt("file"), &new);
-    std::thread::sleep(Duration::from_secs(3)); // Servers report their progress twice a second.
+    // The heartbeat that reports this space also tells how far the journal has come.
+    let free_bytes = || c.json(&["stat"])["cs"][1]["free_bytes"].as_u64().unwrap();
+    let before = free_bytes();
+    write_synced(&c.mnt("later"), &pattern(3, 16 << 8));
+    wait_until("the server to report its progress", LONG, || free_bytes() + (12 << 20) < before);
     c.kill("cs2");
 
     fs::rename(&server, &aside).unwrap();

@@ -198,24 +198,22 @@ fn without_a_master_guests_wait_and_the_mount_point_answers() {
     fs::set_permissions(host.mount.file(""), fs::Permissions::from_mode(0o751)).unwrap();
     c.kill("mds1");
     host.write(NEW);
-    // Longer than the leases last.
-    std::thread::sleep(Duration::from_secs(11));
-    let stat =
-        |path, format| run_command(Command::new("stat").args(["-c", format]).arg(path)).ok().to_string();
-    assert_eq!(stat(host.mount.file(""), "%a"), "751\n");
-    assert_eq!(stat(untouched.file(".pstorage.info/pid"), "%a"), "444\n");
-    host.assert_all_wait();
     let oldest_write = || {
         let list =
             fs::read_to_string(host.mount.file(".pstorage.info/requests")).expect("it needs no master");
         let fields = |line: &str| line.split_whitespace().map(String::from).collect::<Vec<_>>();
         list.lines().map(fields).find(|fields| fields[1] == "write")
     };
+    wait_until("the write has waited longer than the leases last", TIMEOUT, || {
+        oldest_write().is_some_and(|write| write[0].parse::<f64>().unwrap() >= 11.0)
+    });
+    let stat =
+        |path, format| run_command(Command::new("stat").args(["-c", format]).arg(path)).ok().to_string();
+    assert_eq!(stat(host.mount.file(""), "%a"), "751\n");
+    assert_eq!(stat(untouched.file(".pstorage.info/pid"), "%a"), "444\n");
+    host.assert_all_wait();
     let write = oldest_write().expect("the write is listed");
-    assert!(
-        write[0].parse::<f64>().unwrap() >= 10.0 && write.join(" ").contains("in its chunk"),
-        "{write:?}"
-    );
+    assert!(write.join(" ").contains("in its chunk"), "{write:?}");
     c.up_with(&[]);
     assert_eq!(host.results(), [Done; 4]);
     assert_eq!(oldest_write(), None);

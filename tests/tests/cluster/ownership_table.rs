@@ -306,7 +306,7 @@ fn recovery(site: &mut Site) {
     site.mds = None;
     site.c.admin(&["recover-mds", "-r", &site.c.dir.path("mds"), "--force", "--no-archive"]);
     site.mds = Some(start_server(site.c, "pstorage-mdsd", "mds"));
-    wait_until("the recovery ends", TIMEOUT, || site.c.try_admin(&["recovery", "--finish"]).code == 0);
+    site.c.admin(&["recovery", "--finish"]);
     guest.continues_after(1);
     site.outlasts_daemon(&mut guest, "-TERM");
     guest.continues_after(2);

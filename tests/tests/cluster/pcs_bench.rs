@@ -45,12 +45,16 @@ fn a_disk_is_measured_and_nothing_stays_behind() {
         let rate = m["ops_per_s"].as_f64().unwrap() * m["block_bytes"].as_f64().unwrap();
         assert!((m["bytes_per_s"].as_f64().unwrap() / rate - 1.0).abs() < 1e-6, "{m}");
         assert_eq!(m["rate"].as_array().unwrap().len(), 40);
-        // At depth 1 one operation is always under way: rate times latency is all the time there is.
-        if m["depth"] == 1 {
-            let busy = m["ops_per_s"].as_f64().unwrap() * us("mean") / 1e6;
-            assert!((0.5..1.5).contains(&busy), "the clock ran while nothing was under way: {m}");
-        }
     }
+    // At depth 1 one operation is always under way: rate times latency is all the time there is. A single run is so
+    // short that a wait for a core can take most of it.
+    let busy = |m: &Value| m["ops_per_s"].as_f64().unwrap() * m["latency_us"]["mean"].as_f64().unwrap() / 1e6;
+    let mut shares: Vec<f64> = measurements.iter().filter(|m| m["depth"] == 1).map(busy).collect();
+    shares.sort_by(f64::total_cmp);
+    assert!(
+        (0.5..1.5).contains(&shares[shares.len() / 2]),
+        "the clock ran while nothing was under way: {shares:?}"
+    );
     let is =
         |m: &&Value, operation: &str, flushed: bool| m["operation"] == operation && m["flushed"] == flushed;
     assert_eq!(measurements.iter().filter(|m| is(m, "read", false)).count(), 12);
@@ -188,7 +192,7 @@ fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
             way,
             "--noisy",
             "--seconds",
-            "0.5",
+            "1.5",
             "--rate",
             "200",
             "--snapshots",
@@ -207,7 +211,7 @@ fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
             "{alone}"
         );
         assert!(
-            alone["guests"].as_array().unwrap().iter().all(|guest| guest["ops"].as_u64() < Some(130)),
+            alone["guests"].as_array().unwrap().iter().all(|guest| guest["ops"].as_u64() < Some(390)),
             "{alone}"
         );
         assert_eq!((&beside["guests"][3]["is_noisy"], &alone["guests"][3]), (&true.into(), &Value::Null));

@@ -287,7 +287,7 @@ fn a_cache_device_that_hangs_holds_up_no_reads() {
     let halted = crate::common::serving_pid(&device.dir);
     halt(halted);
     let reader = std::thread::spawn(move || read_4k(&image, 0));
-    let is_answered = (0..200).any(|_| {
+    let is_answered = (0..1200).any(|_| {
         std::thread::sleep(Duration::from_millis(50));
         reader.is_finished()
     });

@@ -93,7 +93,10 @@ fn removals_are_cancelled_forced_and_refused() {
 
     // Slow enough to cancel it on the way.
     c.admin(&["set-config", "mds.repl.max_rate=1"]);
-    std::thread::sleep(Duration::from_millis(2500)); // Chunk servers get the setting within a second.
+    // Nothing shows when a running chunk server has got a setting, but one that starts gets it first.
+    c.down();
+    c.up();
+    c.wait_healthy();
     let before = replicas_on(&c, 1);
     let began = Instant::now();
     assert!(c.admin(&["rm-cs", "1"]).contains("is being removed"));

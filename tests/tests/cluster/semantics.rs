@@ -12,7 +12,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 pub fn small(name: &str) -> Cluster {
     let c = Cluster::new(name);
@@ -449,9 +449,8 @@ fn programs_of_all_hosts_lock_each_other_out() {
     a.lock().expect("free");
     assert!(is_busy(b.try_lock()) && is_busy(b.try_lock_shared()) && is_busy(open(&here).try_lock()));
     // An alarm ends the wait.
-    let began = Instant::now();
     let waited = Command::new("flock").args(["-w", "1", there.to_str().expect("text"), "true"]).status();
-    assert!(!waited.expect("it runs").success() && began.elapsed() < Duration::from_secs(5));
+    assert_eq!(waited.expect("it runs").code(), Some(1));
     std::thread::scope(|scope| {
         let waiter = scope.spawn(|| b.lock());
         std::thread::sleep(Duration::from_millis(200));
@@ -480,7 +479,6 @@ fn a_file_that_is_not_written_to_any_more_can_be_read_on_all_hosts() {
     let second = Mount::new(&c, "second", &[]);
     fs::write(c.mnt("program"), [7; 8192]).expect("written");
     let runs = File::open(c.mnt("program")).expect("opened at once");
-    wait_until("others can read it", Duration::from_secs(5), || fs::read(second.file("program")).is_ok());
     assert!(read(&second.file("program")) == [7; 8192]);
     // Another host can write to it before the readers here end.
     fs::write(second.file("program"), [9; 8192]).expect("it is only read");
@@ -548,8 +546,7 @@ fn a_mount_that_stood_still_loses_only_files_that_another_host_has_written_to() 
     kept.write_all_at(&[2; 4096], 0).expect("taken");
     let mount = halt(c.serving_pid());
     let there = second.file("lost");
-    let is_free = || fs::write(&there, [9; 4096]).is_ok();
-    wait_until("another host can write to the file", Duration::from_secs(20), is_free);
+    fs::write(&there, [9; 4096]).expect("the open waits until the lease has expired");
     kill(mount, Signal::SIGCONT).expect("it runs");
     put(&kept, 3, 4096).expect("nobody else has written to it");
     assert!(put(&lost, 3, 0).is_err() && read(&there) == [9; 4096]);
@@ -585,7 +582,7 @@ fn the_kernel_keeps_what_nobody_else_has_changed() {
     fs::write(&here, [1; 1 << 16]).expect("written");
     let before = reads();
     assert!(fs::read(&here).expect("read") == [1; 1 << 16]);
-    std::thread::sleep(Duration::from_millis(100)); // Time to return the lease.
+    c.wait_leases_returned();
     assert!(fs::read(&here).expect("read") == [1; 1 << 16]);
     assert_eq!(reads(), before);
     fs::write(&there, [2; 1 << 16]).expect("written by another host");
@@ -616,7 +613,7 @@ fn a_file_keeps_the_capabilities_that_it_is_given_after_it_was_written() {
         file.write_all(&[n; 5000]).expect("written");
         drop(file);
         setxattr(&path, "security.capability", &value, XattrFlags::empty()).expect("set");
-        std::thread::sleep(Duration::from_millis(500));
+        c.wait_leases_returned();
         assert_eq!(getxattr(&path, "security.capability", &mut [0; 64]), Ok(20), "time {n}");
     }
 }

@@ -199,7 +199,7 @@ fn add_disk_destroys_nothing_unasked_and_survives_kills() {
         ("umount /srv/mine; pstorage add-disk $D0 $D1", "ext4 with the label 'mine'. --wipe"),
         ("pstorage add-disk $D0 --journal $D1", "ext4 with the label 'mine'. --wipe"),
         (
-            "sleep 99 <$D1 & trap 'kill $!; wait' EXIT; sleep 1; pstorage add-disk $D1 --wipe",
+            "exec 7<$D1; sleep 99 & exec 7<&-; trap 'kill $!; wait' EXIT; pstorage add-disk $D1 --wipe",
             "is open in process",
         ),
         (
@@ -231,8 +231,7 @@ fn add_disk_destroys_nothing_unasked_and_survives_kills() {
     // The host is installed anew, and the disk has another name.
     let disk = site.disk_of(1);
     site.kill(1, 1);
-    // The kernel closes the files of a killed server's ring a little later.
-    wait_until("the disk is unmounted", TIMEOUT, || site.on(1, &format!("umount {disk}")).code == 0);
+    site.unmount(1, &disk);
     site.on(1, &format!("sed -i '\\|{disk}|d' /etc/fstab /etc/pstorage/services")).ok();
     assert_eq!(site.json(1, "add-disk /tmp/alias --wipe")["disks"][0]["cs"], 1);
     assert_eq!(site.servers("active"), [1, 2]);
@@ -285,13 +284,8 @@ chmod +x /root/bin/smartctl"#;
 
     // The names outlive the disk, and the master.
     site.kill(1, 2);
-    site.on(
-        1,
-        &format!(
-            "umount {second}; kill $(pidof pstorage-mdsd); while pidof pstorage-mdsd; do sleep 0.1; done"
-        ),
-    )
-    .ok();
+    site.unmount(1, &second);
+    site.on(1, "kill $(pidof pstorage-mdsd); while pidof pstorage-mdsd; do sleep 0.1; done").ok();
     site.json(1, "init c1");
     wait_until("the dead disk is named", TIMEOUT, || {
         health().contains(&format!("CS#2 (host1) in {second}/cs"))

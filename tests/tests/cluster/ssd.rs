@@ -113,7 +113,7 @@ fn configure_cs_killed_at_any_moment_loses_nothing_and_leaves_nothing() {
                 Running::start("pstorage", &args(&place(round + n + 1)).each_ref().map(String::as_str));
             let waited = took * ((n * 37 + round * 11) % 100) as u32 / 100;
             std::thread::sleep(waited);
-            running.signal("-9");
+            running.0.kill().expect("it is ours");
             if running.0.wait().expect("it ends").success() {
                 // It had ended already. If the machine was busy during the measured run, correct the time.
                 took = waited;
@@ -169,9 +169,10 @@ fn a_read_cache_answers_what_is_read_again_also_after_a_kill_and_may_vanish() {
         read_around(&file, 128, &image);
     }
     // The figures come with the heartbeats.
-    wait_until("the hits to be seen", Duration::from_secs(10), || cache(&c, "cache_hits") > 60);
+    wait_until("the hits to be seen", Duration::from_secs(10), || {
+        cache(&c, "cache_hits") > 60 && cache(&c, "cached_bytes") > 4 << 20
+    });
     let cached = cache(&c, "cached_bytes");
-    assert!(cached > 4 << 20, "{cached} bytes are cached");
     let stat = c.admin(&["stat"]);
     assert!(stat.contains("HIT RATE") && stat.contains("CDR"), "{stat}");
 
@@ -238,10 +239,14 @@ fn a_server_whose_journal_device_fails_stops_and_the_others_go_on() {
         let stat = c.json(&["stat"]);
         stat["cs"].as_array().unwrap().iter().any(|cs| cs["cs"] == 1 && cs["status"] != "active")
     });
+    wait_until("the server to exit", Duration::from_secs(20), || {
+        !pstorage_tests::real::is_running(c.pid("cs1") as i32)
+    });
     let log = fs::read_to_string(c.dir.path("cs1/logs/csd.log")).unwrap();
     assert!(log.contains("chunk store broken") && log.contains(".journal"), "{log}");
-    let events = c.admin(&["get-event"]);
-    assert!(events.contains("CS#1 has failed and stops: journal"), "{events}");
+    wait_until("the event", Duration::from_secs(20), || {
+        c.admin(&["get-event"]).contains("CS#1 has failed and stops: journal")
+    });
     load.run_for(Duration::from_millis(300));
     load.verify(&c.mnt("f"));
     assert!(load.longest < at_most(Duration::from_secs(5)), "stalled for {:?}", load.longest);

@@ -2,6 +2,7 @@
 //! server heals, or exits with the reason and the remedy.
 
 use crate::common::{Cluster, Running, halt, is_healthy, pattern, programs, read, wait_until, write_synced};
+use crate::errors::wait_for_checkpoint;
 use pstorage_tests::real::is_running;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -22,8 +23,6 @@ const FILES: [&str; 12] = [
     "scrub",
     "port",
 ];
-/// A checkpoint begins at most two seconds after a write.
-const CHECKPOINT: Duration = Duration::from_millis(2500);
 const LONG: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
 
@@ -55,6 +54,7 @@ fn survive(name: &str, fault: Fault) -> Fate {
     let case = format!("{name} {fault:?}");
     let c = Cluster::new(&format!("stale-{name}-{fault:?}").to_lowercase());
     c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "512M", "--journal-size", "8M"]);
+    c.tolerate_silence();
     // With so many chunks, the server is the primary of some and a secondary of others.
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     let mut image = pattern(1, 12 * 256);
@@ -66,7 +66,7 @@ fn survive(name: &str, fault: Fault) -> Fate {
         file.write_all_at(&image[at..at + MIB / 2], at as u64).unwrap();
     }
     file.sync_all().unwrap();
-    std::thread::sleep(CHECKPOINT);
+    wait_for_checkpoint(&c);
     let path = c.dir.path(&format!("cs1/shard-000/{name}"));
     halt(c.pid("cs1"));
     let old = fs::read(&path).unwrap_or_default();
@@ -83,10 +83,11 @@ fn survive(name: &str, fault: Fault) -> Fate {
     }
     file.sync_all().unwrap();
     drop(file);
-    std::thread::sleep(CHECKPOINT);
+    wait_for_checkpoint(&c);
     let pid = c.pid("cs1");
     c.signal("cs1", "-TERM");
-    wait_until("the server to stop", LONG, || !is_running(pid as i32));
+    let is_active = || c.json(&["stat"])["cs"][0]["status"] == "active";
+    wait_until("the server to stop", LONG, || !is_running(pid as i32) && !is_active());
 
     let whole = fs::read(&path).unwrap_or_default();
     fs::write(&path, fault.spoil(&whole, &old)).unwrap();
@@ -99,7 +100,6 @@ fn survive(name: &str, fault: Fault) -> Fate {
         .stderr(File::create(&said).unwrap())
         .spawn();
     let mut server = Running(server.unwrap());
-    let is_active = || c.json(&["stat"])["cs"][0]["status"] == "active";
     wait_until("the server to serve or exit", LONG, || server.0.try_wait().unwrap().is_some() || is_active());
     assert!(read(&c.mnt("image")) == image, "{case}: a read is wrong");
     wait_until("the server to heal or exit", LONG, || {

@@ -134,10 +134,17 @@ impl Quorum {
     /// Fills the journal of a server until it has written another snapshot.
     fn force_snapshot(&self, n: u64) {
         let (before, value) = (self.snapshots(n)[0].0, vec![1; 60 << 10]);
+        let journal = File::open(self.c.dir.path(&format!("mds{n}/raft-journal"))).unwrap();
+        let superblocks = || {
+            let mut bytes = [0; 8192];
+            journal.read_exact_at(&mut bytes, 0).unwrap();
+            bytes
+        };
+        let uncut = superblocks();
         while self.snapshots(n)[0].0 <= before {
             setxattr(self.c.mnt("files"), "user.ballast", &value, XattrFlags::empty()).unwrap();
         }
-        std::thread::sleep(Duration::from_secs(1)); // It cuts its journal.
+        wait_until("the journal to be cut", LONG, || superblocks() != uncut);
     }
 
     fn survive(&mut self, part: Part, fault: Fault, role: Role) -> Fate {

@@ -126,11 +126,7 @@ fn programs_notice_neither_crashes_nor_upgrades() {
     assert!(nameless.read_exact_at(&mut kept, 0).is_ok() && kept == *b"kept");
     // No handle and no lease is left over.
     drop((disk, log, nameless));
-    wait_until("all leases have ended", TIMEOUT, || {
-        let stat = c.json(&["stat"]);
-        let clients = stat["clients"].as_array().expect("a list");
-        !clients.is_empty() && clients.iter().all(|client| client["leases"] == 0)
-    });
+    c.wait_leases_returned();
 }
 
 /// Whether the open file gets an `fcntl` lock on this byte.

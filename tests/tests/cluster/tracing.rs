@@ -23,7 +23,9 @@ fn requests_are_followed_from_the_client_to_every_disk() {
     let c = Cluster::new("tracing");
     let up = ["local", "up", c.root(), "--cs", "3", "--replicas", "3:2", "--capacity", "1G"];
     let pstorage = programs().join("pstorage");
-    run_command(Command::new(pstorage).args(up).env("PSTORAGE_SLOW_REQUEST_MS", "200")).ok();
+    // With a lower threshold, the other requests on a busy machine could use up the lines that a log allows.
+    run_command(Command::new(pstorage).args(up).env("PSTORAGE_SLOW_REQUEST_MS", "1000")).ok();
+    c.tolerate_silence();
     let (image, bytes) = (c.mnt("image"), pattern(5, 512));
     write_synced(&image, &bytes);
     c.wait_healthy();
@@ -68,7 +70,7 @@ fn requests_are_followed_from_the_client_to_every_disk() {
         move || overwrite(&image, &block)
     });
     wait_until("the write to begin", Duration::from_secs(5), || figure(&c, "writes") > writes);
-    std::thread::sleep(Duration::from_millis(600));
+    std::thread::sleep(Duration::from_secs(2));
     // Not by a child process, which would have the image open and wait for the write.
     kill(halted, Signal::SIGCONT).unwrap();
     slow_write.join().unwrap();

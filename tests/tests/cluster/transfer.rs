@@ -68,7 +68,7 @@ pub fn shown(root: &Path) -> BTreeMap<PathBuf, String> {
 
 pub fn becomes(copy: &Path, original: &BTreeMap<PathBuf, String>) {
     let began = Instant::now();
-    while shown(copy) != *original && began.elapsed() < Duration::from_secs(10) {
+    while shown(copy) != *original && began.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(50));
     }
     assert_eq!(shown(copy), *original);
@@ -78,7 +78,6 @@ pub fn becomes(copy: &Path, original: &BTreeMap<PathBuf, String>) {
 fn a_directory_travels_whole_and_then_by_its_changes_and_a_bad_stream_changes_nothing() {
     let (a, b) = (small("send-a"), small("send-b"));
     a.admin(&["set-attr", "/", "chunk-size=1M"]);
-    b.admin(&["set-config", "mds.lease.timeout=3000"]);
     let (at, stream) = (|name: &str| a.mnt("vms").join(name), |name: &str| a.dir.path(name));
     let colour =
         |name: &str| rustix::fs::setxattr(at(name), "user.colour", b"red", rustix::fs::XattrFlags::empty());
@@ -121,6 +120,7 @@ fn a_directory_travels_whole_and_then_by_its_changes_and_a_bad_stream_changes_no
         receive("/copy", "bad").refused(&[why]);
     }
     // A receiver that is killed in the middle.
+    b.admin(&["set-config", "mds.lease.timeout=3000"]);
     let mut command = Command::new(programs().join("pstorage"));
     command
         .args(["-c", "local", "--etc", &b.dir.path("etc"), "snapshot", "receive", "/copy"])
@@ -130,6 +130,7 @@ fn a_directory_travels_whole_and_then_by_its_changes_and_a_bad_stream_changes_no
     wait_until("its staging directory", TIMEOUT, || names().contains(".receive-"));
     killed.0.kill().unwrap();
     wait_until("the end of its session", TIMEOUT, || !names().contains(".receive-"));
+    b.admin(&["set-config", "mds.lease.timeout=10000"]);
     assert_eq!(described(&b.mnt("copy")), first);
     assert_eq!(
         b.json(&["snapshot", "list", "/copy", "--no-space"])["snapshots"].as_array().unwrap().len(),
@@ -223,7 +224,7 @@ fn the_changes_of_an_image_reach_a_plain_file_another_path_and_qemu() {
     };
     let nbd = ["-c", "local", "--etc", &etc, "nbd", "/vm@s2/disk", "--socket", &socket, "--bitmap", "s1"];
     let _served = Running::start("pstorage", &nbd);
-    wait_until("the socket", TIMEOUT, || Path::new(&socket).exists());
+    wait_until("the socket", TIMEOUT, || std::os::unix::net::UnixStream::connect(&socket).is_ok());
     let dirty = |program: &str,
                  arguments: &str,
                  start: &str,

@@ -217,6 +217,8 @@ fn requests_in_flight_survive_a_kill_an_upgrade_and_a_migration() {
     }
     assert!(read(&mut driver.queues[0], 0, data.len()) == data);
 
+    // From here on, no lease may expire.
+    c.admin(&["set-config", "mds.lease.timeout=60000"]);
     let data = submit_writes(&mut driver, 2, 16384);
     server.terminate();
     let source = Server::start(&c, "source", &[]);

@@ -394,7 +394,7 @@ fn attachments_return_after_a_reboot_before_the_cluster_does() {
         ["/a", "/gone"].map(|path| d.metric("pstorage_volume_served", &format!("\"{path}\""))),
         [1.0, 0.0]
     );
-    assert!(d.log().contains("disk_not_served"));
+    wait_until("the log names the missing disk", TIMEOUT, || d.log().contains("disk_not_served"));
     assert!(d.ask(&["detach", "/gone"]).ok().contains("is detached"));
 
     // A guest migrates to the daemon of another host.
@@ -423,14 +423,19 @@ fn health_misses_the_disks_of_a_daemon_that_does_not_run() {
             .filter(|disk| health.contains(&format!("/{disk} (")))
             .collect::<Vec<_>>()
     };
-    // The master records what a daemon reports within a second.
-    let recorded = || std::thread::sleep(Duration::from_secs(3));
-    recorded();
+    let await_recorded = |name: &str, disks: usize| {
+        let expected = format!("{} ({disks} disk", c.dir.path(name));
+        wait_until(&expected, TIMEOUT, || {
+            c.try_admin(&["maintenance", "start", "-n", "127.0.0.1"]).text.contains(&expected)
+        });
+    };
+    await_recorded("d", 3);
+    await_recorded("neighbour", 1);
     c.kill("mds1");
     d.ask(&["detach", "/c"]).ok();
     c.up();
     wait_until("the daemon has reported", TIMEOUT, || attachments(&c, "/a").len() == 1);
-    recorded();
+    await_recorded("d", 2);
     c.wait_healthy();
 
     d.end("-KILL");
@@ -478,16 +483,20 @@ fn counters_and_the_causes_of_slow_requests_reach_the_master() {
     };
     halt(c.pid("cs1"));
     driver.queues[0].ring.write(0, 4096, 4096);
-    driver.queues[0].kick();
+    // The flush overtakes the write, which shows that the daemon has begun that.
+    driver.queues[0].ring.flush(1);
+    assert_eq!(driver.queues[0].wait().unwrap().slot, 1);
     std::thread::sleep(Duration::from_millis(400));
     c.signal("cs1", "-CONT");
     assert_eq!(driver.queues[0].wait().unwrap().status, S_OK);
     shows("chunk-server", 4096);
 
     c.admin(&["set-attr", "/a", "iops-limit=2"]);
-    (0..4).for_each(|_| drop(read(&mut driver.queues[1], 8192, 4096)));
+    wait_until("the limit holds reads back", TIMEOUT, || {
+        (0..4).for_each(|_| drop(read(&mut driver.queues[1], 8192, 4096)));
+        of("throttled_seconds_total", "/a") > 0.5
+    });
     shows("limit", 8192);
-    wait_until("the time is counted", TIMEOUT, || of("throttled_seconds_total", "/a") > 0.5);
     let text = c.admin(&["explain", "/a"]);
     assert!(
         ["by vhost-user", "the answer of CS#1", "iops-limit"].iter().all(|part| text.contains(part)),
@@ -509,6 +518,7 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     const DISKS: usize = 200;
     shards::host::allow_open_files();
     let c = cluster("volumed-many", "3");
+    c.tolerate_silence();
     let d = Daemon::start(&c, "d");
     // First, because the mount connects to chunk servers for that.
     let names: Vec<String> = (0..DISKS).map(|n| format!("disk{n}")).collect();

@@ -150,8 +150,8 @@ fn a_fenced_nbd_client_gets_errors() {
     let mut nbd = Nbd::connect(&socket).unwrap();
     nbd.write(0, &pattern(1, 1));
     d.end("-KILL");
-    let other_writer = || fs::File::options().write(true).open(c.mnt("a"))?.write_all(&pattern(2, 1));
-    wait_until("another writer has the disk", TIMEOUT, || other_writer().is_ok());
+    let other_writer = fs::File::options().write(true).open(c.mnt("a"));
+    other_writer.expect("the open waits until the lease has expired").write_all(&pattern(2, 1)).unwrap();
     let _d = Daemon::start(&c, "d");
     let mut nbd = Nbd::connect(&socket).expect("the negotiation succeeds");
     nbd.begin_write(0, &pattern(3, 1));

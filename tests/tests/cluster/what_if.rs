@@ -45,6 +45,7 @@ fn what_if_agrees_with_the_loss_of_a_host() {
         c.ok(&["configure-cs", "-r", &c.dir.path(&format!("cs{cs}")), "--location", rack]);
     }
     c.up();
+    c.tolerate_silence();
     c.admin(&["set-config", "mds.balance.margin=0", "mds.encode.min_size=0"]);
     let (data, mut paths) = (pattern(7, 256), Vec::new());
     for (directory, attribute) in
@@ -63,7 +64,15 @@ fn what_if_agrees_with_the_loss_of_a_host() {
     let ask = |more: &[&str]| c.json(&[&["what-if", "--lose", "a"], more].concat());
     wait_until("the servers' space", LONG, || number(&ask(&[])["copy_bytes"]) > 10 << 20);
 
-    let events = c.admin(&["get-event"]);
+    // The master logs its verdict on the cluster at a time of its own.
+    let events = || -> Vec<String> {
+        c.admin(&["get-event"])
+            .lines()
+            .filter(|line| !line.contains("The cluster is"))
+            .map(String::from)
+            .collect()
+    };
+    let before = events();
     let forecast = ask(&[]);
     assert_eq!(forecast["lost_cs"], serde_json::json!([1, 2]));
     assert_eq!((&forecast["fits"], &forecast["has_quorum"]), (&true.into(), &true.into()), "{forecast:#}");
@@ -77,7 +86,7 @@ fn what_if_agrees_with_the_loss_of_a_host() {
     assert!(number(&grown["allocatable_bytes"]) > number(&c.json(&["stat"])["fs"]["available_bytes"]));
     assert!(c.admin(&["what-if", "--lose", "hall"]).contains("no quorum"));
     c.try_admin(&["what-if", "--lose", "nowhere"]).refused(&["'nowhere' is no host"]);
-    assert_eq!(c.admin(&["get-event"]), events, "it changes nothing");
+    assert_eq!(events(), before, "it changes nothing");
 
     let (lost, waiting) = (named(&forecast, "lost"), named(&forecast, "writes_wait"));
     assert!(!lost.is_empty() && lost.len() + waiting.len() == number(&forecast["affected_files"]) as usize);

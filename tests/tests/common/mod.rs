@@ -114,6 +114,36 @@ impl Cluster {
         }
     }
 
+    /// Waits until the clients have returned all leases, which they do a moment after a close.
+    pub fn wait_leases_returned(&self) {
+        wait_until("all leases have ended", Duration::from_secs(60), || {
+            let stat = self.json(&["stat"]);
+            let clients = stat["clients"].as_array().expect("a list");
+            !clients.is_empty() && clients.iter().all(|client| client["leases"] == 0)
+        });
+    }
+
+    /// Waits until the archive has every change that was made before this call, and at least so many holders.
+    pub fn wait_archived(&self, holders: usize) {
+        // The lag of a change begins at the master's next tick.
+        const TICKED_WITHIN_MS: u64 = 200;
+        let began = Instant::now();
+        wait_until("the archive to catch up", Duration::from_secs(60), || {
+            let waited_ms = began.elapsed().as_millis() as u64;
+            // Any warning makes the command fail.
+            let text = self.try_admin(&["--json", "health"]).text;
+            let health: serde_json::Value = serde_json::from_str(&text).expect(&text);
+            let archive = &health["archive"];
+            archive["lag_ms"].as_u64().expect("a number") + TICKED_WITHIN_MS < waited_ms
+                && archive["holders"].as_array().expect("a list").len() >= holders
+        });
+    }
+
+    /// For a test that must not lose a chunk server only because that has waited for a core.
+    pub fn tolerate_silence(&self) {
+        self.admin(&["set-config", "net.silence.timeout=5000"]);
+    }
+
     /// The number of the master among the metadata servers.
     pub fn master(&self) -> u64 {
         master_of(&self.json(&["stat"])).expect("there is a master")

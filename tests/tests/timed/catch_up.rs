@@ -1,7 +1,7 @@
 //! Chunk servers are lost one after another under writes, with real processes and default settings: nothing fails,
 //! nothing acknowledged is lost, and servers that return are sent only what they lack.
 
-use crate::common::{Cluster, Dir, Load, at_most, pattern, read, write_synced};
+use crate::common::{Cluster, Dir, Load, at_most, pattern, read, wait_until, write_synced};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,13 @@ const STALL: Duration = Duration::from_secs(5);
 fn sum(stat: &serde_json::Value, counter: &str) -> u64 {
     let servers = stat["cs"].as_array().expect("a list");
     servers.iter().map(|cs| cs[counter].as_u64().unwrap_or_else(|| panic!("no {counter} in {cs}"))).sum()
+}
+
+/// Counters of the killed servers are lost. The other servers, which did the repair, have theirs.
+fn sum_of_survivors(stat: &serde_json::Value, counter: &str) -> u64 {
+    let servers = stat["cs"].as_array().expect("a list").iter();
+    let survivors: Vec<_> = servers.filter(|cs| cs["cs"].as_u64() > Some(2)).collect();
+    sum(&serde_json::json!({ "cs": survivors }), counter)
 }
 
 /// A file of several chunks. One block of each is overwritten now and then.
@@ -85,17 +92,13 @@ fn two_lost(name: &str, chunks: u64, chunk_bytes: u64, alone: Duration, away: Du
     c.up();
     load.run_for(Duration::from_millis(500));
     c.wait_healthy();
-    load.run_for(Duration::from_millis(1500)); // The next heartbeats bring the last figures.
+    wait_until("heartbeats to report the catch-ups", Duration::from_secs(20), || {
+        load.run_for(Duration::from_millis(1500));
+        sum_of_survivors(&c.json(&["stat"]), "catch_ups")
+            >= sum_of_survivors(&before, "catch_ups") + chunks / 4
+    });
     let after = c.json(&["stat"]);
-    let grown = |counter| {
-        // Counters of the killed servers are lost. The other servers, which did the repair, have theirs.
-        let others = |stat: &serde_json::Value| {
-            let list = stat["cs"].as_array().expect("a list").iter();
-            let list: Vec<_> = list.filter(|cs| cs["cs"].as_u64() > Some(2)).cloned().collect();
-            sum(&serde_json::json!({ "cs": list }), counter)
-        };
-        others(&after) - others(&before)
-    };
+    let grown = |counter| sum_of_survivors(&after, counter) - sum_of_survivors(&before, counter);
     let (catch_ups, bytes) = (grown("catch_ups"), sum(&after, "catch_up_bytes"));
     let (full, full_bytes) = (grown("full_copies"), sum(&after, "full_copy_bytes"));
     println!(
@@ -103,7 +106,6 @@ fn two_lost(name: &str, chunks: u64, chunk_bytes: u64, alone: Duration, away: Du
         bytes >> 10,
         full_bytes >> 10
     );
-    assert!(catch_ups >= chunks / 4, "{catch_ups} were caught up: {after:#}");
     // Except the load's chunk: the load rewrites all of it again and again, so catching up copies it whole.
     assert!(
         full <= whole + 2,

@@ -71,6 +71,13 @@ fn peers_of_a_killed_server_hear_of_it_whoever_still_has_its_sockets() {
     c.up_with(&["--shards", "1", "--capacity", "1G"]);
     let addr = c.json(&["stat"])["cs"][0]["shard_addrs"][0].as_str().expect("an address").to_string();
     let mut peer = TcpStream::connect(&addr).expect("it listens");
+    // A connection has no inode until it is accepted.
+    let port = format!(":{:04X}", peer.local_addr().expect("it is bound").port());
+    wait_until("the server accepts", Duration::from_secs(20), || {
+        let table = std::fs::read_to_string("/proc/net/tcp").expect("/proc");
+        let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        rows.any(|row| row[2].ends_with(&port) && row[9] != "0")
+    });
     peer.set_read_timeout(Some(Duration::from_millis(300))).expect("a time");
     let says_nothing = peer.read(&mut [0]).expect_err("it stands");
     assert_eq!(says_nothing.kind(), ErrorKind::WouldBlock);

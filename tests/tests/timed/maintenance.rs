@@ -18,7 +18,7 @@ fn sum_over_servers(c: &Cluster, counter: &str) -> u64 {
 fn a_host_is_rebooted_in_maintenance_without_an_error_or_a_full_copy() {
     let _alone = alone();
     let c = Cluster::new("maintenance", Shape { clients: 1, ..Shape::default() });
-    c.admin(&["set-config", "mds.lease.timeout=30000", "mds.wd.offline_tout=1000", "mds.balance.margin=0"])
+    c.admin(&["set-config", "mds.lease.timeout=30000", "mds.wd.offline_tout=4000", "mds.balance.margin=0"])
         .ok();
     let idle = pattern(1, 8 << 8);
     write_synced(&c.mnt(1).join("idle"), &idle);
@@ -56,7 +56,7 @@ fn a_host_is_rebooted_in_maintenance_without_an_error_or_a_full_copy() {
     assert!(read(&c.mnt(1).join("idle")) == idle);
     wait_until("cs2 to be missed", SOON, || c.stat()["cs"][1]["status"] == "inactive");
     c.admin(&["maintenance", "stop", &host]).refused(&["CS#2", "still down"]);
-    std::thread::sleep(Duration::from_millis(1500)); // Longer than the offline timeout.
+    std::thread::sleep(Duration::from_millis(4500)); // Longer than the offline timeout.
     assert_eq!(c.stat()["cs"][1]["status"], "inactive");
     c.switch.heal();
     c.start("cs2");

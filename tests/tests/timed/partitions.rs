@@ -164,25 +164,25 @@ fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
     println!("CS#{slow} becomes slow; it is a secondary of {} chunks", as_secondary(&slow));
     // Servers have the numbers of their hosts, as they were made in order.
     let host = format!("cs{slow}");
-    let rate = |seconds: u64| {
-        let before = load.report();
-        std::thread::sleep(Duration::from_secs(seconds));
-        let after = load.report();
-        (after.writes + after.reads - before.writes - before.reads) / seconds
-    };
-    let well = rate(5);
     let late = Line { delay: Duration::from_millis(150), ..Line::default() };
     for other in c.others(&host) {
         c.line(&host, &other, late);
         c.line(&other, &host, late);
     }
-    let ill = rate(5);
     let is_told = || c.admin(&["get-event"]).text.contains(&format!("CS#{slow} is slow"));
     wait_until("it to be found slow", SOON, is_told);
     wait_until("it to lead nothing", SOON, || chunks().iter().all(|chunk| primary_of(chunk) != slow));
-    println!("operations a second: {well} on good lines, {ill} on the slow one");
     // Each primary finds it slow by itself, in chunks that it leads.
-    wait_until("requests to be faster without it", SOON, || rate(2) > 3 * ill);
+    wait_until("each chunk of the load to have left it out", SOON, || {
+        let is_awaited = |replica: &Value| replica["cs"] == slow && replica["role"] == "insync";
+        for chunk in chunks() {
+            if !chunk["replicas"].as_array().expect("a list").iter().any(is_awaited) {
+                written.retain(|other| other["chunk"] != chunk["chunk"]);
+            }
+        }
+        written.is_empty()
+    });
+    assert!(load.progresses(300, SOON), "nothing goes on without {host}{}", c.logs());
     heal_and_check(&c, load);
 }
 

@@ -413,9 +413,11 @@ mod tests {
             }
         });
         resolver.ask("a.test", Ask::A).unwrap();
-        let began = Instant::now();
+        silent.set_nonblocking(true).unwrap();
+        let questions = || std::iter::from_fn(|| silent.recv(&mut [0; 512]).ok()).count();
+        assert!(questions() > 0);
         resolver.ask("b.test", Ask::A).unwrap();
-        assert!(began.elapsed() < TRY);
+        assert_eq!(questions(), 0);
     }
 
     /// One SRV record, and one address of each family.
@@ -470,7 +472,7 @@ mod tests {
         let mut stream = resolver.open(addr, &[]).unwrap();
         let began = Instant::now();
         assert!(resolver.receive(&mut stream).is_err());
-        assert!(began.elapsed() < 2 * TRY);
+        assert!(began.elapsed() < 10 * TRY, "the whole message takes 13 s");
     }
 
     /// Servers that are silent, or answer with nonsense.

@@ -95,9 +95,7 @@ impl Site {
         if is_destroyed {
             self.cluster.wait_healthy();
             self.cluster.kill(&name);
-            wait_until("the server can be removed", LONG, || {
-                self.try_shell(&format!("p rm-cs -f {number}")).code == 0
-            });
+            self.shell(&format!("p rm-cs -f {number}"));
         } else {
             self.shell(&format!("p rm-cs --wait {number}"));
         }
@@ -107,15 +105,14 @@ impl Site {
 
     /// The metadata server is destroyed, and there is no backup.
     pub fn lose_metadata(&self) {
-        // A change is promised to survive after a second.
-        std::thread::sleep(Duration::from_secs(2));
+        self.cluster.wait_archived(1);
         let (directory, control) = (self.cluster.dir.path("mds1"), self.control("mds1"));
         self.cluster.kill("mds1");
         fs::remove_dir_all(&directory).unwrap();
         self.shell(&format!("p restore-metadata --from-chunk-servers -r {directory} -a {}", control["addr"]));
         shrink_journal(&directory);
         start(&self.cluster, self.newest());
-        wait_until("the recovery can be finished", LONG, || self.try_shell("p recovery --finish").code == 0);
+        self.shell("p recovery --finish");
     }
 
     fn control(&self, server: &str) -> Value {

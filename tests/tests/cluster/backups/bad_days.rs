@@ -114,9 +114,8 @@ fn a_bad_disk_is_left_out_and_a_salvaged_base_is_not_trusted() {
     write_at(&c.mnt("vms/healthy"), 0, b"first");
     backup(&c, "create /vms --to emptied --timeout 3")
         .refused(&["/vms/hurt was left out", "left out 1 file"]);
-    wait_until("the chunk is salvaged", TIMEOUT, || {
-        c.try_admin(&["salvage", "/vms", "--yes"]).text.contains("are lost")
-    });
+    let salvaged = c.admin(&["salvage", "/vms", "--yes"]);
+    assert!(salvaged.contains("are lost"), "{salvaged}");
 
     let whole = names(&backup(&c, "list r --json")).remove(0);
     for _night in 0..2 {
@@ -219,7 +218,7 @@ fn a_backup_reads_everything_again_after_a_recovery() {
     c.kill("mds1");
     shell(&c, "p recover-mds -r mds1 --force --no-archive").ok();
     let _mds = Running::start("pstorage-mdsd", &["-r", &c.dir.path("mds1"), "--etc", &c.dir.path("etc")]);
-    wait_until("the recovery ends", TIMEOUT, || shell(&c, "p recovery --finish").code == 0);
+    c.admin(&["recovery", "--finish"]);
     c.admin(&["accept", "/", "--snapshots"]);
     assert_eq!(night(&c), [16, 0]);
 }

@@ -83,9 +83,7 @@ fn destroy(c: &Cluster, servers: &[u32]) {
 
 fn remove(c: &Cluster, servers: &[u32]) {
     for cs in servers {
-        wait_until("the server can be removed", LONG, || {
-            c.try_admin(&["rm-cs", "-f", &cs.to_string()]).code == 0
-        });
+        c.admin(&["rm-cs", "-f", &cs.to_string()]);
     }
 }
 
@@ -227,7 +225,7 @@ fn too_many_lost_fragments_give_errors_until_a_server_returns() {
 
     let config = client::setup::load(c.dir.path("etc").as_ref(), "local").expect("the cluster is known");
     let hasty =
-        client::Cluster::connect(client::ClientConfig { io_timeout: Duration::from_secs(2), ..config });
+        client::Cluster::connect(client::ClientConfig { io_timeout: Duration::from_secs(5), ..config });
     let file = hasty.expect("connected").open("/image", LeaseMode::Read).expect("opened");
     let error = file.read_at(0, 4 * MIB).map(drop).expect_err("two of three fragments are missing");
     assert_eq!(error.errno(), nix::libc::EIO, "{error}");
@@ -311,7 +309,7 @@ fn a_backup_from_before_the_seal_finds_the_bases() {
     c.admin(&["restore-metadata", &backup, "--no-archive", "-r", &mds, "-a", addr]);
     shrink_journal(&mds);
     let restored = Running::start("pstorage-mdsd", &["-r", &mds, "--etc", &c.dir.path("etc")]);
-    wait_until("the recovery can be finished", LONG, || c.try_admin(&["recovery", "--finish"]).code == 0);
+    c.admin(&["recovery", "--finish"]);
     c.wait_healthy();
     drop(restored);
     c.up_with(&[]);

@@ -126,7 +126,7 @@ fn a_bad_disk_keeps_its_earlier_version_while_the_others_go_on() {
 
     for round in 0..2 {
         write_at(&at("good"), 0, &[round]);
-        let partial = once(&a, &b, &["--timeout", "2", "--max-lag", "1"]);
+        let partial = once(&a, &b, &["--timeout", "4", "--max-lag", "1"]);
         partial.refused(&["/vms/renamed: ", "keeps its earlier version", "/vms/new: ", "the copy lacks it"]);
         assert_eq!(rounds(&partial)[0]["skipped"].as_array().unwrap().len(), 4, "{}", partial.text);
         wait_until("the good disk", TIMEOUT, || fs::read(b.mnt("vms/good")).unwrap() == read(&at("good")));
@@ -165,7 +165,7 @@ fn a_disk_that_exceeds_a_quota_is_left_out_and_a_promotion_says_so() {
     );
     write_synced(&a.mnt("vms/large"), &pattern(2, 1024));
     write_at(&a.mnt("vms/small"), 0, b"changed");
-    once(&a, &b, &["--timeout", "2"]).refused(&["/vms/large: ", "quota", "the copy lacks it"]);
+    once(&a, &b, &["--timeout", "4"]).refused(&["/vms/large: ", "quota", "the copy lacks it"]);
     assert_eq!(b.json(&["mirror", "promote", "/vms"])["skipped"], json!(["large"]));
     wait_until("the small disk", TIMEOUT, || {
         fs::read(b.mnt("vms/link")).unwrap() == read(&a.mnt("vms/small"))
@@ -182,12 +182,13 @@ fn a_disk_that_exceeds_a_quota_is_left_out_and_a_promotion_says_so() {
 #[test]
 fn rounds_that_are_killed_anywhere_lose_neither_disks_nor_snapshots() {
     let (a, b) = (small("mirror-kill-a"), small("mirror-kill-b"));
-    b.admin(&["set-config", "mds.lease.timeout=1000"]);
     fs::create_dir_all(a.mnt("vms/0")).unwrap();
     write_synced(&a.mnt("vms/0/disk"), &pattern(1, 64));
     let began = std::time::Instant::now();
     once(&a, &b, &[]).ok();
     let round = began.elapsed();
+    // Only for the killed rounds: on a busy machine a live one can lose so short a session too.
+    b.admin(&["set-config", "mds.lease.timeout=1000"]);
     for n in 1..=8 {
         shell(&a, &format!("mv mnt/vms/{} mnt/vms/{n} && p clone /vms/{n}/disk /vms/clone{n}", n - 1)).ok();
         write_at(&a.mnt(&format!("vms/{n}/disk")), 20_000 * u64::from(n), &pattern(n.into(), 2));
@@ -199,6 +200,7 @@ fn rounds_that_are_killed_anywhere_lose_neither_disks_nor_snapshots() {
             !b.admin(&["--json", "stat"]).contains("\"mirror\"")
         });
     }
+    b.admin(&["set-config", "mds.lease.timeout=10000"]);
     once(&a, &b, &[]).ok();
     in_step(&a, &b);
     let compared: serde_json::Value = serde_json::from_str(verify(&a, &b).ok()).unwrap();

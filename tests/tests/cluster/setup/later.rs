@@ -27,7 +27,7 @@ impl Site {
         self.on(1, "for n in $(seq 8); do dd if=/mnt/c1/$n iflag=direct bs=1M | cmp - data; done").ok();
     }
 
-    fn unmount(&self, host: usize, devices: &str) {
+    pub(super) fn unmount(&self, host: usize, devices: &str) {
         let line = format!("for device in {devices}; do ! findmnt $device || umount $device; done");
         wait_until("the devices are unmounted", TIMEOUT, || self.on(host, &line).code == 0);
     }
