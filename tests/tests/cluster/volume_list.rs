@@ -14,6 +14,22 @@ fn paths(listing: &Value) -> Vec<&str> {
 }
 
 #[test]
+fn commands_wait_for_a_lease_that_is_returned_late() {
+    let c = Cluster::new("volume-late-lease");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "512M"]);
+    c.admin(&["volume", "create", "/disk", "1M"]);
+    let holder = crate::small_files::other(&c);
+    for command in [["volume", "resize", "/disk", "2M"], ["volume", "delete", "-y", "/disk"]] {
+        let open = holder.open("/disk", wire::mds_api::LeaseMode::Write).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| c.admin(&command));
+            std::thread::sleep(Duration::from_millis(1500));
+            open.close().unwrap();
+        });
+    }
+}
+
+#[test]
 fn a_volume_is_created_once_only_grows_and_is_not_deleted_in_use() {
     let c = Cluster::new("volume-commands");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "512M"]);

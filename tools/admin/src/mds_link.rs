@@ -25,11 +25,10 @@ const ANSWER: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// So much longer for a request for which the master reads or changes all chunks of some servers.
 const LONG_WORK: Duration = Duration::from_secs(600);
-/// How long to wait for a file that another client has open, and how often to ask.
-pub(crate) const BUSY_WAIT: Duration = Duration::from_secs(1);
+/// How long to wait for a file that another client has open, and how often to ask. A loaded host takes seconds to return
+/// the lease of a closed file, or to finish its writes for a clone.
+pub(crate) const BUSY_WAIT: Duration = Duration::from_secs(5);
 pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a clone waits for the writer of the file to finish what it has begun.
-const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// For commands that poll.
 const HASTY_ANSWER: Duration = Duration::from_secs(1);
 
@@ -168,7 +167,12 @@ impl MdsLink {
     /// For a client that `stat` shows as `program`. It has this node's rights, not those of the link's token.
     pub fn client_config(&self, program: &str) -> ClientConfig {
         let config = ClientConfig::new(&self.cluster, self.credentials.clone(), self.known.clone());
-        ClientConfig { host: shards::host::host_name(), mount_point: program.into(), ..config }
+        ClientConfig {
+            host: shards::host::host_name(),
+            mount_point: program.into(),
+            busy_wait: BUSY_WAIT,
+            ..config
+        }
     }
 
     /// The metadata servers that are tried.
@@ -357,8 +361,7 @@ impl MdsLink {
         );
         let is_long = is_long && self.timeout > Duration::ZERO;
         let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };
-        let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
-        let free_until = Instant::now() + busy_wait;
+        let free_until = Instant::now() + BUSY_WAIT;
         // All tries have the same number, by which a master knows what an earlier one has done.
         let number = request_number();
         loop {
