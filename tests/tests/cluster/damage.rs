@@ -95,10 +95,7 @@ fn damaged_blocks_and_map_pages_are_answered_from_other_replicas_and_repaired() 
     c.up_with(&[]);
     assert!(read(&c.mnt("image")) == image, "damage was returned");
     assert!(events(&c, "has reported hard error on chunk") > 0);
-    wait_until("every replica to be whole", Duration::from_secs(60), || {
-        c.try_admin(&["check", "--repair"]).code == 0
-    });
-    c.wait_healthy();
+    c.repair();
     assert!(read(&c.mnt("image")) == image);
 }
 

@@ -70,7 +70,11 @@ fn a_fenced_host_changes_nothing_until_it_is_unfenced() {
     c.admin(&["check-metadata"]);
 
     c.admin(&["host", "unfence", &here]);
-    wait_until("the mount has found the master again", TIMEOUT, || File::create(c.mnt("new")).is_ok());
+    wait_until("the mount has found the master again", TIMEOUT, || {
+        let is_mount = |client: &serde_json::Value| client["mount_point"] == c.dir.path("mnt");
+        c.json(&["stat"])["clients"].as_array().unwrap().iter().any(is_mount)
+    });
+    File::create(c.mnt("new")).unwrap();
     write(&old).unwrap_err();
     assert!(fs::read(c.mnt("open")).unwrap() == data);
     write(&File::options().write(true).open(c.mnt("open")).unwrap()).unwrap();

@@ -152,7 +152,12 @@ fn qemu_does_not_commit_into_an_image_that_another_host_runs_from() {
     let (is_committed, said) = qemu(&second.file(""), "qemu-img commit two");
     assert!(!is_committed && said.contains("Failed to get \"write\" lock"), "{said}");
     assert!(guest.wait().expect("it ends with its input").success());
-    wait_until("the image is free", SOON, || qemu(&second.file(""), "qemu-img commit two").0);
+    // The kernel tells the mount of the last close only afterwards.
+    let base = File::open(second.file("base")).expect("opened");
+    wait_until("the guest's locks have ended", SOON, || obstacle(&base).is_none());
+    drop(base);
+    let (is_committed, said) = qemu(&second.file(""), "qemu-img commit two");
+    assert!(is_committed, "{said}");
 }
 
 #[test]

@@ -39,7 +39,10 @@ fn roll_back(c: &Cluster) -> crate::common::Ended {
 }
 
 fn roll_back_when_free(c: &Cluster) {
-    wait_until("the rollback succeeds", TIMEOUT, || roll_back(c).code == 0);
+    wait_until("the reservation has ended", TIMEOUT, || {
+        c.json(&["volume", "list", "/disk"])["totals"]["in_use"] == 0
+    });
+    roll_back(c).ok();
 }
 
 fn first_block(c: &Cluster) -> Vec<u8> {
@@ -190,7 +193,10 @@ fn a_guest_migrates_and_stays_fenced_before_the_cluster_is_finalized_and_gets_a_
     let server = serve("next");
     let mut driver = server.connect();
     assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
-    wait_until("it is finalized", TIMEOUT, || b.admin(&["upgrade", "--finalize"]).code == 0);
+    wait_until("the sessions of ended servers are gone", TIMEOUT, || {
+        b.admin(&["upgrade"]).text.contains("All support")
+    });
+    b.admin(&["upgrade", "--finalize"]).ok();
     wait_until("the guest has a generation", TIMEOUT, || driver.generation().is_some());
     drop(server);
     b.admin(&["revoke", "/disk"]).ok();

@@ -154,8 +154,13 @@ impl Site<'_> {
 
     #[track_caller]
     fn is_protected(&self) {
-        self.roll_back().refused(&["(client "]);
-        self.c.try_admin(&["volume", "delete", "-y", &self.path()]).refused(&["in use"]);
+        let c = self.c;
+        let path = self.path();
+        // Side by side, since each waits for seconds before it gives up.
+        std::thread::scope(|scope| {
+            scope.spawn(|| _ = c.try_admin(&["volume", "delete", "-y", &path]).refused(&["in use"]));
+            self.roll_back().refused(&["(client "]);
+        });
     }
 
     /// A daemon records that only while it keeps the disk for a guest.
@@ -184,7 +189,8 @@ impl Site<'_> {
 
 fn finalize(site: &mut Site) {
     let mut guest = site.running_guest();
-    wait_until("it is finalized", TIMEOUT, || site.c.try_admin(&["upgrade", "--finalize"]).code == 0);
+    wait_until("all programs are connected", TIMEOUT, || site.c.json(&["upgrade"])["can_finalize"] == true);
+    site.c.admin(&["upgrade", "--finalize"]);
     site.await_owner();
     site.c.admin(&["snapshot", "create", &site.path(), "old"]);
     site.outlasts_daemon(&mut guest, "-TERM");
@@ -204,7 +210,11 @@ fn idle(site: &mut Site) {
     site.is_protected();
     guest.continues_after(1);
     drop(guest);
-    wait_until("the disk is free", TIMEOUT, || site.roll_back().code == 0);
+    wait_until("the disk is free", TIMEOUT, || {
+        let volume = &site.c.json(&["volume", "list", &site.path()])["volumes"][0];
+        volume["host"].is_null() || volume["attachments"][0]["state"] == "attached"
+    });
+    site.roll_back().ok();
 }
 
 fn two_migrations(site: &mut Site) {

@@ -154,10 +154,7 @@ fn a_bad_disk_under_one_server_costs_repairs_and_never_data() {
     c.up_with(&[]);
     images.iter().for_each(|(path, seed)| assert_holds(path, *seed, 1024));
     load.verify(&c.mnt("load"));
-    wait_until("every replica to be whole", Duration::from_secs(60), || {
-        c.try_admin(&["check", "--repair"]).code == 0
-    });
-    c.wait_healthy();
+    c.repair();
     load.close();
     // Repaired data must be whole on the disk, without help from other replicas.
     c.down();

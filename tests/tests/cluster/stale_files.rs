@@ -102,10 +102,16 @@ fn survive(name: &str, fault: Fault) -> Fate {
     let mut server = Running(server.unwrap());
     wait_until("the server to serve or exit", LONG, || server.0.try_wait().unwrap().is_some() || is_active());
     assert!(read(&c.mnt("image")) == image, "{case}: a read is wrong");
-    wait_until("the server to heal or exit", LONG, || {
-        server.0.try_wait().unwrap().is_some()
-            || c.try_admin(&["check", "--repair"]).code == 0 && is_healthy(&c.json(&["stat"]))
-    });
+    let mut has_exited = || server.0.try_wait().unwrap().is_some();
+    let mut when_settled = |command: &[&str]| {
+        wait_until("the server to heal or exit", LONG, || has_exited() || is_healthy(&c.json(&["stat"])));
+        c.try_admin(command)
+    };
+    when_settled(&["check", "--repair"]);
+    let check = when_settled(&["check"]);
+    if check.code != 0 {
+        wait_until(&format!("the server to exit, since it is not healed: {}", check.text), LONG, has_exited);
+    }
     let fate = if server.0.try_wait().unwrap().is_some() { Fate::Exited } else { Fate::Healed };
     if fate == Fate::Healed {
         c.kill("cs2");

@@ -63,6 +63,15 @@ impl Cluster {
         self.admin(&["check"]);
     }
 
+    /// One repair must suffice. It exits with 1 if it has found damage, so a second pass gives the verdict.
+    pub fn repair(&self) {
+        self.wait_healthy();
+        let repair = self.try_admin(&["check", "--repair"]);
+        self.wait_healthy();
+        let check = self.try_admin(&["check"]);
+        assert_eq!(check.code, 0, "{}after this repair:\n{}", check.text, repair.text);
+    }
+
     pub fn mnt(&self, name: &str) -> PathBuf {
         self.dir.0.join("mnt").join(name)
     }

@@ -7,9 +7,11 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub const LONG: Duration = Duration::from_secs(120);
+/// A little longer than the kernel caches names.
+const NAMES_EXPIRE: Duration = Duration::from_millis(1100);
 /// Three replicas, or the fragments of 2+1, and a server to rebuild on.
 const SERVERS: u32 = 4;
 /// What the servers of an empty cluster may use together, beside their journals.
@@ -39,18 +41,11 @@ impl Site {
         run_command(Command::new("sh").args(["-c", &script]).current_dir(&self.cluster.dir.0))
     }
 
-    /// The same for a line that must succeed. The kernel tells a mount of a `close` only after it has returned, and the
-    /// files of a killed mount stay open until its session expires.
+    /// The same for a line that must succeed.
     pub fn shell(&self, line: &str) -> String {
-        let began = Instant::now();
-        loop {
-            let ended = self.try_shell(line);
-            if ended.code == 0 {
-                return ended.text;
-            }
-            assert!(ended.text.contains("open for ") && began.elapsed() < LONG, "{line}: {}", ended.text);
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let ended = self.try_shell(line);
+        assert_eq!(ended.code, 0, "{line}: {}", ended.text);
+        ended.text
     }
 
     pub fn snapshots(&self, path: &str) -> Vec<String> {
@@ -65,9 +60,8 @@ impl Site {
                 self.shell(&format!("p snapshot delete -y {path} {name}"));
             }
             // The mount may still have names that are gone.
-            wait_until("the tree is removed", LONG, || {
-                self.try_shell(&format!("rm -rf mnt{path}; p get-attr {path}")).code != 0
-            });
+            std::thread::sleep(NAMES_EXPIRE);
+            self.shell(&format!("rm -r mnt{path} && ! p get-attr {path}"));
         }
     }
 
@@ -79,11 +73,20 @@ impl Site {
         format!("cs{}", self.newest() - (nth % u64::from(SERVERS)) as u32)
     }
 
-    /// All processes are killed at once, the mount too.
+    /// All processes are killed at once, the mount too. Its files stay open until its session expires.
     pub fn cut_power(&self) {
+        let killed = self.clients();
         let servers = (0..SERVERS).map(|nth| self.server(nth.into()));
         self.cluster.kill_all(&servers.chain(["mds1".into(), "mount".into()]).collect::<Vec<_>>());
         start(&self.cluster, self.newest());
+        wait_until("the old sessions have expired", LONG, || {
+            !self.clients().iter().any(|id| killed.contains(id))
+        });
+    }
+
+    fn clients(&self) -> Vec<u64> {
+        let id = |client: &Value| client["client"].as_u64().expect("a number");
+        self.cluster.json(&["stat"])["clients"].as_array().expect("a list").iter().map(id).collect()
     }
 
     /// Adds a chunk server, and drains or destroys the oldest.

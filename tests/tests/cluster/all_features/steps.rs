@@ -312,14 +312,15 @@ impl Run {
             least += file.len().min(chunks * CHUNK);
             most += file.len().next_multiple_of(BLOCK);
         }
-        let mut is_cloned = false;
         // A removed file counts until the mount has closed it.
-        wait_until("what fits is taken", LONG, || {
-            let ended = self.sites[0].try_shell(&format!("p clone {source} /vms/{path}"));
-            is_cloned = ended.code == 0;
-            assert!(is_cloned || ended.text.contains("quota"), "{}", ended.text);
-            is_cloned || most > QUOTA
+        let most_before = (most - contents.len().next_multiple_of(BLOCK)) as u64;
+        wait_until("removed files no longer count", LONG, || {
+            let attributes = self.sites[0].cluster.json(&["get-attr", "/vms/limited"]);
+            attributes["quota-used"].as_u64().expect("a number") <= most_before
         });
+        let ended = self.sites[0].try_shell(&format!("p clone {source} /vms/{path}"));
+        let is_cloned = ended.code == 0;
+        assert!(is_cloned || most > QUOTA && ended.text.contains("quota"), "{}", ended.text);
         if is_cloned {
             assert!(least <= QUOTA, "the quota has let {least} bytes in");
             self.added(&path, contents);

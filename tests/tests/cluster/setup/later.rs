@@ -27,6 +27,7 @@ impl Site {
         self.on(1, "for n in $(seq 8); do dd if=/mnt/c1/$n iflag=direct bs=1M | cmp - data; done").ok();
     }
 
+    /// The kernel closes the files of a killed server some time after its exit, and only `umount` shows when.
     pub(super) fn unmount(&self, host: usize, devices: &str) {
         let line = format!("for device in {devices}; do ! findmnt $device || umount $device; done");
         wait_until("the devices are unmounted", TIMEOUT, || self.on(host, &line).code == 0);
