@@ -35,6 +35,9 @@ impl Server {
         let mut members: SortedMap<MdsId, SocketAddr> =
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
         members.extend(self.state.cluster().mds_list().map(|(id, record)| (id, record.raft_addr)));
+        if on(Sabotage::KeepPeerAddress) {
+            members.extend(self.config.control.peers.iter().map(|peer| (peer.id, peer.raft_addr)));
+        }
         members.retain(|id, _| !self.removed.contains(id));
         members.extend(super::fence::to_call(&self.state, io.wall_ms()));
         let leaving: SortedSet<MdsId> =

@@ -41,6 +41,8 @@ pub enum Sabotage {
     BlameCommonStall,
     /// A copy takes all of the time of disks that clients use.
     CopyIgnoresShare,
+    /// A metadata server keeps the address that it has known of a peer at its own start.
+    KeepPeerAddress,
     /// An overdue request stays with its server, although its map is outdated.
     KeepOverdueRequests,
     /// Only the master applies the commands of a log entry that follow the first.

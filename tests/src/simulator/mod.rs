@@ -10,6 +10,7 @@
 //! - the archive on the chunk servers gives the state of the metadata servers;
 //! - no server stopped by itself, no client hangs.
 
+mod addresses;
 mod archive;
 mod bad_mds;
 mod bad_replicas;
@@ -46,6 +47,7 @@ mod plan;
 mod play;
 mod prober;
 mod progress;
+mod rebuild_share;
 mod redundancy;
 mod relatives;
 mod salvage;
@@ -58,6 +60,7 @@ mod stale_copies;
 mod steady;
 mod takeover;
 mod tenants;
+mod timed_guest;
 mod turns;
 mod upgrade;
 mod watch;
