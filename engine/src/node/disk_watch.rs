@@ -6,7 +6,7 @@ use crate::store::DiskSample;
 use std::time::Duration;
 use wire::progress::{DiskState, SLOW_FLOOR, overdue_after};
 
-/// A disk hangs if reads or the journal get no completion for so many silence timeouts.
+/// A disk hangs if reads, large writes or the journal get no completion for so many silence timeouts.
 const HANGS_AFTER: u32 = 2;
 /// A wait counts this many times less if write-back may explain it, or if it is that of a single operation.
 const DISCOUNT: u32 = 5;
@@ -30,7 +30,7 @@ pub(super) struct DiskWatch {
     last: DiskSample,
     /// For how long each has waited without a completion.
     journal_wait: Duration,
-    read_wait: Duration,
+    data_wait: Duration,
     oldest_wait: Duration,
     /// How much of this window has passed, how much of that with reads or only writes, and the completions before it.
     elapsed: Duration,
@@ -58,7 +58,8 @@ impl DiskWatch {
             *wait = if goes_on { *wait + by } else { Duration::ZERO }
         };
         count(&mut self.journal_wait, sample.journal_waits && sample.batches == last.batches, weighted);
-        count(&mut self.read_wait, sample.reads_wait && sample.completed == last.completed, weighted);
+        let data_waits = sample.reads_wait || sample.writes_wait;
+        count(&mut self.data_wait, data_waits && sample.completed == last.completed, weighted);
         count(
             &mut self.oldest_wait,
             sample.oldest.is_some() && sample.oldest == last.oldest,
@@ -104,7 +105,7 @@ impl DiskWatch {
     }
 
     pub fn state(&self, silence_timeout: Duration) -> DiskState {
-        let wait = self.journal_wait.max(self.read_wait).max(self.oldest_wait);
+        let wait = self.journal_wait.max(self.data_wait).max(self.oldest_wait);
         DiskState {
             stalls: wait >= overdue_after(silence_timeout),
             hangs: wait >= silence_timeout * HANGS_AFTER,
@@ -130,12 +131,14 @@ mod tests {
         let idle = DiskSample::default();
         let journal = |completed| DiskSample { journal_waits: true, completed, ..idle };
         let data = |batches| DiskSample { reads_wait: true, batches, ..idle };
+        let large_writes = |batches| DiskSample { writes_wait: true, batches, ..idle };
         let throttled = |tick| DiskSample { is_throttling: true, ..journal(tick) };
         let one =
             |completed| DiskSample { reads_wait: true, oldest: Some(shards::OpId(1)), completed, ..idle };
         assert_eq!(state_after(60, |_| idle), DiskState::default());
         assert_eq!([2, 3].map(|seconds| state_after(seconds, journal).hangs), [false, true]);
         assert_eq!([2, 3].map(|seconds| state_after(seconds, data).hangs), [false, true]);
+        assert_eq!([2, 3].map(|seconds| state_after(seconds, large_writes).hangs), [false, true]);
         assert_eq!([14, 15].map(|seconds| state_after(seconds, throttled).hangs), [false, true]);
         assert_eq!([14, 15].map(|seconds| state_after(seconds, one).hangs), [false, true]);
     }

@@ -62,6 +62,8 @@ pub struct DiskSample {
     pub batches: u64,
     pub journal_bytes: u64,
     pub reads_wait: bool,
+    /// Large writes, whose data does not pass through the journal.
+    pub writes_wait: bool,
     /// Operations outside the journal, and the oldest that is in flight.
     pub completed: u64,
     pub oldest: Option<OpId>,
@@ -200,6 +202,7 @@ impl Disk {
             batches: self.journal.durable_batches(),
             journal_bytes: self.journal.end().0,
             reads_wait: self.has_reads() || in_flight().any(|(_, op)| matches!(op, Op::MapPage(_))),
+            writes_wait: in_flight().any(|(_, op)| matches!(op, Op::Write(_))),
             completed: self.completed,
             oldest: ids.min_by_key(|id| id.0),
             is_throttling,
