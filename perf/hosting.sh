@@ -5,7 +5,7 @@
 #
 # As root, with fio; it takes 18 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
 # SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the same front ends of the programs in DIR, in tables on stderr.
-# ROUNDS=3, SECONDS_EACH=8.
+# ROUNDS=3, SECONDS_EACH=8, STEADY_SECONDS=30.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set). PLOTS=DIR gets the plots.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -74,17 +74,28 @@ measure() {
     esac
 }
 
+# many_guests OPTION...: a table with one new cluster for each load.
+many_guests() {
+    local load options number=0
+    for load in "--depths 1,8" "--rate 100 --noisy" "--rate 100 --snapshots 2"; do
+        read -r -a options <<< "$load"
+        number=$((number + 1))
+        start_pstorage "$bin"
+        start_daemon "$bin"
+        fleet --daemon="$work/volumed" --disks "$(disk_devices)" --data 64M --guests 16 "${options[@]}" "$@" > "$work/results/$number.json"
+        stop_all
+    done
+    "$bin/pcs-lab" hosting fleet "$work"/results/*.json
+}
+
 make_network
 make_disks
 mkdir "$work/results"
 if [ "$part" = fleet ]; then
-    start_pstorage "$bin"
-    start_daemon "$bin"
-    guests=(--daemon="$work/volumed" --disks "$(disk_devices)" --data 64M)
-    fleet "${guests[@]}" --guests 16 --depths 1,8 > "$work/results/1.json"
-    fleet "${guests[@]}" --guests 16 --rate 100 --noisy > "$work/results/2.json"
-    fleet "${guests[@]}" --guests 16 --rate 100 --snapshots 2 > "$work/results/3.json"
-    "$bin/pcs-lab" hosting fleet "$work"/results/*.json
+    printf '### The first seconds\n'
+    many_guests
+    printf '\n### The steady rate\n'
+    seconds=${STEADY_SECONDS:-30} many_guests --aged
     exit
 fi
 [[ $systems != *ceph* ]] || prepare_ceph

@@ -59,6 +59,9 @@ pub struct Arguments {
     /// Fill each guest's disk by itself, in place of cloning a template.
     #[arg(long)]
     no_template: bool,
+    /// Let each guest overwrite all data of its clone first, as a guest does that has run for long.
+    #[arg(long, conflicts_with = "no_template")]
+    aged: bool,
     /// Weights of read, write (over data), new (a write into a hole), flush and discard. Each --mix is a run.
     #[arg(long = "mix", value_name = "KIND=WEIGHT,...", default_value = "read=60,write=28,new=6,flush=5,discard=1", value_parser = Mix::parse)]
     mixes: Vec<Mix>,
@@ -302,6 +305,10 @@ pub fn run(
         report: &mut report,
     };
     let plans = bench.prepare(arguments, layout)?;
+    if arguments.aged {
+        let title = format!("first writes to the clones, {}, depth {FILL_DEPTH}", bytes(arguments.piece));
+        bench.measure(title, plans.clone(), None)?;
+    }
     for mix in &arguments.mixes {
         arguments
             .depths

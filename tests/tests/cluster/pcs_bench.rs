@@ -219,6 +219,12 @@ fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
         assert!(page.matches("<polyline").count() == 7 && !page.contains("NaN") && is_clean());
     }
 
+    let run = pcs_bench(&[&common[..], &["--aged", "--seconds", "0.1", "--json"]].concat());
+    assert!(run.status.success(), "{}", text(&run.stderr));
+    let report: Value = serde_json::from_slice(&run.stdout).unwrap();
+    let [_template, clones, _mix] = &report["fleet"].as_array().unwrap()[..] else { panic!("{report}") };
+    assert_eq!([0, 1, 2].map(|guest| clones["guests"][guest]["ops"].as_u64()), [Some(16); 3]);
+
     let mut long = Command::new(crate::common::programs().join("pcs-bench"));
     let mut long = long
         .args(common)

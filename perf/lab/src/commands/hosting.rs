@@ -152,8 +152,9 @@ pub fn main(args: Args) -> Result<(), String> {
     );
     for path in reports {
         let report = read(&path)?;
-        // The first run writes the template.
-        for run in report["fleet"].as_array().into_iter().flatten().skip(1) {
+        let is_mix =
+            |run: &&Value| run["title"].as_str().is_none_or(|title| !title.starts_with("first writes"));
+        for run in report["fleet"].as_array().into_iter().flatten().filter(is_mix) {
             println!(
                 "{}",
                 fleet_row(&report, run).ok_or_else(|| format!("{} lacks a figure", path.display()))?
