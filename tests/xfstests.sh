@@ -10,7 +10,7 @@
 # LIMIT_S (300): time limit of a test; STRESS_S (600): time for fsstress; BIN: where the programs are (target/release,
 # built first unless NO_BUILD is set).
 #
-# Everything runs in its own mount namespace, which covers files of this machine with the users that the tests need and
+# Everything runs in its own network and mount namespaces. It covers files of this machine with the users that the tests need and
 # the helper of mount(8). Nothing is left behind. Each test also has its own process namespace, which ends with it.
 set -euo pipefail
 
@@ -131,15 +131,16 @@ generic() { # GROUP
 known() { sed -n '/^## xfstests/,/^## [^x]/p' "$here/docs/testing.md" | grep -o 'generic/[0-9]*' | sort -u; }
 
 if [ -z "${XFSTESTS_INSIDE:-}" ]; then
-    needs acl attr bc gawk perl psmisc quota uuid-runtime xfsprogs
+    needs acl attr bc gawk iproute2 perl psmisc quota uuid-runtime xfsprogs
     [ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release)
-    XFSTESTS_INSIDE=1 exec unshare --mount "$0" "$dir" "${what[@]}"
+    XFSTESTS_INSIDE=1 exec unshare --mount --net "$0" "$dir" "${what[@]}"
 fi
 trap finish EXIT
 trap 'exit 1' INT TERM
 mkdir -p "$dir/out" "$TEST_DIR" "$SCRATCH_MNT" "$RESULT_BASE"
 : > "$dir/list"
 : > "$HOST_OPTIONS"
+ip link set lo up
 copy_tests
 cover
 for each in "${what[@]}"; do

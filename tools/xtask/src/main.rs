@@ -16,13 +16,14 @@ Usage: cargo xtask COMMAND
 
   quick            the format, the unit tests and the short simulations: quick [FILTER...]
   test             the tests of CI, or those whose names contain a FILTER: test [FILTER...]
+  steady-test      the same tests ten times, beside a busy loop: steady-test [--runs N] [FILTER...]
   counts           instructions and cache misses of the release programs, against their budgets:
                    counts [--programs DIR] [--keep DIR] [--only daemon|servers]
   upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
   host-test        three hosts with systemd, the package and guests, through boots, an upgrade and Pacemaker: host-test [--programs DIR]
   kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
   csi-test         only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
-  release-test     all tests and all long checks, on the release build: release-test [FILTER...]
+  release-test     all tests and all long checks, on the release build: release-test [--resume] [FILTER...]
   lint-scripts     the linters and type checkers of shell, Python, Perl and JavaScript
   mutants          the simulator must find each deliberate defect: mutants [--quick] [NAME...]
   bench            measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
@@ -61,6 +62,7 @@ fn main() -> ExitCode {
     let outcome = match command {
         "quick" => test::quick(args),
         "test" => test::all(args),
+        "steady-test" => test::steady::test(args),
         "counts" => counts::counts(args),
         "upgrade-test" => upgrade::upgrade_test(args),
         "host-test" => script_test(command, "tests/hosts.sh", args),

@@ -1,5 +1,6 @@
 //! Runs commands that run tests, and adds up their results. The output of a job is shown only if it fails.
 
+use super::passed::PassedJobs;
 use super::report::{Report, Skip, reported_skips};
 use crate::process::Outcome;
 use std::fs::File;
@@ -49,15 +50,26 @@ struct Results {
 pub struct Tally {
     began: Instant,
     results: Mutex<Results>,
+    passed: Option<PassedJobs>,
 }
 
 impl Tally {
     pub fn new() -> Tally {
-        Tally { began: Instant::now(), results: Mutex::default() }
+        Tally::resuming(None)
+    }
+
+    /// The jobs in `passed` count without another run, and those that pass now are added there.
+    pub fn resuming(passed: Option<PassedJobs>) -> Tally {
+        Tally { began: Instant::now(), results: Mutex::default(), passed }
     }
 
     /// Runs a job to its end.
     pub fn run(&self, mut job: Job) {
+        let command_line = format!("{:?}", job.command);
+        if let Some(output) = self.passed.as_ref().and_then(|passed| passed.output_of(&command_line)) {
+            self.results().total.add(Report::parse(&output, true));
+            return println!("{:>7} earlier  {}", "ok", job.name);
+        }
         let began = Instant::now();
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let log = std::env::temp_dir().join(format!("pstorage-test-{}-{number}.log", std::process::id()));
@@ -68,6 +80,12 @@ impl Tally {
             true => "ok",
             false => "FAILED",
         };
+        if let Some(passed) = self.passed.as_ref().filter(|_| is_ok && report.passed > 0) {
+            self.step(
+                "the record of passed jobs",
+                passed.add(&command_line, &output).map_err(|e| e.to_string()),
+            );
+        }
         let mut results = self.results();
         results.total.add(report);
         println!("{word:>7} {:>5.1} s  {}", began.elapsed().as_secs_f64(), job.name);
@@ -172,6 +190,22 @@ pub mod tests {
             assert_eq!(counts(&tally), expected, "{line}");
             assert_eq!(tally.finish().is_ok(), line == "true", "{line}");
         }
+    }
+
+    #[test]
+    fn a_resumed_run_repeats_all_jobs_but_those_that_have_passed() {
+        let dir = std::env::temp_dir().join(format!("xtask-passed-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let ends = [("passes", "true"), ("fails", "false"), ("skips", "echo 'SKIPPED: it: no fio'")];
+        for _ in 0..2 {
+            let tally = Tally::resuming(Some(PassedJobs::in_dir(dir.join("passed"))));
+            for (name, end) in ends {
+                tally.run(shell(&format!("echo >> '{}'; {end}", dir.join(name).display())));
+            }
+            assert_eq!(counts(&tally), [1, 1, 1]);
+        }
+        assert_eq!(ends.map(|(name, _)| std::fs::read(dir.join(name)).unwrap().len()), [1, 2, 2]);
+        std::fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]

@@ -6,9 +6,11 @@
 mod allowed;
 pub mod csi;
 mod job;
+mod passed;
 mod programs;
 pub mod release;
 mod report;
+pub mod steady;
 
 use crate::process::{Outcome, cargo, run};
 use job::{Job, Tally};

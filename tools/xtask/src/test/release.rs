@@ -6,6 +6,7 @@
 use super::allowed::{self, AllowedSkips};
 use super::csi;
 use super::job::{Job, Tally};
+use super::passed::PassedJobs;
 use super::programs::{Artifacts, Suite, TestProgram, test_cargo};
 use super::report::{IGNORED, Skip};
 use crate::process::{Outcome, cargo, command, script, top};
@@ -33,17 +34,26 @@ const LONG_RUNS: [(&str, &str, &[&str]); 6] = [
     ("real-faults", "real-faults", &["--seconds", "600", "--quiet"]),
 ];
 
-pub fn test(filters: &[String]) -> Outcome {
+pub fn test(args: &[String]) -> Outcome {
+    let resumes = args.first().is_some_and(|arg| arg == "--resume");
+    let filters = &args[usize::from(resumes)..];
     if let Some(option) = filters.iter().find(|filter| filter.starts_with('-')) {
-        return Err(format!("unknown option {option}; usage: release-test [FILTER...]"));
+        return Err(format!("unknown option {option}; usage: release-test [--resume] [FILTER...]"));
     }
     let allowed = AllowedSkips::read()?;
     let mut suite = Suite::build()?;
+    let passed = PassedJobs::of_checkout(&suite.target.join("release-test-passed"))?;
+    match &passed {
+        None if resumes => return Err("--resume needs a checkout without changes".into()),
+        Some(passed) if !resumes && filters.is_empty() => passed.clear()?,
+        _ => {}
+    }
     let mut shipped = Artifacts::build(cargo().args(["build", "--locked", "--release"]))?.programs;
     shipped.extend(Artifacts::build(&mut csi::cargo(&suite, &["build", "--release"]))?.programs);
     suite.replace_programs(&shipped)?;
 
-    let tally = Tally::new();
+    // A developer who names checks without --resume wants to see them run.
+    let tally = Tally::resuming(passed.filter(|_| resumes || filters.is_empty()));
     tally.step("installation of packages", install_packages(&suite, filters));
     let programs = super::run_short_tests(&suite, filters, &tally)?;
     let mut jobs = ignored_tests(&programs, &suite.isolate(), filters, &allowed, &tally)?;
