@@ -2,7 +2,7 @@
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
 use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
-use super::{fixtures, level_4, level_5, level_7, programs_from};
+use super::{fixtures, level_4, level_5, level_7, level_8, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,9 @@ struct Manifest {
     /// The directories of [`level_7`]. The archive has the exports of the first.
     #[serde(default)]
     level_7: Vec<String>,
+    /// The fenced hosts of [`level_8`].
+    #[serde(default)]
+    level_8: Vec<String>,
 }
 
 #[test]
@@ -112,6 +115,10 @@ fn open(archive: &Path, programs: &Path) {
     if !manifest.level_4.is_empty() {
         level_4::receive(&mut site, &mount);
     }
+    if !manifest.level_8.is_empty() {
+        level_8::import(&mut site, &mount, &manifest.level_7[0]);
+    }
+    manifest.level_8.iter().for_each(|name| level_8::unfence(&site, name));
     if !manifest.level_7.is_empty() {
         level_7::import(&mut site, &mount);
     }
@@ -126,14 +133,19 @@ fn check_metadata(site: &Site, dir: &str) {
 }
 
 #[test]
-fn the_metadata_archive_of_level_7_is_restored() {
+fn the_metadata_archives_of_releases_are_restored() {
     let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
-    isolated(|| {
-        let mut site = Site::new("fixture-archive", &programs);
-        let manifest = unpack(&fixtures().join("0.7").join(ARCHIVE), &site);
-        level_7::recover(&mut site, &manifest.level_7[0]);
-        check_metadata(&site, "");
-    });
+    for release in ["0.7", "0.8"] {
+        isolated(|| {
+            let mut site = Site::new("fixture-archive", &programs);
+            let manifest = unpack(&fixtures().join(release).join(ARCHIVE), &site);
+            level_7::recover(&mut site, &manifest.level_7[0]);
+            if let Some(name) = manifest.level_8.first() {
+                level_8::verify(&site, name);
+            }
+            check_metadata(&site, "");
+        });
+    }
 }
 
 /// In 0.1 both kinds of read cache begin with the same magic and version.
@@ -299,6 +311,7 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
 /// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
+    manifest.level_8.iter().for_each(|name| level_8::verify(site, name));
     manifest.level_7.iter().for_each(|name| level_7::verify(&site.dir.0.join("mnt").join(name)));
     for name in &manifest.level_5 {
         level_5::verify(site, &site.dir.0.join("mnt"), name, true);
@@ -393,6 +406,11 @@ fn generate() {
             level_7::export(&mut site, "keyed-early");
             manifest.level_7.push("keyed-early".into());
         }
+        if site.has_level(8) {
+            level_8::create(&site, "fenced-early");
+            level_8::export(&site, "keyed-early");
+            manifest.level_8.push("fenced-early".into());
+        }
         create_target(&mut site, &mut manifest);
         site.admin("load-license -f license.txt").ok();
         fill_read_caches(&mut site, &manifest.files);
@@ -415,6 +433,9 @@ fn generate() {
                 assert!(files_below(&site.dir.0.join("cs2")).iter().any(has_pages), "no {kind}: repeat this");
             }
             tar.args(level_7::EXPORTS);
+        }
+        if !manifest.level_8.is_empty() {
+            tar.args(level_8::EXPORTS);
         }
         run_command(tar.args([MANIFEST, "password", "etc", "ssd"]).args(SERVERS)).ok();
     });
@@ -525,6 +546,10 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.remove("small/3");
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
+    if !manifest.level_8.is_empty() {
+        level_8::create(site, "fenced-late");
+        manifest.level_8.push("fenced-late".into());
+    }
     if !manifest.level_7.is_empty() {
         level_7::create(site, &site.dir.0.join("writer"), "keyed-late");
         manifest.level_7.push("keyed-late".into());

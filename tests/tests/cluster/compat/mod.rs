@@ -4,8 +4,10 @@ mod fixture;
 mod level_4;
 mod level_5;
 mod level_7;
+mod level_8;
 mod library;
 mod library_0_6;
+mod library_0_8;
 mod model;
 #[macro_use]
 mod paths_0_6;

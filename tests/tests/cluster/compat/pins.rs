@@ -70,6 +70,7 @@ fn answers_metrics_routes_and_library_of_all_releases_are_there() {
         let (mut site, mut found) = start(&programs);
         use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         super::library_0_6::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
+        super::library_0_8::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         observe_changes(&mut site, &mut found);
         let began = Instant::now();
         while !pins.is_subset(&found) && began.elapsed() < FIGURES_WITHIN {
@@ -368,6 +369,27 @@ const CHANGES_OF_0_7: &str = "
     pstorage-volumed --no-such-flag
 ";
 
+/// The same for release 0.8.
+const CHANGES_OF_0_8: &str = "
+    pstorage host fence lost
+    pstorage host fence lost --force
+    pstorage host fence lost
+    pstorage host status lost
+    pstorage host list
+    pstorage volume list --host lost
+    pstorage volume attach --from-host lost --daemon volumed
+    pstorage volume detach /keyed/disk --lost-host lost
+    pstorage host unfence lost
+    pstorage host remove no-such-host --dry-run
+    pstorage host set-address no-address --dry-run
+    pstorage check-metadata
+    pstorage check-metadata backup
+    pstorage check-metadata password
+    pstorage backup create /keyed --to second --key-file password
+    pstorage backup change-key repository --key-file password --new-key-file license.txt
+    pstorage backup verify repository --key-file license.txt --part 5%
+";
+
 fn observe_changes(site: &mut Site, found: &mut Pins) {
     site.create_account("guest", "the-secret-of-the-guest");
     observe_commands(site, CHANGES, found);
@@ -383,6 +405,7 @@ fn observe_changes(site: &mut Site, found: &mut Pins) {
 
     fs::create_dir(mount.join("keyed")).expect("created");
     observe_commands(site, CHANGES_OF_0_7, found);
+    observe_commands(site, CHANGES_OF_0_8, found);
     observe_api(found);
 }
 
@@ -393,7 +416,7 @@ fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
         done.push(line);
         if line.starts_with("pstorage check") {
             site.wait_healthy();
-        } else if line.starts_with("pstorage volume list") {
+        } else if line == "pstorage volume list /keyed" {
             site.wait("the disk daemon has reported", |site| {
                 site.admin("--json volume list /keyed").text.contains("nbd")
             });
@@ -498,7 +521,7 @@ fn observe_figures(site: &Site, found: &mut Pins) {
         "/api/servers?all=1",
     ];
     let more = ["/api/clients", "/api/events?limit=5&least=info", "/api/explain?cs=1", "/api/explain"];
-    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets"];
+    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets", "/api/hosts"];
     for path in pages.into_iter().chain(more).chain(lists) {
         let (answer, body) = get(DASHBOARD, path);
         found.insert(format!("route dashboard {path}: {answer}"));
