@@ -49,10 +49,10 @@ impl FeatureLevel {
     pub const L6: FeatureLevel = FeatureLevel(6);
     /// Release 0.7, protocol 8.
     pub const L7: FeatureLevel = FeatureLevel(7);
-    /// Protocol 9. Everything that is new since release 0.7.
+    /// Release 0.8, protocol 9.
     pub const L8: FeatureLevel = FeatureLevel(8);
     /// The level of the last release. Nothing is added to it, or to those below it.
-    pub const RELEASED: FeatureLevel = FeatureLevel::L7;
+    pub const RELEASED: FeatureLevel = FeatureLevel::L8;
     /// The highest level that this program supports. New clusters begin at it.
     pub const NEWEST: FeatureLevel = FeatureLevel::L8;
 

@@ -243,7 +243,10 @@ mod tests {
     #[test]
     fn released_levels_gain_no_property() {
         let added_at = |level| KNOWN.iter().filter(|known| known.level().0 == level).count();
-        assert_eq!((1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(), [0, 0, 0, 7, 1, 0, 2]);
+        assert_eq!(
+            (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
+            [0, 0, 0, 7, 1, 0, 2, 1]
+        );
     }
 
     #[test]
