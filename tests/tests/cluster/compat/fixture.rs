@@ -49,7 +49,7 @@ struct Manifest {
     /// The directories of [`level_7`]. The archive has the exports of the first.
     #[serde(default)]
     level_7: Vec<String>,
-    /// The fenced hosts of [`level_8`].
+    /// The directories and fenced hosts of [`level_8`].
     #[serde(default)]
     level_8: Vec<String>,
 }
@@ -118,7 +118,7 @@ fn open(archive: &Path, programs: &Path) {
     if !manifest.level_8.is_empty() {
         level_8::import(&mut site, &mount, &manifest.level_7[0]);
     }
-    manifest.level_8.iter().for_each(|name| level_8::unfence(&site, name));
+    manifest.level_8.iter().for_each(|name| level_8::restore(&site, name));
     if !manifest.level_7.is_empty() {
         level_7::import(&mut site, &mount);
     }
@@ -407,7 +407,8 @@ fn generate() {
             manifest.level_7.push("keyed-early".into());
         }
         if site.has_level(8) {
-            level_8::create(&site, "fenced-early");
+            let mount = site.dir.0.join("writer");
+            level_8::create(&mut site, &mount, "fenced-early");
             level_8::export(&site, "keyed-early");
             manifest.level_8.push("fenced-early".into());
         }
@@ -547,7 +548,8 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
     if !manifest.level_8.is_empty() {
-        level_8::create(site, "fenced-late");
+        let mount = site.dir.0.join("writer");
+        level_8::create(site, &mount, "fenced-late");
         manifest.level_8.push("fenced-late".into());
     }
     if !manifest.level_7.is_empty() {

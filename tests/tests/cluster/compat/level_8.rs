@@ -1,5 +1,5 @@
-//! What only a fixture at feature level 8 or higher holds: fences, records of attachments, and a repository with a
-//! changed key. Stored fixtures depend on the names and contents in this file.
+//! What only a fixture at feature level 8 or higher holds: fences, records of attachments, attributes of removed
+//! directories, and a repository with a changed key. Stored fixtures depend on the names and contents in this file.
 
 use super::level_7;
 use super::site::Site;
@@ -7,13 +7,22 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
+const QUOTA_BYTES: u64 = 777 << 20;
 const REPOSITORY: &str = "rekeyed-repository";
 const KEY_FILE: &str = "second.key";
 /// What [`export`] leaves in the site's directory.
 pub const EXPORTS: [&str; 2] = [REPOSITORY, KEY_FILE];
 
-/// Fences the host NAME.
-pub fn create(site: &Site, name: &str) {
+/// Fences the host NAME, and creates `/NAME`. A directory with a quota is removed there, brought back and removed again.
+pub fn create(site: &mut Site, mount: &Path, name: &str) {
+    let limited = mount.join(name).join("limited");
+    fs::create_dir_all(&limited).expect("created");
+    site.admin(&format!("set-attr /{name}/limited quota={QUOTA_BYTES}B")).ok();
+    site.admin(&format!("snapshot create /{name} one")).ok();
+    fs::remove_dir(&limited).expect("removed");
+    roll_back(site, name);
+    site.wait("the mount shows the directory", |_| limited.exists());
+    fs::remove_dir(&limited).expect("removed");
     site.admin(&format!("host fence --force {name}")).ok();
     verify(site, name);
 }
@@ -22,7 +31,15 @@ pub fn verify(site: &Site, name: &str) {
     assert_eq!(site.admin(&format!("host status {name}")).text.trim(), "fenced");
 }
 
-pub fn unfence(site: &Site, name: &str) {
+fn roll_back(site: &Site, name: &str) {
+    site.admin(&format!("snapshot rollback /{name} one --yes")).ok();
+    let attributes = site.admin(&format!("--json get-attr /{name}/limited"));
+    assert!(attributes.ok().contains(&QUOTA_BYTES.to_string()), "{}", attributes.text);
+}
+
+/// Undoes the removal and the fence of [`create`].
+pub fn restore(site: &Site, name: &str) {
+    roll_back(site, name);
     site.admin(&format!("host unfence {name}")).ok();
     assert!(!site.admin("host list").ok().contains(name));
 }

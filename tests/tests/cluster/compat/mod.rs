@@ -12,6 +12,7 @@ mod model;
 #[macro_use]
 mod paths_0_6;
 mod paths_0_7;
+mod paths_0_8;
 mod pins;
 pub mod site;
 mod upgrade;
