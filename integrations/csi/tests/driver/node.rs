@@ -165,7 +165,8 @@ fn a_directory_is_shared_snapshotted_and_held_to_its_size() {
     let expanded: ControllerExpandResponse =
         site.controller.twice("ControllerExpandVolume", &expanding("a", 500));
     assert!(!expanded.node_expansion_required);
-    wait_until("the new quota", || one.stats("a").usage[0].total == 500 * MIB && fill("more").is_ok());
+    wait_until("the new quota", || one.stats("a").usage[0].total == 500 * MIB);
+    fill("more").unwrap();
     site.stop_pod(one, "a");
     site.controller.twice::<Empty>("DeleteVolume", &by_id("a"));
     assert_eq!(text(two.path("c/file")), "second");
