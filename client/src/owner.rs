@@ -93,7 +93,8 @@ impl Acquisition {
 
     pub fn opened(&mut self, result: Result<()>) -> Action {
         assert_eq!(self.phase, Phase::Opening);
-        let advance = matches!(self.claim, Some(OwnerClaim::Successor(_)));
+        // A new guest's open may have found the lease of the last one still in this client, and so not reached the MDS.
+        let advance = matches!(self.claim, None | Some(OwnerClaim::Successor(_)));
         let request = if self.is_read_only { OwnerAction::Get } else { OwnerAction::Confirm { advance } };
         match result {
             Ok(()) => self.enter(Phase::Confirming, Action::Ask(request)),
