@@ -191,7 +191,7 @@ impl Master {
         }
     }
 
-    /// Servers that readmitted because they were slow, or not reached by a primary, are used again.
+    /// Servers that were excluded because they were slow, or not reached by a primary, are used again.
     fn tell_readmitted(&mut self, cx: &mut Context<'_>) {
         let readmitted = self.registry.take_readmitted(cx.now());
         for cs in &readmitted {

@@ -113,10 +113,10 @@ pub(super) fn propose(op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
 }
 
 /// Refuses a snapshot or clone so that the asker repeats it: the writer either returns, or loses its lease.
-pub(super) fn writer_is_away(client: ClientId, state: &State) -> MdsReply {
+pub(super) fn writer_is_away(client: ClientId, state: &State) -> Refusal {
     let host = state.leases().host_of(client).unwrap_or("a host");
     let detail = format!("a writer on {host} (client {client}) does not answer");
-    Refusal { status: Status::HolderAway, detail }.into()
+    Refusal { status: Status::HolderAway, detail }
 }
 
 /// The form of a rollback that takes as many entries as its tree needs.
@@ -560,7 +560,7 @@ impl Master {
             (&attempt.goal, &attempt.asker, attempt.absent)
             && queries::check_new_snapshot(cx.state.namespace(), cx.state.snapshots(), new).is_ok()
         {
-            return cx.reply(*asker, &writer_is_away(holder, cx.state));
+            return cx.reply(*asker, &writer_is_away(holder, cx.state).into());
         }
         match (attempt.goal, attempt.asker) {
             // The state tells what has become of it, once the quorum has confirmed this master.
@@ -568,7 +568,7 @@ impl Master {
                 self.read(asker, Request::Mds(request), Deadline::Fresh, cx)
             }
             (Goal::Rollback { .. }, Some((asker, _))) => cx.refuse_waiter(Waiter::Client(asker)),
-            (Goal::Snapshot(new), None) if new.every_s != 0 => self.scheduled_ended(&new, cx),
+            (Goal::Snapshot(new), None) if new.every_s != 0 => self.scheduled_ended(&new, attempt.absent, cx),
             (_, None) => {}
         }
     }

@@ -71,7 +71,7 @@ impl Master {
                 && cx.net.is_tool(asker.conn)
                 && self.sessions.is_unheard(*client, cx.now()) =>
             {
-                cx.reply(asker, &super::freezes::writer_is_away(*client, cx.state))
+                cx.reply(asker, &super::freezes::writer_is_away(*client, cx.state).into())
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),
         }

@@ -947,7 +947,8 @@ mod tests {
 
     #[test]
     fn a_slow_server_is_excluded_and_never_too_many_at_once() {
-        let (period, mut r) = (Duration::from_secs(60), CsRegistry::new(at(0)));
+        let period = Duration::from_secs(60);
+        let mut r = CsRegistry::new(at(0));
         for n in 1..=3 {
             let shard = Registration { cs: CsId(n), ..registration(0, 5) };
             r.register(ConnId(u64::from(n)), &shard, at(0)).unwrap();

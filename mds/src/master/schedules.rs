@@ -5,7 +5,7 @@
 
 use super::Master;
 use super::events::COMPLAIN_AGAIN;
-use super::freezes::propose;
+use super::freezes::{propose, writer_is_away};
 use super::holds::holders;
 use super::tenants::check_within_quota;
 use crate::server::{Context, MAX_SKEW_MS};
@@ -13,9 +13,9 @@ use crate::state::{FrozenOp, NewSnapshot, queries};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use wire::FileId;
 use wire::mds_api::Severity;
 use wire::schedule::{SNAPSHOT_SCHEDULE, rules};
+use wire::{ClientId, FileId};
 
 /// No further snapshot is begun while so many are in progress.
 const AT_ONCE: usize = 16;
@@ -74,7 +74,7 @@ impl Master {
                         queries::administrators_property(state.namespace(), owner, SNAPSHOT_SCHEDULE)
                             .is_none();
                     match is_by_tenant && check_within_quota(owner, state).is_err() {
-                        true => self.scheduled_ended(&new, cx),
+                        true => self.scheduled_ended(&new, None, cx),
                         false => self.begin_scheduled(new, is_by_tenant, cx),
                     }
                 }
@@ -93,7 +93,12 @@ impl Master {
     }
 
     /// The attempt of a schedule has ended.
-    pub(super) fn scheduled_ended(&mut self, new: &NewSnapshot, cx: &mut Context<'_>) {
+    pub(super) fn scheduled_ended(
+        &mut self,
+        new: &NewSnapshot,
+        absent: Option<ClientId>,
+        cx: &mut Context<'_>,
+    ) {
         if cx.state.snapshots().of(new.owner).iter().any(|taken| taken.id == new.id) {
             self.schedules.failed.remove(&new.owner);
             return;
@@ -106,9 +111,12 @@ impl Master {
                             .is_some();
                     if is_administrators { Ok(()) } else { check_within_quota(new.owner, cx.state) }
                 });
-        let refusal = refusal.err();
-        let why =
-            refusal.map_or("its writers did not all pause at one time".into(), |refusal| refusal.detail);
+        // The writers that did pause have their leases again by now, so the state may name any of them.
+        let why = match (absent, refusal) {
+            (Some(client), _) => format!("{}, and did not pause", writer_is_away(client, cx.state).detail),
+            (None, Err(refusal)) => refusal.detail,
+            (None, Ok(())) => "its writers did not all pause at one time".into(),
+        };
         if self.events.may_log("scheduled snapshots", COMPLAIN_AGAIN, cx.now()) {
             let message =
                 format!("The scheduled snapshot of {} has failed: {why}", cx.state.path_of(new.owner));

@@ -388,3 +388,22 @@ fn memory_is_the_same_for_1_and_10_gib() {
     let [small, large] = [1, 10].map(|gib| counts(&c, &bucket, gib << 10));
     assert!(2 * large <= 3 * small);
 }
+
+#[test]
+fn a_disk_that_came_after_the_backup_of_its_directory_shows_none() {
+    let c = small("backups-newcomer");
+    fs::write(c.dir.path("key"), noise(32)).unwrap();
+    fs::create_dir(c.mnt("d")).unwrap();
+    c.admin(&["volume", "create", "/d/old", "1M"]);
+    c.admin(&["volume", "create", "/moved", "1M"]);
+    backup(&c, "create /d --to repository").ok();
+    c.admin(&["volume", "create", "/d/new", "1M"]);
+    fs::rename(c.mnt("moved"), c.mnt("d/moved")).unwrap();
+    let have_backups = || {
+        ["/d/old", "/d/new", "/d/moved"]
+            .map(|path| c.json(&["volume", "list", path])["volumes"][0]["backup_age_s"].is_u64())
+    };
+    assert_eq!(have_backups(), [true, false, false]);
+    backup(&c, "create /d --to repository").ok();
+    assert_eq!(have_backups(), [true; 3]);
+}

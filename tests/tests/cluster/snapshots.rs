@@ -268,6 +268,31 @@ fn a_snapshot_a_clone_and_a_backup_wait_for_the_lease_of_a_dead_writer() {
 }
 
 #[test]
+fn a_failed_scheduled_snapshot_names_the_dead_writer_and_not_a_live_one() {
+    let c = small("dead-writer-schedule");
+    c.admin(&["set-config", "mds.lease.timeout=120000"]);
+    fs::create_dir(c.mnt("d")).unwrap();
+    let etc = c.dir.path("etc");
+    let [_live, dead] = ["live", "dead"].map(|name| {
+        let path = format!("/d/{name}");
+        let socket = c.dir.path(name);
+        c.admin(&["volume", "create", &path, "1M"]);
+        let server =
+            Running::start("pstorage", &["-c", "local", "--etc", &etc, "nbd", &path, "--socket", &socket]);
+        wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
+        server
+    });
+    let clients = c.json(&["stat"])["clients"].take();
+    let newest =
+        clients.as_array().unwrap().iter().filter_map(|client| client["client"].as_u64()).max().unwrap();
+    dead.signal("-KILL");
+    c.admin(&["set-attr", "/d", "snapshot-schedule=2h:2"]);
+    let health = || c.try_admin(&["health"]).text;
+    wait_until("the snapshot has failed", TIMEOUT, || health().contains("SNAPSHOT_FAILED"));
+    assert!(health().contains(&format!("(client {newest}) does not answer")), "{}", health());
+}
+
+#[test]
 fn a_rollback_brings_a_quota_back_and_a_removed_file_changes_its_tier() {
     let c = small("saved-attributes");
     fs::create_dir_all(c.mnt("d/tenant")).unwrap();

@@ -83,7 +83,7 @@ pub fn check_frozen(state: &State, request: &mut MdsRequest) -> Result<(), Refus
     let why = match &*request {
         MdsRequest::SetPolicyBelow { name, value, .. } if places(name, value) => return Ok(()),
         MdsRequest::SetPolicy { name, value, .. } if places(name, value) => {
-            "snapshots are read-only: 'set-attr -R' on a directory also moves the data of its snapshots"
+            "snapshots are read-only: 'set-attr -R' on the directory before the '@' also moves the data of its snapshots"
         }
         _ => "snapshots are read-only",
     };

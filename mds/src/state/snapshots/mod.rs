@@ -143,6 +143,11 @@ impl Snapshots {
         self.successors.frozen_of(file)
     }
 
+    /// Whether a snapshot has this live file.
+    pub fn has_file(&self, taken: &Taken, file: FileId) -> bool {
+        self.frozen_of(file).any(|frozen| (taken.root..=taken.last).contains(&frozen))
+    }
+
     pub(in crate::state) fn set_counterpart(&mut self, frozen: FileId, file: FileId) {
         let is_original = self.origin_of(frozen) == Some(file);
         self.successors.set(frozen, (!is_original).then_some(file));

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use system::fstab::Entry;
 
 const KIND: &str = "fuse.pstorage";
+const HELPER: &str = "sbin/mount.fuse.pstorage";
 const UNITS: &str = "etc/systemd/system";
 
 /// `mounted`: all mounts of the host. `is_ours`: whether a mount is of a cluster that is being looked at.
@@ -17,6 +18,15 @@ pub fn mounts(tree: &Tree, mounted: &[Mount], is_ours: impl Fn(&Mount) -> bool) 
     let lines = fstab.lines().filter_map(parse_line).filter(|(mount, _)| is_ours(mount));
     let mut findings: Vec<Finding> =
         lines.flat_map(|(line, options)| judge_line(&line, &options, mounted)).collect();
+    if !findings.is_empty() && !tree.exists(HELPER) {
+        let todo = format!("install the package, or run 'ln -s $(command -v pstorage-mount) /{HELPER}'");
+        findings.push(Finding::warning(
+            "fstab",
+            format!("/{HELPER}"),
+            "missing: no cluster is mounted at boot",
+            todo,
+        ));
+    }
     if !findings.is_empty() || mounted.iter().any(is_ours) {
         findings.extend(updatedb(tree));
     }
@@ -137,7 +147,7 @@ mod tests {
     fn a_line_of_fstab_needs_netdev_and_must_be_mounted() {
         let mounted = [parse_line(r"c /mnt/a\040b fuse.pstorage").unwrap().0];
         let verdicts = |fstab: &str| -> Vec<Verdict> {
-            let machine = Machine::with(&[("etc/fstab", fstab)]);
+            let machine = Machine::with(&[("etc/fstab", fstab), (HELPER, "")]);
             mounts(&machine.tree, &mounted, |_| true).iter().map(|finding| finding.verdict).collect()
         };
         assert_eq!(verdicts("pstorage://c\t/mnt/a\\040b/  fuse.pstorage rw,_netdev 0 0\r\n"), [Ok]);
@@ -146,6 +156,12 @@ mod tests {
         assert_eq!(verdicts("c /mnt/other fuse.pstorage"), [Error, Error]);
         assert_eq!(verdicts("c /mnt/other fuse.pstorage noauto,_netdev"), [Ok]);
         assert_eq!(verdicts("#c /mnt/other fuse.pstorage rw\n/dev/sda1 / ext4 rw\nshort"), []);
+    }
+
+    #[test]
+    fn a_line_of_fstab_needs_the_helper_of_mount() {
+        let machine = Machine::with(&[("etc/fstab", "c /mnt/c fuse.pstorage noauto,_netdev")]);
+        assert_eq!(mounts(&machine.tree, &[], |_| true).last().unwrap().verdict, Warning);
     }
 
     #[test]
