@@ -5,7 +5,7 @@ use super::timed_guest::{Guest, MAX_WAIT, SECOND};
 use mds::control::MdsPeer;
 use shards::sim::CrashKind;
 use std::net::SocketAddr;
-use wire::mds_api::HostRequest;
+use wire::mds_api::{HostRequest, MdsRequest};
 
 /// Each metadata server restarts at a new address, as by `host set-address`. Nothing else is restarted or told.
 pub fn mds_change_addresses(seed: u64) -> Result<(), String> {
@@ -29,5 +29,10 @@ pub fn mds_change_addresses(seed: u64) -> Result<(), String> {
     }
     // This is longer than a lease, which only a master renews.
     guest.works_for(14 * SECOND)?;
+    // A majority serves the guest even if some servers still call old addresses.
+    let health = format!("{:?}", guest.cluster.ask(MdsRequest::Health)?);
+    if health.contains("MDS_") {
+        return Err(format!("not all metadata servers reach each other: {health}"));
+    }
     guest.recovers()
 }
