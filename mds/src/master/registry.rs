@@ -609,7 +609,7 @@ impl CsRegistry {
         self.servers.get(&cs).and_then(|s| s.suspected_at).is_some_and(|at| now.since(at) < SUSPECTED_FOR)
     }
 
-    /// Liveness for repairs: a suspected CS counts as inactive, and a stalled one is replaced like one that is away.
+    /// Liveness for repairs: a suspected CS counts as inactive, and a stalled one is replaced like one that is down.
     pub fn repair_liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
         let stalled = self.exclusion(cs).filter(|exclusion| exclusion.is_stalled);
         match self.liveness(cs, now, offline_after) {

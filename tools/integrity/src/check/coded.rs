@@ -3,6 +3,7 @@
 //!
 //! Invariant: the tool writes nothing. A repair is a request to the master, whose rebuild overwrites no good block.
 
+use super::compare::WINDOW;
 use super::{Error, Result};
 use admin::coding;
 use admin::mds_link::MdsLink;
@@ -15,8 +16,6 @@ use wire::coding::{
 use wire::mds_api::{ChunkMap, MdsRequest};
 use wire::{BlockCrc, ChunkId, CsId, DataMeta, Epoch, Status};
 
-/// Blocks asked for at once.
-const WINDOW: u32 = 4096;
 /// A chunk whose base or fragments change while it is checked is looked at again, at most so often.
 const TRIES: u32 = 5;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
