@@ -1,22 +1,28 @@
 //! A command whose connection ends before the master's answer asks again, and reports what its first request has done.
 
-use crate::common::{Bare, Ended, Running, run, wait_until};
+use crate::common::{Bare, Ended, Running, run, run_command, wait_until};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 /// A relay to a metadata server, which ends a connection in place of one of the server's messages.
 struct Relay {
     port: u16,
+    /// Settings that only the relayed commands use. In the server's own, its mds.list could appear at any time.
+    etc: String,
     /// Messages that pass before that one. Negative after it.
     passing: Arc<AtomicI64>,
 }
 
 impl Relay {
-    fn to(server_port: u16) -> Relay {
+    fn to(cluster: &Bare) -> Relay {
+        let server_port = cluster.port;
+        let etc = cluster.dir.path("relayed");
+        run_command(Command::new("cp").args(["-a", &cluster.dir.path("etc"), &etc])).ok();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let relay = Relay { port: listener.local_addr().unwrap().port(), passing: Arc::default() };
+        let relay = Relay { port: listener.local_addr().unwrap().port(), etc, passing: Arc::default() };
         let passing = relay.passing.clone();
         std::thread::spawn(move || {
             for mut tool in listener.incoming().map(Result::unwrap) {
@@ -39,18 +45,22 @@ impl Relay {
         });
         relay
     }
+
+    /// Leads the next command through the relay, which then loses the server's message with this number.
+    fn lose(&self, message: i64) {
+        let dir = format!("{}/clusters/bare", self.etc);
+        std::fs::write(format!("{dir}/bs.list"), format!("127.0.0.1:{}\n", self.port)).unwrap();
+        // An earlier command may have stored the server's own address.
+        let _ = std::fs::remove_file(format!("{dir}/mds.list"));
+        self.passing.store(message, SeqCst);
+    }
 }
 
 #[test]
 fn a_change_is_made_once_whichever_answer_is_lost() {
     let c = Bare::new("lost-answers").start();
-    let relay = Relay::to(c.port);
+    let relay = Relay::to(&c);
     c.admin(&["volume", "create", "/template", "1M"]).ok();
-    let etc = c.dir.path("relayed");
-    assert!(
-        std::process::Command::new("cp").args(["-a", &c.dir.path("etc"), &etc]).status().unwrap().success()
-    );
-    std::fs::write(format!("{etc}/clusters/bare/bs.list"), format!("127.0.0.1:{}\n", relay.port)).unwrap();
 
     for lost in 0.. {
         let clone = format!("/clone{lost}");
@@ -62,9 +72,9 @@ fn a_change_is_made_once_whichever_answer_is_lost() {
         ];
         let mut has_lost_one = false;
         for command in commands {
-            relay.passing.store(lost, SeqCst);
+            relay.lose(lost);
             let Ended { code, text, .. } =
-                run("pstorage", &[&["-c", "bare", "--etc", &etc], command].concat());
+                run("pstorage", &[&["-c", "bare", "--etc", &relay.etc], command].concat());
             assert_eq!(code, 0, "{command:?} without message {lost}: {text}");
             has_lost_one |= relay.passing.load(SeqCst) < 0;
         }
@@ -80,16 +90,12 @@ fn a_change_is_made_once_whichever_answer_is_lost() {
 #[test]
 fn make_cs_that_is_killed_without_its_answer_leaves_no_second_server() {
     let c = Bare::new("lost-make-cs").start();
-    let relay = Relay::to(c.port);
-    let etc = c.dir.path("etc");
+    let relay = Relay::to(&c);
     for lost in 0.. {
         let dir = c.dir.path(&format!("cs{lost}"));
-        let args =
-            ["-c", "bare", "--etc", &etc, "make-cs", "-r", &dir, "--shards=1", "--capacity=256M", "-s4M"];
-        std::fs::write(format!("{etc}/clusters/bare/bs.list"), format!("127.0.0.1:{}\n", relay.port))
-            .unwrap();
-        let _ = std::fs::remove_file(format!("{etc}/clusters/bare/mds.list")); // It would lead around the relay.
-        relay.passing.store(lost, SeqCst);
+        let shape = ["--shards=1", "--capacity=256M", "-s4M"];
+        let args = [&["-c", "bare", "--etc", &relay.etc, "make-cs", "-r", &dir][..], &shape].concat();
+        relay.lose(lost);
         let mut command = Running::start("pstorage", &args);
         wait_until("an answer is lost, or the command ends", std::time::Duration::from_secs(60), || {
             relay.passing.load(SeqCst) < 0 || command.0.try_wait().unwrap().is_some()
