@@ -306,8 +306,8 @@ impl Master {
     }
 
     /// A metadata server reports all others to which it has no connection.
-    pub fn peers_down(&mut self, from: MdsId, down: &[MdsId], now: Timestamp) {
-        self.health.paths.mds_report(from, down, now);
+    pub fn peers_down(&mut self, from: MdsId, down: Vec<MdsId>, cx: &Context<'_>) {
+        self.health.paths.mds_report(from, down, cx);
     }
 
     /// Brings what [`Report::health`] reads up to date, as far as a few milliseconds of work can.

@@ -655,8 +655,8 @@ impl Server {
                 }
             }),
             (Kind::PeersDown, Peer::Mds { mds, .. }) => wire::decode!(Vec<MdsId>, &frame.meta).map(|down| {
-                if let Some(master) = &mut self.master {
-                    master.peers_down(mds, &down, io.now());
+                if let (Some(master), cx) = self.lend(io) {
+                    master.peers_down(mds, down, &cx);
                 }
             }),
             (Kind::Clock, Peer::Mds { mds, .. }) => Ok(self.on_clock(conn, ClockOwner::Mds(mds), &frame, io)),

@@ -74,10 +74,13 @@ impl Paths {
     }
 
     /// The whole list of metadata servers to which one of them has no connection.
-    pub fn mds_report(&mut self, from: MdsId, to: &[MdsId], now: Timestamp) {
+    pub fn mds_report(&mut self, from: MdsId, mut to: Vec<MdsId>, cx: &Context<'_>) {
+        let now = cx.now();
+        // The time for which a server was down must not count against its paths when it returns.
+        to.retain(|mds| cx.hears(*mds));
         self.of_mds.retain(|(of, other), _| *of != from || to.contains(other));
         for to in to {
-            self.of_mds.entry((from, *to)).or_insert(Seen::at(now)).last = now;
+            self.of_mds.entry((from, to)).or_insert(Seen::at(now)).last = now;
         }
     }
 

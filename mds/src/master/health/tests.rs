@@ -390,6 +390,11 @@ fn metadata_servers_that_are_down_or_cut_from_each_other() {
     c.run(6);
     assert_eq!(c.health().conditions.len(), 2, "a server that is down is no broken path");
     c.start_mds(one);
+    for _ in 0..500 {
+        c.world.run_for(Duration::from_millis(10));
+        let conditions = c.health().conditions;
+        assert!(conditions.iter().all(|raised| raised.code != MdsPathBroken.name()), "{conditions:?}");
+    }
     c.expect(&[]);
     c.run(6);
     let events = c.events().split_off(before);
