@@ -27,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const LONG_WORK: Duration = Duration::from_secs(600);
 /// How long to wait for a file that another client has open, and how often to ask. A loaded host takes seconds to return
 /// the lease of a closed file, or to finish its writes for a clone.
-pub(crate) const BUSY_WAIT: Duration = Duration::from_secs(5);
-pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(50);
+pub const BUSY_WAIT: Duration = Duration::from_secs(5);
+pub const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// For commands that poll.
 const HASTY_ANSWER: Duration = Duration::from_secs(1);
 

@@ -9,6 +9,7 @@ use super::stream::{Node, Record};
 use super::tree::Tree;
 use crate::{Error, Result};
 use admin::Access;
+use admin::mds_link::BUSY_WAIT;
 use admin::operations::split;
 use client::ClientError;
 use std::time::{Duration, Instant};
@@ -17,8 +18,6 @@ use wire::mds_api::{FileAttr, FileKind, LeaseMode};
 use wire::{Feature, FileId, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a writer of the original may take to pause.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl From<Unreadable> for ClientError {
     fn from(unreadable: Unreadable) -> ClientError {
@@ -79,7 +78,7 @@ pub fn copy_with_key(access: &Access, from: &str, to: &str, key: &str) -> Result
 fn hold_still(site: &Site, original: &FileAttr, staging: FileId) -> client::Result<client::File> {
     let (mut opened, began) = (site.cluster.open_id(original.file, LeaseMode::Read), Instant::now());
     while opened.as_ref().is_err_and(|why| why.status() == Some(Status::FileBusy))
-        && began.elapsed() < PAUSE_TIMEOUT
+        && began.elapsed() < BUSY_WAIT
     {
         std::thread::sleep(Duration::from_millis(20));
         let clone = site.clone_file(original.file, staging, "original");

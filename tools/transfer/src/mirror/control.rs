@@ -5,12 +5,10 @@ use super::side::{self, Side};
 use super::{MirrorError, RoleError, directory, roles, staged};
 use crate::Result;
 use crate::site::{Site, about, plain_path};
-use std::time::{Duration, Instant};
+use admin::mds_link::{BUSY_PAUSE, BUSY_WAIT};
+use std::time::Instant;
 use wire::mds_api::{Mirror, MirrorRole};
 use wire::{FileId, Status};
-
-/// How long `demote` waits for the leases of files that were closed a moment ago.
-const WRITERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of one side.
 pub struct SideState {
@@ -64,8 +62,8 @@ fn change_role(
         match site.set_mirror(directory, was.as_ref(), Some(&new), None) {
             // A snapshot has just arrived.
             Err(error) if error.status() == Some(Status::Exists) => {}
-            Err(error) if error.status() == Some(Status::FileBusy) && began.elapsed() < WRITERS_TIMEOUT => {
-                std::thread::sleep(Duration::from_millis(100));
+            Err(error) if error.status() == Some(Status::FileBusy) && began.elapsed() < BUSY_WAIT => {
+                std::thread::sleep(BUSY_PAUSE);
             }
             done => break done.map(|()| new).map_err(about(path))?,
         }
