@@ -128,7 +128,7 @@ fn fleet_row(report: &Value, run: &Value) -> Option<String> {
         report["facts"].as_array()?.iter().find(|fact| fact[0] == "rate").and_then(|fact| fact[1].as_str());
     let how = run["title"].as_str()?.split_once("; ")?.1.replace("; ", ", ");
     let snapshots =
-        run["snapshots"].as_u64().filter(|count| *count > 0).map(|count| format!("{count} snapshots"));
+        run["snapshots"].as_u64().filter(|count| *count > 0).map(|count| format!("snapshots taken: {count}"));
     let load: Vec<&str> = [Some(&*how), rate, snapshots.as_deref()].into_iter().flatten().collect();
     let (reads, writes) = (run["disk_reads_per_op"].as_f64()?, run["disk_writes_per_op"].as_f64()?);
     Some(format!(

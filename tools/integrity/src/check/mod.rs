@@ -21,7 +21,7 @@ use wire::mds_api::{ChunkMap, CsStatus, ExplainTarget, Explanation, MdsRequest};
 use wire::{ChunkId, CsId};
 
 /// Servers that were down may be back after this time.
-const AWAY_FOR: Duration = Duration::from_secs(10);
+const RECHECK_DOWN_AFTER: Duration = Duration::from_secs(10);
 /// Chunks that are checked at once, at most.
 const MAX_AT_ONCE: usize = 32;
 
@@ -74,16 +74,16 @@ impl Totals {
 pub struct Check {
     link: MdsLink,
     chunks: Vec<ChunkMap>,
-    away: BTreeSet<CsId>,
+    down: BTreeSet<CsId>,
 }
 
 impl Check {
     pub fn new(mut link: MdsLink) -> admin::Result<Check> {
         let mut chunks = link.all_chunks()?;
-        let away = servers_away(&mut link)?;
+        let down = servers_down(&mut link)?;
         // Those that can't be read come first: they are named at once, while the others may take days.
-        chunks.sort_by_cached_key(|map| why_incomplete(map, &away).is_none());
-        Ok(Check { link, chunks, away })
+        chunks.sort_by_cached_key(|map| why_incomplete(map, &down).is_none());
+        Ok(Check { link, chunks, down })
     }
 
     pub fn chunk_count(&self) -> usize {
@@ -92,7 +92,7 @@ impl Check {
 
     /// Calls `report` on this thread as soon as a chunk is done.
     pub fn run(&self, repair: bool, mut report: impl FnMut(&Checked)) -> Totals {
-        let Check { link, chunks, away } = self;
+        let Check { link, chunks, down } = self;
         // Each thread keeps one disk busy at a time. Half of the disks are left to clients.
         let disks: BTreeSet<CsId> = chunks.iter().flat_map(|map| map.grant.in_sync()).map(|r| r.cs).collect();
         let threads = disks.len().div_ceil(2).clamp(1, MAX_AT_ONCE);
@@ -105,7 +105,7 @@ impl Check {
             for _ in 0..threads {
                 let link = link.another();
                 let results = results.clone();
-                scope.spawn(move || check_next(link, chunks, next, bases, away.clone(), repair, results));
+                scope.spawn(move || check_next(link, chunks, next, bases, down.clone(), repair, results));
             }
             drop(results); // The threads have theirs.
             for checked in received {
@@ -123,22 +123,22 @@ fn check_next(
     chunks: &[ChunkMap],
     next: &AtomicUsize,
     bases: &Bases,
-    mut away: BTreeSet<CsId>,
+    mut down: BTreeSet<CsId>,
     repair: bool,
     results: Sender<Checked>,
 ) {
     let mut asked_at = Instant::now();
     while let Some(map) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
-        if !away.is_empty() && asked_at.elapsed() > AWAY_FOR {
-            (away, asked_at) = (servers_away(&mut link).unwrap_or_default(), Instant::now());
+        if !down.is_empty() && asked_at.elapsed() > RECHECK_DOWN_AFTER {
+            (down, asked_at) = (servers_down(&mut link).unwrap_or_default(), Instant::now());
         }
         let mut map = map.clone();
         // Servers that are down are not tried: each chunk would take seconds.
-        let mut checked = match why_incomplete(&map, &away) {
+        let mut checked = match why_incomplete(&map, &down) {
             Some(why) => Err(why),
             None => check_chunk(&mut link, &mut map).map_err(|why| {
-                (away, asked_at) = (servers_away(&mut link).unwrap_or_default(), Instant::now());
-                why_incomplete(&map, &away).unwrap_or(why)
+                (down, asked_at) = (servers_down(&mut link).unwrap_or_default(), Instant::now());
+                why_incomplete(&map, &down).unwrap_or(why)
             }),
         };
         if let Some(verdict) = checked.as_mut().ok().filter(|verdict| repair && verdict.what.is_some()) {
@@ -151,15 +151,15 @@ fn check_next(
     }
 }
 
-fn servers_away(link: &mut MdsLink) -> admin::Result<BTreeSet<CsId>> {
+fn servers_down(link: &mut MdsLink) -> admin::Result<BTreeSet<CsId>> {
     let stat = link.stat(&MdsRequest::ListServices)?;
     Ok(stat.cs.iter().filter(|cs| cs.status != CsStatus::Active).map(|cs| cs.cs).collect())
 }
 
 /// Says which replicas in sync are missing. Without them the others are not compared: the missing ones may be the newest.
-fn why_incomplete(map: &ChunkMap, away: &BTreeSet<CsId>) -> Option<Error> {
+fn why_incomplete(map: &ChunkMap, down: &BTreeSet<CsId>) -> Option<Error> {
     let missing: Vec<CsId> =
-        map.grant.in_sync().map(|replica| replica.cs).filter(|cs| away.contains(cs)).collect();
+        map.grant.in_sync().map(|replica| replica.cs).filter(|cs| down.contains(cs)).collect();
     match missing.len() {
         0 => None,
         all if all == map.grant.in_sync().count() => Some(Error::AllDown(missing)),
