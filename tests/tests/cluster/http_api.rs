@@ -424,10 +424,10 @@ fn of_concurrent_creations_one_wins_also_through_a_change_of_the_master() {
     let c = cluster("api-failover", "3");
     fs::create_dir(c.mnt("tenant")).unwrap();
     let (api, tenant) = (Api::start(&c, &[]), token(&c, "--role client --path /tenant"));
+    // The API asks a panel to repeat a request after a 503.
     let until_answered = |line: String| loop {
         match api.call(&tenant, &line) {
             (503, _) => {}
-            (_, body) if body["error"]["code"] == "in_use" => {}
             (status, _) => break status,
         }
     };
