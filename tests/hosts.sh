@@ -454,9 +454,11 @@ failing_ssd() {
 dead_ssd() {
     local before
     before=$(servers_of 3)
-    # From now on the mounted device has no data, and takes none.
-    truncate -s 0 "$dir/disks3/ssd2.img"
-    losetup -c "$(losetup -nO NAME -j "$dir/disks3/ssd2.img")"
+    # From now on the mounted device has no data, and takes none. A write between the two steps makes the file grow again.
+    while [ -s "$dir/disks3/ssd2.img" ]; do
+        truncate -s 0 "$dir/disks3/ssd2.img"
+        losetup -c "$(losetup -nO NAME -j "$dir/disks3/ssd2.img")"
+    done
     soon 90 1 'pstorage stat | grep -E " [12] inactive"'
     must 3 "pstorage replace-ssd ${before%% *} /disks/ssd3 && ! grep ssd2 /etc/fstab /proc/mounts"
     [ "$(journals_on 3 ssd3)" = 2 ] || fail "the servers were not created anew"
