@@ -64,19 +64,17 @@ fn handshake(theirs: Credentials, is_stranger: bool, steps: &mut dyn Iterator<It
     let mut acceptor = Acceptor::new(Credentials::for_test(1, 1), "pcs1", Peer::Tool, [2; 32]);
     let (mut initiator, first) = Initiator::new(theirs, "pcs1", Peer::Tool, [1; 32]);
     let mut to_acceptor = Some(first);
-    let mut to_initiator: Option<Frame> = None;
     for step in steps {
         let frame = bent(to_acceptor.as_ref(), step);
-        match acceptor.on_frame(&frame, SEALED, &rules) {
-            Ok(Step::Send(frame)) => to_initiator = Some(frame),
+        let answer = match acceptor.on_frame(&frame, SEALED, &rules) {
+            Ok(Step::Send(frame)) => frame,
             Ok(Step::Finished { .. }) => {
                 assert!(!is_stranger, "a stranger was let in");
                 return;
             }
             Err(_) => return,
-        }
-        let Some(answer) = &to_initiator else { continue };
-        let frame = bent(Some(answer), step.get(1..).unwrap_or(&[]));
+        };
+        let frame = bent(Some(&answer), step.get(1..).unwrap_or(&[]));
         match initiator.on_frame(&frame, SEALED) {
             Ok(Step::Send(frame)) => to_acceptor = Some(frame),
             Ok(Step::Finished { .. }) | Err(_) => return,
