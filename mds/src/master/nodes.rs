@@ -3,12 +3,15 @@
 use crate::server::Context;
 use crate::state::{Internal, KEYLESS, Refusal};
 use shards::ConnId;
+use std::time::Duration;
 use wire::auth::Certificate;
 use wire::mds_api::{MdsReply, NodeInfo};
 use wire::{NodeId, Status};
 
 /// Most nodes named in a refusal.
 const NAMED_NODES: usize = 10;
+/// How long a command waits until its node's renewal is recorded. It gives up on an answer after 10 s.
+pub const RENEWAL_WAIT: Duration = Duration::from_secs(5);
 
 /// The first master of a cluster with a password writes its keys and password to the state.
 pub fn complete_foundation(cx: &mut Context<'_>) {
@@ -63,6 +66,15 @@ pub fn renew(conn: ConnId, cx: &Context<'_>) -> MdsReply {
             master: None,
         },
     }
+}
+
+/// Whether the node at the other end of a connection has shown its new certificate, and the state does not say so yet.
+pub fn is_renewal_pending(conn: ConnId, cx: &Context<'_>) -> bool {
+    let nodes = cx.state.cluster().nodes();
+    nodes.key_changes()
+        && cx.net.member_of(conn).is_some_and(|member| {
+            member.generation == nodes.key_generation() && !nodes.is_renewed(member.node)
+        })
 }
 
 /// Records in the state which nodes have shown that they have their newest certificate.

@@ -153,6 +153,20 @@ impl Master {
                 super::volume_list::answer(read.asker, (*top, after, *limit), self, cx)
             }
             MdsRequest::Properties(request) => super::properties::answer(request, cx.state),
+            // A script may run `rotate-key --finish` as soon as this command has ended.
+            MdsRequest::Renew
+                if nodes::is_renewal_pending(read.asker.conn, cx) && !read.deadline.is_over(cx.now()) =>
+            {
+                nodes::note_renewals(cx);
+                return self.waiting.park(
+                    read.asker,
+                    request.clone(),
+                    read.deadline,
+                    nodes::RENEWAL_WAIT,
+                    None,
+                    cx,
+                );
+            }
             MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
             MdsRequest::GetLicense => {
                 MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))

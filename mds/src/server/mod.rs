@@ -42,7 +42,7 @@ use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
 use std::time::Duration;
 use wire::hello::{Peer, Rules};
-use wire::mds_api::MdsLoad;
+use wire::mds_api::{KeyStep, MdsLoad};
 use wire::{Frame, Head, Kind, MdsId, Status};
 
 const TICK_TIMER: TimerId = TimerId(0x04 << 56 | 1);
@@ -581,7 +581,7 @@ impl Server {
         }
         if matches!(
             command,
-            Command::Client { op: Op::TakeOut { .. }, .. }
+            Command::Client { op: Op::TakeOut { .. } | Op::ChangeKey(KeyStep::Begin(_)), .. }
                 | Command::Internal { op: Internal::RaiseLevel { .. }, .. }
         ) || matches!(command, Command::Client { op: Op::Rights(op), .. } if matches!(**op, RightsOp::Change(_)))
         {

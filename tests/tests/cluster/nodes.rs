@@ -1,5 +1,6 @@
 //! Nodes of a cluster with a password: who gets in, with which password, and who is removed while everything goes on.
 
+use crate::common::{Bare, run};
 use nix::sys::signal::Signal;
 use pstorage_tests::processes::{Ended, shrink_journal, wait_until};
 use pstorage_tests::real::{Cluster, Load, NAME, Shape};
@@ -164,6 +165,21 @@ fn with_forged_key(c: &Cluster, authority: &Authority, node: u32, args: &[&str])
     admin.copy_in(&admin.dir.join(format!("etc/clusters/{NAME}/bs.list")), &format!("{below}/bs.list"));
     std::fs::write(admin.dir.join(below).join(KEY_FILE), key).expect("written");
     admin.run("pstorage", &[&["--etc", &admin.path("forged"), "-c", NAME], args].concat())
+}
+
+#[test]
+fn a_script_finishes_a_rotation_right_after_the_last_host_has_fetched_its_certificate() {
+    let b = Bare::new("scripted-rotation").start();
+    let etc = b.dir.path("other-host");
+    let on_other_host = |args: &[&str]| run("pstorage", &[&["-c", "bare", "--etc", &etc], args].concat());
+    let address = format!("127.0.0.1:{}", b.port);
+    on_other_host(&["auth-node", "-b", &address, "--password-file", &b.dir.path("password")]).ok();
+    for command in ["show-role", "list-nodes", "stat"].repeat(3) {
+        b.admin(&["rotate-key"]).ok();
+        b.admin(&["rotate-key", "--finish"]).refused(&["node 2 ", "would be locked out"]);
+        on_other_host(&[command]).ok();
+        b.admin(&["rotate-key", "--finish"]).ok();
+    }
 }
 
 #[test]

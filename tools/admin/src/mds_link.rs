@@ -442,6 +442,7 @@ impl MdsLink {
         let Ok(MdsReply::Admitted(certificate)) = self.ask_one(master, &MdsRequest::Renew) else { return };
         match self.credentials.renew(&certificate) {
             Ok(true) => {
+                // A new connection shows the certificate, and the master answers when it has recorded that.
                 self.master = None;
                 self.ask_one(master, &MdsRequest::Renew).ok();
             }
