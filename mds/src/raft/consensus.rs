@@ -206,9 +206,26 @@ impl Consensus {
         if is_answer && message.term == self.term() {
             self.heard_ticks_ago.insert(message.from, 0);
         }
+        if self.rejects_acknowledged_entry(&message) {
+            return;
+        }
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%error, "raft_step_refused");
         }
+    }
+
+    /// Such a rejection is late, or its sender has lost writes. Raft would send the entries again, which would hide the
+    /// loss from the next heartbeat, and so from the administrator.
+    fn rejects_acknowledged_entry(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgAppendResponse
+            && message.reject
+            && message.term == self.term()
+            && self
+                .node
+                .raft
+                .prs()
+                .get(message.from)
+                .is_some_and(|sender| (1..=sender.matched).contains(&message.index))
     }
 
     /// An entry that this server has acknowledged, according to the master, and does not have. It must not go on: it
@@ -508,6 +525,20 @@ mod tests {
         };
         // The second is from a former master.
         assert_eq!([(3, last), (2, last + 1), (3, last + 1)].map(heartbeat), [None, None, Some(last + 1)]);
+    }
+
+    #[test]
+    fn a_master_does_not_refill_a_log_that_has_lost_acknowledged_entries() {
+        let mut c = member_of(vec![1, 2, 3]);
+        c.node.raft.become_candidate();
+        c.node.raft.become_leader();
+        let last = c.last_index();
+        let acknowledged = Message { index: last, ..message(MessageType::MsgAppendResponse, c.term()) };
+        c.step(acknowledged.clone());
+        c.report_unreachable(MdsId(2));
+        c.node.raft.msgs.clear();
+        c.step(Message { reject: true, reject_hint: last - 1, ..acknowledged });
+        assert_eq!(c.node.raft.msgs, []);
     }
 
     #[test]
