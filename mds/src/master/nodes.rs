@@ -70,11 +70,19 @@ pub fn renew(conn: ConnId, cx: &Context<'_>) -> MdsReply {
 
 /// Whether the node at the other end of a connection has shown its new certificate, and the state does not say so yet.
 pub fn is_renewal_pending(conn: ConnId, cx: &Context<'_>) -> bool {
+    cx.state.cluster().nodes().key_changes()
+        && cx
+            .net
+            .member_of(conn)
+            .is_some_and(|m| is_unrecorded_renewal(m.node, m.public_key, m.generation, cx))
+}
+
+fn is_unrecorded_renewal(node: NodeId, public_key: [u8; 32], generation: u32, cx: &Context<'_>) -> bool {
     let nodes = cx.state.cluster().nodes();
-    nodes.key_changes()
-        && cx.net.member_of(conn).is_some_and(|member| {
-            member.generation == nodes.key_generation() && !nodes.is_renewed(member.node)
-        })
+    // A node that shows a later generation than there is got it from a false server, and adopts no certificate of ours.
+    generation == nodes.key_generation()
+        && !nodes.is_renewed(node)
+        && nodes.iter().any(|(id, record)| id == node && record.public_key == public_key)
 }
 
 /// Records in the state which nodes have shown that they have their newest certificate.
@@ -82,17 +90,7 @@ pub fn note_renewals(cx: &mut Context<'_>) {
     let generation = cx.state.cluster().nodes().key_generation();
     let mine = cx.config.credentials.certificate().map(|c| (c.node, c.public_key, c.generation));
     let shown = cx.net.take_shown().into_iter().map(|m| (m.node, m.public_key, m.generation));
-    let is_new = |(node, public_key, theirs): &(NodeId, [u8; 32], u32)| {
-        // Who shows a later generation than there is got it from a false server, and adopts no certificate of ours.
-        *theirs == generation
-            && !cx.state.cluster().nodes().is_renewed(*node)
-            && cx
-                .state
-                .cluster()
-                .nodes()
-                .iter()
-                .any(|(n, record)| n == *node && record.public_key == *public_key)
-    };
+    let is_new = |&(node, public_key, theirs): &_| is_unrecorded_renewal(node, public_key, theirs, cx);
     let nodes: Vec<NodeId> = shown.chain(mine).filter(is_new).map(|(node, ..)| node).collect();
     if !nodes.is_empty() {
         cx.propose_own(Internal::Renewed { generation, nodes });

@@ -6,6 +6,7 @@ use super::site::{OWN, Site, if_found, travels};
 use super::stream::{Attributes, Node, Record};
 use super::tree::join;
 use super::{MAX_BYTES, MAX_REQUESTS};
+use admin::mds_link::BUSY_WAIT;
 use client::{Call, ClientError, Done, File, Result};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, MdsRequest, Posix
 use wire::{FileId, Status};
 
 /// The client gives back the lease of a closed file a moment later. Until then it can't be cloned, and keeps its space.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause is short, because a stream can meet it for each file.
 const ASK_AGAIN: Duration = Duration::from_millis(5);
 
 /// A file that data is written to.
@@ -303,7 +304,7 @@ fn repeat_while<T>(ask: impl Fn() -> T, has_lease: impl Fn(&T) -> bool) -> T {
     let began = Instant::now();
     loop {
         match ask() {
-            answer if has_lease(&answer) && began.elapsed() < LEASE_TIMEOUT => std::thread::sleep(ASK_AGAIN),
+            answer if has_lease(&answer) && began.elapsed() < BUSY_WAIT => std::thread::sleep(ASK_AGAIN),
             answer => return answer,
         }
     }

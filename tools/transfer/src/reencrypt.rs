@@ -9,7 +9,7 @@ use super::stream::{Node, Record};
 use super::tree::Tree;
 use crate::{Error, Result};
 use admin::Access;
-use admin::mds_link::BUSY_WAIT;
+use admin::mds_link::{BUSY_PAUSE, BUSY_WAIT};
 use admin::operations::split;
 use client::ClientError;
 use std::time::{Duration, Instant};
@@ -80,7 +80,7 @@ fn hold_still(site: &Site, original: &FileAttr, staging: FileId) -> client::Resu
     while opened.as_ref().is_err_and(|why| why.status() == Some(Status::FileBusy))
         && began.elapsed() < BUSY_WAIT
     {
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(BUSY_PAUSE);
         let clone = site.clone_file(original.file, staging, "original");
         opened = clone.and_then(|clone| site.cluster.open_id(clone.file, LeaseMode::Read));
     }
