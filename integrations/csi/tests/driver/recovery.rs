@@ -12,6 +12,11 @@ fn is_abnormal(node: &Plugin, id: &str) -> bool {
     node.stats(id).volume_condition.unwrap().abnormal
 }
 
+fn has_leases(site: &Site) -> bool {
+    let stat: serde_json::Value = serde_json::from_str(&site.cluster.pstorage(&["--json", "stat"])).unwrap();
+    stat["clients"].as_array().unwrap().iter().any(|client| client["leases"] != 0)
+}
+
 #[test]
 fn volumes_of_a_killed_mount_are_reported_and_new_pods_get_their_data() {
     let Some(site) = Site::new() else { return };
@@ -28,7 +33,9 @@ fn volumes_of_a_killed_mount_are_reported_and_new_pods_get_their_data() {
         write_synced(&node.path(&format!("{id}{file}")), "first").unwrap();
         assert!(!is_abnormal(node, id), "{id}");
     }
+    assert!(has_leases(&site));
     site.replace_mount(node);
+    wait_until("the leases of the killed mount to expire", || !has_leases(&site));
     for (id, capability, file) in &kinds {
         assert!(is_abnormal(node, id), "{id}");
         let second = node.publishing(id, capability, "second");
@@ -36,7 +43,7 @@ fn volumes_of_a_killed_mount_are_reported_and_new_pods_get_their_data() {
             assert!(refused(node.act("NodePublishVolume", &second), FailedPrecondition).contains("restart"));
         }
         node.act("NodeUnpublishVolume", &node.at(id, id)).unwrap();
-        wait_until("the old lease to expire", || node.act("NodePublishVolume", &second).is_ok());
+        node.act("NodePublishVolume", &second).unwrap();
         let file = node.path(&format!("second{file}"));
         assert!(fs::read(&file).unwrap().starts_with(b"first"), "{id}");
         write_synced(&file, "second").unwrap();
