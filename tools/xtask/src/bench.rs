@@ -50,8 +50,8 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Sixteen guests run on the daemon, on clones of a template of 100 GiB that has 64 MiB of data. Their requests of 4 KiB are 60 % reads, 28 % overwrites, 6 % writes into holes,\n\
                 5 % flushes and 1 % discards. The noisy guest has 128 such requests under way. Latencies are those of the median guest. CPU time is that of the whole machine, and disk requests\n\
                 are those of all three disks, each for one operation.\n\n\
-                This is the costly beginning of a guest's life. The clones are new and the runs last 8 s, so many writes are a guest's first to their chunk, which\n\
-                [forks](internals/clones.md) it on three servers.",
+                In the first table, the clones are new and the runs last 8 s. Many writes are then a guest's first to their chunk, which [forks](internals/clones.md)\n\
+                it on three servers. In the second table, the guests have overwritten all their data once, and the runs last 30 s.",
         script: "perf/hosting.sh DIR fleet",
     },
     Measurement {
