@@ -3,6 +3,7 @@
 //! It times completions and not requests: a deep queue or back-pressure makes requests wait on a disk that is well.
 
 use crate::store::DiskSample;
+use shards::sabotage::{Sabotage, on};
 use std::time::Duration;
 use wire::progress::{DiskState, SLOW_FLOOR, overdue_after};
 
@@ -42,6 +43,50 @@ pub(super) struct DiskWatch {
     slow_windows: u32,
     slow_for: Duration,
     idle_windows: u32,
+    writeback: WritebackWatch,
+}
+
+/// Tells a failing disk from a busy one under back-pressure. Both hold up writes, but a busy one completes many operations.
+/// The journal's batches do not count, because the journal may be on another device.
+#[derive(Default)]
+struct WritebackWatch {
+    /// How much of this window has passed with operations in flight, and how many have completed in it.
+    busy: Duration,
+    completed: u64,
+    service_time: Duration,
+    slow_windows: u32,
+    /// Whether the store has throttled writes since the last window that was not slow. Otherwise no guest waits.
+    has_throttled: bool,
+}
+
+impl WritebackWatch {
+    fn sample(&mut self, sample: &DiskSample, last: &DiskSample, tick: Duration) {
+        if sample.oldest.is_some() {
+            self.busy += tick;
+        }
+        self.completed += sample.completed - last.completed;
+        self.has_throttled |= sample.is_throttling;
+    }
+
+    fn end_window(&mut self, window: Duration, limit: Duration) {
+        let busy = std::mem::take(&mut self.busy);
+        let completed = std::mem::take(&mut self.completed);
+        if busy < window / 2 {
+            *self = WritebackWatch::default();
+        } else if completed > 0 {
+            self.service_time = busy.div_f64(completed as f64);
+            if self.service_time >= limit {
+                self.slow_windows += 1;
+            } else if self.service_time < limit / 2 {
+                self.slow_windows = 0;
+                self.has_throttled = false;
+            }
+        }
+    }
+
+    fn is_slow(&self) -> bool {
+        self.slow_windows >= WINDOWS && self.has_throttled && !on(Sabotage::ExcuseFailingDisk)
+    }
 }
 
 impl DiskWatch {
@@ -53,6 +98,7 @@ impl DiskWatch {
     /// `tick`: the time since the last sample, without any pause of this process.
     pub fn sample(&mut self, sample: DiskSample, tick: Duration) {
         let last = std::mem::replace(&mut self.last, sample);
+        self.writeback.sample(&sample, &last, tick);
         let weighted = if sample.is_throttling { tick / DISCOUNT } else { tick };
         let count = |wait: &mut Duration, goes_on: bool, by| {
             *wait = if goes_on { *wait + by } else { Duration::ZERO }
@@ -80,6 +126,7 @@ impl DiskWatch {
 
     fn end_window(&mut self) {
         self.elapsed = Duration::ZERO;
+        self.writeback.end_window(self.window, self.slow_from);
         let total = self.last.completed + self.last.batches + self.last.journal_bytes / WRITE_BYTES;
         let completed = total - std::mem::replace(&mut self.completed_before, total);
         let limit = if self.writing > self.reading { self.slow_from * WRITE_FACTOR } else { self.slow_from };
@@ -106,11 +153,13 @@ impl DiskWatch {
 
     pub fn state(&self, silence_timeout: Duration) -> DiskState {
         let wait = self.journal_wait.max(self.data_wait).max(self.oldest_wait);
+        let requests_are_slow =
+            self.slow_windows >= WINDOWS && self.slow_for >= self.window && self.idle_windows == 0;
         DiskState {
             stalls: wait >= overdue_after(silence_timeout),
             hangs: wait >= silence_timeout * HANGS_AFTER,
-            service_us: self.service_time.as_micros() as u32,
-            is_slow: self.slow_windows >= WINDOWS && self.slow_for >= self.window && self.idle_windows == 0,
+            service_us: self.service_time.max(self.writeback.service_time).as_micros() as u32,
+            is_slow: requests_are_slow || self.writeback.is_slow(),
         }
     }
 }
@@ -141,6 +190,27 @@ mod tests {
         assert_eq!([2, 3].map(|seconds| state_after(seconds, large_writes).hangs), [false, true]);
         assert_eq!([14, 15].map(|seconds| state_after(seconds, throttled).hangs), [false, true]);
         assert_eq!([14, 15].map(|seconds| state_after(seconds, one).hangs), [false, true]);
+    }
+
+    #[test]
+    fn back_pressure_excuses_only_a_disk_that_completes_enough() {
+        let is_slow = |seconds, ticks_apart: u64, throttles_from| {
+            let at = |tick: u64| DiskSample {
+                oldest: Some(shards::OpId(tick / ticks_apart)),
+                completed: tick / ticks_apart,
+                batches: tick,
+                is_throttling: tick >= throttles_from,
+                ..DiskSample::default()
+            };
+            state_after(seconds, at).is_slow
+        };
+        assert!(!is_slow(60, 1, 0), "a hard disk");
+        assert_eq!([5, 6].map(|seconds| is_slow(seconds, 5, 0)), [false, true]);
+        assert_eq!(
+            [19, 20].map(|seconds| is_slow(seconds, 5, 1000)),
+            [false, true],
+            "as soon as guests wait"
+        );
     }
 
     #[test]

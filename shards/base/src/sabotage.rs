@@ -117,6 +117,8 @@ pub enum Sabotage {
     ThrottleAllAlike,
     /// A replica that throttles writes is reported as slow.
     BlameThrottling,
+    /// Back-pressure excuses a disk, however little it completes.
+    ExcuseFailingDisk,
     /// A pending clone reads holes in the place of the blocks of its original.
     CloneIgnoresOriginal,
     /// A payload that arrives late through a chain is stored, even over newer data.

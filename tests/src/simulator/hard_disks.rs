@@ -33,6 +33,8 @@ const MAX_STOP: Duration = Duration::from_secs(1);
 const MAX_RESTART: Duration = Duration::from_secs(12);
 /// The rest of one checkpoint, and a short one.
 const MAX_FORK_WAIT: Duration = Duration::from_secs(7);
+/// From the failure of a disk to its exclusion.
+const MAX_DETECTION: Duration = Duration::from_secs(15);
 
 /// The block of a write, its value, when it began, and its result.
 type Ended = (u64, u8, Timestamp, client::Result<()>);
@@ -119,6 +121,10 @@ fn start_server(cluster: &mut Cluster, n: usize) {
     cluster.world.start(cluster.cs[n].hosts[0], CsShard::new(config));
 }
 
+fn hard_disk(seek_ms: u64) -> HardDisk {
+    HardDisk::new(Duration::from_millis(seek_ms), 150, |path| path.starts_with("ssd/"))
+}
+
 /// With odd seeds only one server has a hard disk, so that the others wait for it.
 fn cluster_with_hard_disks(seed: u64) -> Result<Cluster, String> {
     let mut cluster = at_rest_with(seed)?.0;
@@ -132,8 +138,7 @@ fn cluster_with_hard_disks(seed: u64) -> Result<Cluster, String> {
         }
         cluster.world.take_stops();
         if seed.is_multiple_of(2) || seed % 3 == n as u64 {
-            let seek = Duration::from_millis(6 + seed % 5);
-            cluster.world.set_hard_disk(host, HardDisk::new(seek, 150, |path| path.starts_with("ssd/")));
+            cluster.world.set_hard_disk(host, hard_disk(6 + seed % 5));
         }
         start_server(&mut cluster, n);
     }
@@ -209,6 +214,34 @@ pub fn guest_floods_hard_disks(seed: u64) -> Result<(), String> {
     (0..CHUNKS).try_for_each(|chunk| {
         flooder.check_chunk(cluster, chunk).and_then(|()| neighbour.check_chunk(cluster, chunk))
     })
+}
+
+/// A disk that throttles writes already becomes 15 to 40 times slower. It is excluded, unless all disks do the same.
+pub fn flooded_disk_fails(seed: u64) -> Result<(), String> {
+    let cluster = &mut cluster_with_hard_disks(seed)?;
+    cluster.configure("mds.wd.slow_tout", 60_000)?;
+    let mut flooder = Guest::new(cluster, "flooder")?;
+    let mut neighbour = Guest::new(cluster, "neighbour")?;
+    let rng = &mut Rng::new(seed);
+    flood(cluster, &mut flooder, &mut neighbour, rng)?;
+    let all_fail = seed.is_multiple_of(4);
+    for n in (0..3).filter(|n| all_fail || seed % 3 == *n as u64) {
+        cluster.world.set_hard_disk(cluster.cs[n].hosts[0], hard_disk(150 + seed % 3 * 50));
+    }
+    let failed_at = cluster.world.now();
+    while cluster.world.now().since(failed_at) < MAX_DETECTION {
+        if flooder.busy.len() < FLOOD_DEPTH {
+            flooder.write_anywhere(cluster, rng);
+        }
+        cluster.step()?;
+        flooder.next_latency(cluster)?;
+    }
+    let MdsReply::Health(health) = cluster.ask(MdsRequest::Health)? else { return Err("no health".into()) };
+    match health.conditions.iter().find(|condition| condition.code == "CS_SLOW") {
+        Some(blame) if all_fail => Err(format!("one of three equal disks is blamed: {blame:?}")),
+        None if !all_fail => Err(format!("a failing disk holds up the guest for {MAX_DETECTION:?}")),
+        _ => Ok(()),
+    }
 }
 
 /// Each clone forks a chunk whose previous fork may still be pending.

@@ -54,6 +54,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (IgnoreDeltas, Quick, Usual, 1),
     (NeverThrottle, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (ThrottleAllAlike, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
+    (ExcuseFailingDisk, Quick, Scenario(super::hard_disks::flooded_disk_fails), 1),
     (BlameThrottling, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (CloneIgnoresOriginal, Quick, Scenario(super::relatives::fork_passes_checkpoint), 1),
     (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),

@@ -98,6 +98,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("lead-moves-amid-faults", super::leads::lead_moves_amid_faults),
     ("lead-rests-between-writers", super::leads::lead_rests_between_writers),
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
+    ("flooded-disk-fails", super::hard_disks::flooded_disk_fails),
     ("clones-beside-a-flood", super::hard_disks::clones_beside_a_flood),
     ("disk-hangs", super::progress::disk_hangs),
     ("mds-change-addresses", super::addresses::mds_change_addresses),
