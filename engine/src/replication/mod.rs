@@ -150,6 +150,8 @@ pub struct Replication {
     chunks: Chunks,
     follower: Follower,
     forks: Forks,
+    /// The relatives for the set of the next `Repair`.
+    early_relatives: Option<(ChunkId, Epoch, Vec<ChunkId>)>,
     out: Outbox,
     agenda: Agenda,
     spare_flights: SpareFlights,
@@ -174,6 +176,7 @@ impl Replication {
             chunks: Chunks::default(),
             follower: Follower::default(),
             forks: Forks::default(),
+            early_relatives: None,
             out: Outbox::new(incarnation << 40),
             agenda: Agenda::default(),
             spare_flights: SpareFlights::default(),
@@ -542,7 +545,13 @@ impl Replication {
             CsCommand::Repair { set } => {
                 let cx = context!(self, store, io);
                 self.chunks.adopt_from_mds(cx, &set);
-                if let Some(primary) = self.chunks.primary(set.chunk) {
+                if let Some(primary) = self.chunks.primary_mut(set.chunk) {
+                    if let Some((chunk, epoch, relatives)) = self.early_relatives.take()
+                        && chunk == set.chunk
+                        && epoch == primary.set.epoch
+                    {
+                        primary.relatives = relatives;
+                    }
                     primary.repeat_joined(cx);
                 }
             }
@@ -557,6 +566,8 @@ impl Replication {
             CsCommand::Relatives { chunk, epoch, relatives } => {
                 if let Some(primary) = self.chunks.primary_mut(chunk).filter(|p| p.set.epoch == epoch) {
                     primary.relatives = relatives;
+                } else {
+                    self.early_relatives = Some((chunk, epoch, relatives));
                 }
             }
             CsCommand::CopyShare { chunk, percent, copies } => {

@@ -129,7 +129,7 @@ impl Master {
     }
 
     fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
-        let (state, servers) = (cx.state, self.registry.servers(cx));
+        let servers = self.registry.servers(cx);
         let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
         for action in self.repair.step(&world, scheduler, &mut || cx.io.random()) {
             match action {
@@ -140,8 +140,7 @@ impl Master {
                     self.sets.push(change);
                 }
                 Action::Fill { conn, view } => {
-                    cx.command_cs(conn, &CsCommand::Repair { set: self.registry.chunk_set(&view, state) });
-                    super::forks::tell_relatives(&view, conn, cx);
+                    super::forks::send_repair(&view, &self.registry, conn, cx);
                     super::risk::tell_primary(&view, &self.repair, conn, cx);
                 }
             }

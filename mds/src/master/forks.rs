@@ -119,12 +119,19 @@ pub fn pursue(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) -> Optio
     Some((registry.chunk_set(&view, cx.state), conns))
 }
 
-/// Follows a Repair: tells the primary from which chunks its learner may take extents.
-pub fn tell_relatives(view: &ChunkView, conn: ConnId, cx: &mut Context<'_>) {
-    let Some((primary, learner)) = view.primary().zip(view.with_role(Role::Learner).next()) else { return };
-    let relatives = queries::lenders(cx.state, view.chunk, primary, learner);
-    if !relatives.is_empty() {
-        cx.command_cs(conn, &CsCommand::Relatives { chunk: view.chunk, epoch: view.epoch, relatives });
+/// Sends a primary its set, and tells it from which chunks its learner may take extents.
+pub fn send_repair(view: &ChunkView, registry: &CsRegistry, conn: ConnId, cx: &mut Context<'_>) {
+    let repair = CsCommand::Repair { set: registry.chunk_set(view, cx.state) };
+    let pair = view.primary().zip(view.with_role(Role::Learner).next());
+    let lenders = pair.map(|(primary, learner)| queries::lenders(cx.state, view.chunk, primary, learner));
+    let relatives = lenders.filter(|lenders| !lenders.is_empty()).map(|relatives| CsCommand::Relatives {
+        chunk: view.chunk,
+        epoch: view.epoch,
+        relatives,
+    });
+    // The relatives go first, because the copy may begin at once. Servers of 0.7 heed them only after the set.
+    for command in relatives.iter().chain([&repair]).chain(&relatives) {
+        cx.command_cs(conn, command);
     }
 }
 

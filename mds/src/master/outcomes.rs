@@ -251,9 +251,7 @@ impl Master {
             if self.announcements.take_set(view) {
                 return;
             }
-            let command = CsCommand::Repair { set: self.registry.chunk_set(view, cx.state) };
-            cx.command_cs(conn, &command);
-            forks::tell_relatives(view, conn, cx);
+            forks::send_repair(view, &self.registry, conn, cx);
             super::risk::tell_primary(view, &self.repair, conn, cx);
         }
     }
