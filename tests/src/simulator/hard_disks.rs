@@ -220,6 +220,7 @@ pub fn guest_floods_hard_disks(seed: u64) -> Result<(), String> {
 pub fn flooded_disk_fails(seed: u64) -> Result<(), String> {
     let cluster = &mut cluster_with_hard_disks(seed)?;
     cluster.configure("mds.wd.slow_tout", 60_000)?;
+    cluster.configure("mds.wd.offline_tout", 300_000)?;
     let mut flooder = Guest::new(cluster, "flooder")?;
     let mut neighbour = Guest::new(cluster, "neighbour")?;
     let rng = &mut Rng::new(seed);
