@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - a head is written when all that it covers is durable, and never over the newest one;
+//! - the heads are durably gone before the bytes that they cover, or the master would continue a damaged file;
 //! - commands end in their order, so each answer describes what is on the disk;
 //! - nothing else depends on these files: a shard that can't use them keeps serving.
 
@@ -68,8 +69,14 @@ enum Step {
     Read,
     WriteData(usize, Option<GenerationHead>),
     WriteHead(usize, GenerationHead),
-    Punch(usize),
-    Sync(usize),
+    Punch(usize, Cleared),
+    Sync(usize, Cleared),
+}
+
+/// The two stages in which a file is cleared.
+enum Cleared {
+    Heads,
+    All,
 }
 
 #[derive(Default)]
@@ -139,11 +146,16 @@ impl ArchiveFiles {
                 self.slots[slot].contents = SlotContents::Complete(head);
                 self.list(conn, None);
             }
-            (Step::Punch(slot), Ok(_)) => {
+            (Step::Punch(slot, part), Ok(_)) => {
                 io.sync(self.slots[slot].file, ARCHIVE_OP);
-                self.running = Some((conn, Step::Sync(slot)));
+                self.running = Some((conn, Step::Sync(slot, part)));
             }
-            (Step::Sync(slot), Ok(_)) => {
+            (Step::Sync(slot, Cleared::Heads), Ok(_)) => {
+                let Slot { file, file_bytes, .. } = self.slots[slot];
+                io.punch(file, 0, file_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64), ARCHIVE_OP);
+                self.running = Some((conn, Step::Punch(slot, Cleared::All)));
+            }
+            (Step::Sync(slot, Cleared::All), Ok(_)) => {
                 (self.slots[slot].contents, self.slots[slot].sequence) = (SlotContents::Empty, 0);
                 self.list(conn, None);
             }
@@ -224,9 +236,8 @@ impl ArchiveFiles {
             ArchiveCommand::Clear { slot: number } => {
                 let slot = self.slots.get_mut(usize::from(number))?;
                 slot.contents = SlotContents::Partial;
-                let length = slot.file_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64);
-                io.punch(slot.file, 0, length, ARCHIVE_OP);
-                Some(Step::Punch(number.into()))
+                io.punch(slot.file, 0, HEADS_BYTES as u64, ARCHIVE_OP);
+                Some(Step::Punch(number.into(), Cleared::Heads))
             }
             ArchiveCommand::List | ArchiveCommand::ListWithRoster => None,
         }
@@ -289,6 +300,12 @@ mod tests {
         slots[1]
     }
 
+    fn is_intact(files: &mut ArchiveFiles, io: &mut TestIo, head: &GenerationHead) -> bool {
+        let read = ArchiveCommand::Read { slot: 1, offset: 0, length: head.bytes as u32 };
+        let expected = (1..).flat_map(|byte| [byte; BLOCK_BYTES]).take(head.bytes as usize).collect();
+        run(files, io, read) == ArchiveReply::Data(expected)
+    }
+
     #[test]
     fn a_power_loss_at_any_step_leaves_a_head_that_covers_only_durable_bytes() {
         for seed in 0..60 {
@@ -305,9 +322,26 @@ mod tests {
             let found = *contents(&mut files, &mut io).head().expect("a head");
             let blocks = found.bytes / BLOCK_BYTES as u64;
             assert!(blocks >= least && found == head(blocks), "seed {seed}: {found:?}");
-            let read = ArchiveCommand::Read { slot: 1, offset: 0, length: found.bytes as u32 };
-            let expected = (1..=blocks as u8).flat_map(|byte| [byte; BLOCK_BYTES]).collect();
-            assert!(run(&mut files, &mut io, read) == ArchiveReply::Data(expected), "seed {seed}");
+            assert!(is_intact(&mut files, &mut io, &found), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_power_loss_while_a_slot_is_cleared_leaves_no_head_without_its_bytes() {
+        for seed in 0..200 {
+            let mut io = TestIo::new(seed);
+            let mut files = ArchiveFiles::new("shard");
+            (0..2).for_each(|block| _ = run(&mut files, &mut io, append(block)));
+            files.on_command(ConnId(1), ArchiveCommand::Clear { slot: 1 }, &Roster::default(), &mut io);
+            for _ in 0..seed % 4 {
+                let Some((_, result)) = io.complete_next() else { break };
+                files.on_disk(result, &Roster::default(), &mut io);
+            }
+            let mut io = TestIo::with_disk(io.crash(CrashKind::Power, seed), seed);
+            let mut files = ArchiveFiles::new("shard");
+            if let Some(found) = contents(&mut files, &mut io).head() {
+                assert!(is_intact(&mut files, &mut io, found), "seed {seed}");
+            }
         }
     }
 
