@@ -358,7 +358,7 @@ pub enum CsCommand {
     ReportAll,
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
     Rights(RightsRoster),
-    /// Level 4. Follows Repair: the learner has these chunks, which may share extents with this one.
+    /// Level 4. Before and after Repair: the learner has these chunks, which may share extents with this one.
     Relatives {
         chunk: ChunkId,
         epoch: Epoch,
