@@ -39,11 +39,29 @@ pub(super) struct DiskWatch {
     writing: Duration,
     completed_before: u64,
     service_time: Duration,
-    /// Slow windows in a row, and how long the disk has worked in them: a few late reads of an idle disk prove nothing.
-    slow_windows: u32,
+    slow_windows: SlowWindows,
+    /// How long the disk has worked in the slow windows: a few late reads of an idle disk prove nothing.
     slow_for: Duration,
     idle_windows: u32,
     writeback: WritebackWatch,
+}
+
+/// The number of slow windows since the last fast one.
+#[derive(Default)]
+struct SlowWindows(u32);
+
+impl SlowWindows {
+    /// Returns whether the window was fast. One near the limit is not, because write-back completes quickly into a slow
+    /// disk's cache.
+    fn count(&mut self, service_time: Duration, limit: Duration) -> bool {
+        let is_fast = service_time < limit / 2;
+        self.0 = if is_fast { 0 } else { self.0 + u32::from(service_time >= limit) };
+        is_fast
+    }
+
+    fn are_enough(&self) -> bool {
+        self.0 >= WINDOWS
+    }
 }
 
 /// Tells a failing disk from a busy one under back-pressure. Both hold up writes, but a busy one completes many operations.
@@ -54,8 +72,8 @@ struct WritebackWatch {
     busy: Duration,
     completed: u64,
     service_time: Duration,
-    slow_windows: u32,
-    /// Whether the store has throttled writes since the last window that was not slow. Otherwise no guest waits.
+    slow_windows: SlowWindows,
+    /// Whether the store has throttled writes since the last fast window. Otherwise no guest waits.
     has_throttled: bool,
 }
 
@@ -75,17 +93,13 @@ impl WritebackWatch {
             *self = WritebackWatch::default();
         } else if completed > 0 {
             self.service_time = busy.div_f64(completed as f64);
-            if self.service_time >= limit {
-                self.slow_windows += 1;
-            } else if self.service_time < limit / 2 {
-                self.slow_windows = 0;
-                self.has_throttled = false;
-            }
+            let was_fast = self.slow_windows.count(self.service_time, limit);
+            self.has_throttled &= !was_fast;
         }
     }
 
     fn is_slow(&self) -> bool {
-        self.slow_windows >= WINDOWS && self.has_throttled && !on(Sabotage::ExcuseFailingDisk)
+        self.slow_windows.are_enough() && self.has_throttled && !on(Sabotage::ExcuseFailingDisk)
     }
 }
 
@@ -112,7 +126,7 @@ impl DiskWatch {
             tick / DISCOUNT,
         );
         if sample.is_throttling {
-            self.slow_windows = 0;
+            self.slow_windows = SlowWindows(0);
         } else if sample.reads_wait {
             self.reading += tick;
         } else if sample.journal_waits {
@@ -136,25 +150,20 @@ impl DiskWatch {
             self.idle_windows += 1;
             if self.idle_windows >= FORGET_AFTER {
                 self.service_time = Duration::ZERO;
-                self.slow_windows = 0;
+                self.slow_windows = SlowWindows(0);
             }
         } else if completed > 0 {
             self.idle_windows = 0;
             self.service_time = busy.div_f64(completed as f64);
-            self.slow_for = if self.slow_windows == 0 { busy } else { self.slow_for + busy };
-            // Write-back completes quickly into a slow disk's cache, so a window near the limit clears nothing.
-            if self.service_time >= limit {
-                self.slow_windows += 1;
-            } else if self.service_time < limit / 2 {
-                self.slow_windows = 0;
-            }
+            self.slow_for = if self.slow_windows.0 == 0 { busy } else { self.slow_for + busy };
+            self.slow_windows.count(self.service_time, limit);
         }
     }
 
     pub fn state(&self, silence_timeout: Duration) -> DiskState {
         let wait = self.journal_wait.max(self.data_wait).max(self.oldest_wait);
         let requests_are_slow =
-            self.slow_windows >= WINDOWS && self.slow_for >= self.window && self.idle_windows == 0;
+            self.slow_windows.are_enough() && self.slow_for >= self.window && self.idle_windows == 0;
         DiskState {
             stalls: wait >= overdue_after(silence_timeout),
             hangs: wait >= silence_timeout * HANGS_AFTER,
