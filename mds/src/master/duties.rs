@@ -140,8 +140,7 @@ impl Master {
                     self.sets.push(change);
                 }
                 Action::Fill { conn, view } => {
-                    super::forks::send_repair(&view, &self.registry, conn, cx);
-                    super::risk::tell_primary(&view, &self.repair, conn, cx);
+                    super::forks::send_repair(&view, &self.registry, &self.repair, conn, cx);
                 }
             }
         }

@@ -4,6 +4,7 @@
 //! of all servers together, which takes one flush of the log. Both only delay messages, for a bounded time.
 
 use super::registry::CsRegistry;
+use super::repair::Repair;
 use super::sets::leave_out;
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Internal, Reply, queries};
@@ -119,9 +120,15 @@ pub fn pursue(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) -> Optio
     Some((registry.chunk_set(&view, cx.state), conns))
 }
 
-/// Sends a primary its set, and tells it from which chunks its learner may take extents.
-pub fn send_repair(view: &ChunkView, registry: &CsRegistry, conn: ConnId, cx: &mut Context<'_>) {
-    let repair = CsCommand::Repair { set: registry.chunk_set(view, cx.state) };
+/// Sends a primary its set, the chunks from which its learner may take extents, and the copy's share of the disk.
+pub fn send_repair(
+    view: &ChunkView,
+    registry: &CsRegistry,
+    repair: &Repair,
+    conn: ConnId,
+    cx: &mut Context<'_>,
+) {
+    let set = CsCommand::Repair { set: registry.chunk_set(view, cx.state) };
     let pair = view.primary().zip(view.with_role(Role::Learner).next());
     let lenders = pair.map(|(primary, learner)| queries::lenders(cx.state, view.chunk, primary, learner));
     let relatives = lenders.filter(|lenders| !lenders.is_empty()).map(|relatives| CsCommand::Relatives {
@@ -130,9 +137,10 @@ pub fn send_repair(view: &ChunkView, registry: &CsRegistry, conn: ConnId, cx: &m
         relatives,
     });
     // The relatives go first, because the copy may begin at once. Servers of 0.7 heed them only after the set.
-    for command in relatives.iter().chain([&repair]).chain(&relatives) {
+    for command in relatives.iter().chain([&set]).chain(&relatives) {
         cx.command_cs(conn, command);
     }
+    super::risk::tell_primary(view, repair, conn, cx);
 }
 
 /// Neither a fork nor a write waits for a server that is gone: the server is dropped from the set of the original

@@ -251,8 +251,7 @@ impl Master {
             if self.announcements.take_set(view) {
                 return;
             }
-            forks::send_repair(view, &self.registry, conn, cx);
-            super::risk::tell_primary(view, &self.repair, conn, cx);
+            forks::send_repair(view, &self.registry, &self.repair, conn, cx);
         }
     }
 
