@@ -22,7 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::auth::Credentials;
-use wire::mds_api::{ChunkMap, ClusterStat, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, ClusterStat, Health, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, ChunkId, CsId, MdsId, ROOT, ShardIndex};
 
 pub(super) const CLUSTER: &str = "sim";
@@ -524,6 +524,13 @@ impl Cluster {
     pub(super) fn ask(&mut self, request: MdsRequest) -> Result<MdsReply, String> {
         let what = format!("{request:?}");
         self.admin(&what, |done| Call::Mds { request, done })
+    }
+
+    pub(super) fn health(&mut self) -> Result<Health, String> {
+        match self.ask(MdsRequest::Health)? {
+            MdsReply::Health(health) => Ok(*health),
+            other => Err(format!("Health is answered with {other:?}")),
+        }
     }
 
     /// As [`Cluster::ask`], but goes on at once.

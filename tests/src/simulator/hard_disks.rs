@@ -16,7 +16,7 @@ use shards::{BLOCK_BYTES, Buf, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::MdsRequest;
 use wire::{ClientId, FileId, ROOT};
 
 const JOURNAL: &str = "ssd/journal";
@@ -187,7 +187,7 @@ pub fn guest_floods_hard_disks(seed: u64) -> Result<(), String> {
     let (mut flooder, mut neighbour) = (Guest::new(cluster, "flooder")?, Guest::new(cluster, "neighbour")?);
     cluster.run_for(Duration::from_secs(10))?;
     flood(cluster, &mut flooder, &mut neighbour, &mut Rng::new(seed))?;
-    let MdsReply::Health(health) = cluster.ask(MdsRequest::Health)? else { return Err("no health".into()) };
+    let health = cluster.health()?;
     if let Some(blame) =
         health.conditions.iter().find(|c| c.code == "CS_SLOW" || c.code.starts_with("CHUNKS_"))
     {
@@ -237,7 +237,7 @@ pub fn flooded_disk_fails(seed: u64) -> Result<(), String> {
         cluster.step()?;
         flooder.next_latency(cluster)?;
     }
-    let MdsReply::Health(health) = cluster.ask(MdsRequest::Health)? else { return Err("no health".into()) };
+    let health = cluster.health()?;
     match health.conditions.iter().find(|condition| condition.code == "CS_SLOW") {
         Some(blame) if all_fail => Err(format!("one of three equal disks is blamed: {blame:?}")),
         None if !all_fail => Err(format!("a failing disk holds up the guest for {MAX_DETECTION:?}")),

@@ -249,8 +249,7 @@ impl Cluster {
     }
 
     pub(super) fn has_condition(&mut self, code: &str) -> Result<bool, String> {
-        let MdsReply::Health(health) = self.ask(MdsRequest::Health)? else { return Err("no health".into()) };
-        Ok(health.conditions.iter().any(|condition| condition.code == code))
+        Ok(self.health()?.conditions.iter().any(|condition| condition.code == code))
     }
 
     pub(super) fn master(&self) -> Option<usize> {

@@ -14,7 +14,7 @@ use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
-use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{LeaseMode, MdsRequest};
 use wire::property::{PropertyRequest, QUOTA};
 use wire::{FileId, ROOT};
 
@@ -143,9 +143,7 @@ impl Guest {
     }
 
     fn expect_health(&mut self, reason: Option<&str>) -> Result<(), String> {
-        let MdsReply::Health(health) = self.cluster.ask(MdsRequest::Health)? else {
-            return Err("no health".into());
-        };
+        let health = self.cluster.health()?;
         let waits = health.conditions.iter().find(|condition| condition.code == "IO_WAITING");
         match (waits, reason) {
             (None, None) => Ok(()),
@@ -235,7 +233,8 @@ pub fn host_of_master_dies(seed: u64) -> Result<(), String> {
     }
     for _ in 0..10 {
         cluster.run_for(Duration::from_secs(1))?;
-        let (fs, health) = (cluster.stat()?.fs, cluster.ask(MdsRequest::Health)?);
+        let fs = cluster.stat()?.fs;
+        let health = cluster.health()?;
         if fs.total_bytes > 0 && fs.available_bytes == 0 || format!("{health:?}").contains("NO_SPACE") {
             return Err(format!("an empty cluster looks full: {fs:?}"));
         }

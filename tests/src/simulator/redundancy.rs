@@ -54,7 +54,7 @@ pub fn clone_meets_an_encoding(seed: u64) -> Result<(), String> {
     else {
         return Err("no clone".into());
     };
-    let MdsReply::Health(health) = cluster.ask(MdsRequest::Health)? else { return Err("no health".into()) };
+    let health = cluster.health()?;
     let is_raised = health.conditions.iter().any(|condition| condition.code == "CHUNKS_UNDERPROTECTED");
     if is_raised && first == plain || !is_raised && cluster.redundancy_is_kept().is_err() {
         return Err(format!("health is wrong after the clone: {health:?}"));
