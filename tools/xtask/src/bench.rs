@@ -41,7 +41,8 @@ const MEASUREMENTS: &[Measurement] = &[
                 | Ceph 20.2 RBD | by fio's `rbd` engine. BlueStore is on a file, and all settings are the defaults, except that the client has no cache |\n\
                 | pstorage | by [`pcs-bench fleet`](admin-guide/benchmarking.md#many-guests), on the mount with `O_DIRECT`, or by vhost-user-blk on the [disk daemon](admin-guide/volumed.md) |\n\n\
                 The systems take turns for three rounds, each time with a new cluster, and a timed run lasts 8 s. Figures are medians, with the lowest and highest rate.\n\
-                The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.",
+                The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.\n\
+                The p99 of large writes varies widely: the virtual disk below the loop devices stops for up to two seconds when anything flushes it, such as the metadata server.",
         script: "PLOTS=docs/pictures perf/hosting.sh DIR disk",
     },
     Measurement {
