@@ -484,6 +484,7 @@ impl Lane {
     fn report_overdue(&mut self, io: &mut dyn Io, now: Timestamp) {
         let requests =
             self.overdue.overdue(io, &self.links.flights, overdue_after(self.links.identity.silence));
+        self.links.take_prompt().for_each(|cs| self.overdue.was_prompt(cs));
         let slow = self.overdue.slow(&self.links.flights, self.router.long_avoided(now), now);
         if !requests.is_empty() {
             self.router.hedge_overdue(io, &mut self.links, now);

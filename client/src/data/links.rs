@@ -32,6 +32,7 @@ use wire::data::{sequence_in, watermark_in};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
+use wire::progress::SLOW_FLOOR;
 use wire::progress::overdue_after;
 use wire::relay::Relay;
 use wire::{ChunkId, ClientId, ClusterStamp, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
@@ -112,6 +113,8 @@ struct Link {
     in_flight: usize,
     /// A read was given up here, and nothing has come since.
     is_doubted: bool,
+    /// Since the last tick, a request was answered sooner than a slow port allows.
+    was_prompt: bool,
     /// It only tests the path, and not under the lane's name, which would end a relay that works.
     is_test: bool,
 }
@@ -143,6 +146,13 @@ impl Links {
 
     pub fn in_flight_at(&self, shard: SocketAddr) -> usize {
         self.by_addr.get(&shard).map_or(0, |conn| self.by_conn[conn].in_flight)
+    }
+
+    /// The servers that have answered a request promptly since the last call, once for each of their shards.
+    pub(super) fn take_prompt(&mut self) -> impl Iterator<Item = CsId> {
+        self.by_conn
+            .iter_mut()
+            .filter_map(|(_, link)| std::mem::take(&mut link.was_prompt).then_some(link.cs))
     }
 
     /// Sends a flight to its server.
@@ -194,8 +204,8 @@ impl Links {
         link.dialer.restart_silence(now);
         let id = frame.head.request;
         // A shard can only answer what it was asked.
-        let flight =
-            self.flights.get_mut(id).filter(|flight| flight.conn == Some(conn) && flight.sent.is_some())?;
+        let flight = self.flights.get_mut(id).filter(|flight| flight.conn == Some(conn))?;
+        link.was_prompt |= now < flight.sent?.at.after(SLOW_FLOOR);
         flight.conn = None;
         link.in_flight -= 1;
         let chunk = flight.chunk(&mut self.chunks);
@@ -338,8 +348,18 @@ impl Links {
             dialer.test_large_packets();
         }
         let conn = dialer.conn();
-        let link =
-            Link { addr, cs, relay, dialer, fences, ready: None, in_flight: 0, is_doubted: false, is_test };
+        let link = Link {
+            addr,
+            cs,
+            relay,
+            dialer,
+            fences,
+            ready: None,
+            in_flight: 0,
+            is_doubted: false,
+            was_prompt: false,
+            is_test,
+        };
         self.by_conn.insert(conn, link);
         conn
     }
@@ -597,6 +617,7 @@ mod tests {
     use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
     use wire::hello::{Acceptor, Step};
+    use wire::progress::SLOW_FLOOR;
     use wire::{NodeId, Role, ShardIndex};
 
     fn server() -> Replica {

@@ -1,5 +1,5 @@
 //! Which requests of a lane are overdue, and which servers look slow. The master finds out why, and answers if a map is
-//! outdated (docs/internals/progress.md). Flights are sampled at each tick, so requests pay nothing for it.
+//! outdated (docs/internals/progress.md). Flights are sampled at each tick, so a request pays only for one comparison.
 
 use super::flight::Flight;
 use super::slots::Slots;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use wire::CsId;
 use wire::progress::{MAX_OVERDUE, OverdueRequest, SLOW_FLOOR};
 
-/// A server is reported once in a period, if it looks slow at so many ticks of it.
+/// A server is reported once in a period, if it looks slow at so many ticks of it with no prompt answer between them.
 const SLOW_TICKS: u32 = 8;
 const SLOW_PERIOD: Duration = Duration::from_secs(20);
 
@@ -53,6 +53,14 @@ impl OverdueWatch {
         requests
     }
 
+    /// A slow port delays every answer, and a server reports a slow disk by itself. So probes would find nothing at a server
+    /// that is only busy, and their handshakes would add to its load.
+    pub fn was_prompt(&mut self, cs: CsId) {
+        if let Some((ticks @ ..SLOW_TICKS, _)) = self.slow_ticks.get_mut(&cs) {
+            *ticks = 0;
+        }
+    }
+
     /// The servers to report now. `avoided` are those that keep losing the races of hedged reads.
     pub fn slow(
         &mut self,
@@ -75,5 +83,31 @@ impl OverdueWatch {
         }
         slow.truncate(MAX_OVERDUE);
         slow
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::TICK;
+
+    /// The ticks of one period at which a server is reported that always looks slow.
+    fn reports(is_prompt_at: impl Fn(u32) -> bool) -> Vec<u32> {
+        let mut watch = OverdueWatch::default();
+        let is_reported = |tick: &u32| {
+            if is_prompt_at(*tick) {
+                watch.was_prompt(CsId(1));
+            }
+            let now = Timestamp(0).after(TICK * *tick);
+            watch.slow(&Slots::default(), std::iter::once(CsId(1)), now) == [CsId(1)]
+        };
+        (1..200).filter(is_reported).collect()
+    }
+
+    #[test]
+    fn a_server_is_reported_once_in_a_period_and_not_while_some_answers_are_prompt() {
+        assert_eq!(reports(|_| false), [8]);
+        assert_eq!(reports(|tick| tick % 20 == 0), [8]);
+        assert_eq!(reports(|tick| tick % 5 == 0 && tick <= 100), [107]);
     }
 }
