@@ -160,9 +160,14 @@ impl CsShard {
 
     pub(super) fn watch_links(&mut self, io: &mut dyn Io) {
         let (now, limit) = (io.now(), self.silence_timeout);
+        // Deep queues name the same peers again and again.
+        let mut unmarked = self.links.len();
         for addr in self.replication.awaited_peers().chain(self.coding.awaited_peers()) {
             if let Some(link) = self.links.get_mut(&addr) {
-                link.awaited_at = Some(now);
+                unmarked -= usize::from(link.awaited_at.replace(now) != Some(now));
+            }
+            if unmarked == 0 {
+                break;
             }
         }
         let mut silent = Vec::new();

@@ -195,18 +195,24 @@ impl Disk {
     }
 
     pub fn sample(&self, is_throttling: bool) -> DiskSample {
-        let in_flight = || self.in_flight.values().take(self.in_flight.len());
-        let ids = in_flight().map(|(id, _)| *id);
-        DiskSample {
+        let mut sample = DiskSample {
             journal_waits: !self.journal.is_quiet(),
             batches: self.journal.durable_batches(),
             journal_bytes: self.journal.end().0,
-            reads_wait: self.has_reads() || in_flight().any(|(_, op)| matches!(op, Op::MapPage(_))),
-            writes_wait: in_flight().any(|(_, op)| matches!(op, Op::Write(_))),
+            reads_wait: self.has_reads(),
+            writes_wait: false,
             completed: self.completed,
-            oldest: ids.min_by_key(|id| id.0),
+            oldest: None,
             is_throttling,
+        };
+        for (id, op) in self.in_flight.values().take(self.in_flight.len()) {
+            sample.reads_wait |= matches!(op, Op::MapPage(_));
+            sample.writes_wait |= matches!(op, Op::Write(_));
+            if sample.oldest.is_none_or(|oldest| id.0 < oldest.0) {
+                sample.oldest = Some(*id);
+            }
         }
+        sample
     }
 
     /// Whether a request waits for a read.

@@ -8,6 +8,24 @@ const BOUNDS_US: [u64; 18] = [
     1_000_000, 5_000_000, 30_000_000,
 ];
 
+/// For each power of two, its bucket. A search from there takes two steps at most.
+const BUCKET_OF_POWER: [u8; 64] = {
+    let mut buckets = [0; 64];
+    let mut power = 0;
+    while power < buckets.len() {
+        buckets[power] = bucket_from(0, 1 << power) as u8;
+        power += 1;
+    }
+    buckets
+};
+
+const fn bucket_from(mut bucket: usize, us: u64) -> usize {
+    while bucket < BOUNDS_US.len() && BOUNDS_US[bucket] < us {
+        bucket += 1;
+    }
+    bucket
+}
+
 /// Durations since the start of the process, counted in buckets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Histogram {
@@ -23,7 +41,7 @@ impl Histogram {
 
     #[inline]
     pub fn took_us(&mut self, us: u64) {
-        self.counts[BOUNDS_US.partition_point(|bound| *bound < us)] += 1;
+        self.counts[bucket_from(BUCKET_OF_POWER[(us | 1).ilog2() as usize].into(), us)] += 1;
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
@@ -55,6 +73,16 @@ impl Histogram {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn times_around_each_bound_and_each_power_of_two_find_their_buckets() {
+        let edges = BOUNDS_US.into_iter().chain((0..64).map(|power| 1 << power));
+        for us in edges.flat_map(|edge| [edge - 1, edge, edge + 1]) {
+            let mut h = Histogram::default();
+            h.took_us(us);
+            assert_eq!(h.counts[BOUNDS_US.partition_point(|bound| *bound < us)], 1, "{us} us");
+        }
+    }
 
     #[test]
     fn times_are_counted_below_their_bounds() {

@@ -345,7 +345,9 @@ impl Chunk {
     }
 
     pub fn set_awaited(&mut self, awaited: u128, backlog: &mut Backlog) {
-        backlog.map_pages = backlog.map_pages + awaited.count_ones() - self.awaited.count_ones();
+        // Few pages change at a time, and the baseline of x86-64 has no instruction that counts bits.
+        backlog.map_pages += bits(awaited & !self.awaited).count() as u32;
+        backlog.map_pages -= bits(self.awaited & !awaited).count() as u32;
         self.awaited = awaited;
         self.count_cold_pages(backlog);
     }

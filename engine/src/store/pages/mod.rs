@@ -306,7 +306,7 @@ pub fn parts_of_index(b: &[u8]) -> PartCrcs {
 
 fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     let info = &entry.info;
-    let tail = merged_to(&info.tail, STORED_TAIL);
+    let tail: &[TailEntry] = if info.tail.is_empty() { &[] } else { &merged_to(&info.tail, STORED_TAIL) };
     b[0..8].copy_from_slice(&entry.chunk.0.to_le_bytes());
     b[8..12].copy_from_slice(&info.epoch.0.to_le_bytes());
     b[12] = 1;

@@ -732,7 +732,8 @@ fn pages_to_load(chunks: &Chunks, scope: &Scope, has_pins: bool) -> VecDeque<Pag
 /// first, because a fuller journal gives the next checkpoint more neighbours to join and more overwritten blocks.
 fn max_in_flight(parts: &Parts) -> u32 {
     let urgency = |used: u64, total: u64| {
-        let linear = used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1);
+        let Some(excess) = used.checked_sub(total / 2) else { return 0 };
+        let linear = excess * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1);
         linear * linear / u64::from(URGENT_IN_FLIGHT)
     };
     let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());

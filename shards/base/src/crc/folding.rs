@@ -12,6 +12,8 @@ use std::sync::LazyLock;
 const POLYNOMIAL: u64 = 0x1_04c1_1db7;
 /// Independent sums, which hide the latency of the multiplication.
 const LANES: usize = 8;
+/// Rows of [`LANES`] blocks in one turn of the loop.
+const UNROLLED_ROWS: usize = 3;
 /// Messages from this length on are folded in [`LANES`].
 const LONG_BYTES: usize = 256;
 /// In place of a length for which the code is compiled without branches.
@@ -132,10 +134,19 @@ fn of_long<const BYTES: usize>(bytes: &[u8]) -> u32 {
     let (rows, rest) = blocks[LANES - 1..].as_chunks::<LANES>();
     let mut sums: [__m128i; LANES] =
         std::array::from_fn(|n| if n == 0 { first } else { load(&blocks[n - 1]) });
-    for row in rows {
+    let mut add = |row: &[[u8; 16]; LANES]| {
         for (sum, block) in sums.iter_mut().zip(row) {
             *sum = fold::<LANES>(*sum, load(block));
         }
+    };
+    let (groups, last_rows) = rows.as_chunks::<UNROLLED_ROWS>();
+    for group in groups {
+        for row in group {
+            add(row);
+        }
+    }
+    for row in last_rows {
+        add(row);
     }
     let mut sum = sums[0];
     for later in &sums[1..] {
@@ -151,7 +162,7 @@ mod tests {
     #[test]
     fn every_length_and_alignment_gives_the_checksum_of_the_library() {
         let noise: Vec<u8> = (0..9000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-        for len in (0..700).chain([4092, 4096, 4100, 8192]) {
+        for len in (0..1100).chain([4092, 4096, 4100, 8192]) {
             for start in 0..17 {
                 let bytes = &noise[start..][..len];
                 let expected = crc32fast::hash(bytes);

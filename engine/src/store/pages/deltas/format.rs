@@ -62,15 +62,18 @@ pub enum Record {
 const ENTRY_PARTS: [std::ops::Range<usize>; 2] = [8..40, 120..128];
 
 impl Record {
+    #[inline(always)]
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Record::Words { page, version, words } => {
                 let (slot, page) = pages::slot_and_page(*page);
-                out.push(1);
-                out.extend(slot.to_le_bytes());
-                out.push(page as u8);
-                out.extend(version.to_le_bytes());
-                out.push(u8::try_from(words.len()).expect("a page with many changes is written whole"));
+                let mut head = [0; 11];
+                head[0] = 1;
+                head[1..5].copy_from_slice(&slot.to_le_bytes());
+                head[5] = page as u8;
+                head[6..10].copy_from_slice(&version.to_le_bytes());
+                head[10] = u8::try_from(words.len()).expect("a page with many changes is written whole");
+                out.extend_from_slice(&head);
                 for (word, value) in words {
                     out.extend(word.to_le_bytes());
                     out.extend(value.to_le_bytes());
@@ -153,6 +156,7 @@ pub struct Batch {
 }
 
 impl Batch {
+    #[inline]
     pub fn push(&mut self, record: &Record) {
         let mut encoded = std::mem::take(&mut self.scratch);
         encoded.clear();
@@ -161,14 +165,20 @@ impl Batch {
         self.scratch = encoded;
     }
 
+    #[inline]
     pub fn push_encoded(&mut self, record: &[u8]) {
         if self.room < record.len() {
-            self.blocks.push(BufMut::zeroed(BLOCK_BYTES));
-            self.room = BLOCK_BYTES - BODY_AT;
+            self.begin_block();
         }
         let last = self.blocks.last_mut().expect("no record is empty");
         last[BLOCK_BYTES - self.room..][..record.len()].copy_from_slice(record);
         self.room -= record.len();
+    }
+
+    #[cold]
+    fn begin_block(&mut self) {
+        self.blocks.push(BufMut::zeroed(BLOCK_BYTES));
+        self.room = BLOCK_BYTES - BODY_AT;
     }
 
     /// The blocks, from `first` on.

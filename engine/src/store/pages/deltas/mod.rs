@@ -104,7 +104,7 @@ impl DeltaLog {
     }
 
     pub fn has_deltas(&self, number: u64) -> bool {
-        self.table.word_count(number).is_some()
+        self.table.contains(number)
     }
 
     /// A map page is being written whole, or is gone.
@@ -161,14 +161,17 @@ impl DeltaLog {
         checkpoint: CheckpointId,
     ) -> bool {
         self.credit += 1;
-        let known = self.table.word_count(number);
-        let has_memory = known.is_some() || self.table.memory() < Limits::of(config).memory;
-        if !has_memory || known.unwrap_or(0) + page.change_count() > MAX_WORDS {
+        let has_memory = self.table.memory() < Limits::of(config).memory || self.table.contains(number);
+        if !has_memory || page.change_count() > MAX_WORDS {
             return false;
         }
         // A record without words still gives the page a new version for the read cache: checksums can collide.
         let (version, words): (_, Words) = (page.written.0 as u32, page.changes().collect());
-        self.table.add_words(number, version, &words, checkpoint, self.table.half());
+        let known = self.table.add_words(number, version, &words, checkpoint, self.table.half());
+        if known + words.len() > MAX_WORDS {
+            self.table.forget_map_page(number);
+            return false;
+        }
         self.batch.push(&Record::Words { page: number, version, words });
         true
     }
@@ -268,7 +271,7 @@ impl DeltaLog {
         for record in records {
             match record {
                 Record::Words { page, version, words } => {
-                    self.table.add_words(page, version, &words, checkpoint, id.half)
+                    self.table.add_words(page, version, &words, checkpoint, id.half);
                 }
                 Record::Entry { slot, entry } => entries.push((slot, entry)),
                 Record::Flushed { chunk, before } if is_last_checkpoint => self.log_flushed(chunk, before),

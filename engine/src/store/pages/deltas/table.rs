@@ -104,12 +104,12 @@ impl Table {
             .skip_while(move |(number, _)| *number < first)
     }
 
-    /// `None` if the page has no deltas.
-    pub fn word_count(&self, page: u64) -> Option<usize> {
-        self.get(page).map(|deltas| deltas.words.len())
+    pub fn contains(&self, page: u64) -> bool {
+        self.get(page).is_some()
     }
 
     /// Adds words that a checkpoint has logged in this half. Those for another version of the page are obsolete.
+    /// Returns how many words the page had without the new ones.
     pub fn add_words(
         &mut self,
         number: u64,
@@ -117,7 +117,7 @@ impl Table {
         words: &Words,
         checkpoint: CheckpointId,
         half: u8,
-    ) {
+    ) -> usize {
         let (slot, page) = slot_and_page(number);
         let chunk = self.maps.entry(slot).or_insert_with(|| {
             self.slots.insert(slot);
@@ -137,6 +137,7 @@ impl Table {
             return self.add_words(number, version, words, checkpoint, half);
         }
         deltas.checkpoint = checkpoint;
+        let known = deltas.words.len();
         for &(word, value) in words {
             match deltas.words.binary_search_by_key(&word, |(known, _)| *known) {
                 Ok(at) => deltas.words[at].1 = value,
@@ -146,6 +147,7 @@ impl Table {
                 }
             }
         }
+        known
     }
 
     pub fn add_index_page(&mut self, page: u32, half: u8) {
