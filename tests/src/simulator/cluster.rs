@@ -526,13 +526,6 @@ impl Cluster {
         self.admin(&what, |done| Call::Mds { request, done })
     }
 
-    pub(super) fn health(&mut self) -> Result<Health, String> {
-        match self.ask(MdsRequest::Health)? {
-            MdsReply::Health(health) => Ok(*health),
-            other => Err(format!("Health is answered with {other:?}")),
-        }
-    }
-
     /// As [`Cluster::ask`], but goes on at once.
     pub fn order(&mut self, what: &str, request: MdsRequest) {
         self.send_order(what, request, Then::Nothing);
@@ -823,6 +816,13 @@ impl Cluster {
         match self.ask(MdsRequest::ClusterStat)? {
             MdsReply::Stat(stat) => Ok(*stat),
             other => Err(format!("stat: {other:?}")),
+        }
+    }
+
+    pub(super) fn health(&mut self) -> Result<Health, String> {
+        match self.ask(MdsRequest::Health)? {
+            MdsReply::Health(health) => Ok(*health),
+            other => Err(format!("Health is answered with {other:?}")),
         }
     }
 
