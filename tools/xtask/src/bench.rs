@@ -42,7 +42,7 @@ const MEASUREMENTS: &[Measurement] = &[
                 | pstorage | by [`pcs-bench fleet`](admin-guide/benchmarking.md#many-guests), on the mount with `O_DIRECT`, or by vhost-user-blk on the [disk daemon](admin-guide/volumed.md) |\n\n\
                 The systems take turns for three rounds, each time with a new cluster, and a timed run lasts 8 s. Figures are medians, with the lowest and highest rate.\n\
                 The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.\n\
-                The p99 of large writes varies widely: the virtual disk below the loop devices stops for up to two seconds when anything flushes it, such as the metadata server.",
+                The p99 of large writes varies widely. The likely cause is the virtual disk below the loop devices: on another virtual machine, a flush stopped it for up to two seconds.",
         script: "PLOTS=docs/pictures perf/hosting.sh DIR disk",
     },
     Measurement {
