@@ -617,7 +617,6 @@ mod tests {
     use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
     use wire::hello::{Acceptor, Step};
-    use wire::progress::SLOW_FLOOR;
     use wire::{NodeId, Role, ShardIndex};
 
     fn server() -> Replica {
