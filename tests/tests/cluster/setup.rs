@@ -243,6 +243,23 @@ fn add_disk_destroys_nothing_unasked_and_survives_kills() {
 }
 
 #[test]
+fn add_disk_takes_a_disk_that_a_monitor_has_open() {
+    let Some(site) = Site::new("setup-monitors", 1, 2) else { return };
+    site.json(1, "init c1 --replicas 1 --no-mount");
+    let add_beside = |program: &str, seconds: u32, open: &str, disk: &str| {
+        let lines = format!(
+            "cp /bin/sleep ./{program}; exec 7{open}{disk}; ./{program} {seconds} & exec 7<&-
+            trap 'kill $! || :; wait' EXIT; pstorage add-disk {disk}"
+        );
+        site.on(1, &lines)
+    };
+    add_beside("qemu", 999, "<>", "$D0").refused(&["is open in process", "Nothing was changed"]);
+    add_beside("smartctl", 999, "<", "$D0").ok();
+    add_beside("pvs", 2, "<", "$D1").ok();
+    assert_eq!(site.servers("active"), [1, 2]);
+}
+
+#[test]
 fn a_failing_disk_and_a_dead_one_are_named_and_replaced() {
     let Some(site) = Site::new("setup-replace", 1, 5) else { return };
     let smartctl = r#"

@@ -2,6 +2,7 @@
 
 use crate::error::{Error, Result, at};
 use crate::fstab::Entry;
+use crate::openers;
 use crate::programs::{find_program, run};
 use engine::drives::sysfs;
 use std::fs::{self, File};
@@ -208,28 +209,12 @@ impl BlockDevice {
         let is_busy = || exclusive().is_err_and(|error| error.raw_os_error() == Some(nix::libc::EBUSY));
         let usage = (self.mount_point().map(Usage::Mounted))
             .or(holder.map(Usage::Held))
-            .or_else(|| self.opener().map(Usage::Open))
+            .or_else(|| openers::user_of(&self.node, self.number).map(|user| Usage::Open(user.to_string())))
             .or_else(|| is_busy().then_some(Usage::Busy))
             .or_else(|| {
                 fstab.iter().find(|entry| self.is_source_of(entry)).map(|e| Usage::InFstab(e.dir.clone()))
             });
         usage.map_or(Ok(()), |usage| Err(Error::InUse { path: self.path.clone(), usage }))
-    }
-
-    /// A process that has it open, such as a guest: those don't claim their disks.
-    fn opener(&self) -> Option<String> {
-        names_in(Path::new("/proc")).filter(|pid| pid.parse::<u32>().is_ok()).find_map(|pid| {
-            let dir = PathBuf::from(format!("/proc/{pid}/fd"));
-            let name = fs::read_to_string(format!("/proc/{pid}/comm"));
-            // Only a name is compared first, because stat of a file on a dead mount hangs.
-            let is_it = |fd: &PathBuf| {
-                fs::read_link(fd).is_ok_and(|file| file.file_name() == self.node.file_name())
-                    && fd.metadata().is_ok_and(|found| is_device(&found, self.number))
-            };
-            // udev reads every device for a moment after it has changed.
-            let name = name.ok().filter(|name| !name.contains("udev"))?;
-            names_in(&dir).map(|fd| dir.join(fd)).find(is_it).map(|_| format!("{pid} ({})", name.trim()))
-        })
     }
 
     /// Destroys all that is on it.
@@ -298,11 +283,11 @@ fn is_mount_of(mount: &shards::host::Mount, number: u64) -> bool {
     mount.device == format!("{}:{}", nix::sys::stat::major(number), nix::sys::stat::minor(number))
 }
 
-fn is_device(found: &fs::Metadata, number: u64) -> bool {
+pub(crate) fn is_device(found: &fs::Metadata, number: u64) -> bool {
     found.file_type().is_block_device() && found.rdev() == number
 }
 
-fn names_in(dir: &Path) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn names_in(dir: &Path) -> impl Iterator<Item = String> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
 }
 

@@ -3,6 +3,7 @@
 pub mod device;
 mod error;
 pub mod fstab;
+mod openers;
 pub mod programs;
 pub mod units;
 
