@@ -32,8 +32,7 @@ use wire::data::{sequence_in, watermark_in};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
-use wire::progress::SLOW_FLOOR;
-use wire::progress::overdue_after;
+use wire::progress::{SLOW_FLOOR, overdue_after};
 use wire::relay::Relay;
 use wire::{ChunkId, ClientId, ClusterStamp, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
 
@@ -205,7 +204,8 @@ impl Links {
         let id = frame.head.request;
         // A shard can only answer what it was asked.
         let flight = self.flights.get_mut(id).filter(|flight| flight.conn == Some(conn))?;
-        link.was_prompt |= now < flight.sent?.at.after(SLOW_FLOOR);
+        let sent_at = flight.sent?.at;
+        link.was_prompt |= now < sent_at.after(SLOW_FLOOR);
         flight.conn = None;
         link.in_flight -= 1;
         let chunk = flight.chunk(&mut self.chunks);
