@@ -1,6 +1,7 @@
 //! A block device: what is on it, whether anything uses it, and formatting it.
 
 use crate::error::{Error, Result, at};
+use crate::files::{is_device, names_in};
 use crate::fstab::Entry;
 use crate::openers;
 use crate::programs::{find_program, run};
@@ -281,14 +282,6 @@ pub fn mount_point_of(node: &Path) -> Option<PathBuf> {
 
 fn is_mount_of(mount: &shards::host::Mount, number: u64) -> bool {
     mount.device == format!("{}:{}", nix::sys::stat::major(number), nix::sys::stat::minor(number))
-}
-
-pub(crate) fn is_device(found: &fs::Metadata, number: u64) -> bool {
-    found.file_type().is_block_device() && found.rdev() == number
-}
-
-pub(crate) fn names_in(dir: &Path) -> impl Iterator<Item = String> + use<> {
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
 }
 
 fn signatures(device: &Path) -> Result<Vec<Signature>> {

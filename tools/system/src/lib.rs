@@ -2,6 +2,7 @@
 
 pub mod device;
 mod error;
+mod files;
 pub mod fstab;
 mod openers;
 pub mod programs;

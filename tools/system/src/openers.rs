@@ -1,6 +1,6 @@
 //! The processes that have a block device open. A guest does not claim its disk, so only /proc shows that it uses one.
 
-use crate::device::{is_device, names_in};
+use crate::files::{is_device, names_in};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
