@@ -223,7 +223,7 @@ fn start_minio(c: &Cluster, programs: &std::path::Path) -> (Running, u16) {
     minio.args(["--certs-dir", &c.dir.path("certs")]);
     minio.env_clear().env("HOME", &c.dir.0).envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
     minio.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", "a-test-password")]);
-    let server = Running(minio.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let server = Running(minio.spawn().unwrap());
     wait_until("MinIO listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok());
     (server, port)
 }
