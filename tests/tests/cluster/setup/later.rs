@@ -249,6 +249,22 @@ fn hosts_are_installed_anew_and_removed() {
 }
 
 #[test]
+fn a_host_is_removed_although_its_servers_leave_after_the_plan_was_made() {
+    let Some(site) = Site::new("setup-overtaken", 3, 3) else { return };
+    site.cluster(2, &["$D0", "$D1", "$D2"]);
+    site.power_off(3, 3);
+    let host = &site.hosts[0];
+    let line = "mkfifo answer; script -qec 'pstorage host remove host3' /dev/null <>answer; echo status $?";
+    host.start("remove", line);
+    wait_until("the command asks", TIMEOUT, || host.said("remove").contains("yes or no"));
+    site.on(1, "pstorage rm-cs -f 3; pstorage rm-mds 3; echo yes >answer").ok();
+    wait_until("the command has ended", TIMEOUT, || host.said("remove").contains("status "));
+    assert!(host.said("remove").contains("status 0"), "{}", host.said("remove"));
+    assert_eq!(site.json(1, "list-nodes")[2]["taken-out"], true);
+    site.assert_intact();
+}
+
+#[test]
 fn a_firewall_is_found_and_hosts_get_new_addresses() {
     let Some(site) = Site::new("setup-address", 2, 3) else { return };
     let Ok(tools) = Debian::with(&["iproute2"]).inspect_err(|why| skipped(why)) else { return };

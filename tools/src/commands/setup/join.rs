@@ -7,7 +7,7 @@ use super::refusal::{Refusal, unchanged};
 use super::rejoin::{self, Mark, Rejoin};
 use super::roster::{self, Roster, own_rights};
 use super::token::JoinToken;
-use super::{Common, Setup, address, chunk_server, set_address};
+use super::{Common, Setup, address, chunk_server, idempotent, set_address};
 use crate::commands::{auth, make, make_mds, services};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use system::device;
 use wire::auth::Credentials;
-use wire::mds_api::{MdsInfo, MdsRequest};
+use wire::mds_api::MdsInfo;
 use wire::rights::{Rights, Roles};
 
 const ENOUGH: &str = "the cluster has enough; --mds adds one";
@@ -320,7 +320,7 @@ fn plan_new_mds(
             .iter()
             .filter(|dir| !is_of_cs(dir))
             .try_for_each(|dir| make::check_mounted(dir))?;
-        link.ask(&MdsRequest::MayRemoveMds { id: lost.mds })?;
+        idempotent::may_remove_mds(link, lost.mds)?;
     }
     arguments.network.for_metadata_server(setup, roster, addr)?;
     Ok(MdsPlan::Create { addr, lost: lost.cloned(), max_count })

@@ -1,9 +1,9 @@
 //! The steps for a host as a whole: its metadata server, backup timer, mount, disk daemon and key.
 
-use super::Setup;
 use super::refusal::Refusal;
 use super::roster::Roster;
 use super::system::{daemon, mounted_at};
+use super::{Setup, idempotent};
 use crate::Outcome;
 use crate::commands::{auth, maintenance, make_mds, services};
 use mds::control::MdsControl;
@@ -112,7 +112,7 @@ pub fn remove_mds(setup: &Setup, roster: &Roster, mds: &MdsInfo, what: &str) -> 
         roster.stat.mds.iter().map(|other| other.addr).filter(|addr| *addr != mds.addr).collect();
     let remove = || {
         context.add_to_bs_list(&others)?;
-        context.link()?.ask(&MdsRequest::RemoveMds { id: mds.mds })?;
+        idempotent::remove_mds(&mut context.link()?, mds.mds)?;
         context.remove_from_bs_list(mds.addr, &others)
     };
     setup.steps.run(what, remove).map(drop)
@@ -163,8 +163,8 @@ pub fn end_maintenance(setup: &Setup, host: &str) -> Outcome {
         // It may have been started for an address.
         let names = stat.cs.iter().filter(|info| found.cs.contains(&info.cs)).map(|info| &info.host);
         if names.chain([&found.host]).any(|name| name.eq_ignore_ascii_case(host)) {
-            let stop = MaintenanceRequest::Stop { host: found.host.clone(), force: true };
-            setup.steps.run(&format!("end the maintenance of {host}"), || maintenance::ask(link, stop))?;
+            let stop = || Ok(idempotent::end_maintenance(link, &found.host)?);
+            setup.steps.run(&format!("end the maintenance of {host}"), stop)?;
         }
     }
     Ok(())

@@ -10,6 +10,7 @@
 //! | `roster`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
 //! | `plan`, `disk`, `ssd`, `refusal` | planning: what becomes of each device, or why not |
 //! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
+//! | `idempotent` | requests to the master that may have been carried out meanwhile |
 //! | `steps` | progress, and `--dry-run` |
 //! | `system`, `address` | the host: its servers and mounts, through the crate `system`; its own address |
 //! | `token` | the token of `join` |
@@ -19,6 +20,7 @@ mod address;
 mod chunk_server;
 mod contents;
 mod disk;
+mod idempotent;
 pub mod init;
 pub mod join;
 mod leave;

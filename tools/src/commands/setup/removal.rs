@@ -1,8 +1,8 @@
 //! Removes several chunk servers from the cluster: those that run are drained, and those that are down are dropped.
 
-use super::Setup;
 use super::refusal::Refusal;
 use super::roster::Roster;
+use super::{Setup, idempotent};
 use crate::commands::remove;
 use crate::{Context, Outcome};
 use shards::plural;
@@ -36,9 +36,7 @@ impl Removal {
         }
         let mut link = setup.context.link()?;
         let mut ask = |servers: &[CsInfo], force| -> Outcome {
-            servers.iter().try_for_each(|info| {
-                Ok(link.ask(&MdsRequest::MayRemoveCs { cs: info.cs, force }).map(drop)?)
-            })
+            servers.iter().try_for_each(|info| Ok(idempotent::may_remove_cs(&mut link, info.cs, force)?))
         };
         match ask(&self.to_drain, false).and_then(|()| Ok(self.check_together(roster)?)) {
             Err(_) if force => self.to_drop.append(&mut self.to_drain),
@@ -91,7 +89,7 @@ impl Removal {
             let why = if status == CsStatus::Active { "can't be drained" } else { "is down" };
             let what =
                 format!("drop CS#{cs}, which {why}; the cluster rebuilds {}", plural(replicas, "replica"));
-            steps.run(&what, || Ok(context.link()?.ask(&MdsRequest::RemoveCs { cs, force: true })?))?;
+            steps.run(&what, || Ok(idempotent::remove_cs(&mut context.link()?, cs, true)?))?;
         }
         for &CsInfo { cs, replicas, .. } in &self.to_drain {
             let what = format!("drain CS#{cs}, which has {}", plural(replicas, "replica"));
@@ -110,7 +108,7 @@ impl Removal {
         let mut new: Vec<&CsInfo> = self.to_drain.iter().filter(|info| !info.draining).collect();
         new.sort_by_key(|info| info.replicas == 0);
         for (nth, info) in new.iter().enumerate() {
-            if let Err(why) = link.ask(&MdsRequest::RemoveCs { cs: info.cs, force: false }) {
+            if let Err(why) = idempotent::remove_cs(&mut link, info.cs, false) {
                 for begun in &new[..nth] {
                     let _ = link.ask(&MdsRequest::CancelRemoval { cs: begun.cs }); // Its drain may have ended.
                 }

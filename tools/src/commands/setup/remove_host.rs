@@ -5,7 +5,7 @@ use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::roster::{self, Roster, is_this_host};
-use super::{Common, Setup, address, chunk_server, leave};
+use super::{Common, Setup, address, chunk_server, idempotent, leave};
 use crate::commands::{maintenance, make_mds, volume};
 use crate::mds_link::MdsLink;
 use crate::operations::volumes;
@@ -112,7 +112,7 @@ fn plan(setup: &Setup, roster: &Roster, arguments: &Arguments) -> Outcome<Plan> 
     }
     let successor = plan_successor(setup, roster, &parts, arguments)?;
     for mds in parts.mds.iter().filter(|_| successor.is_none()) {
-        link.ask(&MdsRequest::MayRemoveMds { id: mds.mds })?;
+        idempotent::may_remove_mds(link, mds.mds)?;
     }
     let removal = Removal::of(&parts.cs).checked(setup, roster, arguments.force)?;
     removal.confirm(setup, arguments.yes, |_| true)?;

@@ -12,14 +12,13 @@ use crate::commands::setup::disk::Permission;
 use crate::commands::setup::refusal::Refusal;
 use crate::commands::setup::roster::{Roster, is_this_host};
 use crate::commands::setup::ssd::{self, Space, Ssd};
-use crate::commands::setup::{Setup, Target};
+use crate::commands::setup::{Setup, Target, idempotent};
 use crate::commands::{advise, cores, services};
 use engine::control::CsControl;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use system::device::{self, BlockDevice};
-use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, CsId};
 
 pub struct Plan {
@@ -327,7 +326,7 @@ fn check_losses(setup: &Setup, roster: &Roster, plan: &Plan, arguments: &Argumen
     }
     let mut link = setup.context.link()?;
     for &cs in &lost {
-        link.ask(&MdsRequest::MayRemoveCs { cs, force: true })?;
+        idempotent::may_remove_cs(&mut link, cs, true)?;
     }
     let names = Servers { cs: lost, mds: Vec::new() }.to_string();
     let question = format!(
