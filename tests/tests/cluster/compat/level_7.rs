@@ -124,6 +124,7 @@ pub fn recover(site: &mut Site, name: &str) {
     }
     let restore = format!("restore-metadata --from-chunk-servers -r {} -a 127.0.0.1:2510", site.path("mds1"));
     site.wait("the chunk servers hand out the archive", |site| site.admin(&restore).code == 0);
+    site.shrink_journal("mds1");
     site.start("mds1");
     verify(&site.mount("mnt", "").join(name));
 }

@@ -185,6 +185,7 @@ impl Site {
 
     /// Mounts the cluster on the directory `name`, and returns that.
     pub fn mount(&mut self, name: &str, options: &str) -> PathBuf {
+        self.wait("the cluster has a master", |site| site.stat()["mds"].is_array());
         let (dir, log) = (self.path(name), self.log(name));
         fs::create_dir_all(&dir).expect("a directory");
         let line = format!("{} {dir} -f -l {} {options}", self.cluster_arguments(), log.display());
