@@ -212,6 +212,15 @@ pub fn surplus(set: &[&CsView], policy: &ReplicaPolicy) -> Option<CsId> {
     (0..set.len()).min_by_key(worth_keeping).map(|at| set[at].cs)
 }
 
+/// The replicas that remain when all of the [`surplus`] has left.
+pub fn without_surplus<'a>(mut set: Vec<&'a CsView>, policy: &ReplicaPolicy) -> Vec<&'a CsView> {
+    while set.len() > usize::from(policy.normal) {
+        let leaver = surplus(&set, policy).expect("the set is not empty");
+        set.retain(|server| server.cs != leaver);
+    }
+    set
+}
+
 fn without<'a>(set: &[&'a CsView], at: usize) -> Vec<&'a CsView> {
     let mut rest = set.to_vec();
     rest.remove(at);

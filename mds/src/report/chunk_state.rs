@@ -5,7 +5,7 @@
 //! - a replica counts only if it is in sync and its server is up.
 
 use super::base_state::{BaseCondition, worse};
-use crate::master::placement::{CsView, Deviation};
+use crate::master::placement::{CsView, Deviation, without_surplus};
 use crate::master::repair::Stage;
 use crate::state::{BaseRecord, ChunkView, Liveness};
 use shards::Timestamp;
@@ -99,7 +99,11 @@ impl Condition {
         let stale = view.with_role(Role::Stale).count();
         let awaited = view.in_sync().all(|cs| (around.live)(cs) != Liveness::Offline);
         let set: Vec<&CsView> = view.in_sync().filter_map(|cs| around.servers.get(&cs)).collect();
-        let deviation = Deviation::of(&set, &view.policy).within(&around.tiers, &view.policy);
+        let mut deviation = Deviation::of(&set, &view.policy).within(&around.tiers, &view.policy);
+        if usable == in_sync && in_sync > normal {
+            // A replica that moves within its host is there twice for a while, and no less safe.
+            deviation.shared = Deviation::of(&without_surplus(set, &view.policy), &view.policy).shared;
+        }
         let state = match () {
             () if usable == 0 => ChunkState::Offline,
             () if usable < minimum => ChunkState::Blocked,
@@ -254,6 +258,9 @@ mod tests {
         let hosts = ReplicaPolicy { domain: FailureDomain::Host, ..POLICY };
         let shared = condition("I+I+I+", hosts, Stage::Idle);
         assert_eq!((shared.state, shared.misplaced), (Degraded, true), "two on one host");
+        let two = ReplicaPolicy { normal: 2, ..hosts };
+        assert_eq!(condition("I+I+I+", two, Stage::Idle).state, Healthy, "only the surplus shares a host");
+        assert_eq!(condition("I+I-I+", two, Stage::Idle).state, Degraded, "the other host is down");
         let elsewhere = ReplicaPolicy { tier: 1, ..POLICY };
         assert!(!condition("I+I+I+", elsewhere, Stage::Idle).misplaced, "no server is on tier 1");
     }
