@@ -182,14 +182,19 @@ impl<'a> World<'a> {
             || self.reason_to_move(view).is_some()
     }
 
+    /// The servers in sync that remain when the surplus has left.
+    fn without_surplus(&self, view: &ChunkView) -> Vec<&CsView> {
+        placement::without_surplus(self.views(view.in_sync()), &view.policy)
+    }
+
     /// Why a chunk with all its replicas should still move, if it should: they are not where the policy wants them.
     fn reason_to_move(&self, view: &ChunkView) -> Option<Urgency> {
-        let set = self.views(view.in_sync());
+        let set = self.without_surplus(view);
         if set.len() != usize::from(view.policy.normal) || !self.may_place {
             return None;
         }
         let deviation = Deviation::of(&set, &view.policy).within(&self.tiers, &view.policy);
-        let is_whole = || set.iter().all(|v| self.live(v.cs) == Liveness::Active);
+        let is_whole = || view.in_sync().all(|cs| self.live(cs) == Liveness::Active);
         match deviation {
             Deviation { shared: 1.., .. } if is_whole() => Some(Urgency::Shared),
             Deviation { leaving: 1.., .. } if is_whole() => Some(Urgency::Leaving),
@@ -267,9 +272,8 @@ impl<'a> World<'a> {
         is_spared.then(|| SetAction::Drop { cs: vec![slow], force: false })
     }
 
-    /// Removes the replica that the set can spare best, or `wished` if that is as good, whatever its tier. A primary
-    /// leaves in two steps, as if it had failed: first another replica leads, then the copy is deleted.
-    fn dismiss(&self, view: &ChunkView, wished: Option<CsId>) -> Option<SetAction> {
+    /// The replica that the set can spare best, or `wished` if that is as good, whatever its tier.
+    fn spare_replica(&self, view: &ChunkView, wished: Option<CsId>) -> Option<CsId> {
         if view.in_sync().any(|cs| self.live(cs) != Liveness::Active) {
             return None; // a server that is away may not come back
         }
@@ -285,15 +289,23 @@ impl<'a> World<'a> {
             let copysets = self.pool.copysets(&view.policy, view.policy.normal.into());
             copysets.is_some_and(|copysets| copysets.contains(&rest))
         };
-        let cs = wished
-            .or_else(|| [best].into_iter().chain(view.in_sync()).find(leaves_a_copyset))
-            .unwrap_or(best);
-        Some(if view.primary() == Some(cs) {
-            SetAction::Drop { cs: vec![cs], force: false }
-        } else {
-            SetAction::Remove { cs, force: false }
-        })
+        wished.or_else(|| [best].into_iter().chain(view.in_sync()).find(leaves_a_copyset)).or(Some(best))
     }
+}
+
+/// Removes a replica. A primary leaves in two steps, as if it had failed: first another replica leads, then the copy is
+/// deleted.
+fn dismiss(view: &ChunkView, cs: CsId) -> Plan {
+    let action = if view.primary() == Some(cs) {
+        SetAction::Drop { cs: vec![cs], force: false }
+    } else {
+        SetAction::Remove { cs, force: false }
+    };
+    Plan::Change(SetChange { chunk: view.chunk, epoch: view.epoch, action })
+}
+
+fn has_surplus(view: &ChunkView) -> bool {
+    view.in_sync().count() > usize::from(view.policy.normal)
 }
 
 /// How far the repair of a chunk is.
@@ -342,6 +354,8 @@ pub struct Repair {
     homeless: RoaringTreemap,
     /// Goes through them when they are to be tried again.
     homeless_round: Round,
+    /// Chunks with surplus replicas for which a server has refused a write. They don't stay as lenders.
+    out_of_space: SortedSet<ChunkId>,
     /// Changed servers, and how far their chunks have been read.
     news: VecDeque<(CsId, Round)>,
     /// The last shard that was considered for copies: the next step begins after it.
@@ -487,6 +501,11 @@ impl Repair {
         world: &World<'_>,
         random: &mut dyn FnMut() -> u64,
     ) -> bool {
+        if has_surplus(view) && !self.is_move(view.chunk) {
+            self.out_of_space.insert(view.chunk);
+            self.look_at(view.chunk, world.state);
+            return true;
+        }
         self.rebalancer.make_room(view, world, random)
     }
 
@@ -595,6 +614,7 @@ impl Repair {
         self.read_news(world);
         self.try_homeless(world);
         self.review_fills(world);
+        self.out_of_space.retain(|chunk| world.state.chunk(*chunk).is_some_and(|view| has_surplus(&view)));
         let mut actions = Vec::new();
         let mut looks = LOOKS_PER_STEP;
         while looks > 0
@@ -654,7 +674,9 @@ impl Repair {
             }));
         }
         for view in yields.into_iter().map(view_of) {
-            if let Some(cs) = view.primary().filter(|_| !self.proposed.contains_key(&view.chunk)) {
+            // The lenders of a chunk that waits for a copy have stayed on its present primary only.
+            let is_busy = self.proposed.contains_key(&view.chunk) || self.queue.is_waiting(view.chunk);
+            if let Some(cs) = view.primary().filter(|_| !is_busy) {
                 self.proposed.insert(view.chunk, None);
                 let action = SetAction::Yield { cs };
                 actions.push(Action::Propose(SetChange { chunk: view.chunk, epoch: view.epoch, action }));
@@ -710,29 +732,47 @@ impl Repair {
         busy
     }
 
-    /// Whether an action takes a replica from a server that leads a neighbour which is yet to be copied.
-    fn takes_a_lender(&self, chunk: ChunkId, action: &SetAction, world: &World<'_>) -> bool {
-        let leaver = match action {
-            SetAction::Drop { cs, .. } => cs.first().copied(),
-            SetAction::Remove { cs, .. } => Some(*cs),
-            _ => None,
+    /// What a chunk with surplus replicas does next. One that stays as a lender is looked at again when its relative has
+    /// been copied. `move_on` plans its own next copy.
+    fn plan_surplus(&self, view: &ChunkView, world: &World<'_>, move_on: impl FnOnce() -> Plan) -> Plan {
+        let wished = self.rebalancer.moves().leaver(view.chunk);
+        let Some(spare) = world.spare_replica(view, wished) else { return Plan::Nothing };
+        if self.out_of_space.contains(&view.chunk) || !self.is_lender_on(spare, view, world) {
+            return dismiss(view, spare);
+        }
+        if self.is_move(view.chunk) {
+            return Plan::Nothing;
+        }
+        let staying = world.without_surplus(view);
+        let is_replaced = |cs: &CsId| world.is_leaving(*cs) && staying.iter().all(|server| server.cs != *cs);
+        let drained = view.in_sync().filter(is_replaced).find(|cs| !self.is_lender_on(*cs, view, world));
+        drained.map_or_else(move_on, |cs| dismiss(view, cs))
+    }
+
+    /// Whether a server is yet to copy a relative with the help of its replica of this chunk.
+    fn is_lender_on(&self, leaver: CsId, lender: &ChunkView, world: &World<'_>) -> bool {
+        // A removal waits neither for the rebalancer nor for a change of tier.
+        let is_drained = world.is_leaving(leaver);
+        let needs_copy = |view: &ChunkView| {
+            let reason = world.reason_to_move(view).filter(|_| !self.homeless.contains(view.chunk.0));
+            reason.is_some_and(|reason| !is_drained || reason != Urgency::OtherTier)
         };
-        let is_drained = leaver.is_some_and(|cs| world.is_leaving(cs));
         let moves = self.rebalancer.moves();
         let will_move = |view: &ChunkView| {
             let is_copied = self.fills.contains_key(&view.chunk)
                 || self.proposed.get(&view.chunk).is_some_and(Option::is_some);
             match moves.priority(view.chunk).is_some() || moves.is_next(view.chunk) {
-                // A removal does not wait for the rebalancer.
                 true => !is_drained && (is_copied || moves.is_next(view.chunk)),
-                false => {
-                    is_copied || world.reason_to_move(view).is_some() && !self.homeless.contains(view.chunk.0)
-                }
+                false => is_copied || needs_copy(view),
             }
         };
-        let mut neighbours =
-            families::neighbours(chunk, world.state).filter_map(|chunk| world.state.chunk(chunk));
-        neighbours.any(|view| view.primary() == leaver && will_move(&view))
+        let borrowers = match self.is_move(lender.chunk) {
+            // A batch moves in its family's order, and a write may wait for the space that it frees.
+            true => families::neighbours(lender.chunk, world.state).collect(),
+            false => queries::borrowers(world.state, lender, leaver, needs_copy(lender)),
+        };
+        let mut borrowers = borrowers.into_iter().filter_map(|chunk| world.state.chunk(chunk));
+        borrowers.any(|view| view.primary() == Some(leaver) && will_move(&view))
     }
 
     /// Begins what needs no slot; a copy waits for one.
@@ -777,7 +817,9 @@ impl Repair {
     /// A chunk has no learner any more, or needs something else: its slots are free.
     fn end_fill(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
         let Some(fill) = self.fills.remove(&chunk) else { return };
-        families::neighbours(chunk, state).for_each(|neighbour| self.look_at(neighbour, state));
+        for relative in families::neighbours(chunk, state).chain(queries::kept_lenders(state, chunk)) {
+            self.look_at(relative, state);
+        }
         let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
         for cs in fill.learners.iter().filter(|cs| joined(cs)) {
             self.progress.copied(now);
@@ -979,11 +1021,7 @@ impl Repair {
             None => move_closer(&view, world, is_unfillable, random),
             Some(RepairStep::Filling) => Plan::Fill(view),
             Some(RepairStep::Surplus) => {
-                let action = world.dismiss(&view, self.rebalancer.moves().leaver(chunk));
-                // It is looked at again when the neighbour has been copied.
-                action
-                    .filter(|action| !self.takes_a_lender(chunk, action, world))
-                    .map_or(Plan::Nothing, change)
+                self.plan_surplus(&view, world, || move_closer(&view, world, is_unfillable, random))
             }
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
                 let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
@@ -1144,7 +1182,7 @@ fn move_closer(
     random: &mut dyn FnMut() -> u64,
 ) -> Plan {
     let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
-    let set = world.views(view.in_sync());
+    let set = world.without_surplus(view);
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
     let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none()
@@ -1155,12 +1193,11 @@ fn move_closer(
     if view.replicas.len() >= MAX_REPLICAS {
         let candidates: Vec<&CsView> =
             world.pool.candidates().filter(|c| world.pool.is_open(c) && can_take(c)).collect();
-        let may_leave = set.len() > usize::from(view.policy.minimum)
-            && placement::improves_by_leaving(&set, &candidates, &view.policy, random);
-        let action = world.dismiss(view, None).filter(|_| may_leave);
-        return action.map_or(Plan::Homeless, |action| {
-            Plan::Change(SetChange { chunk: view.chunk, epoch: view.epoch, action })
-        });
+        let may_leave = has_surplus(view)
+            || set.len() > usize::from(view.policy.minimum)
+                && placement::improves_by_leaving(&set, &candidates, &view.policy, random);
+        let leaver = world.spare_replica(view, None).filter(|_| may_leave);
+        return leaver.map_or(Plan::Homeless, |cs| dismiss(view, cs));
     }
     match world.pool.improve(&set, &view.policy, &can_take, random) {
         Some((from, to)) => {

@@ -47,14 +47,13 @@ fn used(c: &Cluster) -> (u64, u64) {
     })
 }
 
-#[test]
-fn twenty_clones_share_their_data_and_know_their_changes_after_repair_removal_and_restart() {
+/// Creates the clones `/0` to `/20` of an image. Returns a check that waits for all their replicas, and verifies their
+/// contents, their changes and the space that they take.
+fn twenty_clones(c: &Cluster) -> impl Fn(&str) {
     const CLONES: u64 = 20;
     const CHUNK: u64 = 2 * MIB;
-    let c = Cluster::new("sharing");
-    c.up_with(&["--mds", "1", "--cs", "5", "--shards", "2", "--replicas", "3:2", "--capacity", "1G"]);
     c.admin(&["set-attr", "/", "chunk-size=2M"]);
-    let library = connect(&c);
+    let library = connect(c);
     let image = library.create("/image", 0o600, true).unwrap();
     let mut models = vec![colliding(1).repeat(2 * CHUNK as usize / 4096)];
     image.write_at(0, Buf::from_slice(&models[0])).unwrap();
@@ -72,8 +71,8 @@ fn twenty_clones_share_their_data_and_know_their_changes_after_repair_removal_an
     library.rename("/image", &format!("/{CLONES}")).unwrap();
     let needed = 3 * 2 * (CHUNK + CLONES * EXTENT);
     let replicas = 3 * c.json(&["stat"])["chunks"]["total"].as_u64().expect("a number");
-    let verify = |when: &str| {
-        wait_until(&format!("all replicas {when}"), LONG, || used(&c).1 == replicas);
+    move |when: &str| {
+        wait_until(&format!("all replicas {when}"), LONG, || used(c).1 == replicas);
         c.wait_healthy();
         let open = |n: u64| library.open(&format!("/{n}"), LeaseMode::Read).unwrap();
         for (old, new) in [(0, 1), (0, CLONES), (7, 9), (9, 7), (CLONES - 1, CLONES), (5, 5)] {
@@ -94,9 +93,43 @@ fn twenty_clones_share_their_data_and_know_their_changes_after_repair_removal_an
                 "{n} {when}"
             );
         }
-        let is_right = || (needed..=needed + needed / 10).contains(&used(&c).0);
-        wait_until(&format!("about {needed} bytes in use {when}, not {:?}", used(&c)), LONG / 4, is_right);
+        // One copy that shares nothing takes nearly a chunk more.
+        let is_right = || (needed..=needed + CHUNK / 2).contains(&used(c).0);
+        wait_until(&format!("about {needed} bytes in use {when}, not {:?}", used(c)), LONG / 4, is_right);
+    }
+}
+
+#[test]
+fn twenty_clones_stay_shared_on_another_tier() {
+    let c = Cluster::new("sharing-tier");
+    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "2", "--replicas", "3:2", "--capacity", "1G"]);
+    let verify = twenty_clones(&c);
+    let etc = format!("{}/etc", c.root());
+    let _added = ["a", "b", "c"].map(|name| {
+        let dir = c.dir.path(name);
+        c.admin(&["make-cs", "-r", &dir, "--tier", "1", "--shards", "2", "--capacity", "1G", "-s", "16M"]);
+        Running::start("pstorage-csd", &["-r", &dir, "--etc", &etc])
+    });
+    let servers = || c.json(&["stat"])["cs"].as_array().expect("a list").clone();
+    wait_until("six active servers", LONG, || {
+        servers().iter().filter(|cs| cs["status"] == "active").count() == 6
+    });
+    c.admin(&["set-attr", "-R", "/", "tier=1"]);
+    let library = connect(&c);
+    let has_moved = |clone: u64| {
+        let chunks = library.map(&format!("/{clone}")).unwrap().chunks;
+        chunks.iter().all(|chunk| chunk.grant.replicas.iter().all(|replica| replica.cs.0 > 3))
     };
+    wait_until("all clones are on the new servers", LONG, || (0..=20).all(has_moved));
+    verify("on another tier");
+}
+
+#[test]
+fn twenty_clones_share_their_data_and_know_their_changes_after_repair_removal_and_restart() {
+    let c = Cluster::new("sharing");
+    c.up_with(&["--mds", "1", "--cs", "5", "--shards", "2", "--replicas", "3:2", "--capacity", "1G"]);
+    let verify = twenty_clones(&c);
+    let library = connect(&c);
     let primary = || library.map("/0").unwrap().chunks[0].grant.primary().unwrap().cs.to_string();
 
     let lost = primary();

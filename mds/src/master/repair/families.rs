@@ -3,8 +3,9 @@
 //! - A copy goes to a server that holds a relative, if that is as good a place as any.
 //! - A family is copied one chunk at a time, the oldest first: each takes its extents from the one before. The newest may
 //!   be written all the time, and could lend none.
-//! - A replica that has moved stays on its old server while that leads a neighbour which is to move too, because only a
-//!   primary that has both chunks knows what they share.
+//! - A replica that has moved stays on its old server while that leads a relative which is to move too and needs it,
+//!   because only a primary that has both chunks knows what they share. The chunk's other replicas move meanwhile, so two
+//!   relatives with different primaries never wait for each other.
 //!
 //! Invariant: no copy waits for ever. A relative holds it up only for [`MAX_COPY`] and with at least
 //! its priority, and goes first only [`MAX_YIELDS`] times.
@@ -26,7 +27,7 @@ const REACH: usize = 1024;
 
 /// The nearest relatives of a chunk.
 pub fn neighbours(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
-    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(2))
+    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(queries::NEIGHBOURS))
 }
 
 /// Divides members of a family, in its order, into *branches*: each writable chunk with the snapshots before it, which have

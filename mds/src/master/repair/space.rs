@@ -138,6 +138,8 @@ fn can_spare(view: &ChunkView, cs: CsId, world: &World<'_>) -> bool {
     let set = world.views(view.in_sync());
     let is_well = |server: &&CsView| world.pool.is_well(server) && world.live(server.cs) == Liveness::Active;
     set.len() > kept_replicas(&view.policy)
+        // The duplicate may be the new replica of a move, and would be copied again.
+        && !super::has_surplus(view)
         && set.iter().any(|server| server.cs == cs && is_duplicate(server, &set, &view.policy, world.pool))
         && set.iter().all(is_well)
         && view.with_role(Role::Learner).next().is_none()

@@ -1,9 +1,9 @@
 //! The relatives of a chunk, and the servers that hold them (docs/internals/clones.md, "Repair").
 
-use crate::state::State;
 use crate::state::answer::Refusal;
 use crate::state::chunks::ChunkRecord;
 use crate::state::namespace::Body;
+use crate::state::{ChunkView, State};
 use wire::mds_api::{ChunkLineage, SnapshotReply};
 use wire::{ChunkId, CsId, Feature, FileId, Role, shard_of};
 
@@ -13,6 +13,10 @@ const REACH: usize = 128;
 const LINEAGE_AT_ONCE: usize = 1024;
 /// Relatives on each side that a backfill takes extents from.
 const LENDERS: usize = 3;
+/// Relatives on each side for which a moved replica stays, even if they have another lender.
+pub const NEIGHBOURS: usize = 2;
+/// Lenders on each side that repair looks at when a copy ends. Its scan finds any others.
+const KEPT_LENDERS: usize = 8;
 
 pub(super) fn lineage(state: &State, file: FileId, first: u32) -> Result<SnapshotReply, Refusal> {
     let Body::File { chunks, .. } = &state.namespace().inode(file)?.body else {
@@ -76,4 +80,36 @@ pub fn lenders(state: &State, chunk: ChunkId, primary: CsId, learner: CsId) -> V
         state.chunks().families().of(chunk).filter(|first| *first != chunk && !lenders.contains(first));
     lenders.extend(first.filter(is_on_both));
     lenders
+}
+
+/// The relatives led by `cs` whose copies may take extents from this chunk. Beyond its neighbours, the search ends when
+/// each server of the chunk has a nearer lender. `moves_on`: the chunk gets further servers, which are not known yet.
+pub fn borrowers(state: &State, view: &ChunkView, cs: CsId, moves_on: bool) -> Vec<ChunkId> {
+    let chunks = state.chunks();
+    let mut borrowers = Vec::new();
+    for side in chunks.families().relatives(view.chunk) {
+        let mut without_lender: Vec<CsId> = view.in_sync().collect();
+        for (distance, relative) in side.take(REACH).enumerate() {
+            if distance >= NEIGHBOURS && without_lender.is_empty() && !moves_on {
+                break;
+            }
+            if chunks.is_on(cs, relative) {
+                without_lender.retain(|server| !chunks.is_on(*server, relative));
+                let first = chunks.get(relative).and_then(|record| record.replicas.iter().next());
+                borrowers.extend((first == Some((cs, Role::InSync))).then_some(relative));
+            }
+        }
+    }
+    borrowers
+}
+
+/// The nearest relatives that may have stayed on an old server to lend extents to this chunk.
+pub fn kept_lenders(state: &State, chunk: ChunkId) -> impl Iterator<Item = ChunkId> + '_ {
+    // Each relative's own policy would cost a walk over its files.
+    let normal = state.chunk(chunk).map_or(0, |view| usize::from(view.policy.normal));
+    let has_surplus = move |relative: &ChunkId| {
+        state.chunks().get(*relative).is_some_and(|record| record.replicas.iter().count() > normal)
+    };
+    let sides = state.chunks().families().relatives(chunk).into_iter();
+    sides.flat_map(move |side| side.take(REACH).filter(has_surplus).take(KEPT_LENDERS))
 }

@@ -33,7 +33,7 @@ pub use chunks::{
     list_chunks, missing_chunks,
 };
 pub use exports::{all_exports, exports, exports_of, is_live_file, set_export};
-pub use families::{homes_of_relatives, knows_relatives, lenders};
+pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
 pub use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
     properties_of, truncation_step,

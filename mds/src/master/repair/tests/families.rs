@@ -7,10 +7,15 @@ use wire::{FeatureLevel, Sequence};
 
 const CHUNKS: usize = 6;
 const SNAPSHOTS: usize = 8;
+const LONG_FAMILY: usize = 21;
 
 impl Bench {
     /// A file on the first three servers, of which each chunk was written after each of its clones.
     fn with_families(servers: u8, down_for_the_last: bool) -> (Bench, Vec<CsId>) {
+        Bench::with_snapshots(SNAPSHOTS, servers, down_for_the_last)
+    }
+
+    fn with_snapshots(snapshots: usize, servers: u8, down_for_the_last: bool) -> (Bench, Vec<CsId>) {
         let mut b = Bench::new();
         b.balance_margin = 0.0;
         b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::L4.0, id: [2; 16] }));
@@ -22,9 +27,9 @@ impl Bench {
         b.ask(Op::Allocate { file, lease, first: 0, count: CHUNKS as u32, placements });
         let op = Op::Settle { lease: ReleasedLease::unchanged(file, lease) };
         b.apply(Command::Client { client: ClientId(1), request: b.request + 1, time_ms: 1, op });
-        for snapshot in 1..=SNAPSHOTS {
+        for snapshot in 1..=snapshots {
             b.ask(Op::Clone { file, parent: ROOT, name: snapshot.to_string() });
-            if down_for_the_last && snapshot == SNAPSHOTS {
+            if down_for_the_last && snapshot == snapshots {
                 b.disconnect(cs[2]);
                 let action = SetAction::Drop { cs: vec![cs[2]], force: false };
                 let drop =
@@ -39,7 +44,7 @@ impl Bench {
                 }
             }
         }
-        assert_eq!(b.views().len(), CHUNKS * (SNAPSHOTS + 1));
+        assert_eq!(b.views().len(), CHUNKS * (snapshots + 1));
         (b, cs)
     }
 
@@ -57,6 +62,39 @@ impl Bench {
             }
             if done(self) {
                 return alone;
+            }
+        }
+        panic!("it does not end: {:?}", self.views());
+    }
+
+    /// Makes the replicas of each family take turns as its primary, each for `run` relatives in a row.
+    fn mix_leads(&mut self, run: usize) {
+        let lead = |view: ChunkView| {
+            let [before, _] = self.state.chunks().families().relatives(view.chunk);
+            let cs = view.replicas[(before.count() / run + view.index as usize) % 3].0;
+            SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Lead { cs } }
+        };
+        self.change(self.views().into_iter().map(lead).collect());
+    }
+
+    /// Turns until all replicas are in their places. Returns how many copies have begun without any lender, and how many
+    /// without one of the two nearest relatives that the learner had.
+    fn copy_all(&mut self) -> [usize; 2] {
+        let mut copies = SortedMap::new();
+        self.repair.scan_anew(&self.state);
+        for _ in 0..5000 {
+            self.turn();
+            for view in self.views() {
+                let Some(learner) = view.with_role(Role::Learner).next() else { continue };
+                let lenders = queries::lenders(&self.state, view.chunk, view.primary().unwrap(), learner);
+                let chunks = self.state.chunks();
+                let sides = chunks.families().relatives(view.chunk);
+                let nearest = sides.map(|mut side| side.find(|relative| chunks.is_on(learner, *relative)));
+                let misses = nearest.iter().flatten().any(|relative| !lenders.contains(relative));
+                copies.entry((view.chunk, learner)).or_insert([lenders.is_empty(), misses]);
+            }
+            if !copies.is_empty() && self.repair.is_idle() && self.is_whole() && self.misplaced() == 0 {
+                return [0, 1].map(|n| copies.values().filter(|copy| copy[n]).count());
             }
         }
         panic!("it does not end: {:?}", self.views());
@@ -127,4 +165,115 @@ fn a_fork_waits_for_the_server_that_its_original_waits_for() {
     b.connect(cs[2]);
     b.copy_until(Bench::is_whole);
     assert!(b.families_are_together() && b.copies() == b.copies_to[&cs[2]]);
+}
+
+/// Begins an `event` that takes `moved` replicas of each chunk to other servers, for several patterns of primaries.
+fn assert_stays_shared(moved: usize, event: impl Fn(&mut Bench, &[CsId])) {
+    for run in [1, 2, 4, 7, LONG_FAMILY] {
+        let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 8, false);
+        b.mix_leads(run);
+        event(&mut b, &cs);
+        assert_eq!(b.copy_all(), [moved * CHUNKS, 0], "with {run} leads in a row");
+        assert_eq!(b.copies(), (moved * CHUNKS * LONG_FAMILY) as u64);
+        assert!(b.families_are_together());
+    }
+}
+
+#[test]
+fn relatives_with_different_primaries_stay_shared_when_servers_are_removed() {
+    for removed in 1..=3 {
+        assert_stays_shared(removed, |b, cs| cs[..removed].iter().for_each(|cs| b.drain(*cs, true)));
+    }
+}
+
+#[test]
+fn relatives_with_different_primaries_stay_shared_when_a_server_is_lost_during_a_removal() {
+    assert_stays_shared(2, |b, cs| {
+        b.drain(cs[1], true);
+        b.disconnect(cs[0]);
+    });
+}
+
+#[test]
+fn relatives_with_different_primaries_stay_shared_on_another_tier() {
+    assert_stays_shared(3, |b, cs| {
+        (4..).zip(&cs[3..]).for_each(|(host, cs)| b.register(*cs, host, "", 1));
+        b.set(ROOT, "tier", "1");
+    });
+}
+
+#[test]
+fn no_lender_stays_for_copies_that_have_no_place() {
+    let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 4, false);
+    b.mix_leads(2);
+    cs[..3].iter().for_each(|cs| b.drain(*cs, true));
+    b.repair.scan_anew(&b.state);
+    let has_moved = |b: &Bench| b.state.chunks().replica_count(cs[3]) == (CHUNKS * LONG_FAMILY) as u64;
+    b.run_until(2000, |b| has_moved(b) && b.is_whole());
+}
+
+/// Families on tier 0 of three hosts that are to go to tier 1 of `hosts`, stopped when a lender is on six servers.
+fn amid_a_change_of_tier(hosts: [u8; 3]) -> (Bench, Vec<CsId>, ChunkView) {
+    let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 6, false);
+    b.mix_leads(1);
+    hosts.into_iter().zip(&cs[3..]).for_each(|(host, cs)| b.register(*cs, host, "", 1));
+    b.set(ROOT, "tier", "1");
+    let on_all = |b: &Bench| b.views().into_iter().find(|view| view.in_sync().count() == 6);
+    b.run_until(500, |b| on_all(b).is_some());
+    b.fill_turns = u32::MAX;
+    b.turns(20);
+    let lender = on_all(&b).expect("it stays while its relatives wait");
+    (b, cs, lender)
+}
+
+#[test]
+fn a_lender_leaves_its_old_servers_when_a_write_finds_no_space() {
+    let (mut b, cs, lender) = amid_a_change_of_tier([1, 2, 3]);
+    assert!(b.with_world(|repair, world, random| repair.make_room(&lender, world, random)));
+    b.turns(10);
+    let servers: SortedSet<CsId> = b.state.chunk(lender.chunk).unwrap().in_sync().collect();
+    assert!(servers.iter().eq(&cs[3..]), "{servers:?}");
+}
+
+#[test]
+fn a_removal_does_not_wait_for_a_change_of_tier() {
+    let (mut b, cs, lender) = amid_a_change_of_tier([1, 2, 4]);
+    let lead = |view: ChunkView| SetChange {
+        chunk: view.chunk,
+        epoch: view.epoch,
+        action: SetAction::Yield { cs: cs[2] },
+    };
+    b.change(b.views().into_iter().filter(|view| view.primary() == Some(cs[2])).map(lead).collect());
+    b.drain(cs[2], true);
+    b.repair.scan_anew(&b.state);
+    b.turns(10);
+    let view = b.state.chunk(lender.chunk).unwrap();
+    assert!(view.role_of(cs[2]).is_none() && has_surplus(&view), "{view:?}");
+}
+
+#[test]
+fn the_new_replica_of_a_lender_is_not_dropped_as_a_duplicate() {
+    let (mut b, cs) = Bench::with_families(4, false);
+    b.register(cs[3], 1, "", 1);
+    // All replicas fill the new server so far that it drops duplicates.
+    b.replica_bytes = Some(GB / 20);
+    let ballast = b.file("ballast", &vec![vec![cs[3]]; 1790]);
+    b.set(ballast, "replicas", "1");
+    b.set(ROOT, "tier", "1");
+    b.fill_turns = 20;
+    let replicas = (CHUNKS * (SNAPSHOTS + 1)) as u64;
+    b.run_until(2000, |b| b.state.chunks().replica_count(cs[0]) == 0 || b.copies() > replicas);
+    assert_eq!(b.copies(), replicas);
+}
+
+#[test]
+fn the_leads_of_a_large_family_are_not_spread_while_it_waits_to_move() {
+    let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 6, false);
+    (4..).zip(&cs[3..]).for_each(|(host, cs)| b.register(*cs, host, "", 1));
+    b.set(ROOT, "tier", "1");
+    b.max_forks = 16;
+    b.balance_margin = 0.05;
+    b.fill_turns = 40;
+    assert_eq!(b.copy_all(), [3 * CHUNKS, 0]);
+    assert!(b.most_from.keys().eq(&cs[..1]), "{:?}", b.most_from);
 }
