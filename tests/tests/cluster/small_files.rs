@@ -5,10 +5,12 @@ use client::config::ClientConfig;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use wire::mds_api::LeaseMode;
 
 const LONG: Duration = Duration::from_secs(60);
+/// A mount commits the changes in a delegated directory at this interval.
+const COMMIT_MS: u64 = 20;
 
 /// A client on another host.
 pub fn other(c: &Cluster) -> client::Cluster {
@@ -32,15 +34,22 @@ fn requests(c: &Cluster) -> u64 {
     line.split_whitespace().last().and_then(|n| n.parse().ok()).expect("a number")
 }
 
+/// The requests that `make_files` has cost, without the periodic commits: a slow machine needs more of those, up to one
+/// for each file. A file that the metadata servers make costs three requests.
+fn requests_for(c: &Cluster, files: u64, make_files: impl FnOnce()) -> u64 {
+    let before = requests(c);
+    let began = Instant::now();
+    make_files();
+    let periodic = (began.elapsed().as_millis() as u64 / COMMIT_MS).min(files);
+    (requests(c) - before).saturating_sub(periodic)
+}
+
 /// Makes files in a row until the mount needs less than one request for four of them: the directory is delegated to it.
 fn make_in_a_row(c: &Cluster, prefix: &str) -> Vec<String> {
     let mut made = Vec::new();
     wait_until("files to be made without asking", LONG, || {
-        let before = requests(c);
-        let names = (0..100).map(|n| format!("{prefix}{}", made.len() + n));
-        let names: Vec<String> = names.inspect(|name| make(c, name)).collect();
-        made.extend(names);
-        requests(c) < before + 25
+        let names = (made.len()..).take(100).map(|n| format!("{prefix}{n}"));
+        requests_for(c, 100, || made.extend(names.inspect(|name| make(c, name)))) < 25
     });
     made
 }
@@ -135,14 +144,16 @@ fn files_of_a_tree_are_made_without_asking_though_its_directories_are_small() {
     ]);
     let (mut made, mut number) = (Vec::new(), 0);
     wait_until("a directory of five files to need fewer than 8 requests", LONG, || {
-        let before = requests(&c);
-        for _ in 0..DIRECTORIES {
-            number += 1;
-            fs::create_dir(c.mnt(&format!("d{number}"))).expect("made");
-            made.extend((0..5).map(|file| format!("d{number}/{file}")).inspect(|name| make(&c, name)));
-            fs::set_permissions(c.mnt(&format!("d{number}")), Permissions::from_mode(0o750)).expect("set");
-        }
-        requests(&c) - before < 8 * DIRECTORIES
+        let make_tree = || {
+            for _ in 0..DIRECTORIES {
+                number += 1;
+                fs::create_dir(c.mnt(&format!("d{number}"))).expect("made");
+                made.extend((0..5).map(|file| format!("d{number}/{file}")).inspect(|name| make(&c, name)));
+                fs::set_permissions(c.mnt(&format!("d{number}")), Permissions::from_mode(0o750))
+                    .expect("set");
+            }
+        };
+        requests_for(&c, 5 * DIRECTORIES, make_tree) < 8 * DIRECTORIES
     });
     let other = other(&c);
     for name in made.iter().rev().take(100) {
