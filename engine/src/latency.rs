@@ -61,6 +61,10 @@ pub struct IoWait {
 }
 
 impl IoWait {
+    pub fn waits(&self) -> bool {
+        self.counted_to.is_some()
+    }
+
     /// Sets whether something waits for the disk from now on.
     #[inline]
     pub fn set(&mut self, waits: bool, now: Timestamp) {

@@ -1075,7 +1075,10 @@ impl Node for CsShard {
         self.take_outcomes(io);
         if let Some(store) = &mut self.store {
             store.event_ends(io);
-            self.disk_waits.set(store.waits_for_disk(), io.now());
+            let waits = store.waits_for_disk();
+            if waits != self.disk_waits.waits() {
+                self.disk_waits.set(waits, io.now());
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! Invariant: `free` lists exactly the places that are `None`.
 
+use std::mem::ManuallyDrop;
 use std::ops::{Index, IndexMut};
 
 pub struct Records<T> {
@@ -28,10 +29,12 @@ impl<T> Records<T> {
     /// Adds the record that `make` builds for its key.
     #[inline(always)]
     pub fn insert_with(&mut self, make: impl FnOnce(usize) -> T) -> (usize, &mut T) {
+        // A panic leaks what `make` owns: to drop that, the compiler would keep a copy on the stack.
+        let make = ManuallyDrop::new(make);
         let key = self.free.pop().unwrap_or_else(|| self.grow());
         let place = &mut self.places[key];
         assert!(place.is_none(), "a place is given out twice");
-        (key, place.get_or_insert_with(|| make(key)))
+        (key, place.get_or_insert_with(|| ManuallyDrop::into_inner(make)(key)))
     }
 
     #[cold]

@@ -26,8 +26,8 @@ pub use ::host::{
 };
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
-    HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,
-    node, numbers, plural, plural_as, prefetch, sabotage, share_free_buffers, slow_assert, sorted,
+    HEAD_BYTES, Io, Node, OpId, OpenHow, PushInPlace, RawFrame, Segments, TimerId, Timestamp, count, fields,
+    is_zero, node, numbers, plural, plural_as, prefetch, sabotage, share_free_buffers, slow_assert, sorted,
 };
 pub use journal;
 #[cfg(feature = "sim")]

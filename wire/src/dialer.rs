@@ -127,6 +127,7 @@ impl Dialer {
         self.initiator.met_foreign()
     }
 
+    #[inline(always)]
     pub fn on_frame(&mut self, io: &mut dyn Io, frame: Frame, rules: &Rules) -> Dialed {
         self.heard = io.now();
         match frame.head.kind {
@@ -140,6 +141,7 @@ impl Dialer {
         }
     }
 
+    #[cold]
     fn shake_hands(&mut self, io: &mut dyn Io, frame: &Frame, rules: &Rules) -> Dialed {
         if let (PacketTest::SentTo(peer), Kind::Pong) = (self.test, frame.head.kind) {
             self.is_open = true;

@@ -98,16 +98,18 @@ impl Chunks {
     }
 
     #[inline(always)]
-    fn row(&self, handle: ChunkHandle) -> Option<usize> {
-        match self.rows.get(handle.row as usize) {
-            Some(record) if record.set().chunk == handle.id => Some(handle.row as usize),
-            _ => self.search(handle.id),
-        }
+    fn hinted(&self, handle: ChunkHandle) -> Option<&Chunk> {
+        self.rows.get(handle.row as usize).filter(|record| record.set().chunk == handle.id)
     }
 
-    #[inline(never)]
-    fn search(&self, chunk: ChunkId) -> Option<usize> {
-        self.row_of.get(&chunk).map(|row| *row as usize)
+    #[cold]
+    fn search(&self, chunk: ChunkId) -> Option<&Chunk> {
+        self.rows.get(*self.row_of.get(&chunk)? as usize)
+    }
+
+    #[cold]
+    fn search_mut(&mut self, chunk: ChunkId) -> Option<&mut Chunk> {
+        self.rows.get_mut(*self.row_of.get(&chunk)? as usize)
     }
 
     fn take(&mut self, chunk: ChunkId) -> Option<Chunk> {
@@ -116,12 +118,17 @@ impl Chunks {
 
     #[inline]
     pub fn get(&self, chunk: impl Into<ChunkHandle>) -> Option<&Chunk> {
-        self.rows.get(self.row(chunk.into())?)
+        let handle = chunk.into();
+        self.hinted(handle).or_else(|| self.search(handle.id))
     }
 
     #[inline]
     pub fn get_mut(&mut self, chunk: impl Into<ChunkHandle>) -> Option<&mut Chunk> {
-        self.rows.get_mut(self.row(chunk.into())?)
+        let handle = chunk.into();
+        match self.hinted(handle) {
+            Some(_) => self.rows.get_mut(handle.row as usize),
+            None => self.search_mut(handle.id),
+        }
     }
 
     #[inline]

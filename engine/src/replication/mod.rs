@@ -819,10 +819,11 @@ fn on_client(cx: &mut Context, chunks: &mut Chunks, conn: ConnId, Frame { head, 
     if let Some(grant) = &meta.grant {
         chunks.adopt(cx, head.chunk, head.epoch, grant);
     }
-    if head.epoch < chunks.epoch(chunk, cx.store) {
+    let record = chunks.get_mut(chunk);
+    if head.epoch < chunk::known_epoch(chunk, record.as_deref().map(Chunk::set), cx.store) {
         return refuse(cx, Status::OldEpoch);
     }
-    match chunks.get_mut(chunk).filter(|record| record.set().epoch == head.epoch) {
+    match record.filter(|record| record.set().epoch == head.epoch) {
         Some(Chunk::Primary(primary)) => primary.on_request(cx, conn, head, meta, payload),
         Some(Chunk::Secondary(secondary)) => near::on_client(cx, secondary, conn, head, meta.committed),
         None => refuse(cx, Status::UnknownChunk),

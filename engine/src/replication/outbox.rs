@@ -4,7 +4,7 @@ use crate::handle::ChunkHandle;
 use crate::records::Records;
 use crate::scrub::Piece;
 use crate::store::Ticket;
-use shards::{ConnId, Timestamp};
+use shards::{ConnId, PushInPlace, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::mds_api::Severity;
@@ -180,7 +180,7 @@ impl Outbox {
 
     #[inline]
     pub fn send_reply(&mut self, conn: ConnId, frame: Frame) {
-        self.actions.push(Action::Reply(conn, frame));
+        self.actions.push_in_place(Action::Reply(conn, frame));
     }
 
     pub fn reply(&mut self, conn: ConnId, head: &Head, kind: Kind, status: Status) {
@@ -189,7 +189,7 @@ impl Outbox {
 
     #[inline]
     pub fn send(&mut self, peer: SocketAddr, frame: Frame) {
-        self.actions.push(Action::ToPeer(peer, frame));
+        self.actions.push_in_place(Action::ToPeer(peer, frame));
     }
 
     pub fn tell_mds(&mut self, request: CsRequest) {

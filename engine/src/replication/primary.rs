@@ -262,7 +262,8 @@ impl Primary {
         if overdue > 0 && self.set.lacks_minimum() {
             cx.out.ask_set(self.set.chunk); // The minimum may have been lowered.
         }
-        for request in self.queue.drain(..overdue) {
+        for _ in 0..overdue {
+            let request = self.queue.pop_front().expect("it was counted");
             cx.traces.note(&request.head, Status::Busy, request.since, None, cx.io);
             request.answer(cx.out, Status::Busy);
         }

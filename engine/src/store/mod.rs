@@ -87,7 +87,7 @@ use read::{Reads, Want};
 use recovery::{Findings, Recovery};
 use request::{Ended, Lock, Request, Suspended};
 use shards::journal::{Checkpoint, Outcome as JournalOutcome};
-use shards::{Buf, Io, OpId, TimerId, Timestamp};
+use shards::{Buf, Io, OpId, PushInPlace, TimerId, Timestamp};
 pub(crate) use space::admission::DISK_RESERVE_BYTES;
 #[cfg(test)]
 pub(crate) use space::admission::LOOK_AT_DISK_EVERY;
@@ -1278,7 +1278,7 @@ impl Store {
             self.writes.order.remove(ticket);
         }
         if !self.is_broken() {
-            self.outcomes.push(Outcome::Finished { ticket, result });
+            self.outcomes.push_in_place(Outcome::Finished { ticket, result });
         }
     }
 
@@ -1361,7 +1361,7 @@ impl Store {
         used > total / 2
             || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
             || self.writes.stalled() > 0
-            || self.writeback.meter().time_for(&self.chunks.backlog) > CHECKPOINT_TIME
+            || self.writeback.meter().takes_longer(&self.chunks.backlog, CHECKPOINT_TIME)
     }
 
     /// Whether requests wait for the end of a checkpoint.

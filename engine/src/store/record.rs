@@ -24,15 +24,15 @@ const MAX_LAG: i64 = (1 << 23) - 1;
 pub(super) type Places = SmallVec<[u32; 16]>;
 
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Kind {
+pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places> {
     /// The payload holds the blocks.
     Write {
-        crcs: BlockCrcs,
+        crcs: Crcs,
     },
     /// Whole extents that are in `data` at these places.
     LargeWrite {
-        crcs: BlockCrcs,
-        places: Places,
+        crcs: Crcs,
+        places: Extents,
     },
     Discard,
     Epoch,
@@ -45,19 +45,22 @@ pub(super) enum Kind {
     },
 }
 
+/// A write lends its lists to its records. Those of a replay own theirs.
+pub(super) type BorrowedKind<'a> = Kind<&'a [BlockCrc], &'a [u32]>;
+
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Record {
+pub(super) struct Record<K = Kind> {
     pub chunk: ChunkId,
     pub stamp: Stamp,
     /// With this record, the journal has all writes of the chunk up to this one (order.rs).
     pub complete: Sequence,
     pub blocks: Range<u32>,
-    pub kind: Kind,
+    pub kind: K,
 }
 
-impl Record {
+impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>> {
     /// A record that completes nothing.
-    pub fn new(chunk: ChunkId, stamp: Stamp, blocks: Range<u32>, kind: Kind) -> Record {
+    pub fn new(chunk: ChunkId, stamp: Stamp, blocks: Range<u32>, kind: Kind<Crcs, Extents>) -> Self {
         Record { chunk, stamp, complete: Sequence(0), blocks, kind }
     }
 
@@ -93,18 +96,20 @@ impl Record {
         out.clear();
         out.extend_from_slice(&head);
         if let Kind::Write { crcs } | Kind::LargeWrite { crcs, .. } = &self.kind {
-            for crc in crcs {
+            for crc in crcs.as_ref() {
                 out.extend_from_slice(&crc.0.to_le_bytes());
             }
         }
         if let Kind::LargeWrite { places, .. } = &self.kind {
-            places.iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
+            places.as_ref().iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
         }
         if let Kind::Clone { from } = self.kind {
             out.extend_from_slice(&from.0.to_le_bytes());
         }
     }
+}
 
+impl Record {
     /// Refuses a record that no store writes, although its checksum is right.
     pub fn checked(self, payload_bytes: usize) -> Result<Record, String> {
         let Range { start, end } = self.blocks;
@@ -211,7 +216,7 @@ mod tests {
                 assert!(Record::decode(&bytes[..cut]).is_err());
             }
         }
-        let record = Record {
+        let record: Record = Record {
             chunk: ChunkId(8),
             stamp,
             complete: Sequence(3),

@@ -52,15 +52,15 @@ impl Pressure {
     /// `None` if writes need not wait.
     #[inline]
     pub fn of(disk: &Disk, backlog: &Backlog, meter: &Meter) -> Option<Pressure> {
-        let behind = meter.time_for(backlog);
         // One checkpoint would end such a backlog, also if the journal became full.
-        if behind <= CHECKPOINT_TIME || on(Sabotage::NeverThrottle) {
+        if !meter.takes_longer(backlog, CHECKPOINT_TIME) || on(Sabotage::NeverThrottle) {
             return None;
         }
-        Pressure::with_backlog(disk, backlog, meter, behind)
+        Pressure::with_backlog(disk, backlog, meter)
     }
 
-    fn with_backlog(disk: &Disk, backlog: &Backlog, meter: &Meter, behind: Duration) -> Option<Pressure> {
+    fn with_backlog(disk: &Disk, backlog: &Backlog, meter: &Meter) -> Option<Pressure> {
+        let behind = meter.time_for(backlog);
         let Disk { journal, config, .. } = disk;
         let of_journal = within(FILL, journal.used_bytes() as f64 / journal.total_bytes() as f64);
         let level = within(BACKLOG_SECONDS, behind.as_secs_f64())

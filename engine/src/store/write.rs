@@ -13,7 +13,7 @@ use super::chunks::{Awaited, Chunk, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
 use super::pages::Place;
-use super::record::{Kind, Places, Record};
+use super::record::{BorrowedKind, Kind, Record};
 use super::request::Lock;
 use super::space::admission::{Admission, Needs};
 use super::space::{Extents, Space};
@@ -26,7 +26,6 @@ use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use wire::data::collect_crcs;
 use wire::{BLOCK_BYTES, BlockCrcs, ChunkId, Sequence};
 
 /// Maximum number of blocks in one record of a large write.
@@ -189,10 +188,11 @@ impl Writes {
         let blocks = first..first + crcs.len() as u32;
         let whole = if needs.is_all_small { first..first } else { whole_extents(&blocks) };
         let is_large = !whole.is_empty();
-        let data = Data {
+        let unrecorded = Pieces::new(&blocks, &whole);
+        let data = || Data {
             payload,
             crcs,
-            unrecorded: Pieces::new(&blocks, &whole),
+            unrecorded,
             whole,
             placed: Placed::new(),
             payloads_at: SmallVec::new(),
@@ -200,7 +200,7 @@ impl Writes {
             data_writes_left: 0,
             found_no_space: false,
         };
-        let key = self.add(parts, ticket, chunk, stamp, blocks, Change::Data(data));
+        let key = self.add(parts, ticket, chunk, stamp, blocks, || Change::Data(data()));
         if is_large {
             self.running[key].write_extents(parts, key);
         }
@@ -253,13 +253,13 @@ impl Writes {
         blocks: Range<u32>,
         change: Change,
     ) {
-        let key = self.add(parts, ticket, chunk.into(), stamp, blocks, change);
+        let key = self.add(parts, ticket, chunk.into(), stamp, blocks, || change);
         if self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
             self.stalled.push_back(key);
         }
     }
 
-    /// Takes the lock of a mutation, and its place in the table.
+    /// Takes the lock of a mutation, and its place in the table. The change is large, so it is built in that place.
     #[inline(always)]
     fn add(
         &mut self,
@@ -268,7 +268,7 @@ impl Writes {
         chunk: ChunkHandle,
         stamp: Stamp,
         blocks: Range<u32>,
-        change: Change,
+        change: impl FnOnce() -> Change,
     ) -> WriteKey {
         let id = parts.disk.fresh_id();
         let chunk = parts.chunks.held(chunk);
@@ -283,7 +283,7 @@ impl Writes {
             is_appended: false,
             parts_left: 0,
             first_position: None,
-            change,
+            change: change(),
         });
         key
     }
@@ -543,16 +543,16 @@ impl Data {
 
     /// Takes the next record from `rest`: its blocks, kind and payload. The write begins at block `first`.
     #[inline]
-    fn next_record(&self, first: u32, rest: &mut Pieces) -> (Range<u32>, Kind, Buf) {
+    fn next_record(&self, first: u32, rest: &mut Pieces) -> (Range<u32>, BorrowedKind<'_>, Buf) {
         let small = rest.next_small();
         let blocks = small.clone().or_else(|| rest.next_large()).expect("a record is left");
         let within = blocks.start - first..blocks.end - first;
-        let crcs = collect_crcs(self.crcs[within.start as usize..within.end as usize].iter().copied());
+        let crcs = &self.crcs[within.start as usize..within.end as usize];
         if small.is_some() {
             return (blocks, Kind::Write { crcs }, self.bytes_of(within));
         }
         let nth = |block: u32| ((block - self.whole.start) / EXTENT_BLOCKS) as usize;
-        let places = Places::from_slice(&self.placed[nth(blocks.start)..nth(blocks.end)]);
+        let places = &self.placed[nth(blocks.start)..nth(blocks.end)];
         (blocks, Kind::LargeWrite { crcs, places }, Buf::empty())
     }
 

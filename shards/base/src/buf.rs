@@ -303,9 +303,13 @@ fn is_sole(slab: &Arc<Slab>) -> bool {
 #[inline(never)]
 fn give_back(slab: Arc<Slab>) {
     // The owner of foreign memory may hold buffers itself, and must find the pool free when it is dropped.
-    if !is_sole(&slab) || slab.is_foreign() {
-        return;
+    if is_sole(&slab) && !slab.is_foreign() {
+        keep_in_pool(slab);
     }
+}
+
+#[inline(never)]
+fn keep_in_pool(slab: Arc<Slab>) {
     let _ = POOL.try_with(|pool| {
         if let Ok(mut pool) = pool.try_borrow_mut() {
             pool.keep(slab);

@@ -12,6 +12,7 @@ pub mod cow;
 mod crc;
 pub mod fields;
 pub mod gf256;
+mod in_place;
 pub mod node;
 pub mod numbers;
 mod plural;
@@ -22,6 +23,7 @@ pub mod sorted;
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, share_free_buffers, use_arena, use_arena_for_blocks};
 pub use bytes::Bytes;
 pub use crc::{crc, crc_of};
+pub use in_place::PushInPlace;
 pub use node::{
     BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, MARKER_FIRST_BYTE,
     Node, OpId, OpenHow, RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,

@@ -26,7 +26,7 @@ use replay::Replay;
 
 use base::node::{Durability, FileHandle, Io, OpId, OpenHow};
 use base::sabotage::{Sabotage, on};
-use base::{BLOCK_BYTES, Buf, BufMut};
+use base::{BLOCK_BYTES, Buf, BufMut, PushInPlace};
 use std::collections::VecDeque;
 use std::io;
 
@@ -298,7 +298,7 @@ impl Journal {
         let payload_crc = if check == PayloadCheck::Journal { base::crc(&payload) } else { 0 };
         Descriptor::encode(meta, payload.len() as u32, payload_crc, check, &mut self.pending_descriptors);
         let descriptor_bytes = self.pending_descriptors.len() - descriptor_at;
-        self.pending.push_back(Record { descriptor_bytes, payload: whole_blocks(payload), token });
+        self.pending.push_in_place(Record { descriptor_bytes, payload: whole_blocks(payload), token });
         self.pump(io);
         Ok(())
     }

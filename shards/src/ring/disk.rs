@@ -6,7 +6,7 @@ use super::read_batches::ReadBatches;
 use super::world::{BlobDone, DISK_TAG, Happening, World};
 use base::arena::Arena;
 use base::node::{Durability, FileHandle, OpId};
-use base::{BLOCK_BYTES, Buf, BufMut};
+use base::{BLOCK_BYTES, Buf, BufMut, PushInPlace};
 use host::replace::replace_file;
 use io_uring::{opcode, squeue, types};
 use std::io;
@@ -288,7 +288,7 @@ impl World {
         if request.is_large_read() {
             self.files.reads(request.file).ended(request.total);
         }
-        self.happenings.push_back(Happening::Disk { op: request.op, result: outcome.map(|()| data) });
+        self.happenings.push_in_place(Happening::Disk { op: request.op, result: outcome.map(|()| data) });
     }
 
     fn submit_step(&mut self, slot: DiskSlot) {

@@ -15,7 +15,7 @@ use crate::shared_frames::SharedFrames;
 use crate::splice::Spliced;
 use crate::tls::{FIRST_BYTE, Tls};
 use base::node::{BodyLength, ConnId, Framing, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
-use base::{Buf, BufMut};
+use base::{Buf, BufMut, PushInPlace};
 use io_uring::{opcode, squeue, types};
 use std::collections::VecDeque;
 use std::os::fd::{BorrowedFd, RawFd};
@@ -55,7 +55,7 @@ impl Inbox<'_> {
 
     #[inline(always)]
     fn push(&mut self, frame: RawFrame) {
-        self.happenings.push_back(Happening::Frame { conn: self.conn, frame });
+        self.happenings.push_in_place(Happening::Frame { conn: self.conn, frame });
     }
 
     #[inline(never)]

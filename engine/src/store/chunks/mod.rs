@@ -21,6 +21,7 @@ use overlay::Backlog;
 use pending::PendingClones;
 use table::Table;
 
+use super::api::{ChunkInfo, Tail};
 use super::has_bit;
 use super::pages::deltas::DeltaLog;
 use super::pages::{IndexEntry, STORED_TAIL};
@@ -120,6 +121,10 @@ impl Chunks {
         let handle =
             |slot| ChunkHandle { slot, ..self.index.owner(slot).expect("a dirty chunk exists").into() };
         self.table.dirty_slots().map(handle)
+    }
+
+    pub fn dirty_count(&self) -> usize {
+        self.table.dirty_count()
     }
 
     /// The running checkpoint has encoded the changes of a chunk.
@@ -223,7 +228,9 @@ impl Chunks {
     pub fn entry(&self, owner: Option<impl Into<ChunkHandle>>) -> Option<IndexEntry> {
         let chunk =
             self.get(owner?).filter(|chunk| chunk.born && self.pending.source_of(chunk.id).is_none())?;
-        let mut info = chunk.info.clone();
+        // Most tails are empty, and `SmallVec::clone` is slow even then.
+        let tail = if chunk.info.tail.is_empty() { Tail::new() } else { chunk.info.tail.clone() };
+        let mut info = ChunkInfo { tail, ..chunk.info };
         // Only its full length tells `load` that a tail has merged entries.
         if chunk.merged_entries > 0 && info.tail.len() < STORED_TAIL {
             info.tail.resize(STORED_TAIL, info.tail[0]);

@@ -103,6 +103,10 @@ impl Table {
         (0..).zip(&self.dirty).flat_map(|(n, word)| bits((*word).into()).map(move |bit| n * 64 + bit))
     }
 
+    pub fn dirty_count(&self) -> usize {
+        self.dirty.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
     pub fn mark_clean(&mut self, slot: u32) {
         self.dirty[slot as usize / 64] &= !(1 << (slot % 64));
     }

@@ -255,8 +255,15 @@ impl PageCache {
     }
 
     /// Drops clean pages that were not used since the last sweep, while the cache exceeds its budget.
+    #[inline]
     pub fn shrink(&mut self, config: &StoreConfig, chunks: &mut Chunks, committed: CheckpointId) {
-        let max = (config.map_cache_bytes / MAP_PAGE_MEMORY) as usize;
+        if self.clock.len() as u64 * MAP_PAGE_MEMORY > config.map_cache_bytes {
+            self.sweep((config.map_cache_bytes / MAP_PAGE_MEMORY) as usize, chunks, committed);
+        }
+    }
+
+    #[inline(never)]
+    fn sweep(&mut self, max: usize, chunks: &mut Chunks, committed: CheckpointId) {
         for _ in 0..SWEEP {
             if self.clock.len() <= max {
                 return;

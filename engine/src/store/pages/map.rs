@@ -179,15 +179,20 @@ impl MapPage {
         self.placed == 0 && self.crcs.iter().all(|crc| *crc == BlockCrc::HOLE)
     }
 
+    fn crcs_of(&self, nth: u32) -> &[BlockCrc; EXTENT_BLOCKS as usize] {
+        &self.crcs.as_chunks().0[nth as usize]
+    }
+
     /// Whether an extent has no place, and no lost blocks.
     pub fn is_hole(&self, nth: u32) -> bool {
-        self.extents[nth as usize] == 0 && self.filled_blocks(nth) == 0
+        // Without an early exit, the compiler compares several checksums at once.
+        self.extents[nth as usize] == 0
+            && self.crcs_of(nth).iter().fold(true, |all, crc| all & (*crc == BlockCrc::HOLE))
     }
 
     /// A bit for each block of an extent that is no hole.
     pub fn filled_blocks(&self, nth: u32) -> u16 {
-        let crcs = &self.crcs[(nth * EXTENT_BLOCKS) as usize..][..EXTENT_BLOCKS as usize];
-        crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE))
+        self.crcs_of(nth).iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE))
     }
 
     /// Whether an extent may contain data. Lost extents count, because other replicas may have their data.

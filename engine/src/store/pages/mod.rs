@@ -304,6 +304,7 @@ pub fn parts_of_index(b: &[u8]) -> PartCrcs {
     crcs.take_while(|crc| *crc != PageCrc::UNKNOWN).collect()
 }
 
+#[inline(always)]
 fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     let info = &entry.info;
     let tail: &[TailEntry] = if info.tail.is_empty() { &[] } else { &merged_to(&info.tail, STORED_TAIL) };

@@ -28,13 +28,13 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    pub fn new(checkpoint: CheckpointId, logs_deltas: bool) -> Encoder {
+    pub fn new(checkpoint: CheckpointId, logs_deltas: bool, dirty_chunks: usize) -> Encoder {
         Encoder {
             checkpoint,
             logs_deltas,
             writes: Vec::new(),
             remapped: Vec::new(),
-            entries: Entries::default(),
+            entries: Entries::with_capacity(if logs_deltas { dirty_chunks } else { 0 }),
             still_dirty: Vec::new(),
         }
     }
@@ -109,7 +109,7 @@ impl Encoder {
         self.still_dirty.extend((awaited != 0).then_some(slot));
         match std::mem::take(&mut chunk.index_dirty) {
             true if self.logs_deltas && chunk.is_indexed => {
-                self.entries.push(slot, parts.chunks.entry(Some(handle)).expect("the index has it"))
+                self.entries.push(slot, &parts.chunks.entry(Some(handle)).expect("the index has it"))
             }
             true => parts.chunks.index.pages.touch(slot / INDEX_ENTRIES),
             false => {}

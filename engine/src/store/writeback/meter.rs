@@ -59,7 +59,7 @@ impl Meter {
 
     pub fn request_done(&mut self, now: Timestamp) {
         // One hang must not count for long.
-        self.busy_ns += (now.since(self.since).as_nanos() as u64).min(2 * FAULTY_NS);
+        self.busy_ns += now.0.saturating_sub(self.since.0).min(2 * FAULTY_NS);
         (self.since, self.requests, self.running) = (now, self.requests + 1, self.running + 1);
         self.request_ns = (self.busy_ns / self.requests).clamp(1, FAULTY_NS);
         if self.busy_ns >= 2 * HALF_LIFE_NS || self.requests >= 2 * HALF_LIFE_REQUESTS {
@@ -76,9 +76,14 @@ impl Meter {
     }
 
     /// How long the write-back of all waiting blocks would take.
-    #[inline]
     pub fn time_for(&self, backlog: &Backlog) -> Duration {
         Duration::from_nanos(backlog.requests() * self.request_ns)
+    }
+
+    /// Whether [`Meter::time_for`] exceeds the limit. Each request asks this, and a `Duration` costs a division.
+    #[inline]
+    pub fn takes_longer(&self, backlog: &Backlog, limit: Duration) -> bool {
+        backlog.requests() * self.request_ns > limit.as_nanos() as u64
     }
 
     pub fn is_slow(&self) -> bool {

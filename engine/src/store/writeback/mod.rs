@@ -628,8 +628,12 @@ impl Checkpoint {
 
     #[cold]
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        let chunks: Vec<_> =
-            parts.chunks.dirty().filter(|chunk| !parts.chunks.pending.contains(chunk.id)).collect();
+        let mut chunks = Vec::with_capacity(parts.chunks.dirty_count());
+        parts
+            .chunks
+            .dirty()
+            .filter(|chunk| !parts.chunks.pending.contains(chunk.id))
+            .for_each(|chunk| chunks.push(chunk));
         let mut planner = Planner::new(parts.chunks, parts.space, self.options.may_split);
         chunks.into_iter().try_for_each(|chunk| planner.add_chunk(chunk, &self.scope, None))?;
         planner.add_job(&self.options.job, &self.scope);
@@ -666,7 +670,7 @@ impl Checkpoint {
     /// checkpoint.
     fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         let logs_deltas = self.options.logs_deltas && parts.chunks.deltas.has_room(&parts.disk.config);
-        let mut encoder = Encoder::new(self.id, logs_deltas);
+        let mut encoder = Encoder::new(self.id, logs_deltas, parts.chunks.dirty_count());
         // A chunk is encoded while its pages are in the processor's cache, unless a clone may change it yet.
         let failed = plan.take_effect(parts, |parts, chunk| {
             if self.clones.is_empty() {

@@ -14,6 +14,7 @@ use crate::store::space::Space;
 use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
+use shards::PushInPlace;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
@@ -197,7 +198,7 @@ impl Plan {
     #[inline]
     fn add_target(&mut self, offset: u64, source: Source) {
         self.targets.push(Target { offset, index: self.sources.len() });
-        self.sources.push(Some(source));
+        self.sources.push_in_place(Some(source));
     }
 
     /// Gives the `nth` extent of a chunk its first place.

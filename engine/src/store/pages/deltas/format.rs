@@ -61,40 +61,26 @@ pub enum Record {
 /// The parts of an entry of `index` that a record has before its tail.
 const ENTRY_PARTS: [std::ops::Range<usize>; 2] = [8..40, 120..128];
 
-impl Record {
-    #[inline(always)]
-    fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            Record::Words { page, version, words } => {
-                let (slot, page) = pages::slot_and_page(*page);
-                let mut head = [0; 11];
-                head[0] = 1;
-                head[1..5].copy_from_slice(&slot.to_le_bytes());
-                head[5] = page as u8;
-                head[6..10].copy_from_slice(&version.to_le_bytes());
-                head[10] = u8::try_from(words.len()).expect("a page with many changes is written whole");
-                out.extend_from_slice(&head);
-                for (word, value) in words {
-                    out.extend(word.to_le_bytes());
-                    out.extend(value.to_le_bytes());
-                }
-            }
-            Record::Entry { slot, entry } => {
-                let mut bytes = [0; ENTRY_BYTES];
-                pages::put_entry(&mut bytes, entry);
-                out.push(2);
-                out.extend(slot.to_le_bytes());
-                ENTRY_PARTS.into_iter().for_each(|part| out.extend(&bytes[part]));
-                out.extend(&bytes[pages::tail_of_entry(&bytes)]);
-            }
-            Record::Flushed { chunk, before } => {
-                out.push(3);
-                out.extend(chunk.0.to_le_bytes());
-                out.extend(before.0.to_le_bytes());
-            }
-        }
-    }
+/// The bytes of the record of an entry that has no tail.
+const SHORT_ENTRY_BYTES: usize = 45;
 
+#[inline(always)]
+fn encode_entry(slot: u32, entry: &IndexEntry, out: &mut Vec<u8>) {
+    let mut bytes = [0; ENTRY_BYTES];
+    pages::put_entry(&mut bytes, entry);
+    let [state, torn] = ENTRY_PARTS;
+    let mut record = [0; SHORT_ENTRY_BYTES];
+    record[0] = 2;
+    record[1..5].copy_from_slice(&slot.to_le_bytes());
+    record[5..37].copy_from_slice(&bytes[state]);
+    record[37..].copy_from_slice(&bytes[torn]);
+    out.extend_from_slice(&record);
+    if !entry.info.tail.is_empty() {
+        out.extend_from_slice(&bytes[pages::tail_of_entry(&bytes)]);
+    }
+}
+
+impl Record {
     /// Takes a record of this kind from the start of `rest`.
     fn decode(kind: u8, rest: &mut &[u8]) -> Option<Record> {
         let mut take = |count: usize| rest.split_off(..count);
@@ -124,7 +110,6 @@ impl Record {
 }
 
 /// Records of entries that a checkpoint has encoded, and may log.
-#[derive(Default)]
 pub struct Entries {
     bytes: Vec<u8>,
     /// The page of `index` of each, and its place in `bytes`.
@@ -132,9 +117,18 @@ pub struct Entries {
 }
 
 impl Entries {
-    pub fn push(&mut self, slot: u32, entry: IndexEntry) {
+    pub fn with_capacity(entries: usize) -> Entries {
+        // The factor leaves room for tails.
+        Entries {
+            bytes: Vec::with_capacity(2 * entries * SHORT_ENTRY_BYTES),
+            records: Vec::with_capacity(entries),
+        }
+    }
+
+    #[inline]
+    pub fn push(&mut self, slot: u32, entry: &IndexEntry) {
         let start = self.bytes.len() as u32;
-        Record::Entry { slot, entry }.encode(&mut self.bytes);
+        encode_entry(slot, entry, &mut self.bytes);
         self.records.push((slot / pages::INDEX_ENTRIES, start..self.bytes.len() as u32));
     }
 
@@ -152,37 +146,74 @@ pub struct Batch {
     blocks: Vec<BufMut>,
     /// The free bytes of the last block.
     room: usize,
-    scratch: Vec<u8>,
 }
 
 impl Batch {
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, record: &Record) {
-        let mut encoded = std::mem::take(&mut self.scratch);
-        encoded.clear();
-        record.encode(&mut encoded);
-        self.push_encoded(&encoded);
-        self.scratch = encoded;
+        match record {
+            Record::Words { page, version, words } => {
+                let (slot, page) = pages::slot_and_page(*page);
+                let count = u8::try_from(words.len()).expect("a page with many changes is written whole");
+                let (head, body) = self.reserve(11 + 6 * usize::from(count)).split_at_mut(11);
+                head[0] = 1;
+                head[1..5].copy_from_slice(&slot.to_le_bytes());
+                head[5] = page as u8;
+                head[6..10].copy_from_slice(&version.to_le_bytes());
+                head[10] = count;
+                for (out, (word, value)) in body.as_chunks_mut::<6>().0.iter_mut().zip(words) {
+                    out[..2].copy_from_slice(&word.to_le_bytes());
+                    out[2..].copy_from_slice(&value.to_le_bytes());
+                }
+            }
+            Record::Entry { slot, entry } => {
+                let mut encoded = Vec::new();
+                encode_entry(*slot, entry, &mut encoded);
+                self.push_encoded(&encoded);
+            }
+            Record::Flushed { chunk, before } => {
+                let out = self.reserve(17);
+                out[0] = 3;
+                out[1..9].copy_from_slice(&chunk.0.to_le_bytes());
+                out[9..].copy_from_slice(&before.0.to_le_bytes());
+            }
+        }
     }
 
     #[inline]
     pub fn push_encoded(&mut self, record: &[u8]) {
-        if self.room < record.len() {
+        self.reserve(record.len()).copy_from_slice(record);
+    }
+
+    /// The place of the next record. The caller must overwrite all of it.
+    #[inline]
+    fn reserve(&mut self, bytes: usize) -> &mut [u8] {
+        if self.room < bytes {
             self.begin_block();
         }
-        let last = self.blocks.last_mut().expect("no record is empty");
-        last[BLOCK_BYTES - self.room..][..record.len()].copy_from_slice(record);
-        self.room -= record.len();
+        let at = BLOCK_BYTES - self.room;
+        self.room -= bytes;
+        &mut self.blocks.last_mut().expect("no record is empty")[at..][..bytes]
     }
 
     #[cold]
     fn begin_block(&mut self) {
-        self.blocks.push(BufMut::zeroed(BLOCK_BYTES));
+        self.end_block();
+        let mut block = BufMut::scratch(BLOCK_BYTES);
+        block[..BODY_AT].fill(0);
+        self.blocks.push(block);
         self.room = BLOCK_BYTES - BODY_AT;
     }
 
+    fn end_block(&mut self) {
+        if let Some(last) = self.blocks.last_mut() {
+            last[BLOCK_BYTES - self.room..].fill(0);
+        }
+    }
+
     /// The blocks, from `first` on.
-    pub fn seal(self, first: BlockId, checkpoint: CheckpointId) -> Vec<(BlockId, Buf)> {
+    pub fn seal(mut self, first: BlockId, checkpoint: CheckpointId) -> Vec<(BlockId, Buf)> {
+        self.end_block();
         let seal = |(number, block): (u32, BufMut)| {
             let id = BlockId { number, ..first };
             (id, pages::seal(block, PageKind::Deltas, checkpoint, id.in_header(), ChunkId(0)))
@@ -249,6 +280,16 @@ mod tests {
         let blocks = blocks_of(many());
         assert_eq!(blocks.len(), 5);
         assert!(blocks.iter().flat_map(|(_, b)| decode(b).unwrap()).eq(many()));
+    }
+
+    #[test]
+    fn blocks_have_nothing_of_what_their_memory_held() {
+        let in_memory_with = |byte: u8| {
+            drop([(); 16].map(|()| Buf::from_slice(&[byte; BLOCK_BYTES])));
+            assert_eq!(BufMut::scratch(BLOCK_BYTES)[0], byte, "the pool returns used memory");
+            blocks_of(samples().into_iter().cycle().take(600))
+        };
+        assert!(in_memory_with(0) == in_memory_with(0xff));
     }
 
     #[test]
