@@ -8,12 +8,13 @@ mod rebalancing;
 mod space;
 
 use super::*;
+use crate::master::placement::{Deviation, Pool};
 use crate::master::registry::Registration;
 use crate::master::scheduler::Limits;
 use crate::master::servers::availability;
 use crate::master::sets::leave_out;
 use crate::state::tests::{create, created};
-use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, queries};
+use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
 use std::net::SocketAddr;
 use wire::cs_api::{Load, Space};
 use wire::mds_api::{FileKind, MdsReply};

@@ -43,7 +43,7 @@ pub fn repair_step(state: &State, view: &ChunkView, live: &dyn Fn(CsId) -> Liven
     }
     let stale: Vec<CsId> = view.with_role(Role::Stale).collect();
     // Prefers a replica that needs only what was written since, and that stays: the copy of another one would be
-    // cancelled in its favour (repair.rs, `needless_learner`), and begun again.
+    // cancelled in its favour (`World::needless_learner`), and begun again.
     let is_leaving = |cs: &CsId| state.cluster().cs(*cs).is_some_and(|record| record.draining);
     let needs_all = |cs: &CsId| view.in_sync_until.iter().all(|(known, _)| known != cs);
     let back = stale.iter().filter(|cs| live(**cs) == Liveness::Active);
