@@ -54,6 +54,7 @@ mod salvage;
 pub mod scenarios;
 mod sharers;
 mod shrink;
+mod small_files;
 mod snapshots;
 mod stage;
 mod stale_copies;
@@ -79,6 +80,7 @@ pub use mds_disks::{
     snapshots_decay,
 };
 pub use plan::{Fault, Place, Plan, Shape, What};
+pub use small_files::Unpacker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use tenants::file_leaves_subtree;

@@ -35,7 +35,8 @@ fn requests(c: &Cluster) -> u64 {
 }
 
 /// The requests that `make_files` has cost, without the periodic commits: a slow machine needs more of those, up to one
-/// for each file. A file that the metadata servers make costs three requests.
+/// for each file. A file that the metadata servers make costs three requests. The simulator's `small_files` holds the
+/// same limits with those commits included.
 fn requests_for(c: &Cluster, files: u64, make_files: impl FnOnce()) -> u64 {
     let before = requests(c);
     let began = Instant::now();

@@ -11,3 +11,4 @@ mod near;
 mod placement;
 mod scenarios;
 mod seeds;
+mod small_files;
