@@ -344,6 +344,19 @@ install_next() { # N: prints what apt has said
     on "$1" "${2:-} apt-get install -y --reinstall ./next.deb" 2>&1
 }
 
+# Renews the grant of host 1 to stop its servers.
+keep_turn_until_others_wait() {
+    local n until=$((SECONDS + 180))
+    for n in 2 3; do
+        until grep -qs 'host1 are stopping too' "$dir/upgraded$n"; do
+            [ $SECONDS -lt $until ] || fail "host$n does not wait for host1: $(cat "$dir/upgraded$n")"
+            must 1 'pstorage may-stop --wait 10s'
+            sleep 1
+        done
+    done
+    if grep restarting "$dir"/upgraded[23]; then fail "a server has restarted during the turn of host1"; fi
+}
+
 upgrade() {
     local n before said jobs=()
     version=$version+1
@@ -363,17 +376,19 @@ upgrade() {
     booted 3
     healthy
 
-    # On all hosts at once, as configuration management does.
-    for n in 1 2 3; do
+    # On all hosts at once, as configuration management does. Their restarts could miss each other by chance, so host 1
+    # takes the first turn and begins when the others wait for it.
+    must 1 'pstorage may-stop --wait 1m'
+    for n in 3 2 1; do
+        [ $n != 1 ] || keep_turn_until_others_wait
         processes $n > "$dir/before$n"
         install_next $n PSTORAGE_RESTART_WAIT=5m > "$dir/upgraded$n" &
-        jobs+=($!)
+        jobs[n]=$!
     done
     for n in 1 2 3; do
-        wait "${jobs[n - 1]}" || fail "$(cat "$dir/upgraded$n")"
+        wait "${jobs[n]}" || fail "$(cat "$dir/upgraded$n")"
         if processes $n | grep -E '(mds|cs)@' | grep -Fxf "$dir/before$n"; then fail "not restarted: $(cat "$dir/upgraded$n")"; fi
     done
-    grep -q 'stopping too' "$dir"/upgraded? || fail "the hosts did not wait for each other: $(cat "$dir"/upgraded?)"
     guests_run 1 2
     healthy
     no_failed_units
