@@ -37,6 +37,13 @@ healthy() {
     done
     admin check > "$dir/check" 2>&1 || fail "replicas differ: $(cat "$dir/check")"
 }
+wait_for() { # WHAT COMMAND...: until the command succeeds
+    local until=$((SECONDS + 120))
+    until "${@:2}"; do
+        [ $SECONDS -lt $until ] || fail "waited two minutes for $1"
+        sleep 0.1
+    done
+}
 # Runs a command, and prints how many milliseconds it took.
 ms() { # COMMAND...
     local began; began=$(date +%s%N)
@@ -118,13 +125,14 @@ sqlite() {
                 echo "BEGIN; INSERT INTO t (text) VALUES (randomblob(2000)); INSERT INTO t (text) VALUES (randomblob(20)); COMMIT; SELECT max(n) FROM t;"
             done) | sqlite3 -cmd "PRAGMA synchronous=FULL" "$db" > "$dir/committed" 2> /dev/null &
             local writer=$!
+            wait_for "a commit of sqlite ($mode)" test -s "$dir/committed"
             sleep 1.5
             pkill -9 -P $$ -x sqlite3 || kill -9 $writer || true
             { wait $writer || true; } 2> /dev/null
             committed=$(tail -n 1 "$dir/committed")
             [ "$(sqlite3 "$db" 'PRAGMA integrity_check')" = ok ] || fail "sqlite ($mode): integrity check"
             local found; found=$(sqlite3 "$db" 'SELECT max(n) FROM t')
-            [ "$found" -ge "${committed:-0}" ] || fail "sqlite ($mode): $committed was committed, $found is there"
+            [ "$found" -ge "$committed" ] || fail "sqlite ($mode): $committed was committed, $found is there"
             [ $((found % 2)) = 0 ] || fail "sqlite ($mode): half a transaction"
         done
         wait "$disturber"
@@ -163,12 +171,16 @@ postgres() {
     as() { setpriv --reuid=$user --regid=$user --clear-groups -- env -C / HOME=/tmp "$@"; }
     start() { as "$pg/pg_ctl" -D "$db" -w -t 120 -l "$db/log" -o "-p $port -k /tmp -h ''" start > /dev/null || fail "postgres: $(tail "$db/log")"; }
     query() { as psql -h /tmp -p $port -At -c "$1" postgres; }
+    transactions() { query 'SELECT count(*) FROM pgbench_history'; }
+    has_more_than() { [ "$(transactions)" -gt "$1" ]; }
     as "$pg/initdb" -D "$db" --data-checksums -A trust > /dev/null
     start
     as "$pg/pgbench" -h /tmp -p $port -q -i -s 5 postgres > "$dir/pgbench" 2>&1 || fail "pgbench -i: $(cat "$dir/pgbench")"
     for round in 1 2 3; do
-        as "$pg/pgbench" -h /tmp -p $port -n -c 4 -j 2 -T 20 postgres > "$dir/pgbench" 2>&1 &
+        local earlier; earlier=$(transactions)
+        as "$pg/pgbench" -h /tmp -p $port -n -c 4 -j 2 -T 150 postgres > "$dir/pgbench" 2>&1 &
         local bench=$!
+        wait_for "a commit of pgbench" has_more_than "$earlier"
         [ $round != 2 ] || disturb cs2 3
         sleep 10
         kill -9 "$(head -n 1 "$db/postmaster.pid")"
@@ -186,7 +198,7 @@ postgres() {
     query 'CREATE EXTENSION amcheck' > /dev/null
     as "$pg/pg_amcheck" -h /tmp -p $port --all --heapallindexed > "$dir/amcheck" 2>&1 || fail "pg_amcheck: $(cat "$dir/amcheck")"
     as "$pg/pgbench" -h /tmp -p $port -n -c 4 -j 2 -T 15 postgres > "$dir/pgbench" 2>&1
-    say "postgres: $(query 'SELECT count(*) FROM pgbench_history') transactions, killed 3 times, a chunk server once; $(grep '^tps' "$dir/pgbench")"
+    say "postgres: $(transactions) transactions, killed 3 times, a chunk server once; $(grep '^tps' "$dir/pgbench")"
     as "$pg/pg_ctl" -D "$db" -m fast stop > /dev/null
     as "$pg/pg_checksums" --check -D "$db" > "$dir/checksums" || fail "pg_checksums: $(cat "$dir/checksums")"
     rm -rf "$db"
