@@ -69,9 +69,9 @@ impl<'a> World<'a> {
     /// Liveness for repairs. A server that is to leave is not waited for.
     pub(super) fn live(&self, cs: CsId) -> Liveness {
         let live = self.registry.repair_liveness(cs, self.now, self.offline_after);
-        let is_away = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
+        let is_down = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
         match live {
-            _ if self.is_leaving(cs) && is_away => Liveness::Offline,
+            _ if self.is_leaving(cs) && is_down => Liveness::Offline,
             Liveness::Offline if self.state.cluster().in_maintenance(cs) => Liveness::Inactive,
             live => live,
         }
@@ -214,7 +214,7 @@ impl<'a> World<'a> {
     /// The replica that the set can spare best, or `wished` if that is as good, whatever its tier.
     pub(super) fn spare_replica(&self, view: &ChunkView, wished: Option<CsId>) -> Option<CsId> {
         if view.in_sync().any(|cs| self.live(cs) != Liveness::Active) {
-            return None; // a server that is away may not come back
+            return None; // a server that is down may not come back
         }
         let set = self.views(view.in_sync());
         let after = |cs: CsId| {
