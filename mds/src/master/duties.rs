@@ -25,7 +25,8 @@ impl Master {
         self.topology.tick(self.registry.servers(cx));
         self.keep_silence_timeout(cx);
         self.progress.tick(&mut self.registry, &mut self.repair, &self.sessions, cx);
-        self.retry_parked(cx);
+        let parked = self.waiting.take_parked();
+        self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);

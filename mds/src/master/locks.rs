@@ -2,7 +2,7 @@
 //! the log, since a host that waits for a lock repeats its request often.
 
 use super::Master;
-use super::waiting::{Deadline, Request};
+use super::waiting::{Awaits, Deadline, Request};
 use crate::server::{Asker, Context};
 use crate::state::{Command, Obstacle, queries};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Master {
                 self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
             }
             let request = MdsRequest::Locks(request);
-            return self.waiting.park(asker, request, deadline, RECALL_WITHIN, Some(file), cx);
+            return self.waiting.park(asker, request, deadline, RECALL_WITHIN, Awaits::File(file), cx);
         }
         if let LockRequest::Set { file, holding, .. } = &*request {
             if cx.refuses(

@@ -2,7 +2,7 @@
 //! since a host that waits for a file repeats its request often.
 
 use super::Master;
-use super::waiting::{Deadline, Request};
+use super::waiting::{Awaits, Deadline, Request};
 use crate::server::{Asker, Context};
 use crate::state::{Command, Refusal, State, queries};
 use std::time::Duration;
@@ -129,7 +129,7 @@ impl Master {
             return cx.refuse(asker, why.status, why.detail);
         }
         let parked = MdsRequest::Owner(Box::new(request));
-        self.waiting.park(asker, parked, deadline, HAND_OVER_WITHIN, Some(request.file), cx);
+        self.waiting.park(asker, parked, deadline, HAND_OVER_WITHIN, Awaits::File(request.file), cx);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::ancestors;
 use super::registry::GRACE;
 use super::requests::MAX_CHUNKS;
-use super::waiting::{Deadline, Read, Request};
+use super::waiting::{Awaits, Deadline, Read, Request};
 use super::{Master, access, leases, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config, queries};
@@ -95,12 +95,12 @@ impl Master {
                 failed(Status::StaleHandle, format!("session {client} has ended: open a new one"))
             }
             MdsRequest::StatFs if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+                return self.await_reports(read.asker, request, read.deadline, cx);
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
             MdsRequest::Usage(usage) => match **usage {
                 UsageRequest::Space { .. } if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                    return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+                    return self.await_reports(read.asker, request, read.deadline, cx);
                 }
                 UsageRequest::Space { file } => {
                     self.limits.space(file, self.registry.servers(cx).fs_stat(), cx.state)
@@ -163,7 +163,7 @@ impl Master {
                     request.clone(),
                     read.deadline,
                     nodes::RENEWAL_WAIT,
-                    None,
+                    Awaits::Peers,
                     cx,
                 );
             }
@@ -193,14 +193,14 @@ impl Master {
                     && !read.deadline.is_over(cx.now())
                     && self.awaits_space(cx) =>
             {
-                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+                return self.await_reports(read.asker, request, read.deadline, cx);
             }
             MdsRequest::Coding(request) => {
                 super::coding::requests::answer(request, cx.net.sender(read.asker.conn).is_admin(), self, cx)
                     .unwrap_or_else(MdsReply::from)
             }
             MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+                return self.await_reports(read.asker, request, read.deadline, cx);
             }
             MdsRequest::WhatIf(request) => crate::report::what_if::answer(request, self.registry.servers(cx))
                 .unwrap_or_else(MdsReply::from),
@@ -211,7 +211,7 @@ impl Master {
                 Some(Reply::Maps(views))
                     if !read.deadline.is_over(cx.now()) && self.awaits_addresses(&views, cx) =>
                 {
-                    return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+                    return self.await_reports(read.asker, request, read.deadline, cx);
                 }
                 Some(reply) => reply.into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk)),
                 None => failed(Status::NotSupported, "this server does not know the request".into()),
@@ -233,6 +233,11 @@ impl Master {
     pub(super) fn awaits_addresses(&self, views: &[ChunkView], cx: &Context<'_>) -> bool {
         self.registry.in_grace(cx.now())
             && views.iter().any(|v| v.in_sync().any(|cs| self.registry.addr_for(cs, v.chunk).is_none()))
+    }
+
+    /// Parks a read until chunk servers have told their space or addresses.
+    fn await_reports(&mut self, asker: Asker, request: &MdsRequest, deadline: Deadline, cx: &Context<'_>) {
+        self.waiting.park(asker, request.clone(), deadline, GRACE, Awaits::Peers, cx);
     }
 
     /// Whether chunk servers may not have told this new master yet how much space they have.

@@ -6,7 +6,7 @@
 
 use super::admission::{LONG_WORK, Stop, Wait};
 use super::sets::leave_out;
-use super::waiting::{Deadline, Parked, Request};
+use super::waiting::{Awaits, Deadline, Parked, Request};
 use super::{Master, access, allocation, delegations, license, limits, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::queries;
@@ -46,7 +46,7 @@ impl Master {
             Err(Stop::Wait(wait)) => match wait {
                 Wait::Barrier { top } => self.freezes.hold(top, asker, request, deadline),
                 Wait::File { file, within } => {
-                    self.waiting.park(asker, request, deadline, within, Some(file), cx)
+                    self.waiting.park(asker, request, deadline, within, Awaits::File(file), cx)
                 }
                 Wait::Servers => self.await_servers(asker, request, deadline, cx),
                 Wait::Tick => self.await_tick(asker, request, deadline, cx),
@@ -289,7 +289,7 @@ impl Master {
                     MdsRequest::Finalize { level },
                     deadline,
                     upgrade::IDENTITY_TIMEOUT,
-                    None,
+                    Awaits::Peers,
                     cx,
                 ),
             },
@@ -304,7 +304,7 @@ impl Master {
         deadline: Deadline,
         cx: &Context<'_>,
     ) {
-        self.waiting.park(asker, request, deadline, self.registry.grace, None, cx);
+        self.waiting.park(asker, request, deadline, self.registry.grace, Awaits::Peers, cx);
     }
 
     /// A request has done a part of its work, and goes on at the next tick.
@@ -315,12 +315,12 @@ impl Master {
         deadline: Deadline,
         cx: &Context<'_>,
     ) {
-        self.waiting.park(asker, request, deadline, LONG_WORK, None, cx);
+        self.waiting.park(asker, request, deadline, LONG_WORK, Awaits::Tick, cx);
     }
 
-    /// Retries requests that wait: after a chunk server came or went, and periodically.
+    /// Retries requests that wait, after a shard came or went or a session ended.
     pub(super) fn retry_parked(&mut self, cx: &mut Context<'_>) {
-        let parked = self.waiting.take_parked();
+        let parked = self.waiting.take_parked_for_peers();
         self.retry(parked, cx);
     }
 
@@ -360,7 +360,7 @@ impl Master {
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
-            return self.waiting.park(asker, request, deadline, SECOND_LOOK, None, cx);
+            return self.waiting.park(asker, request, deadline, SECOND_LOOK, Awaits::Peers, cx);
         }
         self.read(asker, Request::Mds(request), deadline, cx);
     }

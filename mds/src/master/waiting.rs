@@ -42,13 +42,23 @@ impl Deadline {
     }
 }
 
+/// What a parked request waits for. Every tick retries it too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Awaits {
+    /// That a shard comes or goes, or a session ends.
+    Peers,
+    /// The same, or that others give back this file or directory.
+    File(FileId),
+    /// Only the tick. Each try does a part of a long task, and hundreds of shards can come or go at once.
+    Tick,
+}
+
 /// A request that waits for chunk servers, or until other clients have given back a file or directory.
 pub struct Parked {
     pub until: Timestamp,
     pub asker: Asker,
     pub request: MdsRequest,
-    /// The file or directory that it waits for.
-    pub awaits: Option<FileId>,
+    pub awaits: Awaits,
 }
 
 #[derive(Default)]
@@ -59,14 +69,14 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// A request that waits again keeps its deadline. `awaits`: the file or directory that others have to give back.
+    /// A request that waits again keeps its deadline.
     pub fn park(
         &mut self,
         asker: Asker,
         request: MdsRequest,
         deadline: Deadline,
         wait: Duration,
-        awaits: Option<FileId>,
+        awaits: Awaits,
         cx: &Context<'_>,
     ) {
         let until = match deadline {
@@ -84,9 +94,13 @@ impl Waiting {
         std::mem::take(&mut self.parked)
     }
 
+    pub fn take_parked_for_peers(&mut self) -> Vec<Parked> {
+        self.parked.extract_if(.., |parked| parked.awaits != Awaits::Tick).collect()
+    }
+
     /// Takes the requests that wait for this file or directory.
     pub fn take_parked_for(&mut self, file: FileId) -> Vec<Parked> {
-        self.parked.extract_if(.., |parked| parked.awaits == Some(file)).collect()
+        self.parked.extract_if(.., |parked| parked.awaits == Awaits::File(file)).collect()
     }
 
     pub fn takes_early(&self) -> bool {
