@@ -236,7 +236,7 @@ impl Master {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
             self.repair.look_at_server(r.cs, cx.state);
         }
-        self.retry_parked(cx);
+        self.retry_for_peers(cx);
     }
 
     /// A shard reports its journal position. If it was further before, this is an old copy and must not serve.

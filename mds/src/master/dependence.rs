@@ -3,6 +3,7 @@
 
 use super::coding::needs::Needs;
 use super::servers::Servers;
+use crate::server::Pace;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
@@ -11,7 +12,7 @@ use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, FileId};
 
-/// Chunks that one try of a request looks at: some ms of work.
+/// Chunks that one try of a request looks at, at full pace.
 const CHUNKS_AT_ONCE: usize = 32_768;
 const FRAGMENT_COUNTS_AS: usize = 2;
 /// A request that waits is tried at every tick, so after this time its sender is gone.
@@ -115,7 +116,7 @@ pub struct DependenceScans {
 
 impl DependenceScans {
     /// Begins or goes on. `None`: the request has to be tried again.
-    pub fn advance(&mut self, of: &[CsId], servers: Servers<'_>) -> Option<Dependence> {
+    pub fn advance(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Dependence> {
         let (state, now) = (servers.state, servers.now);
         self.unfinished.retain(|scan| now.since(scan.tried_at) < ABANDONED_AFTER);
         let mut scan = match self.unfinished.iter().position(|scan| scan.of == of) {
@@ -124,7 +125,8 @@ impl DependenceScans {
                 Scan { of: of.to_vec(), at: Default::default(), found: Dependence::default(), tried_at: now }
             }
         };
-        let (mut budget, needs) = (CHUNKS_AT_ONCE, Needs::new(servers));
+        let mut budget = pace.scale(CHUNKS_AT_ONCE);
+        let needs = Needs::new(servers);
         while let Some(&cs) = of.get(scan.at.0) {
             for view in state.chunks().on_server(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
                 if budget == 0 {

@@ -132,6 +132,7 @@ impl Master {
     fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
         let servers = self.registry.servers(cx);
         let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
+        let world = World { pace: cx.pace, ..world };
         for action in self.repair.step(&world, scheduler, &mut || cx.io.random()) {
             match action {
                 Action::Propose(change) => {

@@ -68,7 +68,7 @@ impl Inventory {
     /// Processes some waiting reports: a new master gets those of all shards at once. An answered shard sends more.
     pub fn read_reports(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         let mut chunks_read = 0;
-        while chunks_read < REPORTED_PER_TICK
+        while chunks_read < cx.pace.scale(REPORTED_PER_TICK)
             && let Some((asker, chunks)) = self.reports.pop_front()
         {
             chunks_read += chunks.len();

@@ -11,7 +11,7 @@ use super::dependence::{Chunks, DependenceScans};
 use super::repair::{Repair, evacuation};
 use super::servers::Servers;
 use super::sessions::Sessions;
-use crate::server::{Asker, Context};
+use crate::server::{Asker, Context, Pace};
 use crate::state::{Internal, Liveness, Maintenance, Refusal, no_such_mds};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
@@ -103,7 +103,7 @@ impl Evacuations {
             }
         }
         if let Some(server) = self.servers.iter_mut().find(|server| server.after.is_some())
-            && server.check_more(servers, repair)
+            && server.check_more(servers, repair, cx.pace)
         {
             let note = ClientNote::Evacuated { cs: server.cs };
             state.leases().clients().iter().for_each(|client| sessions.tell(client.client, &note, cx));
@@ -227,11 +227,11 @@ impl Evacuation {
     }
 
     /// Passes over replicas that have left their sets or can't, up to the first that is about to. True at the end.
-    fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair) -> bool {
+    fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair, pace: Pace) -> bool {
         let state = servers.state;
         let is_up = |cs| servers.liveness(cs) == Liveness::Active;
         let chunks = state.chunks().on_server(self.cs, self.after.expect("it is not finished"));
-        let chunks = state.chunks().within_budget(chunks, CHECKED_PER_TICK);
+        let chunks = state.chunks().within_budget(chunks, pace.scale(CHECKED_PER_TICK));
         for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {
             if evacuation(&view, state, &is_up).is_some() {
                 repair.look_at(view.chunk, state);
@@ -242,7 +242,7 @@ impl Evacuation {
         }
         let has_more =
             self.after.is_some_and(|after| state.chunks().on_server(self.cs, after).next().is_some());
-        if has_more || !self.check_fragments(servers) {
+        if has_more || !self.check_fragments(servers, pace) {
             return false;
         }
         (self.after, self.left) = (None, 0);
@@ -250,10 +250,10 @@ impl Evacuation {
     }
 
     /// Fragments stay where they are, and are only counted. True at the end.
-    fn check_fragments(&mut self, servers: Servers<'_>) -> bool {
+    fn check_fragments(&mut self, servers: Servers<'_>, pace: Pace) -> bool {
         let (state, needs) = (servers.state, Needs::new(servers));
         let mut fragments = state.chunks().coded().fragments_behind(self.cs, self.fragments_after);
-        for fragment in fragments.by_ref().take(FRAGMENTS_PER_TICK) {
+        for fragment in fragments.by_ref().take(pace.scale(FRAGMENTS_PER_TICK)) {
             for host in state.cluster().maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
                 self.needed += needs.unreadable_without(self.cs, fragment, &host.cs).count() as u64;
             }
@@ -271,7 +271,7 @@ pub(super) fn risks(
     servers: Servers<'_>,
     cx: &Context<'_>,
 ) -> Option<Vec<String>> {
-    let (state, dependence) = (servers.state, scans.advance(&host.cs, servers)?);
+    let (state, dependence) = (servers.state, scans.advance(&host.cs, servers, cx.pace)?);
     let describe = |(chunks, fate): (Chunks, &str)| {
         let file = chunks.example?;
         let name = if shows_paths { state.path_of(file) } else { format!("file {file}") };

@@ -294,7 +294,7 @@ impl Master {
             self.server_changed(cs);
             // A later master has to know the position of its journal when it returns.
             self.inventory.note_journals_soon(cx.now());
-            self.retry_parked(cx);
+            self.retry_for_peers(cx);
         }
     }
 

@@ -196,7 +196,7 @@ impl Master {
             Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
             Effect::SessionEnded { client } => {
                 self.sessions.ended(client);
-                self.retry_parked(cx);
+                self.retry_for_peers(cx);
             }
             Effect::GivenBack { file } => {
                 let parked = self.waiting.take_parked_for(file);

@@ -179,7 +179,7 @@ impl Master {
                 return self.await_servers(read.asker, request.clone(), read.deadline, cx);
             }
             MdsRequest::MayRemoveCs { cs, force } => {
-                match self.removals.may_remove(*cs, *force, self.registry.servers(cx)) {
+                match self.removals.may_remove(*cs, *force, self.registry.servers(cx), cx.pace) {
                     Some(verdict) => verdict.map_or_else(MdsReply::from, |()| MdsReply::Done),
                     None => return self.await_tick(read.asker, request.clone(), read.deadline, cx),
                 }

@@ -6,7 +6,7 @@ use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, Claim, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
-use crate::server::{Asker, Context};
+use crate::server::{Asker, Context, Pace};
 use crate::state::{
     ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange, queries,
 };
@@ -51,7 +51,7 @@ impl Removals {
     ) -> bool {
         self.drops.retain(|_, dropping| servers.now.since(dropping.tried_at) < ABANDONED_AFTER);
         if !force || !self.drops.contains_key(&cs) {
-            match self.may_remove(cs, force, servers) {
+            match self.may_remove(cs, force, servers, cx.pace) {
                 None => return false,
                 Some(Ok(())) => {}
                 Some(Err(Refusal { status, detail })) => {
@@ -72,8 +72,14 @@ impl Removals {
     }
 
     /// `None` if the request has to be tried again.
-    pub fn may_remove(&mut self, cs: CsId, force: bool, servers: Servers<'_>) -> Option<Result<(), Refusal>> {
-        let dependence = self.scans.advance(&[cs], servers)?;
+    pub fn may_remove(
+        &mut self,
+        cs: CsId,
+        force: bool,
+        servers: Servers<'_>,
+        pace: Pace,
+    ) -> Option<Result<(), Refusal>> {
+        let dependence = self.scans.advance(&[cs], servers, pace)?;
         let verdict = match force {
             true => can_drop(servers, cs, &dependence),
             false => can_drain(servers, cs, &dependence),
@@ -185,6 +191,15 @@ fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(
     is_known(servers, cs)?;
     match described(dependence.last_up, servers) {
         None => Ok(()),
+        Some((count, example)) if dependence.last.count == 0 => {
+            let detail = format!(
+                "CS#{cs} may hold the only good replica of {} (one is in {example}): the others are on servers \
+                 that are down. Start those first ('pstorage stat' lists them); if they are lost, remove this \
+                 server without -f; if it is lost too, see 'pstorage salvage /'",
+                plural(count, "chunk")
+            );
+            Err(Refusal { status: Status::InvalidArgument, detail })
+        }
         Some((count, example)) => {
             let detail = format!(
                 "CS#{cs} holds the only good replica of {} (one is in {example}): that data would be lost. \

@@ -319,7 +319,7 @@ impl Master {
     }
 
     /// Retries requests that wait, after a shard came or went or a session ended.
-    pub(super) fn retry_parked(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn retry_for_peers(&mut self, cx: &mut Context<'_>) {
         let parked = self.waiting.take_parked_for_peers();
         self.retry(parked, cx);
     }

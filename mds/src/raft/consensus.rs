@@ -29,7 +29,7 @@ pub const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
 const ELECTION_TICKS: usize = 10;
 const MAX_ELECTION_TICKS: usize = 20;
-/// A member that has not answered the master for so many ticks (1 s) counts as away.
+/// A member that has not answered the master for so many ticks (1 s) counts as down.
 const SILENT_TICKS: u32 = 20;
 /// One that has answered within so many has missed one heartbeat at most.
 const JUST_HEARD_TICKS: u32 = 2 * HEARTBEAT_TICKS as u32;
@@ -108,7 +108,7 @@ pub struct LogPosition {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberProgress {
     pub matched: u64,
-    /// It does not count as away.
+    /// It does not count as down.
     pub recently_heard: bool,
     /// It has answered a moment ago. Stricter, for steps that would stop the cluster if it has just died.
     pub just_heard: bool,
@@ -175,6 +175,11 @@ impl Consensus {
         let drawn = mix(self.seed ^ mix(raft.term.wrapping_mul(4) + raft.state as u64)) % spread;
         raft.set_randomized_election_timeout((ELECTION_TICKS + drawn as usize) << in_vain);
         self.node.tick();
+    }
+
+    /// Does nothing unless this server is the master.
+    pub fn send_heartbeats(&mut self) {
+        self.node.ping();
     }
 
     fn hangs(&self) -> bool {

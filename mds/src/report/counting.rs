@@ -203,7 +203,8 @@ impl Report<'_, '_> {
         if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
             return None;
         }
-        let (mut next, mut budget) = (Vec::new(), u64::from(COUNTED_AT_ONCE));
+        let mut next = Vec::new();
+        let mut budget = self.cx.pace.scale(COUNTED_AT_ONCE as usize) as u64;
         let mut views = state.chunks().ids_after(counting.after).filter_map(|chunk| state.chunk(chunk));
         while budget > 0
             && let Some(view) = views.next()

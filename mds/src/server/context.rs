@@ -3,6 +3,7 @@
 use super::batch::{self, Due};
 use super::clocks::Clocks;
 use super::members;
+use super::pace::Pace;
 use super::proposals::{Proposals, Waiter};
 use super::times::Times;
 use crate::net::Net;
@@ -32,6 +33,7 @@ pub struct Context<'a> {
     pub removed: &'a SortedSet<MdsId>,
     /// What this server uses.
     pub load: MdsLoad,
+    pub pace: Pace,
     pub clocks: &'a Clocks,
     pub consensus: &'a mut Consensus,
     pub proposals: &'a mut Proposals,

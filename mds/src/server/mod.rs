@@ -10,6 +10,7 @@ pub mod fence;
 mod keys;
 mod members;
 mod metrics;
+mod pace;
 mod proposals;
 mod requests;
 mod times;
@@ -18,6 +19,7 @@ mod usage;
 
 pub use clocks::MAX_SKEW_MS;
 pub use context::{Asker, Context};
+pub use pace::Pace;
 pub use proposals::Waiter;
 
 use self::clocks::Clocks;
@@ -76,6 +78,7 @@ pub struct Server {
     /// When another metadata server last sent a raft message or a ping.
     peer_heard: Timestamp,
     ticked_at: Timestamp,
+    pace: Pace,
     /// What was committed at the last tick; in how many ticks this server, as the master, had not applied that, less those
     /// in which it had.
     held_up: (u64, u32),
@@ -131,6 +134,7 @@ impl Server {
             started_at: io.now(),
             peer_heard: io.now(),
             ticked_at: io.now(),
+            pace: Pace::FULL,
             held_up: (applied, 0),
             log,
             outbox: Outbox::default(),
@@ -166,6 +170,7 @@ impl Server {
             state: &self.state,
             removed: &self.removed,
             load: self.usage.load,
+            pace: self.pace,
             clocks: &self.clocks,
             consensus: &mut self.consensus,
             proposals: &mut self.proposals,
@@ -271,8 +276,14 @@ impl Server {
         if let (Some(master), mut cx) = self.lend(io) {
             master.tick(&mut cx);
         }
+        let delay = pause.max(io.now().since(now));
+        self.pace = self.pace.after(delay);
         self.leave_if_disk_is_slow();
         self.consensus.tick();
+        // Raft counts ticks between heartbeats, and the followers' ticks are on time.
+        if delay > TICK {
+            self.consensus.send_heartbeats();
+        }
         self.watch_rules(io);
         self.usage.measure(&self.config, &self.log, self.started_at, now);
         let is_stuck = self.is_stuck();

@@ -1,6 +1,8 @@
 //! Real metadata servers in the simulated world, with scripted chunk servers: each condition is raised by its fault,
 //! and cleared by its remedy.
 
+mod overload;
+
 use crate::control::{MdsControl, MdsPeer};
 use crate::{MdsConfig, MdsNode};
 use health::Code::{self, *};
@@ -14,12 +16,12 @@ use wire::cs_api::{ChunkReport, CsCommand, CsRequest, Load, Space};
 use wire::frame::VERSION;
 use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{
-    ChunkMap, FileKind, Health, HostReply, HostRequest, LeaseMode, MaintenanceRequest, MdsReply, MdsRequest,
+    ChunkMap, FileKind, Health, HostReply, HostRequest, MaintenanceRequest, MdsReply, MdsRequest,
     STOP_GRANT_S,
 };
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, LeaseId, MdsId, ROOT, Role,
-    ShardIndex, decode, encode,
+    ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, MdsId, ROOT, Role, ShardIndex,
+    decode, encode,
 };
 
 const GB: u64 = 1 << 30;
@@ -622,27 +624,6 @@ fn of_two_hosts_that_ask_at_once_only_one_may_stop() {
     assert_ne!(risks(&mut c, "host3", &[3], &[]), "");
     c.run(STOP_GRANT_S);
     assert_eq!(risks(&mut c, "host3", &[3], &[3]), "");
-}
-
-#[test]
-fn shards_that_leave_at_once_do_not_run_a_long_scan_in_one_turn() {
-    let mut c = Cluster::new(1, 6);
-    let file = c.create("large", FileKind::File, "");
-    let open = MdsRequest::Open { client: CLIENT, file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
-    let MdsReply::Opened { lease, .. } = c.ask(open) else { panic!("no lease") };
-    for first in (0..24_000).step_by(1000) {
-        c.ask(MdsRequest::Allocate { client: CLIENT, file, lease, first, count: 1000 });
-    }
-    let servers: Vec<CsId> = (1..=6).map(CsId).collect();
-    let scan = HostRequest::MayStop { host: "all".into(), cs: servers.clone(), mds: Vec::new() };
-    let reply = |c: &Cluster| c.world.node::<Script>(c.tool).unwrap().reply.clone();
-    c.world.message::<Script>(c.tool, Order::Ask(scan.into()));
-    c.world.run_for(Duration::from_millis(10));
-    servers.into_iter().for_each(|cs| c.stop_cs(cs));
-    c.world.run_for(Duration::from_millis(20));
-    assert!(reply(&c).is_none(), "72,000 replicas were scanned within one tick");
-    c.run(1);
-    assert!(matches!(reply(&c), Some(MdsReply::Hosts(_))));
 }
 
 #[test]

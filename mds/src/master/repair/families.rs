@@ -10,9 +10,9 @@
 //! Invariant: no copy waits for ever. A relative holds it up only for [`MAX_COPY`] and with at least
 //! its priority, and goes first only [`MAX_YIELDS`] times.
 
+use super::World;
 use super::queue::{Queue, Urgency};
-use super::{World, placement};
-use crate::master::placement::CsView;
+use crate::master::placement::{self, CsView};
 use crate::master::scheduler::{Priority, Source};
 use crate::state::{ChunkView, Liveness, State, queries};
 use shards::sorted::SortedMap;

@@ -8,7 +8,7 @@ mod rebalancing;
 mod space;
 
 use super::*;
-use crate::master::placement::{Deviation, Pool};
+use crate::master::placement::{self, CsView, Deviation, Pool};
 use crate::master::registry::Registration;
 use crate::master::scheduler::Limits;
 use crate::master::servers::availability;
@@ -268,6 +268,7 @@ impl Bench {
             max_forks: self.max_forks,
             balance_margin: self.balance_margin,
             may_place: self.may_place,
+            pace: crate::server::Pace::FULL,
         };
         let random = &mut self.random;
         act(&mut self.repair, &world, &mut || {

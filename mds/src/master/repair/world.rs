@@ -5,6 +5,7 @@ use super::{KEEP, evacuation, lost_learners};
 use crate::master::placement::{self, CsView, Deviation, Pool};
 use crate::master::registry::CsRegistry;
 use crate::master::servers::Servers;
+use crate::server::Pace;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
@@ -30,6 +31,7 @@ pub struct World<'a> {
     pub balance_margin: f64,
     /// False when too many servers are offline: then an administrator decides, and only returning replicas are filled.
     pub may_place: bool,
+    pub pace: Pace,
 }
 
 pub(super) fn max_forks(state: &State) -> usize {
@@ -54,6 +56,7 @@ impl<'a> World<'a> {
             max_forks: max_forks(state),
             balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
+            pace: Pace::FULL,
         }
     }
 
