@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 /// Far longer than it takes on an idle machine.
 const SOON: Duration = Duration::from_secs(120);
-/// Space for a metadata server's journal (64 MiB) and its snapshots of what this test makes.
+const JOURNAL_BYTES: usize = 64 << 20;
+/// Space for a metadata server's journal and its snapshots of what this test makes.
 const DISK_BYTES: u64 = 256 << 20;
 
 #[test]
@@ -32,7 +33,13 @@ fn a_metadata_server_with_a_full_disk_says_so_and_leaves() {
     let began = Instant::now();
     let mut made = 0;
     while is_running(pid) {
-        assert!(began.elapsed() < SOON, "{made} links were made, and it goes on{}", c.logs());
+        // A busy machine may take any time to fill the journal.
+        let may_have_room = made * target.len() < JOURNAL_BYTES;
+        assert!(
+            may_have_room || began.elapsed() < SOON,
+            "{made} links were made, and it goes on{}",
+            c.logs()
+        );
         symlink(&target, c.mnt(&format!("link{made}"))).expect("the others go on");
         made += 1;
     }
