@@ -116,7 +116,7 @@ impl Master {
             return !self.registry.is_old_copy();
         }
         self.topology.catch_up(servers);
-        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers), cx.pace);
         self.repair.make_room(view, &world, &mut || cx.io.random()) || self.frees_space(view.in_sync(), cx)
     }
 
@@ -131,8 +131,7 @@ impl Master {
 
     fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
         let servers = self.registry.servers(cx);
-        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
-        let world = World { pace: cx.pace, ..world };
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers), cx.pace);
         for action in self.repair.step(&world, scheduler, &mut || cx.io.random()) {
             match action {
                 Action::Propose(change) => {

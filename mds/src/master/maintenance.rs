@@ -271,7 +271,8 @@ pub(super) fn risks(
     servers: Servers<'_>,
     cx: &Context<'_>,
 ) -> Option<Vec<String>> {
-    let (state, dependence) = (servers.state, scans.advance(&host.cs, servers, cx.pace)?);
+    let state = servers.state;
+    let dependence = scans.advance(&host.cs, servers, cx.pace)?;
     let describe = |(chunks, fate): (Chunks, &str)| {
         let file = chunks.example?;
         let name = if shows_paths { state.path_of(file) } else { format!("file {file}") };

@@ -1,12 +1,13 @@
 //! How much the master's scans may do in a tick.
 //!
 //! Each scan has a budget in chunks. But several can run at once, a shared chunk takes longer than another, and guests
-//! may use the same core. So all budgets shrink together while ticks take long, and requests keep their share of the time.
+//! may use the same core. So the budgets of the checks, repair, health and chunk reports shrink together while ticks take
+//! long, and requests keep their share of the time.
 
+use crate::raft::consensus::TICK;
 use std::time::Duration;
 
-/// Half of a tick.
-const TARGET: Duration = Duration::from_millis(25);
+const TARGET: Duration = TICK.checked_div(2).unwrap();
 const FULL_PERCENT: u8 = 100;
 /// Scans must end even if something else keeps the server busy.
 const MIN_PERCENT: u8 = 5;

@@ -43,7 +43,7 @@ pub(super) fn max_forks(state: &State) -> usize {
 }
 
 impl<'a> World<'a> {
-    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool) -> World<'a> {
+    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool, pace: Pace) -> World<'a> {
         let state = servers.state;
         World {
             state,
@@ -56,7 +56,7 @@ impl<'a> World<'a> {
             max_forks: max_forks(state),
             balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
-            pace: Pace::FULL,
+            pace,
         }
     }
 
