@@ -55,7 +55,7 @@ impl Removals {
                 None => return false,
                 Some(Ok(())) => {}
                 Some(Err(Refusal { status, detail })) => {
-                    cx.refuse(asker, status, format!("{detail}. Nothing was changed"));
+                    cx.refuse(asker, status, format!("{detail}. {}", state_after_refusal(cs, servers)));
                     return true;
                 }
             }
@@ -135,6 +135,16 @@ impl Dropping {
         self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
         fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
         Some(Internal::Coding(Box::new(CodingOp::Lose { cs, fragments })))
+    }
+}
+
+/// A draining server may have lost replicas to this very request, under an earlier master.
+fn state_after_refusal(cs: CsId, servers: Servers<'_>) -> String {
+    match servers.state.cluster().cs(cs) {
+        Some(record) if record.draining && !record.dropped => {
+            format!("CS#{cs} is still being drained; 'pstorage rm-cs --cancel {cs}' cancels that")
+        }
+        _ => "Nothing was changed".into(),
     }
 }
 

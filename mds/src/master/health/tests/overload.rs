@@ -1,6 +1,6 @@
 //! A master with much to scan, or with little time on its core.
 
-use super::{CLIENT, Cluster, Order, Script};
+use super::{CLIENT, Cluster, CrashKind, Order, Peer, Script, VERSION};
 use std::time::Duration;
 use wire::mds_api::{FileKind, HostRequest, LeaseMode, MdsReply, MdsRequest};
 use wire::{CsId, LeaseId};
@@ -25,6 +25,17 @@ fn begin_scan(c: &mut Cluster) {
 
 fn reply(c: &Cluster) -> Option<MdsReply> {
     c.world.node::<Script>(c.tool).unwrap().reply.clone()
+}
+
+fn begin_forced_removal(c: &mut Cluster) {
+    c.world.message::<Script>(c.tool, Order::Ask(MdsRequest::RemoveCs { cs: CsId(3), force: true }));
+}
+
+fn refusal_of_forced_removal(c: &mut Cluster) -> String {
+    begin_forced_removal(c);
+    c.run(1);
+    let Some(MdsReply::Failed { detail, .. }) = reply(c) else { panic!("not refused") };
+    detail
 }
 
 fn slow_turn(c: &mut Cluster, mds: usize) {
@@ -69,8 +80,25 @@ fn a_forced_removal_tells_replicas_that_are_down_from_missing_ones() {
     let mut c = Cluster::new(1, 3);
     (1..=3).for_each(|cs| c.stop_cs(CsId(cs)));
     c.run(1);
-    c.world.message::<Script>(c.tool, Order::Ask(MdsRequest::RemoveCs { cs: CsId(3), force: true }));
-    c.run(1);
-    let Some(MdsReply::Failed { detail, .. }) = reply(&c) else { panic!("not refused") };
+    let detail = refusal_of_forced_removal(&mut c);
     assert!(detail.contains("servers that are down") && !detail.contains("would be lost"), "{detail}");
+    assert!(detail.ends_with("Nothing was changed"), "{detail}");
+}
+
+#[test]
+fn a_forced_removal_that_the_next_master_refuses_says_that_the_server_is_draining() {
+    let mut c = with_many_chunks();
+    begin_forced_removal(&mut c);
+    c.world.run_for(Duration::from_millis(300));
+    c.world.crash(c.mds[0], CrashKind::Process);
+    c.world.crash(c.tool, CrashKind::Process);
+    (1..=6).for_each(|cs| c.stop_cs(CsId(cs)));
+    c.start_mds(0);
+    c.run(60);
+    c.start_script(c.tool, Peer::Tool, VERSION, None);
+
+    let MdsReply::Removal(stat) = c.ask(MdsRequest::RemovalStat { cs: CsId(3) }) else { panic!("no state") };
+    assert!(stat.draining && !stat.dropped, "the removal was not interrupted halfway: {stat:?}");
+    let detail = refusal_of_forced_removal(&mut c);
+    assert!(detail.contains("rm-cs --cancel 3") && !detail.contains("Nothing was changed"), "{detail}");
 }
