@@ -3,6 +3,7 @@
 use super::job::Job;
 use crate::process::{Outcome, cargo, command, output};
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -108,8 +109,13 @@ impl Suite {
     pub fn replace_programs(&mut self, shipped: &[PathBuf]) -> Outcome {
         self.programs = self.target.join("release-test");
         std::fs::create_dir_all(&self.programs).map_err(|e| format!("{}: {e}", self.programs.display()))?;
-        for program in self.built.programs.iter().chain(shipped) {
+        let is_shipped = |own: &&PathBuf| shipped.iter().any(|other| other.file_name() == own.file_name());
+        for program in self.built.programs.iter().filter(|own| !is_shipped(own)).chain(shipped) {
             let link = self.programs.join(program.file_name().expect("a program is a file"));
+            // Another run may be using the link, and a program whose link is removed can't start itself again.
+            if is_same_file(program, &link) {
+                continue;
+            }
             let _ = std::fs::remove_file(&link);
             // A symbolic link would not do: a program looks for the others beside its real path.
             std::fs::hard_link(program, &link).map_err(|e| format!("{}: {e}", link.display()))?;
@@ -154,6 +160,13 @@ pub fn test_cargo() -> Command {
     cargo
 }
 
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    match (one.metadata(), other.metadata()) {
+        (Ok(one), Ok(other)) => (one.dev(), one.ino()) == (other.dev(), other.ino()),
+        _ => false,
+    }
+}
+
 /// The value of `key` in one of cargo's JSON messages, which ends where the `next` key begins.
 fn path_in(message: &str, key: &str, next: &str) -> Option<PathBuf> {
     let (_, rest) = message.split_once(&format!(r#""{key}":""#))?;
@@ -171,6 +184,7 @@ fn target_name(path: &Path) -> &str {
 mod tests {
     use super::*;
     use std::fs;
+    use std::os::fd::AsRawFd;
 
     #[test]
     fn executables_are_read_from_cargos_messages() {
@@ -204,6 +218,12 @@ mod tests {
             assert_eq!(found, [shipped, "debug/isolate"]);
         }
         assert_eq!(fs::read_to_string(target.join("debug/pstorage")).unwrap(), "debug/pstorage");
+
+        let link = suite.programs.join("pstorage").canonicalize().unwrap();
+        let in_use = fs::File::open(&link).unwrap();
+        suite.replace_programs(&[target.join("release/pstorage")]).unwrap();
+        let own_path = fs::read_link(format!("/proc/self/fd/{}", in_use.as_raw_fd())).unwrap();
+        assert_eq!(own_path, link, "a second run has taken a program from the first");
         fs::remove_dir_all(target).unwrap();
     }
 }
