@@ -312,8 +312,8 @@ fn has_domains(
         };
         let detail = format!(
             "CS#{cs} holds {} with replicas={normal} and failure-domain={name}, and {why}: add a chunk \
-                 server, or relax these attributes with set-attr (if every chunk has another good replica, -f \
-                 removes the server at once)",
+                 server, or relax these attributes with set-attr (if every chunk has another good replica, \
+                 'rm-cs -f {cs}' removes the server at once)",
             plural(chunks, "chunk")
         );
         return Err(Refusal { status: Status::TooFewServers, detail });

@@ -285,9 +285,12 @@ chmod +x /root/bin/smartctl"#;
         health()
     );
 
-    for (line, says) in
-        [("9 $D2", "there is no CS#9"), ("1 $D1", "is the disk of CS#2"), ("1 $D0", "CS#1 itself")]
-    {
+    for (line, says) in [
+        ("9 $D2", "there is no CS#9"),
+        ("1 $D1", "is the disk of CS#2"),
+        ("1 $D0", "CS#1 itself"),
+        ("1 $D0 --wipe", "'rm-cs -f 1' removes the server at once"),
+    ] {
         site.on(1, &format!("pstorage replace-disk {line}")).refused(&[says]);
     }
     let (first, second) = (site.disk_of(1), site.disk_of(2));
@@ -296,6 +299,8 @@ chmod +x /root/bin/smartctl"#;
     for _ in 0..2 {
         assert_eq!(site.json(1, "replace-disk CS#1 $D2")["disks"][0]["cs"], 3);
     }
+    let said = site.on(1, "pstorage replace-disk 1 $D2").ok().to_string();
+    assert!(said.contains("It replaces CS#1.") && !said.contains("rebuild"), "{said}");
     assert!(!health().contains("DRIVE_FAILING"), "{}", health());
     wait_until("two replicas", TIMEOUT, || is_healthy(&site.stat()));
 
@@ -311,7 +316,8 @@ chmod +x /root/bin/smartctl"#;
         let text = site.on(1, &format!("pstorage -c c1 {command}")).text;
         assert!(text.contains(&second) && text.contains(&serial(1)["serial ".len()..]), "{text}");
     }
-    site.json(1, "replace-disk 2 $D3");
+    let said = site.on(1, "pstorage replace-disk 2 $D3").ok().to_string();
+    assert!(said.contains("It replaces CS#2; 'pstorage stat' shows the rebuild."), "{said}");
     wait_until("the rebuild", TIMEOUT, || is_healthy(&site.stat()));
     assert_eq!(site.servers("active"), [3, 4]);
     let stat = site.stat();

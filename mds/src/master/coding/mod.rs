@@ -137,8 +137,8 @@ pub fn check_removal(
     match needs.find_map(|(encoding, domain)| lack_of_domains(*encoding, *domain, &others)) {
         Some(why) => {
             let detail = format!(
-                "CS#{cs} holds fragments of coded chunks, {why} without it: add a chunk server, or set encoding=none (-f \
-                 removes the server at once, and leaves these chunks degraded)"
+                "CS#{cs} holds fragments of coded chunks, {why} without it: add a chunk server, or set encoding=none \
+                 ('rm-cs -f {cs}' removes the server at once, and leaves these chunks degraded)"
             );
             Err(Refusal { status: Status::TooFewServers, detail })
         }

@@ -55,8 +55,11 @@ pub fn replace_disk(context: &Context, arguments: &Arguments) -> Outcome {
     if let Some(dead) = old.journal_dir.as_ref().filter(|dir| !ssd::is_usable(dir)) {
         ssd::forget_if_unused(setup, dead, &[cs])?;
     }
-    let mut lines =
-        vec![format!("{} It replaces CS#{cs}; 'pstorage stat' shows the rebuild.", added.sentence())];
+    let rebuild = match old.info.status {
+        CsStatus::Inactive | CsStatus::Offline => "; 'pstorage stat' shows the rebuild",
+        CsStatus::Active | CsStatus::Dropped => "",
+    };
+    let mut lines = vec![format!("{} It replaces CS#{cs}{rebuild}.", added.sentence())];
     let drive = roster.drives.get(&cs).map(|drives| &drives.data);
     lines.extend(drive.filter(|_| adds_first).map(|drive| format!("The old drive can be pulled: {drive}")));
     lines.extend(cache_advice(&old, &added));
