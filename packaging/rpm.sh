@@ -30,6 +30,7 @@ Recommends: fuse3
 Recommends: chrony
 Recommends: xfsprogs
 Recommends: smartmontools
+Recommends: openssl
 Provides: $originals
 %description
 Files are cut into chunks that lie on several chunk servers; metadata servers know
