@@ -64,6 +64,10 @@ impl Master {
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
                 self.health.paths.complaint(cs, &suspects, &reason, cx.now());
                 let changes = self.complaints().suspect(cs, &chunks, &suspects, &reason, cx);
+                if let Some(report) = chunks.first().filter(|_| changes.is_empty() && is_about_path(&reason))
+                {
+                    self.progress.unreached(report.chunk, &suspects, self.registry.servers(cx));
+                }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Slow { chunks, cs: slow, takes_us, others_us } => {

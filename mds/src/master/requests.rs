@@ -358,6 +358,9 @@ impl Master {
             return self.sets.ask(asker, vec![chunk], vec![change]);
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
+        if complains && deadline.is_over(now) {
+            self.progress.unreached(chunk, &unreachable, self.registry.servers(cx));
+        }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
             return self.waiting.park(asker, request, deadline, SECOND_LOOK, Awaits::Peers, cx);

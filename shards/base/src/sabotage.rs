@@ -37,6 +37,8 @@ pub enum Sabotage {
     HideHungDisk,
     /// A server that answers small pings counts as well.
     TrustSmallPings,
+    /// A server to which no request can be sent is not probed.
+    IgnoreUnreached,
     /// A disk is blamed for a stall that those of the witnesses have too.
     BlameCommonStall,
     /// A copy takes all of the time of disks that clients use.

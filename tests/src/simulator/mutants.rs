@@ -70,6 +70,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (IgnoreMovedLeads, Quick, Scenario(super::leads::lead_follows_writer), 1),
     (HideHungDisk, Quick, Scenario(super::progress::disk_hangs), 1),
     (KeepOverdueRequests, Quick, Scenario(super::progress::disk_hangs), 1),
+    (IgnoreUnreached, Quick, Scenario(super::progress::port_is_closed), 1),
     (TrustSmallPings, Quick, Scenario(super::progress::port_loses_packets), 1),
     (CopyIgnoresShare, Quick, Scenario(super::rebuild_share::rebuild_keeps_its_share), 1),
     (KeepPeerAddress, Quick, Scenario(super::addresses::mds_change_addresses), 1),

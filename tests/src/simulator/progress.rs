@@ -96,6 +96,18 @@ pub fn port_loses_packets(seed: u64) -> Result<(), String> {
     guest.recovers()
 }
 
+/// A new client needs one primary, which only the master reaches. Nothing is sent to it, so nothing becomes overdue.
+pub fn port_is_closed(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::new(seed, DiskKind::Ssd)?;
+    guest.restarts()?;
+    guest.uses_one_chunk = true;
+    let others = guest.other_ips(|place| !matches!(place, Place::Mds(_)));
+    guest.spoil_links(&others, false);
+    guest.works_for(FAULT_LASTS)?;
+    guest.expect_excluded("reach its network port")?;
+    guest.recovers()
+}
+
 pub fn port_flaps(seed: u64) -> Result<(), String> {
     let mut guest = Guest::new(seed, DiskKind::Ssd)?;
     let down = Duration::from_millis(guest.rng.between(1500, 3000));

@@ -106,6 +106,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("rebuild-keeps-its-share", super::rebuild_share::rebuild_keeps_its_share),
     ("server-is-slow", super::progress::server_is_slow),
     ("port-loses-packets", super::progress::port_loses_packets),
+    ("port-is-closed", super::progress::port_is_closed),
     ("port-flaps", super::progress::port_flaps),
     ("one-link-is-bad", super::progress::one_link_is_bad),
     ("all-stall-alike", super::progress::all_stall_alike),

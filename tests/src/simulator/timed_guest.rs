@@ -43,10 +43,18 @@ pub struct Guest {
     /// The primary of the first chunk.
     pub victim: usize,
     pub only_reads: bool,
+    pub uses_one_chunk: bool,
     /// Until then only half of the chunks are used, so that the others meet the fault late, with old maps.
     pub settled_at: Timestamp,
     pub max_wait: Duration,
     pub max_later_wait: Duration,
+}
+
+fn replace_client(cluster: &mut Cluster, rng: &mut Rng) {
+    cluster.crash(Place::Client(0), CrashKind::Process);
+    let mds = cluster.peers.iter().map(|peer| peer.addr).collect();
+    let core = ClientCore::new(ClientConfig::new(CLUSTER, cluster.client_key(0), mds));
+    cluster.world.start(cluster.clients[0], LanedClient::new(core, 1 + rng.below(2) as usize));
 }
 
 impl Guest {
@@ -73,11 +81,8 @@ impl Guest {
         cluster.configure("mds.lease.timeout", 10_000)?;
         cluster.configure("mds.wd.slow_tout", 60_000)?;
         cluster.configure("mds.wd.offline_tout", 300_000)?;
-        cluster.crash(Place::Client(0), CrashKind::Process);
-        let mds = cluster.peers.iter().map(|peer| peer.addr).collect();
-        let core = ClientCore::new(ClientConfig::new(CLUSTER, cluster.client_key(0), mds));
+        replace_client(&mut cluster, &mut rng);
         let host = cluster.clients[0];
-        cluster.world.start(host, LanedClient::new(core, 1 + rng.below(2) as usize));
         let name = "disk".into();
         let create = |done| Call::Create {
             parent: ROOT,
@@ -98,6 +103,7 @@ impl Guest {
             blocks: Default::default(),
             victim: 0,
             only_reads: false,
+            uses_one_chunk: false,
             settled_at: Timestamp(u64::MAX),
             max_wait: MAX_WAIT,
             max_later_wait: MAX_LATER_WAIT,
@@ -113,6 +119,19 @@ impl Guest {
     /// From now on it only reads, under a new lease, so that its first read of each chunk goes to the primary.
     pub fn becomes_reader(&mut self) -> Result<(), String> {
         self.only_reads = true;
+        self.rests()?;
+        self.opens(LeaseMode::Read)
+    }
+
+    /// It starts again with a new client, which has no connection to any chunk server.
+    pub fn restarts(&mut self) -> Result<(), String> {
+        self.rests()?;
+        replace_client(&mut self.cluster, &mut self.rng);
+        self.opens(LeaseMode::Write)
+    }
+
+    /// Closes the file, and lets the servers become idle.
+    fn rests(&mut self) -> Result<(), String> {
         let host = self.cluster.clients[0];
         let file = self.file;
         self.cluster.run_for(SECOND / 5)?;
@@ -126,9 +145,12 @@ impl Guest {
         // Write-back must not be what finds the fault.
         self.cluster.run_for(7 * SECOND)?;
         self.settled_at = self.cluster.world.now().after(SETTLED_AFTER);
-        self.cluster
-            .client_does(host, "open", |done| Call::Open { file, mode: LeaseMode::Read, done })
-            .map(drop)
+        Ok(())
+    }
+
+    fn opens(&mut self, mode: LeaseMode) -> Result<(), String> {
+        let open = |done| Call::Open { file: self.file, mode, done };
+        self.cluster.client_does(self.cluster.clients[0], "open", open).map(drop)
     }
 
     /// Writes all blocks behind the first one of each chunk, and of more chunks than a shard copies at a time.
@@ -192,7 +214,7 @@ impl Guest {
                 }
             }
             let used = if now < self.settled_at { CHUNKS / 2 } else { CHUNKS };
-            let chunk = self.rng.below(used as u64) as usize;
+            let chunk = if self.uses_one_chunk { 0 } else { self.rng.below(used as u64) as usize };
             let writes = !self.only_reads && self.rng.one_in(2);
             if self.blocks[chunk].request.is_none() {
                 self.begin(chunk, writes);

@@ -34,6 +34,15 @@ pub struct BadPort {
 impl BadPort {
     /// Packets to the server are lost if they are larger than `mtu`. `None`, with a message, if this machine can't.
     pub fn new(cluster: &Cluster, server: &str, mtu: u32) -> Option<BadPort> {
+        BadPort::with_rule(cluster, server, &format!("meta length > {mtu} drop"))
+    }
+
+    /// Connections to the server are refused, as by a firewall.
+    fn refusing(cluster: &Cluster, server: &str) -> Option<BadPort> {
+        BadPort::with_rule(cluster, server, "reject with tcp reset")
+    }
+
+    fn with_rule(cluster: &Cluster, server: &str, action: &str) -> Option<BadPort> {
         if std::env::var_os(OUTER_NETWORK).is_none() {
             skipped("a packet filter needs the test's own network namespace");
             return None;
@@ -42,7 +51,7 @@ impl BadPort {
         let port =
             |shard| fs::read_to_string(cluster.dir.path(&format!("{server}/shard-{shard:03}/port"))).unwrap();
         let ports = Vec::from_iter((0..SHARDS).map(port)).join(", ");
-        let rule = format!("tcp dport {{ {ports} }} meta length > {mtu} drop");
+        let rule = format!("tcp dport {{ {ports} }} {action}");
         shell(&format!(
             "{nft} 'table inet bad {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'"
         ));
@@ -187,4 +196,51 @@ fn writes_go_on_beside_a_wrong_mtu_which_health_names() {
     drop(port);
     cluster.wait_healthy();
     cluster.check();
+}
+
+/// After a restart of an idle cluster, `close` cuts off one replica of a chunk: 0 is its primary. No connection to that
+/// server exists, so no request to it can become overdue.
+fn write_beside_closed_port(
+    name: &str,
+    replicas: &str,
+    position: usize,
+    close: fn(&Cluster, &str) -> Option<BadPort>,
+) {
+    let cluster = Cluster::new(name);
+    start(&cluster, 4);
+    cluster.admin(&["set-attr", "/", replicas]);
+    cluster.admin(&["set-config", "mds.wd.slow_tout=6000"]);
+    write_synced(&cluster.mnt("image"), &pattern(1, 1));
+    cluster.down();
+    start(&cluster, 4);
+    cluster.wait_healthy();
+    let chunk = &cluster.json(&["explain", "/image"])["chunks"][0];
+    let servers = chunk["replicas"].as_array().unwrap().iter().map(|replica| &replica["cs"]);
+    let mut servers = Vec::from_iter(servers);
+    servers.sort_by_key(|cs| **cs != chunk["primary"]);
+    let Some(port) = close(&cluster, &format!("cs{}", servers[position])) else { return };
+
+    let file = File::options().write(true).open(cluster.mnt("image")).unwrap();
+    file.write_all_at(&pattern(2, 1), 0).and_then(|()| file.sync_all()).unwrap();
+    drop(file);
+    await_cause(&cluster, "reach its network port");
+    drop(port);
+    cluster.wait_healthy();
+    assert!(fs::read(cluster.mnt("image")).unwrap() == pattern(2, 1));
+    cluster.check();
+}
+
+#[test]
+fn a_write_goes_on_if_its_primary_has_never_been_reached() {
+    write_beside_closed_port("silent-primary", "replicas=3:2", 0, |cluster, cs| BadPort::new(cluster, cs, 0));
+}
+
+#[test]
+fn a_write_goes_on_if_its_primary_refuses_connections() {
+    write_beside_closed_port("refusing-primary", "replicas=3:2", 0, BadPort::refusing);
+}
+
+#[test]
+fn a_write_goes_on_if_a_secondary_that_it_needs_refuses_connections() {
+    write_beside_closed_port("refusing-secondary", "replicas=3:3", 1, BadPort::refusing);
 }

@@ -18,12 +18,13 @@ use crate::state::config;
 use evidence::{Answers, Evidence, Finding};
 use health::Cause;
 use round::{Round, host_of};
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{ClientNote, Severity};
 use wire::progress::{MAX_OVERDUE, OverdueRequest, ProbeReport, overdue_after};
-use wire::{CsId, Feature, ShardIndex};
+use wire::{ChunkId, CsId, Feature, ShardIndex};
 
 /// Rounds at a time. In a cluster that is overloaded everywhere, all servers are suspects.
 const MAX_ROUNDS: usize = 64;
@@ -111,6 +112,20 @@ impl ProgressWatch {
             self.suspect(*cs, ShardIndex(0), now);
         }
         outdated
+    }
+
+    /// A request to the chunk can't be sent to the named servers, and the set stays as it is. Such a request never becomes
+    /// overdue, so in an idle cluster nothing else would have a closed port probed.
+    pub fn unreached(&mut self, chunk: ChunkId, named: &[CsId], servers: Servers<'_>) {
+        let Servers { state, registry, now } = servers;
+        if !state.level().has(Feature::ProgressReports) || on(Sabotage::IgnoreUnreached) {
+            return;
+        }
+        for cs in named.iter().take(MAX_OVERDUE).filter(|cs| registry.is_heard(**cs, now)) {
+            if let Some(shard) = registry.shard_for(*cs, chunk) {
+                self.suspect(*cs, shard, now);
+            }
+        }
     }
 
     pub fn probed(&mut self, conn: ConnId, report: ProbeReport) {
