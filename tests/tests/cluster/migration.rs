@@ -16,6 +16,7 @@ use wire::mds_api::{MdsReply, OwnerAction, QEMU_WRITE_LOCK_BYTE};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SECTOR_BYTES: usize = 512;
+const NUMBER_BYTES: usize = 4;
 
 /// The first sector of the disk, which the BIOS loads to 0x7c00. It counts forever: it writes each number to sector 1 +
 /// number % 256, and after that sends the number (4 bytes) to port 0xe9.
@@ -112,16 +113,16 @@ impl Machine {
         answer["return"].clone()
     }
 
-    /// The numbers whose writes completed on this host.
-    fn numbers(&self) -> Vec<u32> {
-        let bytes = fs::read(&self.told).expect("qemu has made it");
-        bytes.chunks_exact(4).map(|n| u32::from_le_bytes(n.try_into().expect("4 bytes"))).collect()
+    /// The bytes that the guest has sent on this host. A migration can fall between two bytes of a number, so only the
+    /// output of all hosts, joined, consists of whole numbers.
+    fn output(&self) -> Vec<u8> {
+        fs::read(&self.told).expect("qemu has made it")
     }
 
     fn wait_for_writes(&self) {
-        let before = self.numbers().len();
+        let before = self.output().len();
         wait_for_process(self.process.id(), "the guest writes", TIMEOUT, || {
-            self.numbers().len() > before + 300
+            self.output().len() > before + 300 * NUMBER_BYTES
         });
     }
 }
@@ -230,7 +231,7 @@ fn a_machine_on_nbd_moves_between_two_disk_daemons_and_back() {
     };
     let [a, b] = ["a", "b"].map(|name| Daemon::start(&c, name));
     let mut machine = start("first", &a.attach("vm.raw", "--nbd"), "");
-    let mut numbers = Vec::new();
+    let mut output = Vec::new();
     for (name, daemon) in [("second", &b), ("third", &a)] {
         machine.wait_for_writes();
         let uri = format!("unix:{}", c.dir.path(&format!("{name}.moving")));
@@ -239,13 +240,13 @@ fn a_machine_on_nbd_moves_between_two_disk_daemons_and_back() {
         machine.wait_for_writes();
         machine.migrate(&uri);
         target.wait_for_writes();
-        numbers.extend(machine.numbers());
+        output.extend(machine.output());
         machine = target;
         machine.wait_for_writes();
         daemon.crash();
     }
     machine.wait_for_writes();
-    check_last_machine(&c, numbers, machine);
+    check_last_machine(&c, output, machine);
 }
 
 /// With the arguments of Proxmox VE 9: the target opens the image for writing as it starts, and swtpm maps its state file.
@@ -396,7 +397,7 @@ fn moves_in_and_back(locking: &str) {
     }
     guest.wait_for_writes();
     guest.ask(json!({ "execute": "stop" }));
-    let last = guest.numbers().len() as u32;
+    let last = last_number(&guest.output());
     drop(guest);
 
     let moved = fs::File::open(c.mnt("moved.raw")).unwrap();
@@ -412,21 +413,30 @@ fn moves_in_and_back(locking: &str) {
 }
 
 fn check_disk(c: &Cluster, source: Machine, target: Machine) {
-    let numbers = source.numbers();
+    let output = source.output();
     drop(source);
-    check_last_machine(c, numbers, target);
+    check_last_machine(c, output, target);
 }
 
-/// `numbers`: those that the guest has written on its earlier hosts.
-fn check_last_machine(c: &Cluster, mut numbers: Vec<u32>, mut target: Machine) {
+/// `output`: what the guest has sent on its earlier hosts.
+fn check_last_machine(c: &Cluster, mut output: Vec<u8>, mut target: Machine) {
     target.ask(json!({ "execute": "stop" }));
-    numbers.extend(target.numbers());
+    output.extend(target.output());
     drop(target);
 
-    let last = numbers.len() as u32;
-    assert!(numbers.iter().copied().eq(1..=last), "the guest went on where it was");
     // The disk has what the guest wrote, on either host. The next number may be there already.
-    check_records(&fs::read(c.mnt("vm.raw")).expect("nobody has it any more"), last);
+    check_records(&fs::read(c.mnt("vm.raw")).expect("nobody has it any more"), last_number(&output));
+}
+
+/// The last number whose write the guest has reported. Fails unless it has counted from 1 without a gap or a repetition.
+fn last_number(output: &[u8]) -> u32 {
+    let mut last = 0;
+    for bytes in output.chunks_exact(NUMBER_BYTES) {
+        let number = u32::from_le_bytes(bytes.try_into().expect("4 bytes"));
+        assert_eq!(number, last + 1, "the guest went on where it was");
+        last = number;
+    }
+    last
 }
 
 fn check_records(disk: &[u8], last: u32) {
