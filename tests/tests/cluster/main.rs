@@ -42,6 +42,7 @@ mod iscsi;
 mod iscsi_guest;
 mod iscsi_rules;
 mod keys;
+mod killed_commands;
 mod lanes;
 mod leads;
 mod license;

@@ -221,7 +221,11 @@ fn add_disk_destroys_nothing_unasked_and_survives_kills() {
         "for ms in $(seq 5 7 400); do timeout --foreground -s KILL ${{ms}}e-3 {add} && break; done || :"
     );
     site.on(1, &killed).ok();
-    wait_until("the command gets through", TIMEOUT, || site.on(1, add).code == 0);
+    wait_until("the command gets through", TIMEOUT, || {
+        let ended = site.on(1, add);
+        eprintln!("{}", ended.text.lines().last().unwrap_or_default());
+        ended.code == 0
+    });
     assert_eq!((site.stat()["cs"].as_array().unwrap().len(), site.fstab(1).lines().count()), (1, 2));
     assert!(site.fstab(1).lines().all(|line| line.starts_with("UUID=") && line.contains("nofail")));
 

@@ -9,6 +9,7 @@ use shards::input::{self, TextFile};
 use shards::text::{hex, parse_size};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use wire::mds_api::{MdsReply, MdsRequest};
@@ -392,8 +393,10 @@ pub fn make_cache_files(control: &CsControl) -> Outcome {
 
 /// The size of the largest file in `dir`.
 pub fn max_file_bytes(dir: &Path) -> Outcome<u64> {
-    let probe = tempfile::NamedTempFile::new_in(dir).map_err(shards::text::at(&dir))?;
-    shards::host::max_file_bytes(probe.path()).map_err(shards::text::at(&dir))
+    // The probe has no name, so that a kill leaves no file for which the repeated command would refuse the directory.
+    let probe = tempfile::tempfile_in(dir).map_err(shards::text::at(&dir))?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}", probe.as_raw_fd()));
+    shards::host::max_file_bytes(&path).map_err(shards::text::at(&dir))
 }
 
 pub fn free_bytes(dir: &Path) -> Outcome<u64> {
