@@ -15,8 +15,6 @@ use std::process::Command;
 use wire::mds_api::{ClusterStat, MdsRequest};
 
 pub const FILE: &str = "services";
-/// Where Linux lists all locks that processes hold.
-const LOCKS: &str = "/proc/locks";
 /// What a cluster says of a server that it may never have had.
 pub const NOT_KNOWN: &str = "not known";
 
@@ -131,7 +129,7 @@ pub struct Service {
 
 /// The process of the server in `dir`, if it runs.
 pub fn pid_of(dir: &Path) -> Option<u32> {
-    let pid = holder(&std::fs::read_to_string(LOCKS).ok()?, &std::fs::metadata(dir.join("lock")).ok()?);
+    let pid = holder(&system::locks::list().ok()?, &std::fs::metadata(dir.join("lock")).ok()?);
     pid.filter(|pid| *pid != 0)
 }
 
@@ -189,7 +187,7 @@ pub fn ask_clusters(
 
 /// Servers of the cluster named, or of all; in order.
 pub fn of_host(context: &Context) -> Outcome<Vec<Service>> {
-    let locks = std::fs::read_to_string(LOCKS).map_err(|e| format!("{LOCKS}: {e}"))?;
+    let locks = system::locks::list()?;
     let mut services: Vec<Service> = noted(context)?.into_iter().map(|dir| service(dir, &locks)).collect();
     if let Some(cluster) = &context.cluster {
         services.retain(|s| s.cluster == *cluster);
@@ -240,6 +238,7 @@ pub fn list_services(context: &Context, with_clusters: bool) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::File;
 
     #[test]
     fn servers_made_at_the_same_time_are_all_noted_and_stay_so() {
@@ -287,7 +286,7 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         let path = dir.join("lock");
         let file = std::fs::File::create(&path).unwrap();
-        let listed = || std::fs::read_to_string(LOCKS).unwrap();
+        let listed = || system::locks::list().unwrap();
         let meta = file.metadata().unwrap();
         assert_eq!(holder(&listed(), &meta), None);
         let lock = nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).unwrap();
@@ -308,5 +307,33 @@ mod tests {
         register(&context, &odd).unwrap();
         assert_eq!(noted(&context).unwrap(), ["/srv/cs#2".into(), "/srv/my cs".into(), odd]);
         assert!(std::fs::read_to_string(etc.path().join(FILE)).unwrap().starts_with(edited));
+    }
+
+    #[test]
+    fn running_servers_are_found_while_other_locks_come_and_go() {
+        let etc = tempfile::tempdir().unwrap();
+        let context = &Context { cluster: None, etc: etc.path().into(), json: false };
+        let lock = |dir: &Path| {
+            std::fs::create_dir(dir).unwrap();
+            register(context, dir).unwrap();
+            let file = File::create(dir.join("lock")).unwrap();
+            file.lock().map(|()| file).unwrap()
+        };
+        // Their locks fill several pages of the kernel's list.
+        let dirs: Vec<PathBuf> = (0..200).map(|n| etc.path().join(format!("cs{n}"))).collect();
+        let _held: Vec<File> = dirs.iter().map(|dir| lock(dir)).collect();
+        let count_missed = || {
+            let listed = (0..200).flat_map(|_| of_host(context).unwrap()).map(|service| service.pid);
+            let looked_up = dirs.iter().map(|dir| pid_of(dir).unwrap_or(0));
+            listed.chain(looked_up).filter(|pid| *pid != std::process::id()).count()
+        };
+        let other = tempfile::tempfile().unwrap();
+        std::thread::scope(|scope| {
+            let missed = scope.spawn(count_missed);
+            while !missed.is_finished() {
+                other.lock().and_then(|()| other.unlock()).unwrap();
+            }
+            assert_eq!(missed.join().unwrap(), 0);
+        });
     }
 }

@@ -1,9 +1,10 @@
-//! What the set-up commands read and change on a host: block [`device`]s, [`fstab`], [`programs`] and systemd's [`units`].
+//! What the set-up commands read and change on a host: block [`device`]s, [`fstab`], [`locks`], [`programs`] and systemd's [`units`].
 
 pub mod device;
 mod error;
 mod files;
 pub mod fstab;
+pub mod locks;
 mod openers;
 pub mod programs;
 pub mod units;
