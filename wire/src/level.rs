@@ -51,10 +51,12 @@ impl FeatureLevel {
     pub const L7: FeatureLevel = FeatureLevel(7);
     /// Release 0.8, protocol 9.
     pub const L8: FeatureLevel = FeatureLevel(8);
+    /// Protocol 10. Everything that is new since release 0.8.
+    pub const L9: FeatureLevel = FeatureLevel(9);
     /// The level of the last release. Nothing is added to it, or to those below it.
     pub const RELEASED: FeatureLevel = FeatureLevel::L8;
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L8;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L9;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1

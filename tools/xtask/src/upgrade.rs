@@ -12,7 +12,7 @@ struct Release {
     profile_dir: &'static str,
 }
 
-const RELEASES: [Release; 3] = [
+const RELEASES: [Release; 4] = [
     // 0.1, whose dev profile is optimised.
     Release {
         commit: "42dcd10",
@@ -23,6 +23,8 @@ const RELEASES: [Release; 3] = [
     Release { commit: "8f8c77c", arguments: "--release", profile_dir: "release" },
     // 0.7
     Release { commit: "bc26f65", arguments: "--release", profile_dir: "release" },
+    // 0.8
+    Release { commit: "2e7fb876", arguments: "--release", profile_dir: "release" },
 ];
 
 pub fn upgrade_test(args: &[String]) -> Outcome {

@@ -2,10 +2,12 @@
 //! read and send a released message byte for byte. An rkyv enum is as long as its longest variant, so a longer variant
 //! changes all others: what is long stands in a box, and variants are added at the end.
 //!
-//! A new variant needs a sample in `protocol_9.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
+//! A new variant needs a sample in `protocol_10.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
 //! samples that a file lacks; it never changes a line.
 
-use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8, protocol_9};
+use super::{
+    examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8, protocol_9, protocol_10,
+};
 use crate::level::messages::VARIANT_LEVELS;
 use crate::{FeatureLevel, Kind, Status};
 use host::text::hex;
@@ -90,6 +92,7 @@ fn all_samples() -> Vec<Sample> {
         protocol_6::samples(),
         protocol_8::samples(),
         protocol_9::samples(),
+        protocol_10::samples(),
     ]
     .concat()
 }
@@ -192,7 +195,7 @@ fn every_variant_has_a_golden_sample() {
     for name in enums {
         assert!(VARIANT_LEVELS.iter().any(|row| row.0 == name), "add enum {name} to level/messages.rs");
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
-        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_9.rs");
+        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_10.rs");
         let has_variant = samples[0].has_variant;
         assert!(
             has_variant(samples[0].tag) && !has_variant(u8::MAX),
@@ -203,7 +206,7 @@ fn every_variant_has_a_golden_sample() {
             .collect();
         assert!(
             missing.is_empty(),
-            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_9.rs"
+            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_10.rs"
         );
     }
 }

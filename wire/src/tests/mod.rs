@@ -10,6 +10,7 @@ mod locks;
 mod mirrors;
 mod posix;
 mod properties;
+mod protocol_10;
 mod protocol_2;
 mod protocol_3;
 mod protocol_4;
