@@ -197,6 +197,7 @@ impl CsControl {
             map_cache_bytes: crate::map_cache::memory_bytes(self) / u64::from(self.shards),
             map_copy_path: self.map_copy_path(shard),
             overlay_bytes: OVERLAY_BYTES / u64::from(self.shards),
+            is_flash: None,
             cache,
         }
     }

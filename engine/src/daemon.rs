@@ -3,6 +3,7 @@
 use crate::budget::Budget;
 use crate::control::{self, CsControl};
 use crate::disk_time::DiskTime;
+use crate::store::StoreConfig;
 use crate::{CsShard, CsShardConfig, HeartbeatBoard, ShardMessage, cores};
 use clap::Parser;
 use metrics::Figures;
@@ -239,13 +240,19 @@ fn shard_config(
         tier: control.tier,
         flags: control.flags(),
         accepts_loss: args.accept_loss,
-        store: control.store_config(shard),
+        store: StoreConfig { is_flash: is_flash(&args.dir), ..control.store_config(shard) },
         budget: None,
         heartbeats: None,
         slow_after: Duration::from_millis(args.slow_ms),
         slow_request: Duration::from_millis(args.slow_request_ms),
         chain_from_bytes: args.chain_kib.saturating_mul(1024),
     }
+}
+
+/// A virtual disk says that it rotates, whatever is below it.
+fn is_flash(dir: &Path) -> Option<bool> {
+    let device = shards::device::Device::below(dir);
+    device.rotational.filter(|rotates| !rotates || !device.is_virtual).map(|rotates| !rotates)
 }
 
 /// This file says that all shards were created. From then on a missing shard is an error, and is never created again.

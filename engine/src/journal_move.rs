@@ -53,20 +53,25 @@ impl JournalMove {
         io.stop(outcome);
     }
 
+    fn follow_store(&mut self, io: &mut dyn Io) {
+        let Stage::Applying(store) = &mut self.stage else { return };
+        let outcome = store.outcomes().next();
+        match outcome {
+            // Ready means that the journal is empty, and that this is durable.
+            Some(Outcome::Ready) => {
+                let (batches, checkpoint) = (store.journal_batches(), store.durable_checkpoint());
+                self.make(io, batches, checkpoint);
+            }
+            Some(Outcome::Broken(error)) => self.end(io, Err(error.to_string())),
+            _ => {}
+        }
+    }
+
     fn disk(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) {
         match &mut self.stage {
             Stage::Applying(store) => {
                 store.on_disk(io, op, result);
-                let outcome = store.outcomes().next();
-                match outcome {
-                    // Ready means that the journal is empty, and that this is durable.
-                    Some(Outcome::Ready) => {
-                        let (batches, checkpoint) = (store.journal_batches(), store.durable_checkpoint());
-                        self.make(io, batches, checkpoint);
-                    }
-                    Some(Outcome::Broken(error)) => self.end(io, Err(error.to_string())),
-                    _ => {}
-                }
+                self.follow_store(io);
             }
             Stage::Making(journal) => {
                 journal.on_disk(io, op, result);
@@ -89,6 +94,12 @@ impl Node for JournalMove {
         match event {
             Event::Start => self.start(io),
             Event::Disk { op, result } => self.disk(io, op, result),
+            Event::Timer { id } => {
+                if let Stage::Applying(store) = &mut self.stage {
+                    store.on_timer(io, id);
+                }
+                self.follow_store(io);
+            }
             _ => {}
         }
     }

@@ -163,6 +163,7 @@ impl CsShardConfig {
                 map_cache_bytes: 64 << 20,
                 map_copy_path: None,
                 overlay_bytes: 64 << 20,
+                is_flash: None,
                 cache: None,
             },
             budget: None,

@@ -51,6 +51,7 @@ impl Side {
             map_cache_bytes: 1 << 20,
             map_copy_path: None,
             overlay_bytes: 1 << 20,
+            is_flash: None,
             cache: None,
         };
         let mut store = Store::open(&mut io, &config).unwrap();

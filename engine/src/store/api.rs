@@ -31,6 +31,8 @@ pub struct StoreConfig {
     pub map_copy_path: Option<String>,
     /// Memory for small writes that wait for write-back, in bytes. Beyond that, their data is only in the journal.
     pub overlay_bytes: u64,
+    /// Whether `data` is on flash. `None` if the kernel can't know, as for a virtual disk: its measured speed then decides.
+    pub is_flash: Option<bool>,
     /// Read cache on an SSD.
     pub cache: Option<CacheConfig>,
 }

@@ -1,5 +1,5 @@
 //! Clones: a new chunk starts as a copy of another one by naming the same extents. Later writes to either chunk go to
-//! extents of its own.
+//! extents of its own. From feature level 9 on, both also share their map pages (sharing.rs).
 //!
 //! A clone gets its map pages in a checkpoint that has written all data of the original. Meanwhile, writes to the
 //! original wait. The checkpoint must trim or void every record of the original, because a replay could otherwise free extents
@@ -11,7 +11,7 @@ use super::chunks::Chunks;
 use super::request::Ended;
 use super::space::Space;
 use super::writeback::Scope;
-use super::{Done, Parts, Stamp, StoreError, Ticket, relatives};
+use super::{Done, Parts, Stamp, StoreError, Ticket, relatives, sharing};
 use shards::journal::Position;
 use wire::extents::Listing;
 use wire::{ChunkId, Epoch};
@@ -47,11 +47,12 @@ impl Cloning {
         }
     }
 
-    /// The chunk's blocks are in `data` and its map pages in memory.
+    /// The chunk's blocks are in `data` and the map pages that its request has loaded are in memory.
+    /// If the pool is on, its pages are saved.
     pub fn take_effect(&mut self, parts: &mut Parts, scope: &Scope) -> Result<(), StoreError> {
         match &mut self.work {
             Work::Clone(to, epoch) => {
-                if let Err(error) = create(parts.chunks, parts.space, self.chunk, *to, *epoch) {
+                if let Err(error) = create(parts, self.chunk, *to, *epoch) {
                     self.work = Work::Failed(error);
                 }
                 Ok(())
@@ -79,34 +80,40 @@ pub(super) fn check_target(chunks: &Chunks, to: ChunkId) -> Result<(), StoreErro
     }
 }
 
-fn create(
-    chunks: &mut Chunks,
-    space: &mut Space,
-    from: ChunkId,
-    to: ChunkId,
-    epoch: Epoch,
-) -> Result<(), StoreError> {
-    check_target(chunks, to)?;
-    share_extents(chunks, space, from)?;
-    let (info, merged_entries) = (chunks[from].info.clone(), chunks[from].merged_entries);
-    let clone = chunks.create(to);
+fn create(parts: &mut Parts, from: ChunkId, to: ChunkId, epoch: Epoch) -> Result<(), StoreError> {
+    check_target(parts.chunks, to)?;
+    share_extents(parts.chunks, parts.space, from)?;
+    let (info, merged_entries) = (parts.chunks[from].info.clone(), parts.chunks[from].merged_entries);
+    let clone = parts.chunks.create(to);
     (clone.info, clone.born, clone.merged_entries) = (info, true, merged_entries);
     clone.info.epoch = clone.info.epoch.max(epoch);
-    copy_pages(chunks, from, to);
+    give_pages(parts, from, to);
     Ok(())
 }
 
-/// Gives a pending clone the map pages of its original, whose blocks are all in `data`.
+/// Gives a pending clone the map pages of its original, whose blocks are all in `data`. If the pool is on, these pages
+/// are saved.
 pub(super) fn map_pending(parts: &mut Parts, to: ChunkId) -> Result<(), StoreError> {
     let from = parts.chunks.pending.mapped(to);
     share_extents(parts.chunks, parts.space, from)?;
-    copy_pages(parts.chunks, from, to);
+    give_pages(parts, from, to);
     Ok(())
 }
 
+fn give_pages(parts: &mut Parts, from: ChunkId, to: ChunkId) {
+    match parts.chunks.pool.is_on() {
+        true => sharing::share_all(parts.chunks, parts.pages, from, to),
+        false => copy_pages(parts.chunks, from, to),
+    }
+}
+
+/// Counts the references of the pages that a clone will copy.
 fn share_extents(chunks: &Chunks, space: &mut Space, from: ChunkId) -> Result<(), StoreError> {
     let original = &chunks[from];
     assert!(original.overlay.is_empty(), "chunk {from} was written while it was locked");
+    if chunks.pool.is_on() {
+        return Ok(());
+    }
     assert_eq!(original.pages.mask(), original.exists, "chunk {from} is not loaded");
     if let Some(extent) = original.extents().find(|&extent| !space.shares.can_add(extent)) {
         return Err(StoreError::BadRequest(format!("extent {extent} has too many clones")));

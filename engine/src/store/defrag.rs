@@ -4,7 +4,8 @@
 //! places. A base can also become an orphan, and nothing names the pages that use it. A *scan* then visits all pages
 //! that may have partial extents.
 //!
-//! Merges free space, so they also run beside requests, slowly. Relocations wait until the store is idle.
+//! Merges free space, so they also run beside requests, slowly. Relocations save seeks: they wait until the store is
+//! idle, and flash gets none.
 
 use super::chunks::Chunks;
 use super::pages::cache::PageId;
@@ -32,7 +33,7 @@ const MIN_BREAKS: usize = 6;
 /// Requests for relocating a page, and the most pages in one job.
 const PAGE_REQUESTS: u64 = 64;
 const MAX_RELOCATED_PAGES: u64 = 16;
-/// Relocations wear an SSD. They may write so many blocks for each that a request has written, and in each idle tick.
+/// Relocations must not keep a disk busy for ever. They may write so many blocks for each that a request has written, and in each idle tick.
 const CREDIT_PER_BLOCK: u64 = 2;
 const CREDIT_PER_TICK: u64 = 160;
 /// Pages beyond these are found again later.
@@ -84,6 +85,7 @@ pub(super) struct Defrag {
     /// Blocks that relocations may write.
     credit: u64,
     is_timer_set: bool,
+    is_flash: bool,
 }
 
 impl Defrag {
@@ -92,6 +94,13 @@ impl Defrag {
     pub fn note_request(&mut self, written_blocks: usize) {
         self.requests = self.requests.saturating_add(1);
         self.credit += written_blocks as u64 * CREDIT_PER_BLOCK;
+    }
+
+    pub fn set_flash(&mut self, is_flash: bool) {
+        self.is_flash = is_flash;
+        if is_flash {
+            self.to_relocate.clear();
+        }
     }
 
     /// Whether a start must scan, if the store stops now.
@@ -110,9 +119,9 @@ impl Defrag {
         if has_merge(page, parts.space) {
             self.to_merge.insert(id);
         }
-        let own: SmallVec<[_; PAGE_EXTENTS as usize]> = own_places(page, parts.space).collect();
-        if self.to_relocate.len() < MAX_QUEUED && is_scattered(page, &own) {
-            self.to_relocate.insert(id);
+        if !self.is_flash && self.to_relocate.len() < MAX_QUEUED {
+            let own: SmallVec<[_; PAGE_EXTENTS as usize]> = own_places(page, parts.space).collect();
+            self.to_relocate.extend(is_scattered(page, &own).then_some(id));
         }
         self.set_timer(parts);
     }
@@ -214,10 +223,11 @@ fn page_of(chunks: &Chunks, (id, number): PageId) -> Option<&MapPage> {
 
 /// The places of a page of which no other chunk names a part. Moving any other would undo sharing.
 fn own_places(page: &MapPage, space: &Space) -> impl Iterator<Item = (u32, Place)> {
-    page.places().filter(|(_, place)| place.extents().all(|extent| space.shares.of(extent) == 0))
+    page.places()
+        .filter(|(_, place)| !page.is_shared && place.extents().all(|extent| space.shares.of(extent) == 0))
 }
 
-fn has_merge(page: &MapPage, space: &Space) -> bool {
+pub(super) fn has_merge(page: &MapPage, space: &Space) -> bool {
     page.has_partial_extents() && page.places().any(|(_, place)| space.has_orphan_base(place))
 }
 

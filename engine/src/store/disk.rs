@@ -98,9 +98,10 @@ impl Disk {
         let mut pages = [data; PageKind::ALL.len()];
         for kind in PageKind::ALL {
             // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt. One of
-            // release 0.6 has no `deltas` and `bases`, whose loss the root reveals.
-            let create =
-                exists.is_none() || matches!(kind, PageKind::Checksums | PageKind::Deltas | PageKind::Bases);
+            // release 0.6 has no `deltas` and `bases`, and one of 0.8 no `links` and `pairs`. The root reveals their loss.
+            let is_of_all_releases =
+                matches!(kind, PageKind::Index | PageKind::Map | PageKind::Units | PageKind::Shares);
+            let create = exists.is_none() || !is_of_all_releases;
             pages[kind as usize] = open_file(io, config, kind.file(), Segments::ONE, create)?;
         }
         let journal = if exists.is_some() {
@@ -255,10 +256,10 @@ impl Disk {
         }
     }
 
-    /// Gives a range of `data` its space in the file system. False if the driver can't, and `op` will not complete.
-    pub fn preallocate(&mut self, io: &mut dyn Io, bytes: Range<u64>, op: Op) -> bool {
+    /// Gives a range of a file its space in the file system. False if the driver can't, and `op` will not complete.
+    pub fn preallocate(&mut self, io: &mut dyn Io, file: File, bytes: Range<u64>, op: Op) -> bool {
         let id = self.expect(op);
-        let has_started = io.preallocate(self.data, bytes.start, bytes.end - bytes.start, id);
+        let has_started = io.preallocate(self.handle(file), bytes.start, bytes.end - bytes.start, id);
         if !has_started {
             self.completed(id);
         }

@@ -3,8 +3,9 @@
 //! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
 //! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
 //! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
-//! chunks), `bases` (which are bases of partial extents). `deltas` logs small changes of `maps` and `index`. Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
-//! that are read repeatedly may also be in a cache on SSD (`crate::cache`).
+//! chunks), `bases` (which are bases of partial extents). `links` and `pairs` say where the map pages are, and `deltas`
+//! logs small changes of all of them. Map pages are loaded on demand, within a memory budget; the other metadata is in
+//! memory. Blocks of `data` that are read repeatedly may also be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
 //! - a request is reported as done only when it is durable: its journal records, and for large writes also the extents
@@ -25,11 +26,12 @@
 //! | `disk` | files, journal, read cache, operations in flight |
 //! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
-//! | `pages` | formats of the metadata; loading of map pages, their delta log and copy, the metadata scrub, the migration from 0.1 |
+//! | `pages` | formats of the metadata; loading of map pages, their pool, delta log and copy, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress; `payload` puts the parts of a read together |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
 //! | `relatives` | nothing: it compares chunks, and shares extents among them |
+//! | `sharing` | nothing: it lets chunks share map pages, and copies one before it changes |
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints, and the measured speed of the disk |
@@ -57,6 +59,7 @@ mod record;
 mod recovery;
 mod relatives;
 mod request;
+mod sharing;
 mod space;
 mod throttle;
 mod verified;
@@ -136,6 +139,7 @@ const PACE_TIMER: TimerId = TimerId(NAMESPACE | 8);
 const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
 const DEFRAG_TIMER: TimerId = TimerId(NAMESPACE | 10);
 const COPY_FILL_TIMER: TimerId = TimerId(NAMESPACE | 11);
+const SLICE_TIMER: TimerId = TimerId(NAMESPACE | 12);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -538,7 +542,7 @@ impl Store {
 
     /// Bytes that clones save by sharing extents.
     pub fn shared_bytes(&self) -> u64 {
-        self.space.shares.total() * EXTENT_BYTES
+        sharing::shared_extents(&self.chunks, &self.space) * EXTENT_BYTES
     }
 
     /// Bytes of all chunks. Extents shared by clones count once for each of them.
@@ -633,6 +637,9 @@ impl Store {
     /// The cluster's feature level decides which formats the store writes. It reads all of them at any level.
     pub fn set_level(&mut self, level: FeatureLevel) {
         self.level = level;
+        if level.has(Feature::SharedMapPages) {
+            self.chunks.pool.switch_on();
+        }
         if let Some(cache) = &mut self.disk.cache {
             cache.set_level(level);
         }
@@ -660,11 +667,14 @@ impl Store {
     /// Starts a pass of the metadata scrub. Each [`Store::read_back`] reads a part.
     pub fn start_reading_back(&mut self) {
         let counts = [
-            (PageKind::Index, self.chunks.index.pages.written.len()),
-            (PageKind::Units, self.space.extents.pages.written.len()),
-            (PageKind::Shares, self.space.shares.pages.written.len()),
-            (PageKind::Bases, self.space.bases.counts.pages.written.len()),
+            (PageKind::Index, &self.chunks.index.pages),
+            (PageKind::Units, &self.space.extents.pages),
+            (PageKind::Shares, &self.space.shares.pages),
+            (PageKind::Bases, &self.space.bases.counts.pages),
+            (PageKind::Links, &self.chunks.pool.links.pages),
+            (PageKind::Pairs, &self.chunks.pool.pairs.pages),
         ];
+        let counts = counts.map(|(kind, pages)| (kind, pages.written.len()));
         self.scrub.start(&self.chunks.index.checksum_pages, counts, self.chunks.deltas.shape());
     }
 
@@ -734,6 +744,11 @@ impl Store {
                 self.writeback.hurry(parts!(self, io))
             }
             PACE_TIMER => self.writeback.on_pace_timer(parts!(self, io)),
+            SLICE_TIMER => {
+                let is_urgent = self.requests_wait();
+                let continued = self.writeback.on_slice_timer(parts!(self, io), is_urgent);
+                self.check(continued);
+            }
             THROTTLE_TIMER => {
                 self.throttle.on_timer();
                 self.release_throttled(io);
@@ -877,7 +892,7 @@ impl Store {
         }
         if std::mem::take(&mut self.space_changed) {
             self.admission.publish_use(&self.space);
-            self.suspended.take_short_of_space().into_iter().for_each(|id| self.resume(io, id));
+            self.suspended.take_short_of_space().into_iter().for_each(|id| self.prepare_again(io, id));
         }
         self.writes.retry_stalled(io, &mut self.disk, &self.chunks);
         if self.is_pressed() {
@@ -1044,11 +1059,9 @@ impl Store {
         self.throttle.prune(pressure);
     }
 
+    /// Continues a suspended request from the start, or ends it if a map page could not be read.
     fn prepare_again(&mut self, io: &mut dyn Io, id: u64) {
-        let (request, _) = self.suspended.resume(&mut self.chunks, id);
-        let (chunk, _) = request.lock();
-        self.prepare(io, request);
-        self.start_queued(io, chunk);
+        self.resume(io, id, Store::prepare);
     }
 
     /// Dispatches a request once the map pages it needs are in memory.
@@ -1057,36 +1070,45 @@ impl Store {
         if matches!(request, Request::Write(..)) {
             self.admission.refresh(io);
         }
-        if !self.chunks.pending.is_empty()
-            && pending::holds_up(&*parts!(self, io), &self.admission, self.level, &request)
-        {
-            self.suspended.wait_for_clones(parts!(self, io), request);
-            return self.start_checkpoint(io);
+        if !self.chunks.pending.is_empty() {
+            let missing = pending::missing_pages(&mut self.chunks, &request);
+            if !missing.is_empty() {
+                return self.suspended.wait_for_original(parts!(self, io), request, &missing);
+            }
+            if pending::holds_up(&*parts!(self, io), &self.admission, self.level, &request) {
+                self.suspended.wait_for_clones(parts!(self, io), request);
+                return self.start_checkpoint(io);
+            }
         }
         let (id, Lock { blocks, .. }) = request.lock();
         if let Some(others) = request.relatives() {
             return match &relatives::missing_pages(&mut self.chunks, id, others)[..] {
                 [] => self.dispatch(io, request),
-                missing => self.suspended.wait_for_relatives(parts!(self, io), request, missing),
+                missing => _ = self.suspended.wait_for_relatives(parts!(self, io), request, missing),
             };
         }
-        let needed = match request {
-            Request::Write(..) => self.blocks_to_map(&blocks),
-            Request::Stamp(..) => 0..0,
-            _ => blocks,
+        let missing = match request {
+            Request::Write(..) => {
+                let needed = self.blocks_to_map(&blocks);
+                self.chunks.held(id).missing_pages(&needed)
+            }
+            Request::Stamp(..) => 0,
+            // The clone shares pooled pages unread.
+            Request::Clone { .. } => self.chunks[id].unloaded_pages() & self.chunks[id].in_slot,
+            _ => self.chunks.held(id).missing_pages(&blocks),
         };
-        match self.chunks.held(id).missing_pages(&needed) {
+        match missing {
             0 => self.dispatch(io, request),
             missing => self.suspended.wait_for_pages(parts!(self, io), request, missing),
         }
     }
 
-    /// Continues a suspended request, or ends it if a map page could not be read.
-    fn resume(&mut self, io: &mut dyn Io, id: u64) {
+    /// Continues a suspended request with `next`, or ends it if a map page could not be read.
+    fn resume(&mut self, io: &mut dyn Io, id: u64, next: fn(&mut Store, &mut dyn Io, Request)) {
         let (request, failed) = self.suspended.resume(&mut self.chunks, id);
         let (chunk, _) = request.lock();
         match failed {
-            None => self.dispatch(io, request),
+            None => next(self, io, request),
             Some(error) => self.finish(request.ticket(), Err(error)),
         }
         // The request may have ended at once, through the error or because everything it needed was in memory.
@@ -1117,7 +1139,7 @@ impl Store {
                 }
                 // A new replica's tail names all its blocks until its watermark is durable. After a crash they would all
                 // be reconciled, and no longer be shared on any secondary.
-                let committed = if self.space.shares.any() { info.committed } else { Sequence(0) };
+                let committed = if self.shared_bytes() > 0 { info.committed } else { Sequence(0) };
                 let stamp = Stamp { committed: committed.max(stamp.committed), ..stamp };
                 self.writes.start_stamp(parts!(self, io), ticket, id, stamp);
             }
@@ -1318,7 +1340,11 @@ impl Store {
                         self.give_up_page(io, page, &error);
                     }
                     if done.can_resume {
-                        self.resume(io, id);
+                        self.resume(
+                            io,
+                            id,
+                            if done.is_for_original { Store::prepare } else { Store::dispatch },
+                        );
                     }
                     if done.is_delete {
                         self.suspended.delete_read_done(parts!(self, io));
@@ -1342,8 +1368,8 @@ impl Store {
 
     /// The data that a map page described is lost here, and the extents that it named must be found.
     fn give_up_page(&mut self, io: &mut dyn Io, page: PageId, error: &StoreError) {
-        if PageCache::give_up(&mut self.chunks, page, error) {
-            self.report_damage(page.0, page.1 * PAGE_BLOCKS);
+        for chunk in self.pages.give_up(&mut self.chunks, page, error) {
+            self.report_damage(chunk, page.1 * PAGE_BLOCKS);
         }
         if let Some(findings) = self.phase.findings() {
             findings.lost_pages = true;
@@ -1362,6 +1388,10 @@ impl Store {
             || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
             || self.writes.stalled() > 0
             || self.writeback.meter().takes_longer(&self.chunks.backlog, CHECKPOINT_TIME)
+    }
+
+    fn is_flash(&self) -> bool {
+        self.disk.config.is_flash.unwrap_or_else(|| !self.writeback.meter().is_slow())
     }
 
     /// Whether requests wait for the end of a checkpoint.
@@ -1411,6 +1441,7 @@ impl Store {
     /// `None` if the next checkpoint should do nothing optional.
     fn room_for_job(&mut self, io: &mut dyn Io) -> Option<Room> {
         self.admission.refresh(io);
+        self.defrag.set_flash(self.is_flash());
         let (space, chunks) = (&self.space, &self.chunks);
         let clones_wait = self.writeback.clones_wait() || !chunks.pending.is_empty();
         (self.is_ready() && !self.needs_all_trimmed() && self.admission.has_room_for_overwrites()).then(

@@ -28,16 +28,21 @@ impl Parts<'_> {
             PageKind::Units => &mut self.space.extents.pages,
             PageKind::Shares => &mut self.space.shares.pages,
             PageKind::Bases => &mut self.space.bases.counts.pages,
+            PageKind::Links => &mut self.chunks.pool.links.pages,
+            PageKind::Pairs => &mut self.chunks.pool.pairs.pages,
             PageKind::Map | PageKind::Checksums | PageKind::Deltas => unreachable!("these are no page sets"),
         }
     }
 
+    /// False for the pages of `units` that are behind the capacity, if that was reduced.
+    pub fn has_page(&self, kind: PageKind, number: u64) -> bool {
+        kind != PageKind::Units || number < self.space.extents.pages.written.len() as u64
+    }
+
     /// Makes the next checkpoint write this page, even if it has not changed.
     pub fn rewrite(&mut self, kind: PageKind, number: u64) {
-        let pages = self.page_set(kind);
-        // Some pages of `units` are behind the capacity if that was reduced.
-        if kind != PageKind::Units || number < pages.written.len() as u64 {
-            pages.touch(number as u32);
+        if self.has_page(kind, number) {
+            self.page_set(kind).touch(number as u32);
         }
     }
 }

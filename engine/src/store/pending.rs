@@ -9,11 +9,12 @@
 
 use super::chunks::Chunks;
 use super::chunks::overlay::Held;
+use super::pages::cache::PageId;
 use super::read::Want;
 use super::request::{Lock, Request};
 use super::space::admission::Admission;
 use super::write::fits_journal;
-use super::{Parts, Stamp};
+use super::{Parts, Stamp, bits};
 use crate::ranges::overlaps;
 use shards::sabotage::{Sabotage, on};
 use wire::{BlockCrc, ChunkId, Epoch, Feature, FeatureLevel};
@@ -29,11 +30,14 @@ pub(super) fn stamp_of_clone(
     let info = &original.info;
     // The record has no room for a tail, and a replay takes all writes up to the watermark for complete.
     let is_committed = info.is_reconciled() && info.committed >= info.complete;
+    let can_copy = || {
+        !parts.chunks.pending.is_full()
+            && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2)
+    };
     let may_be_recorded = original.born
         && is_committed
-        && !parts.chunks.pending.is_full()
         && admission.has_plenty(0, parts.space, parts.chunks)
-        && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2);
+        && (parts.chunks.pool.is_on() || can_copy());
     may_be_recorded.then(|| Stamp {
         epoch: epoch.max(info.epoch),
         sequence: info.last_sequence,
@@ -41,6 +45,18 @@ pub(super) fn stamp_of_clone(
         lease: info.largest_lease,
         is_partial: false,
     })
+}
+
+/// The map pages of its original that a request for a pending clone must have in memory before [`holds_up`] is asked.
+pub(super) fn missing_pages(chunks: &mut Chunks, request: &Request) -> Vec<PageId> {
+    let (id, lock) = request.lock();
+    let original = match request {
+        Request::Read(.., Want::Data) | Request::Sums(..) => chunks.pending.source_of(id),
+        Request::Discard(..) => chunks.pending.original_of(id),
+        _ => None,
+    };
+    let Some(original) = original else { return Vec::new() };
+    bits(chunks.held(original).missing_pages(&lock.blocks)).map(|number| (original, number)).collect()
 }
 
 /// Whether a request has to wait for the checkpoint of a pending clone.

@@ -24,7 +24,10 @@ pub(super) fn plant(chunks: &mut Chunks, extents: &mut Extents, id: ChunkId, map
             page.set_crc(0, BlockCrc::of(&[0; BLOCK_BYTES]));
         } else {
             chunk.exists |= 1 << number;
+            chunk.in_slot |= 1 << number;
             chunk.map_crcs.set(number, PageCrc(1));
         }
     }
+    let (slot, in_slot) = (chunk.slot, chunk.in_slot);
+    chunks.pool.reserve_in_slot(slot, in_slot);
 }

@@ -234,7 +234,7 @@ impl Reads {
             runs = clone.needed_of(runs);
         }
         if let Want::Sums(Some(pass)) = want {
-            runs = self.due_in_pass(id, pass, io.now(), runs, space);
+            runs = self.due_in_pass(id, pass, io.now(), runs, chunk, space);
         }
         let read = &mut self.running[key];
         let blocks = read.first_block..read.first_block + read.crcs.len() as u32;
@@ -280,10 +280,19 @@ impl Reads {
 
     /// Leaves out the blocks of `data` that the pass has verified for another chunk.
     #[cold]
-    fn due_in_pass(&mut self, id: u64, pass: Pass, now: Timestamp, runs: Runs, space: &Space) -> Runs {
+    fn due_in_pass(
+        &mut self,
+        id: u64,
+        pass: Pass,
+        now: Timestamp,
+        runs: Runs,
+        chunk: &Chunk,
+        space: &Space,
+    ) -> Runs {
         let (mut blocks, in_journal): (Vec<Run>, Vec<Run>) =
             runs.into_iter().flat_map(Run::blocks).partition(|block| block.file == File::Data);
-        let is_shared = |extent| space.shares.of(extent) > 0;
+        let shares_pages = blocks.iter().any(|block| chunk.shares_page_of(block.first / EXTENT_BLOCKS));
+        let is_shared = |extent| shares_pages || space.shares.of(extent) > 0;
         self.verified.retain_due(id, pass, now, &mut blocks, |block| block.offset, is_shared);
         let mut due = Runs::new();
         blocks.into_iter().chain(in_journal).for_each(|block| join(&mut due, block));

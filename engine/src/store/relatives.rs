@@ -13,6 +13,7 @@ use super::pages::cache::PageId;
 use super::writeback::Scope;
 use super::{
     EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, Stamp, StoreError, bits,
+    sharing,
 };
 use crate::ranges::{merged, overlaps};
 use shards::sabotage::{Sabotage, on};
@@ -87,7 +88,8 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
             })
         };
         let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
-        Extent { blocks, same_as, is_shared: parts.space.owners(place.extent) > 1, digest: digest(&crcs) }
+        let is_shared = chunk.shares_page_of(nth) || parts.space.owners(place.extent) > 1;
+        Extent { blocks, same_as, is_shared, digest: digest(&crcs) }
     };
     let mut extents = Vec::new();
     for number in bits(chunk.exists | chunk.awaited) {
@@ -138,6 +140,7 @@ pub(super) fn take(
         let Some((n, (place, crcs))) = found else { continue };
         offered.same_as = 1 << n;
         taken.push(blocks_of(nth));
+        sharing::own(parts.chunks, parts.space, id.into(), 1 << number);
         let (chunk, backlog) = parts.chunks.change(id);
         chunk.page(nth).is_of_clone = true;
         let before = chunk.replace_extent(nth, place, &crcs, backlog);

@@ -139,6 +139,8 @@ struct Entry {
     request: Request,
     pages_left: u32,
     failed: Option<StoreError>,
+    /// The pages that it waits for are of the original of its chunk.
+    is_for_original: bool,
 }
 
 /// Requests that hold their locks, but can't start yet.
@@ -160,6 +162,8 @@ pub(super) struct PageDone {
     /// The page is unreadable for this reason, and the request goes on without it.
     pub give_up: Option<StoreError>,
     pub can_resume: bool,
+    /// The request has waited for pages of its original, and may now need others.
+    pub is_for_original: bool,
     /// [`Suspended::delete_read_done`] must follow.
     pub is_delete: bool,
 }
@@ -169,7 +173,7 @@ impl Suspended {
         let id = parts.disk.fresh_id();
         let (chunk, lock) = request.lock();
         parts.chunks.held(chunk).locks.hold(id, lock);
-        self.entries.insert(id, Entry { request, pages_left, failed: None });
+        self.entries.insert(id, Entry { request, pages_left, failed: None, is_for_original: false });
         id
     }
 
@@ -186,11 +190,18 @@ impl Suspended {
     }
 
     /// Like [`Suspended::wait_for_pages`], for pages of several chunks.
-    pub fn wait_for_relatives(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) {
+    pub fn wait_for_relatives(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) -> u64 {
         let id = self.add(parts, request, missing.len() as u32);
         for &(chunk, number) in missing {
             parts.read_page(chunk, number, Waiter::Request { id, need: Need::Usual });
         }
+        id
+    }
+
+    /// Like [`Suspended::wait_for_pages`], for a request of a pending clone and pages of its original.
+    pub fn wait_for_original(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) {
+        let id = self.wait_for_relatives(parts, request, missing);
+        self.entries.get_mut(&id).expect("just added").is_for_original = true;
     }
 
     fn read_for_deletes(&mut self, parts: &mut Parts) {
@@ -210,12 +221,19 @@ impl Suspended {
         let mut give_up = None;
         match failed {
             Some(_) if entry.request.relatives().is_some() => {}
-            Some(error) if entry.request.drops_page(number) => give_up = Some(error),
+            Some(error) if !entry.is_for_original && entry.request.drops_page(number) => {
+                give_up = Some(error)
+            }
             Some(error) => entry.failed = Some(error),
             None => {}
         }
         let is_delete = matches!(entry.request, Request::Delete(..));
-        PageDone { give_up, can_resume: entry.pages_left == 0, is_delete }
+        PageDone {
+            give_up,
+            can_resume: entry.pages_left == 0,
+            is_for_original: entry.is_for_original,
+            is_delete,
+        }
     }
 
     pub fn delete_read_done(&mut self, parts: &mut Parts) {

@@ -12,9 +12,12 @@ mod pace;
 mod passes;
 mod pending;
 mod relatives;
+mod sharing;
+mod slices;
 mod stale;
 
 use super::chunks::overlay;
+use super::pages::cache::Stored;
 use super::pages::{MapPage, checksums};
 use super::*;
 use crate::cache::CacheConfig;
@@ -36,6 +39,7 @@ fn config() -> StoreConfig {
         map_cache_bytes: 4 * MAP_PAGE_MEMORY,
         map_copy_path: None,
         overlay_bytes: 256 << 10,
+        is_flash: Some(false),
         cache: None,
     }
 }
@@ -59,9 +63,14 @@ fn at_level<T>(level: FeatureLevel, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Every fourth random run has the formats of release 0.6.
+/// Some random runs have the formats of releases 0.6 and 0.8.
 fn at_level_of<T>(seed: u64, run: impl FnOnce() -> T) -> T {
-    at_level(if seed % 4 == 3 { FeatureLevel::L6 } else { FeatureLevel::NEWEST }, run)
+    let level = match seed % 8 {
+        3 => FeatureLevel::L6,
+        7 => FeatureLevel::L8,
+        _ => FeatureLevel::NEWEST,
+    };
+    at_level(level, run)
 }
 
 struct Bench {
@@ -142,10 +151,20 @@ impl Bench {
         }
     }
 
-    /// Completes one operation: the oldest, or a random one.
+    /// Runs the next slice of a checkpoint, if one is due.
+    fn next_slice(&mut self) -> bool {
+        let is_due = self.store.writeback.is_between_slices() && self.broken.is_none();
+        if is_due {
+            self.store.on_timer(&mut self.io, SLICE_TIMER);
+            self.gather();
+        }
+        is_due
+    }
+
+    /// Completes one operation: the oldest, or a random one. Without any, runs a slice.
     fn step(&mut self, any: bool) -> bool {
         let done = if any { self.io.complete_any() } else { self.io.complete_next() };
-        let Some((op, result)) = done else { return false };
+        let Some((op, result)) = done else { return self.next_slice() };
         assert!(self.store.on_disk(&mut self.io, op, result));
         self.gather();
         true
@@ -296,33 +315,30 @@ impl Bench {
             self.apply();
         }
         let (mut named, mut bases): (SortedMap<u32, u16>, SortedMap<u32, u16>) = Default::default();
-        let chunks: Vec<_> =
-            self.store.chunks.iter().map(|(id, c)| (id, c.slot, c.exists, c.places)).collect();
-        for (id, slot, exists, places) in chunks {
-            for number in bits(exists) {
-                let in_file = pages::map_number(slot, number);
-                let at = pages::offset(in_file, (places >> number & 1) as u8);
-                let bytes =
-                    self.io.disk().peek("shard-000/maps", at, BLOCK_BYTES).expect("the file is there");
-                let found =
-                    pages::check(&bytes, PageKind::Map, in_file, id, self.store.writeback.committed());
-                assert!(found.is_ok(), "seed {seed}: {found:?}");
-                let mut page = MapPage::decode(&bytes);
-                self.store.chunks.deltas.apply(in_file, &mut page);
-                let may_be_partial = has_bit(self.store.chunks[id].partial, number);
-                assert!(may_be_partial || !page.has_partial_extents(), "seed {seed}: no scan would find it");
-                page.places()
-                    .filter_map(|(_, place)| place.base)
-                    .for_each(|base| *bases.entry(base.extent).or_default() += 1);
-                for extent in page.extents() {
-                    *named.entry(extent).or_default() += 1;
-                    assert!(
-                        self.store.space.extents.is_referenced(extent),
-                        "seed {seed}: extent {extent} counts as free"
-                    );
-                }
+        let mut pairs = SortedSet::new();
+        let mut shared_extents = 0;
+        let chunks = self.store.chunks.iter();
+        for id in chunks.flat_map(|(id, c)| bits(c.exists).map(move |n| (id, n))).collect::<Vec<_>>() {
+            let (stored, page) = self.stored_page(id);
+            let may_be_partial = has_bit(self.store.chunks[id.0].partial, id.1);
+            assert!(may_be_partial || !page.has_partial_extents(), "seed {seed}: no scan would find it");
+            if !pairs.insert(stored.pair) {
+                shared_extents += page.extents().count() as u64;
+                continue;
+            }
+            page.places()
+                .filter_map(|(_, place)| place.base)
+                .for_each(|base| *bases.entry(base.extent).or_default() += 1);
+            for extent in page.extents() {
+                *named.entry(extent).or_default() += 1;
+                assert!(
+                    self.store.space.extents.is_referenced(extent),
+                    "seed {seed}: extent {extent} counts as free"
+                );
             }
         }
+        assert_eq!(self.store.chunks.pool.shared_extents(), shared_extents, "seed {seed}");
+        self.check_pairs(seed);
         for (extent, names) in &named {
             let counted = self.store.space.bases.counts.of(*extent);
             assert_eq!(
@@ -338,6 +354,60 @@ impl Bench {
         }
         let taken = self.store.space.extents.total() - self.store.space.extents.free();
         assert_eq!(taken, named.len() as u32, "seed {seed}: extents leak");
+    }
+
+    /// A map page as the disk and the delta log have it.
+    fn stored_page(&mut self, id: PageId) -> (Stored, MapPage) {
+        let stored = Stored::of(&self.store.chunks, id);
+        let mut page = stored.offset.map_or_else(MapPage::default, |at| {
+            let bytes = self.io.disk().peek("shard-000/maps", at, BLOCK_BYTES).expect("the file is there");
+            assert_eq!(checksums::PageCrc::of(&bytes), stored.crc, "{id:?}");
+            MapPage::decode(&bytes)
+        });
+        let pooled = self.store.chunks.pool.find(pages::map_number(self.store.chunks[id.0].slot, id.1));
+        page.written = pooled.map_or(page.written, |(_, entry)| pages::CheckpointId(entry.version.into()));
+        self.store.chunks.deltas.apply(stored.pair, &mut page);
+        (stored, page)
+    }
+
+    /// Checks that exactly those pairs of `maps` are in use that a page has, or has its source in.
+    fn check_pairs(&self, seed: u64) {
+        let chunks = &self.store.chunks;
+        let pages =
+            chunks.iter().flat_map(|(id, c)| bits(c.exists).map(move |n| Stored::of(chunks, (id, n))));
+        let of_page =
+            |page: Stored| page.offset.map(|at| at / pages::PAIR_BYTES as u64).into_iter().chain([page.pair]);
+        let needed: SortedSet<u64> = pages.flat_map(of_page).collect();
+        let taken = std::iter::successors(chunks.pool.next_taken(0), |pair| chunks.pool.next_taken(pair + 1));
+        assert_eq!(taken.collect::<SortedSet<_>>(), needed, "seed {seed}: pairs of `maps`");
+    }
+
+    /// The pair of `maps` that has the block of a chunk's first map page.
+    fn pair_of(&self, chunk: u64) -> u64 {
+        let offset = Stored::of(&self.store.chunks, (ChunkId(chunk), 0)).offset;
+        offset.expect("the page was written whole") / pages::PAIR_BYTES as u64
+    }
+
+    /// Like [`Bench::apply`], and writes the first page of each table whole, as the compaction of the delta log does in time.
+    fn write_tables(&mut self) {
+        self.settle();
+        let Store { disk, chunks, space, pages, .. } = &mut self.store;
+        let mut parts = Parts { io: &mut self.io, disk, chunks, space, pages };
+        PageKind::TABLES.into_iter().for_each(|kind| parts.rewrite(kind, 0));
+        self.store.writeback.mark_dirty(&mut self.io);
+        self.apply();
+    }
+
+    /// Writes all map pages of a chunk whole, as the compaction of the delta log does in time.
+    fn compact(&mut self, chunk: u64) {
+        for number in bits(self.store.chunks[ChunkId(chunk)].exists) {
+            self.store.disk.config.map_cache_bytes = 1 << 20;
+            self.read(chunk, number * PAGE_BLOCKS, 1).unwrap();
+            self.store.chunks.change(ChunkId(chunk)).0.rewrite_page(number);
+            self.store.disk.config.map_cache_bytes = self.config.map_cache_bytes;
+        }
+        self.store.writeback.mark_dirty(&mut self.io);
+        self.apply();
     }
 
     fn ok(&mut self, ticket: u64) {
@@ -358,7 +428,9 @@ impl Bench {
 /// The results of `work` for all numbers below `count`, in any order.
 fn on_all_cores<T: Send>(count: u64, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
     let next = AtomicU64::new(0);
+    let level = LEVEL.get();
     let some = || {
+        LEVEL.set(level);
         let numbers = std::iter::from_fn(|| Some(next.fetch_add(1, Relaxed)).filter(|&n| n < count));
         numbers.map(&work).collect::<Vec<T>>()
     };
@@ -544,10 +616,16 @@ impl Bench {
     }
 
     fn settle_without(&mut self, held: &[OpId]) {
-        while let Some(op) = self.io.pending().into_iter().find(|op| !held.contains(op)) {
-            let result = self.io.complete(op).expect("pending");
-            assert!(self.store.on_disk(&mut self.io, op, result));
-            self.gather();
+        loop {
+            match self.io.pending().into_iter().find(|op| !held.contains(op)) {
+                Some(op) => {
+                    let result = self.io.complete(op).expect("pending");
+                    assert!(self.store.on_disk(&mut self.io, op, result));
+                    self.gather();
+                }
+                None if self.next_slice() => {}
+                None => return,
+            }
         }
     }
 }
@@ -857,8 +935,8 @@ fn extents_of_a_map_page_that_was_given_up_are_found_and_freed() {
     b.apply();
     let mut b = b.crash(1);
     let free = b.store.space.extents.free();
-    let slot = b.store.chunks[ChunkId(2)].slot;
-    damage_map(b.io.disk(), slot);
+    let pair = b.pair_of(2);
+    damage_map(b.io.disk(), pair);
     assert!(b.read(2, 0, 1).unwrap_err().is_damage());
     let emptied = b.discard(2, 0, PAGE_BLOCKS, 3);
     // Other chunks change meanwhile.
@@ -876,11 +954,10 @@ fn extents_of_a_map_page_that_was_given_up_are_found_and_freed() {
     b.check_extents(0);
 }
 
-/// Damages both versions of the first map page of a chunk.
-fn damage_map(disk: &mut VirtualDisk, slot: u32) {
-    let at = pages::map_number(slot, 0);
+/// Damages both blocks of a pair of `maps`.
+fn damage_map(disk: &mut VirtualDisk, pair: u64) {
     for place in [0, 1] {
-        assert!(disk.flip_bit("shard-000/maps", pages::offset(at, place) + 300, 1));
+        disk.poke("shard-000/maps", pages::offset(pair, place) + 300, b"damage");
     }
 }
 
@@ -892,8 +969,8 @@ fn what_a_leak_scan_found_is_not_given_away_before_a_checkpoint_has_recorded_it(
     }
     b.apply();
     let mut b = b.crash(1);
-    let (free, slot) = (b.store.space.extents.free(), b.store.chunks[ChunkId(1)].slot);
-    damage_map(b.io.disk(), slot);
+    let (free, pair) = (b.store.space.extents.free(), b.pair_of(1));
+    damage_map(b.io.disk(), pair);
     assert!(b.read(1, 0, 1).unwrap_err().is_damage());
     b.settle();
     assert!(!b.store.leak_scan.is_running());
@@ -913,13 +990,13 @@ fn what_a_lost_map_page_named_may_be_named_by_another_since() {
     let mut b = Bench::new();
     b.put(1, 0, &[1; 160], 1);
     b.apply();
-    let slot = b.store.chunks[ChunkId(1)].slot;
+    let pair = b.pair_of(1);
     // The extents of the first write are freed when the second one is durable, and the third one gets them.
     for (chunk, value, sequence) in [(1, 2, 2), (2, 3, 1)] {
         b.put(chunk, 0, &[value; 160], sequence);
     }
     let mut disk = b.io.crash(CrashKind::Power, 1);
-    damage_map(&mut disk, slot);
+    damage_map(&mut disk, pair);
     let mut b = Bench::open(TestIo::with_disk(disk, 1), &config());
     assert_eq!(b.broken, None);
     assert_eq!((b.read(1, 0, 160).unwrap(), b.read(2, 0, 160).unwrap()), (vec![2; 160], vec![3; 160]));
@@ -1065,7 +1142,7 @@ fn a_map_page_that_the_disk_does_not_read_costs_its_blocks_unless_the_disk_reads
     b.apply();
     b.put(2, 3, &[20], 2);
     let [bad_in_checkpoint, bad_at_start] = [1, 2].map(|chunk| {
-        let at = pages::offset(pages::map_number(b.store.chunks[ChunkId(chunk)].slot, 0), 0);
+        let at = pages::offset(b.pair_of(chunk), 0);
         eio("shard-000/maps").at(at..at + pages::PAIR_BYTES as u64)
     });
     let mut disk = b.io.crash(CrashKind::Power, 1);
@@ -1186,9 +1263,9 @@ fn records_are_replayed_over_a_damaged_map_page_whose_other_blocks_are_lost() {
     }
     let t = b.discard(2, 80, 4, 5);
     b.ok(t);
-    let slot = b.store.chunks[ChunkId(2)].slot;
+    let pair = b.pair_of(2);
     let mut disk = b.io.crash(CrashKind::Power, 1);
-    damage_map(&mut disk, slot);
+    damage_map(&mut disk, pair);
     let mut b = Bench::open(TestIo::with_disk(disk, 1), &config());
     assert_eq!(b.broken, None);
     for _ in 0..2 {
@@ -1223,7 +1300,10 @@ fn full(on: FaultOn, file: &str) -> FaultRule {
 #[test]
 fn a_full_file_system_loses_nothing_and_new_data_is_refused_in_time() {
     // The file system fills up unexpectedly, when `data` or one of the page files is written.
-    for file in ["data", "index", "maps", "units"] {
+    let of_0_8 = ["data", "index", "maps", "units"].map(|file| (FeatureLevel::L8, file));
+    let newest = ["data", "index", "deltas"].map(|file| (FeatureLevel::NEWEST, file));
+    for (level, file) in of_0_8.into_iter().chain(newest) {
+        LEVEL.set(level);
         let mut b = Bench::new();
         b.write(1, 0, &[1; 40], 1);
         b.settle();
@@ -1375,7 +1455,8 @@ fn a_large_write_that_found_no_room_never_comes_back() {
 
 #[test]
 fn a_file_system_that_is_nearly_full_takes_no_new_data_but_overwrites() {
-    let mut b = Bench::new();
+    // Above this level, the room is preallocated (sharing.rs).
+    let mut b = at_level(FeatureLevel::L8, Bench::new);
     b.write(1, 0, &[1; 3], 1);
     b.apply();
     assert_eq!(b.io.disk().pages_of("shard-000/maps").len(), 2, "the map page has room for an overwrite");
@@ -1647,8 +1728,15 @@ fn move_journal(io: &mut TestIo, cut: usize) -> bool {
     let mut node = crate::journal_move::JournalMove::new(config(), NEW_JOURNAL.into(), 1 << 20);
     shards::Node::handle(&mut node, shards::Event::Start, io);
     for _ in 0..cut {
-        let Some((op, result)) = io.complete_any() else { break };
-        shards::Node::handle(&mut node, shards::Event::Disk { op, result }, io);
+        let events = match io.complete_any() {
+            Some((op, result)) => vec![shards::Event::Disk { op, result }],
+            None => io
+                .advance(Duration::from_nanos(1))
+                .into_iter()
+                .map(|id| shards::Event::Timer { id })
+                .collect(),
+        };
+        events.into_iter().for_each(|event| shards::Node::handle(&mut node, event, io));
     }
     assert!(!matches!(io.stopped, Some(Err(_))), "{:?}", io.stopped);
     io.stopped.is_some()

@@ -17,7 +17,7 @@ use super::record::{BorrowedKind, Kind, Record};
 use super::request::Lock;
 use super::space::admission::{Admission, Needs};
 use super::space::{Extents, Space};
-use super::{EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp};
+use super::{EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp, pages_of, sharing};
 use crate::handle::ChunkHandle;
 use crate::records::Records;
 use shards::journal::{Full, PayloadCheck, Position, Urgency};
@@ -234,8 +234,7 @@ impl Writes {
         stamp: Stamp,
     ) {
         parts.chunks.create(to);
-        let map_pages = parts.chunks[from].exists.count_ones();
-        parts.chunks.pending.add(from, to, map_pages);
+        parts.chunks.add_pending(from, to);
         self.start_bare(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, Change::Clone { from });
     }
 
@@ -492,8 +491,14 @@ impl Write {
                 placed.iter().for_each(|extent| space.extents.release(*extent));
                 return Vec::new();
             }
-            Change::Delete => return delete(chunks, self.chunk.id),
+            Change::Delete => return delete(chunks, space, self.chunk.id),
             Change::Clone { .. } => chunks.pending.recorded(self.chunk.id, position),
+            Change::Discard => {
+                sharing::own(chunks, space, self.chunk, chunks[self.chunk].pages_to_discard(&self.blocks))
+            }
+            Change::Data(data) if !data.whole.is_empty() => {
+                sharing::own(chunks, space, self.chunk, pages_of(&data.whole))
+            }
             _ => {}
         }
         let (chunk, backlog) = chunks.change(self.chunk);
@@ -525,7 +530,7 @@ impl Write {
                 } else {
                     Held::Memory(data.bytes_of(nth..nth + 1))
                 };
-                let needs_extent = chunk.extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
+                let needs_extent = chunk.own_extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
                 let crc = data.crcs[nth as usize];
                 chunk.put_overlay(block, NewBlock { held, crc, position, needs_extent }, backlog);
             }
@@ -575,15 +580,15 @@ impl Data {
     }
 }
 
-/// Removes a chunk, and returns the places that it named.
+/// Removes a chunk, and returns the places that no page names for it any more.
 #[cold]
-fn delete(chunks: &mut Chunks, id: ChunkId) -> Vec<Place> {
-    let mut gone = chunks.delete(id).expect("the delete has locked it");
+fn delete(chunks: &mut Chunks, space: &mut Space, id: ChunkId) -> Vec<Place> {
+    let (mut gone, dropped) = sharing::delete(chunks, space, id).expect("the delete has locked it");
     // Requests that were queued behind the delete start on a new chunk.
     if gone.locks.has_queue() {
         chunks.create(id).locks = std::mem::take(&mut gone.locks);
     }
-    gone.named_places().collect()
+    dropped
 }
 
 /// Takes `count` extents, which must be free, at their `goal` or in as few runs as possible.

@@ -113,6 +113,12 @@ pub enum Sabotage {
     IgnoreDeltas,
     /// A partial extent goes on reading a block from its base after the block was written.
     KeepBaseBlocks,
+    /// The copy of a shared map page lacks the changes that the delta log has of that page.
+    CopyLacksDeltas,
+    /// The copy of a shared map page does not count as a reference to its extents.
+    CopyCountsNothing,
+    /// The place of a map page is given out again while copies of the page still read their contents there.
+    ReuseSourcePages,
     /// Small writes go at full speed until the journal is full.
     NeverThrottle,
     /// The writes of all files wait in one queue while write-back is behind.

@@ -377,6 +377,7 @@ impl Cluster {
                 map_copy_path: (n % 4 == 2).then(|| format!("ssd/{shard}.maps")),
                 // Little, so that blocks wait in the journal alone.
                 overlay_bytes: 256 << 10,
+                is_flash: [Some(false), Some(true), None][n % 3],
                 // On half of the servers, so that both ways are gone.
                 cache: (n % 2 == 0).then(|| engine::cache::CacheConfig {
                     path: format!("ssd/{shard}.cache"),

@@ -56,9 +56,12 @@ pub struct Chunk {
     /// Bit mask: map pages that may have partial extents.
     pub partial: u128,
 
-    /// Bit mask: the place to which each map page was last written.
+    /// Bit masks: map pages that are stored in its slot and not in the pool, and the place to which each was last written.
+    pub in_slot: u128,
     pub places: u128,
     pub map_crcs: MapCrcs,
+    /// A fork has got its pages since the start.
+    pub was_forked: bool,
 }
 
 /// What a discard does with an extent that has no data left, but small writes waiting for it.
@@ -143,10 +146,22 @@ impl Chunk {
         self.pages.get(nth / PAGE_EXTENTS)?.extent(nth % PAGE_EXTENTS)
     }
 
+    /// Like [`Chunk::extent`], unless other chunks share the map page.
+    #[inline]
+    pub fn own_extent(&self, nth: u32) -> Option<u32> {
+        self.pages.get(nth / PAGE_EXTENTS).filter(|page| !page.is_shared)?.extent(nth % PAGE_EXTENTS)
+    }
+
     /// Like [`Chunk::extent`], with the base of a partial extent.
     #[inline]
     pub fn place(&self, nth: u32) -> Option<Place> {
         self.pages.get(nth / PAGE_EXTENTS)?.place(nth % PAGE_EXTENTS)
+    }
+
+    /// Whether the map page of the `nth` extent is in memory, and other chunks share it.
+    #[inline]
+    pub fn shares_page_of(&self, nth: u32) -> bool {
+        self.pages.get(nth / PAGE_EXTENTS).is_some_and(|page| page.is_shared)
     }
 
     /// A bit for each block of the `nth` extent that has data in `data`, and no small write waiting.
@@ -168,8 +183,8 @@ impl Chunk {
         self.pages.iter().flat_map(|(_, page)| page.extents())
     }
 
-    /// Offset of the valid version of a map page in `maps`.
-    pub fn page_offset(&self, number: u32) -> u64 {
+    /// Offset in `maps` of the valid version of a page that is in its slot.
+    pub fn offset_in_slot(&self, number: u32) -> u64 {
         pages::offset(pages::map_number(self.slot, number), (self.places >> number & 1) as u8)
     }
 
@@ -179,15 +194,21 @@ impl Chunk {
         has_bit(self.dirty | self.pinned, number) || !self.locks.is_idle() || self.overlay.has_any(blocks)
     }
 
-    /// A bit mask of the map pages that must be read for the blocks that are due ([`Overlay::due`]).
-    pub fn unloaded_pages(&self, due_before: Position) -> u128 {
-        match self.awaited & self.exists & !self.pages.mask() {
+    /// Those of the map pages in a bit mask that have blocks which are due ([`Overlay::due`]).
+    #[inline]
+    pub fn with_due_blocks(&self, pages: u128, due_before: Position) -> u128 {
+        match self.awaited & pages {
             0 => 0,
-            unloaded => {
+            awaited => {
                 let due = self.overlay.due(due_before);
-                unloaded & due.fold(0, |mask, (block, _)| mask | 1 << (block / PAGE_BLOCKS))
+                awaited & due.fold(0, |mask, (block, _)| mask | 1 << (block / PAGE_BLOCKS))
             }
         }
+    }
+
+    /// A bit mask of the map pages that exist and are not in memory.
+    pub fn unloaded_pages(&self) -> u128 {
+        self.exists & !self.pages.mask()
     }
 
     /// See [`crate::store::Store::allocated_ranges`].
@@ -257,17 +278,17 @@ impl Chunk {
 
     /// Drops a map page from memory. With the last one goes what empty lists occupy, which is more than the rest of a
     /// chunk: a server has many, most of them quiet.
-    pub fn drop_page(&mut self, number: u32) {
+    pub fn drop_page(&mut self, number: u32) -> Box<MapPage> {
         assert_eq!(self.dirty >> number & 1, 0, "map page {number} is dropped with changes");
-        self.pages.remove(number);
-        if !self.pages.is_empty() {
-            return;
+        let page = self.pages.remove(number).expect("the page is in memory");
+        if self.pages.is_empty() {
+            self.pages = LoadedPages::default();
+            if self.overlay.is_empty() {
+                self.overlay = Overlay::default();
+            }
+            self.shrink_lists();
         }
-        self.pages = LoadedPages::default();
-        if self.overlay.is_empty() {
-            self.overlay = Overlay::default();
-        }
-        self.shrink_lists();
+        page
     }
 
     /// Moves lists that a burst of requests has grown back into the chunk itself.
@@ -364,6 +385,14 @@ impl Chunk {
     /// Drops the waiting blocks of a range.
     pub fn forget_overlay(&mut self, blocks: &Range<u32>, backlog: &mut Backlog) {
         self.overlay.remove_if(blocks.clone(), backlog, |_, _| true);
+    }
+
+    /// A bit mask of the map pages that a discard of these blocks changes.
+    pub fn pages_to_discard(&self, blocks: &Range<u32>) -> u128 {
+        let extents = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
+        let has_data =
+            |nth: &u32| self.pages.get(nth / PAGE_EXTENTS).is_some_and(|p| !p.is_hole(nth % PAGE_EXTENTS));
+        extents.filter(has_data).fold(0, |mask, nth| mask | 1 << (nth / PAGE_EXTENTS))
     }
 
     /// Turns blocks into holes, and returns the places that have no data left. The map pages must be in memory.

@@ -1,7 +1,7 @@
 //! The slots of `index` and `maps`: which chunk has which, and which pages of `index` must be written.
 //!
 //! Invariant: the slot of a deleted chunk is reused only after a checkpoint has cleared it. Until then, a replay may
-//! read the chunk's map pages there.
+//! read the chunk's map pages.
 
 use crate::store::pages::{INDEX_ENTRIES, PageKind, PageSet, Written};
 use shards::sorted::SortedSet;

@@ -39,28 +39,27 @@ impl LoadedPages {
 
     pub fn get_or_default(&mut self, number: u32) -> &mut MapPage {
         if !self.contains(number) {
-            self.insert(number, MapPage::default());
+            self.insert(number, Box::default());
         }
         self.get_mut(number).expect("it has its bit")
     }
 
     /// Adds the page, or replaces it.
-    pub fn insert(&mut self, number: u32, page: MapPage) {
+    pub fn insert(&mut self, number: u32, page: Box<MapPage>) {
         assert!(number < u128::BITS, "a chunk has no map page {number}");
         if self.pages.len() <= number as usize {
             let mut longer = std::mem::take(&mut self.pages).into_vec();
             longer.resize_with((number as usize + 1).next_multiple_of(GROWTH), || None);
             self.pages = longer.into();
         }
-        self.pages[number as usize] = Some(Box::new(page));
+        self.pages[number as usize] = Some(page);
         self.mask |= 1 << number;
     }
 
-    pub fn remove(&mut self, number: u32) {
-        if self.contains(number) {
-            self.pages[number as usize] = None;
-            self.mask &= !(1 << number);
-        }
+    pub fn remove(&mut self, number: u32) -> Option<Box<MapPage>> {
+        let page = self.pages.get_mut(number as usize)?.take()?;
+        self.mask &= !(1 << number);
+        Some(page)
     }
 
     pub fn for_clone(&self) -> LoadedPages {
@@ -89,7 +88,7 @@ mod tests {
                 model.remove(&number);
             } else {
                 if rng.one_in(2) {
-                    loaded.insert(number, MapPage::default());
+                    loaded.insert(number, Box::default());
                 }
                 loaded.get_or_default(number).set_place(0, Some(crate::store::pages::Place::whole(extent)));
                 model.insert(number, extent);

@@ -23,8 +23,10 @@ use table::Table;
 
 use super::api::{ChunkInfo, Tail};
 use super::has_bit;
+use super::pages::cache::PageId;
 use super::pages::deltas::DeltaLog;
-use super::pages::{IndexEntry, STORED_TAIL};
+use super::pages::pool::Pool;
+use super::pages::{IndexEntry, STORED_TAIL, slot_and_page};
 use shards::sorted::SortedSet;
 use std::ops::Range;
 use wire::data::Holdings;
@@ -40,6 +42,7 @@ pub struct Chunks {
     pub pending: PendingClones,
     pub index: Index,
     pub deltas: DeltaLog,
+    pub pool: Pool,
     pub backlog: Backlog,
     /// The highest id of all chunks deleted here.
     pub highest_deleted: ChunkId,
@@ -88,9 +91,14 @@ impl Chunks {
         (self.table.get_mut(handle).unwrap_or_else(|| gone(handle.id)), &mut self.backlog)
     }
 
-    /// Like [`Chunks::held`], for a checkpoint that saves its map pages.
-    pub fn with_deltas(&mut self, chunk: ChunkHandle) -> (&mut Chunk, &mut DeltaLog) {
-        (self.table.get_mut(chunk).expect("a dirty chunk exists"), &mut self.deltas)
+    /// Like [`Chunks::held`], for changes of how its map pages are stored.
+    #[inline]
+    pub fn with_storage(&mut self, chunk: ChunkHandle) -> (&mut Chunk, &mut DeltaLog, &mut Pool) {
+        (self.table.get_mut(chunk).unwrap_or_else(|| gone(chunk.id)), &mut self.deltas, &mut self.pool)
+    }
+
+    pub fn at_slot(&mut self, slot: u32) -> Option<&mut Chunk> {
+        self.table.at_mut(slot)
     }
 
     /// Keeps a map page in memory, once it is loaded, until the running checkpoint has encoded its pages.
@@ -132,10 +140,6 @@ impl Chunks {
         self.table.mark_clean(slot);
     }
 
-    pub fn mark_dirty(&mut self, slot: u32) {
-        self.table.mark_dirty(slot);
-    }
-
     /// Chunks that were created since the last call and still exist.
     pub fn take_appeared(&mut self) -> Vec<ChunkId> {
         std::mem::take(&mut self.appeared).into_iter().filter(|id| self.get(*id).is_some()).collect()
@@ -145,6 +149,12 @@ impl Chunks {
     pub fn create(&mut self, id: ChunkId) -> &mut Chunk {
         self.appeared.insert(id);
         self.table.insert(Chunk { id, slot: self.index.take_slot(id), ..Chunk::default() })
+    }
+
+    /// Makes `id` a pending clone.
+    pub fn add_pending(&mut self, original: ChunkId, id: ChunkId) {
+        let copied_pages = (!self.pool.is_on()).then(|| self[original].exists.count_ones());
+        self.pending.add(original, id, copied_pages);
     }
 
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
@@ -164,7 +174,9 @@ impl Chunks {
             let first_lacked = |t: &TailEntry| info.torn.min(Sequence(t.sequence.0.saturating_add(1)));
             self.torn.extend(may_be_torn.map(|t| (id, TailEntry { sequence: first_lacked(t), ..*t })));
         }
-        let partial = if has_partial_extents { exists } else { 0 };
+        // Its pooled pages are not known yet.
+        let partial = if has_partial_extents { u128::MAX } else { 0 };
+        self.pool.reserve_in_slot(slot, exists);
         let chunk = Chunk {
             id,
             slot,
@@ -173,12 +185,18 @@ impl Chunks {
             info,
             merged_entries,
             exists,
+            in_slot: exists,
             places,
             partial,
             ..Chunk::default()
         };
         self.table.insert(chunk);
         Ok(())
+    }
+
+    /// During recovery: all chunks have their map pages.
+    pub fn all_loaded(&mut self) {
+        self.table.iter_mut().for_each(|chunk| chunk.partial &= chunk.exists);
     }
 
     /// During recovery: these blocks of a large write have their previous contents.
@@ -217,11 +235,21 @@ impl Chunks {
         crate::ranges::merged(ranges)
     }
 
-    /// The chunk and its page that have this number in `maps`, if both exist.
-    pub fn page_at(&self, number: u64) -> Option<(ChunkId, u32)> {
-        let (slot, page) = super::pages::slot_and_page(number);
-        let id = self.index.owner(slot)?;
-        self.get(id).filter(|chunk| chunk.slot == slot && has_bit(chunk.exists, page)).map(|_| (id, page))
+    /// The chunk and its page that have this [`super::pages::map_number`], if both exist.
+    pub fn page_at(&self, number: u64) -> Option<PageId> {
+        let (slot, page) = slot_and_page(number);
+        self.table.at(slot).filter(|chunk| has_bit(chunk.exists, page)).map(|chunk| (chunk.id, page))
+    }
+
+    /// Like [`Chunks::page_at`], if the page is stored in its slot.
+    pub fn page_in_slot(&self, number: u64) -> Option<PageId> {
+        let (slot, page) = slot_and_page(number);
+        self.table.at(slot).filter(|chunk| has_bit(chunk.in_slot, page)).map(|chunk| (chunk.id, page))
+    }
+
+    /// A page that has the pair of `maps` with this number.
+    pub fn holder_of(&self, pair: u64) -> Option<PageId> {
+        self.pool.holder(pair).map_or_else(|| self.page_in_slot(pair), |holder| self.page_at(holder))
     }
 
     /// What the index says about the chunk in a slot.
@@ -239,22 +267,21 @@ impl Chunks {
         Some(IndexEntry {
             chunk: chunk.id,
             info,
-            pages: chunk.exists,
+            pages: chunk.in_slot,
             places: chunk.places,
             has_partial_extents,
         })
     }
 
-    /// Removes a chunk, according to a durable record. Returns it without its overlay.
-    pub fn delete(&mut self, id: ChunkId) -> Option<Chunk> {
+    /// Removes a chunk whose pages are stored nowhere any more. Returns it without its overlay.
+    pub fn delete(&mut self, id: ChunkId) -> Chunk {
         self.highest_deleted = self.highest_deleted.max(id);
         self.torn.retain(|(of, _)| *of != id);
-        let mut chunk = self.table.remove(id)?;
+        let mut chunk = self.table.remove(id).unwrap_or_else(|| gone(id));
         std::mem::take(&mut chunk.overlay).into_blocks().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
         self.index.retire_slot(chunk.slot);
-        self.deltas.forget_slot(chunk.slot);
-        Some(chunk)
+        chunk
     }
 
     /// Removes a chunk that was created for requests which have all ended without storing anything.

@@ -84,6 +84,11 @@ impl Overlay {
         self.order.is_empty()
     }
 
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.order.len()
+    }
+
     /// The number of waiting blocks below this one.
     #[inline]
     fn rank(&self, block: u32) -> usize {

@@ -1,12 +1,13 @@
 //! The table of pending clones: those that the journal has, and no committed checkpoint (clone.rs).
 //!
-//! Invariant: the original of a pending clone exists, is not pending itself, and has all its map pages in memory.
+//! Invariant: the original of a pending clone exists, and is not pending itself. Its map pages stay in memory once they
+//! are loaded, and those in its slot are.
 
 use shards::journal::Position;
 use shards::sorted::SortedMap;
 use wire::ChunkId;
 
-/// A pending clone keeps the map pages of its original in memory, and its checkpoint copies them. So it weighs their
+/// Without the pool, the checkpoint of a pending clone copies and writes the map pages of its original. So it weighs their
 /// number, within bounds that allow 256 clones of full chunks and 4,096 of nearly empty ones.
 const MIN_WEIGHT: u32 = 2;
 const MAX_WEIGHT: u32 = 32;
@@ -50,7 +51,13 @@ impl PendingClones {
     }
 
     pub fn is_original(&self, id: ChunkId) -> bool {
-        self.by_original.range((id, ChunkId(0))..).next().is_some_and(|((original, _), _)| *original == id)
+        self.clones_of(id).next().is_some()
+    }
+
+    pub fn clones_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
+        self.by_original
+            .range((original, ChunkId(0))..=(original, ChunkId(u64::MAX)))
+            .map(|((_, clone), _)| *clone)
     }
 
     pub fn original_of(&self, id: ChunkId) -> Option<ChunkId> {
@@ -69,10 +76,11 @@ impl PendingClones {
         self.clones.iter().filter(|(id, (_, stage))| is_trimmed(**id, *stage)).map(|(id, _)| *id).collect()
     }
 
-    pub fn add(&mut self, original: ChunkId, id: ChunkId, map_pages: u32) {
+    /// `copied_pages` is `None` if the clone will share the pages. Such clones have no limit.
+    pub fn add(&mut self, original: ChunkId, id: ChunkId, copied_pages: Option<u32>) {
         assert!(!self.contains(original) && !self.contains(id), "chunk {original} or {id} is pending");
         self.clones.insert(id, (original, Stage::Recording));
-        let weight = map_pages.clamp(MIN_WEIGHT, MAX_WEIGHT);
+        let weight = copied_pages.map_or(0, |pages| pages.clamp(MIN_WEIGHT, MAX_WEIGHT));
         self.by_original.insert((original, id), weight);
         self.weight += weight;
     }

@@ -27,12 +27,12 @@ impl Table {
     }
 
     #[inline(always)]
-    fn at(&self, slot: u32) -> Option<&Chunk> {
+    pub fn at(&self, slot: u32) -> Option<&Chunk> {
         self.by_slot.get(slot as usize / GROUP)?.as_ref()?[slot as usize % GROUP].as_ref()
     }
 
     #[inline(always)]
-    fn at_mut(&mut self, slot: u32) -> Option<&mut Chunk> {
+    pub fn at_mut(&mut self, slot: u32) -> Option<&mut Chunk> {
         self.by_slot.get_mut(slot as usize / GROUP)?.as_mut()?[slot as usize % GROUP].as_mut()
     }
 
@@ -90,6 +90,10 @@ impl Table {
         let chunk = group.as_mut()?[slot % GROUP].take();
         group.take_if(|group| group.iter().all(Option::is_none));
         chunk
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Chunk> {
+        self.by_slot.iter_mut().flatten().flat_map(|group| group.iter_mut().flatten())
     }
 
     #[inline]

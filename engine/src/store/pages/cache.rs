@@ -6,16 +6,18 @@
 //! that can't be read at all, if recovery, a checkpoint or the last replica needs it, but only if the disk can read
 //! something else: a disk that is absent for a while must not cause any loss.
 //!
-//! The copy on the SSD (copy.rs) is asked first. The scrub must verify `maps`, so it asks the copy last.
+//! The copy on the SSD (copy.rs) is asked first. The scrub must verify `maps`, so it asks the copy last. A shared
+//! page that both have lost is taken from a sharer that has it in memory.
 
 use super::checksums::PageCrc;
-use super::{CheckpointId, INDEX_ENTRIES, MapPage, PageKind, check, map_number};
+use super::{CheckpointId, INDEX_ENTRIES, MapPage, PAIR_BYTES, PageKind, check, map_number, owner_of};
 use crate::store::chunks::Chunks;
 use crate::store::disk::{Disk, Op};
 use crate::store::space::Space;
-use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError};
+use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError, sharing};
 use shards::journal::Attempt;
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedSet;
 use shards::{Buf, Io};
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -54,9 +56,47 @@ impl Waiter {
     }
 }
 
+/// Where a map page is in `maps`.
+#[derive(Clone, Copy, PartialEq)]
+pub struct Stored {
+    /// The number of its pair, by which the delta log knows it.
+    pub pair: u64,
+    /// The offset of the block to which its deltas apply. `None`: they apply to an empty page.
+    pub offset: Option<u64>,
+    pub crc: PageCrc,
+    /// The version that its deltas name, if the page is pooled.
+    version: Option<u32>,
+}
+
+impl Stored {
+    pub fn of(chunks: &Chunks, (id, number): PageId) -> Stored {
+        let chunk = &chunks[id];
+        let in_slot = map_number(chunk.slot, number);
+        let Some((pair, entry)) = chunks.pool.find(in_slot) else {
+            let offset = Some(chunk.offset_in_slot(number));
+            return Stored { pair: in_slot, offset, crc: chunk.map_crcs.get(number), version: None };
+        };
+        let offset = entry.source.map(|block| u64::from(block.0) * BLOCK_BYTES as u64);
+        Stored { pair: pair.0.into(), offset, crc: entry.crc, version: Some(entry.version) }
+    }
+
+    /// The offset to read. For a page without a block, that read only ends the wait. Its pair is then rarely more than
+    /// preallocated space, for which no disk is asked.
+    fn offset_to_read(self) -> u64 {
+        self.offset.unwrap_or(self.pair * PAIR_BYTES as u64)
+    }
+
+    /// The pair that has its block.
+    fn source_pair(self) -> u64 {
+        self.offset_to_read() / PAIR_BYTES as u64
+    }
+}
+
 /// A read of a map page in flight.
 pub struct PageRead {
     pub page: PageId,
+    /// As it was when the read began.
+    stored: Stored,
     source: Source,
 }
 
@@ -83,6 +123,10 @@ pub enum Loaded {
 pub struct PageCache {
     /// Pages in memory that may be dropped, oldest first.
     clock: VecDeque<PageId>,
+    /// About how many of them have gone to a fork, and are listed again there.
+    dropped: usize,
+    /// The pairs of lost pages whose other sharers were reported.
+    reported: SortedSet<u64>,
     /// For each page being read, what waits for it.
     waiters: HashMap<PageId, Vec<Waiter>>,
     misses: u64,
@@ -95,20 +139,17 @@ impl PageCache {
         let waiters = self.waiters.entry(page).or_default();
         waiters.push(waiter);
         if waiters.len() == 1 {
-            self.misses += u64::from(!is_scrub);
-            // Without a CRC, nothing would tell an old version in the copy.
-            let has_copy = disk.map_copy.is_some() && chunks[page.0].map_crcs.get(page.1) != PageCrc::UNKNOWN;
-            let source = if has_copy && !is_scrub {
-                Source::Copy(None)
-            } else {
-                Source::Maps(Attempt::First, has_copy)
-            };
-            fetch(io, disk, chunks, PageRead { page, source });
+            self.misses += u64::from(!is_scrub && Stored::of(chunks, page).offset.is_some());
+            begin(io, disk, chunks, page, is_scrub);
         }
     }
 
+    fn in_memory(&self) -> usize {
+        self.clock.len().saturating_sub(self.dropped)
+    }
+
     pub fn stat(&self, config: &StoreConfig) -> MapStat {
-        let (used_bytes, size_bytes) = (self.clock.len() as u64 * MAP_PAGE_MEMORY, config.map_cache_bytes);
+        let (used_bytes, size_bytes) = (self.in_memory() as u64 * MAP_PAGE_MEMORY, config.map_cache_bytes);
         MapStat { misses: self.misses, copy_hits: self.copy_hits, used_bytes, size_bytes }
     }
 
@@ -121,11 +162,24 @@ impl PageCache {
         chunks: &mut Chunks,
         space: &Space,
         committed: CheckpointId,
-        PageRead { page, source }: PageRead,
+        PageRead { page, stored, source }: PageRead,
         result: io::Result<Buf>,
     ) -> Result<Option<Loaded>, StoreError> {
         if !chunks.get(page.0).is_some_and(|chunk| chunk.is_on_disk_only(page.1)) {
             return Ok(Some(Loaded::Done)); // The chunk was deleted meanwhile, and perhaps created again.
+        }
+        if stored != Stored::of(chunks, page) {
+            // A checkpoint has written the page for another sharer.
+            begin(io, disk, chunks, page, false);
+            return Ok(None);
+        }
+        let unread = match stored.offset {
+            None => Some(MapPage::default()),
+            Some(offset) => chunks.pool.being_written(offset).map(|bytes| MapPage::decode(bytes)),
+        };
+        if let Some(source) = unread {
+            let loaded = self.insert(chunks, space, page, source).map(|()| Loaded::Done);
+            return Ok(Some(loaded.unwrap_or_else(|found| lost(disk, page, stored, found))));
         }
         let next = match source {
             Source::Copy(failed) => {
@@ -145,7 +199,9 @@ impl PageCache {
                         chunks.change(page.0).0.rewrite_page(page.1);
                         return Ok(Some(Loaded::Changed));
                     }
-                    (None, Some(failed)) => return Ok(Some(failed)),
+                    (None, Some(failed)) => {
+                        return Ok(Some(self.restore_from_sharer(chunks, page).unwrap_or(failed)));
+                    }
                     (None, None) => Source::Maps(Attempt::First, false),
                 }
             }
@@ -156,18 +212,19 @@ impl PageCache {
                     ControlFlow::Break(failed @ (Loaded::Lost(_) | Loaded::Unreadable(_))) => {
                         match has_copy {
                             true => Source::Copy(Some(failed)),
-                            false => return Ok(Some(failed)),
+                            false => {
+                                return Ok(Some(self.restore_from_sharer(chunks, page).unwrap_or(failed)));
+                            }
                         }
                     }
                     ControlFlow::Break(loaded) => {
-                        let number = map_number(chunks[page.0].slot, page.1);
-                        disk.copy_map_page(io, number, read.expect("it was accepted"));
+                        disk.copy_map_page(io, stored.source_pair(), read.expect("it was accepted"));
                         return Ok(Some(loaded));
                     }
                 }
             }
         };
-        fetch(io, disk, chunks, PageRead { page, source: next });
+        fetch(io, disk, PageRead { page, stored, source: next });
         Ok(None)
     }
 
@@ -194,11 +251,7 @@ impl PageCache {
             (Ok(bytes), _) => match self.accept(chunks, space, committed, page, &bytes) {
                 Ok(loaded) => Break(loaded),
                 Err(_) if attempt == Attempt::First => Continue(Attempt::Last),
-                Err(found) => {
-                    let (offset, (id, number)) = (chunks[page.0].page_offset(page.1), page);
-                    let expected = format!("map page {number} of chunk {id}");
-                    Break(Loaded::Lost(disk.corrupt(PageKind::Map, offset, expected, found)))
-                }
+                Err(found) => Break(lost(disk, page, Stored::of(chunks, page), found)),
             },
         })
     }
@@ -212,44 +265,98 @@ impl PageCache {
         (id, number): PageId,
         bytes: &[u8],
     ) -> Result<Loaded, &'static str> {
-        let slot = chunks[id].slot;
-        check(bytes, PageKind::Map, map_number(slot, number), id, committed).map_err(|bad| bad.text())?;
-        let (expected, crc) = (chunks[id].map_crcs.get(number), PageCrc::of(bytes));
-        if expected != PageCrc::UNKNOWN && crc != expected && !on(Sabotage::TrustOldMapPages) {
+        let stored = Stored::of(chunks, (id, number));
+        // A pooled page names the chunk that has written it. Its CRC proves that it is the right one.
+        let owner = if stored.version.is_some() { owner_of(bytes) } else { id };
+        check(bytes, PageKind::Map, stored.source_pair(), owner, committed).map_err(|bad| bad.text())?;
+        let crc = PageCrc::of(bytes);
+        let has_crc = stored.crc != PageCrc::UNKNOWN || stored.version.is_some();
+        if has_crc && crc != stored.crc && !on(Sabotage::TrustOldMapPages) {
             return Err("an older version of it: the disk has lost a write");
         }
-        let mut page = MapPage::decode(bytes);
-        chunks.deltas.apply(map_number(slot, number), &mut page);
+        self.insert(chunks, space, (id, number), MapPage::decode(bytes))?;
+        if has_crc {
+            return Ok(Loaded::Done);
+        }
+        let chunk = chunks.held(id);
+        chunk.map_crcs.set(number, crc);
+        let index_page = chunk.slot / INDEX_ENTRIES;
+        chunks.index.pages.touch(index_page);
+        Ok(Loaded::Changed)
+    }
+
+    /// Applies the deltas of a page to its verified source, and puts the result into memory.
+    fn insert(
+        &mut self,
+        chunks: &mut Chunks,
+        space: &Space,
+        (id, number): PageId,
+        mut page: MapPage,
+    ) -> Result<(), &'static str> {
+        let stored = Stored::of(chunks, (id, number));
+        page.written = stored.version.map_or(page.written, |version| CheckpointId(version.into()));
+        chunks.deltas.apply(stored.pair, &mut page);
         if !page.extents().all(|extent| space.extents.is_referenced(extent)) {
             return Err("a version of it that names free extents");
         }
+        page.is_shared = chunks.pool.is_shared(map_number(chunks[id].slot, number));
+        self.keep(chunks, (id, number), page);
+        Ok(())
+    }
+
+    fn keep(&mut self, chunks: &mut Chunks, (id, number): PageId, mut page: MapPage) {
+        page.listed = true;
         let chunk = chunks.held(id);
-        chunk.pages.insert(number, page);
+        chunk.pages.insert(number, Box::new(page));
         chunk.note_partial_extents(number);
-        self.clock.push_back((id, number));
-        if expected != PageCrc::UNKNOWN {
-            return Ok(Loaded::Done);
-        }
-        chunk.map_crcs.set(number, crc);
-        chunks.index.pages.touch(slot / INDEX_ENTRIES);
-        Ok(Loaded::Changed)
+        self.list((id, number));
+    }
+
+    fn restore_from_sharer(&mut self, chunks: &mut Chunks, (id, number): PageId) -> Option<Loaded> {
+        let page =
+            sharing::other_sharers(chunks, (id, number)).find_map(|other| chunks[other].pages.get(number))?;
+        let page = page.clone();
+        tracing::warn!(chunk = id.0, page = number, "map_page_restored: from a chunk that shares it");
+        self.keep(chunks, (id, number), page);
+        chunks.change(id).0.rewrite_page(number);
+        Some(Loaded::Changed)
     }
 
     pub fn take_waiters(&mut self, page: PageId) -> Vec<Waiter> {
         self.waiters.remove(&page).expect("a page is read for somebody")
     }
 
-    /// Replaces a page with one whose blocks are lost. A leak scan must find the extents that it named. Returns false
-    /// if a request is about to replace all of these blocks, so that there is no damage to report.
-    pub fn give_up(chunks: &mut Chunks, (id, number): PageId, error: &StoreError) -> bool {
+    /// Replaces a page with one whose blocks are lost. A leak scan must find the extents that it named. Returns the chunks
+    /// whose damage is to be reported: its own, unless a request is about to replace all of these blocks, and all that
+    /// share the page. These give it up when they read it.
+    pub fn give_up(&mut self, chunks: &mut Chunks, (id, number): PageId, error: &StoreError) -> Vec<ChunkId> {
         tracing::error!(%error, chunk = id.0, page = number, "map_page_lost: 2 MiB of the chunk are lost on this server");
-        let (chunk, _) = chunks.change(id);
-        chunk.pages.insert(number, MapPage::lost());
+        let handle = chunks[id].handle();
+        let is_replaced = chunks[id].locks.held().any(|lock| lock.replaces_page(number));
+        let mut damaged: Vec<_> = (!is_replaced).then_some(id).into_iter().collect();
+        damaged
+            .extend(chunks.pending.clones_of(id).filter(|clone| chunks.pending.source_of(*clone).is_some()));
+        let in_slot = map_number(handle.slot, number);
+        if let Some((pair, _)) = chunks.pool.find(in_slot) {
+            if !chunks.pool.is_shared(in_slot) {
+                self.reported.remove(&pair.0.into());
+            } else if self.reported.insert(pair.0.into()) {
+                damaged.extend(sharing::other_sharers(chunks, (id, number)));
+            }
+            sharing::forget_page(chunks, handle, number);
+        }
+        let (chunk, _) = chunks.change(handle);
+        chunk.pages.insert(number, Box::new(MapPage::lost()));
         chunk.dirty |= 1 << number;
-        !chunk.locks.held().any(|lock| lock.replaces_page(number))
+        damaged
     }
 
-    /// A checkpoint writes a page that was created in memory, so that it may be dropped later.
+    /// A listed page has left its chunk's memory.
+    pub fn note_dropped(&mut self) {
+        self.dropped += 1;
+    }
+
+    /// Lets a page be dropped later. One that was created in memory is listed when a checkpoint saves it.
     pub fn list(&mut self, page: PageId) {
         self.clock.push_back(page);
     }
@@ -268,12 +375,16 @@ impl PageCache {
             if self.clock.len() <= max {
                 return;
             }
+            let is_full = self.in_memory() > max;
             let (id, number) = self.clock.pop_front().expect("more than the maximum");
             let is_original = chunks.pending.is_original(id);
-            // The list still has pages that were emptied, and those of deleted chunks.
-            let Some(chunk) = chunks.get_mut(id) else { continue };
-            let is_needed = is_original || chunk.needs_page(number);
-            let Some(page) = chunk.pages.get_mut(number) else { continue };
+            // The list still has pages that were emptied or have gone to a fork, and those of deleted chunks.
+            let Some(chunk) = chunks.get_mut(id).filter(|chunk| chunk.pages.contains(number)) else {
+                self.dropped = self.dropped.saturating_sub(1);
+                continue;
+            };
+            let is_needed = !is_full || is_original || chunk.needs_page(number);
+            let page = chunk.pages.get_mut(number).expect("just seen");
             // Until its checkpoint is committed, only the old version of the page can be read from disk.
             if !is_needed && !page.used && page.checkpoint <= committed {
                 chunk.drop_page(number);
@@ -285,17 +396,30 @@ impl PageCache {
     }
 }
 
-fn fetch(io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, read: PageRead) {
-    let (chunk, number) = (&chunks[read.page.0], read.page.1);
+fn lost(disk: &Disk, (id, number): PageId, stored: Stored, found: &str) -> Loaded {
+    let expected = format!("map page {number} of chunk {id}");
+    Loaded::Lost(disk.corrupt(PageKind::Map, stored.offset_to_read(), expected, found))
+}
+
+fn begin(io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, is_scrub: bool) {
+    let stored = Stored::of(chunks, page);
+    // Without a CRC, nothing would tell an old version in the copy.
+    let has_copy = disk.map_copy.is_some() && (stored.crc != PageCrc::UNKNOWN || stored.offset.is_none());
+    let source =
+        if has_copy && !is_scrub { Source::Copy(None) } else { Source::Maps(Attempt::First, has_copy) };
+    fetch(io, disk, PageRead { page, stored, source });
+}
+
+fn fetch(io: &mut dyn Io, disk: &mut Disk, read: PageRead) {
     match read.source {
         Source::Copy(_) => {
             let copy = disk.map_copy.as_ref().expect("a store keeps its copy");
-            let (file, offset) = (copy.file, copy.offset(map_number(chunk.slot, number)));
+            let (file, offset) = (copy.file, copy.offset(read.stored.source_pair()));
             io.read(file, offset, BLOCK_BYTES, disk.expect(Op::MapPage(read)));
         }
         Source::Maps(Attempt::Elsewhere, _) => disk.probe(io, PageKind::Map, Op::MapPage(read)),
         Source::Maps(..) => {
-            disk.read(io, PageKind::Map, chunk.page_offset(number), BLOCK_BYTES, Op::MapPage(read))
+            disk.read(io, PageKind::Map, read.stored.offset_to_read(), BLOCK_BYTES, Op::MapPage(read))
         }
     }
 }

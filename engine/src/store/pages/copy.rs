@@ -28,8 +28,8 @@ impl MapCopy {
         (places > 0).then_some(MapCopy { file, places, writes: 0 })
     }
 
-    /// The place of the page with this number in `maps`. Slots are given out densely, so chunks of one size collide only
-    /// when the file is full.
+    /// The place of the page that has this pair of `maps`. Slots and the pairs of the pool are given out densely, so pages
+    /// collide only when the file is full.
     pub fn offset(&self, number: u64) -> u64 {
         let (slot, page) = super::slot_and_page(number);
         let (slot, page) = (u64::from(slot), u64::from(page));

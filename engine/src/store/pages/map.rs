@@ -70,11 +70,13 @@ impl Place {
 }
 
 /// The fields are in this order so that those which each request needs are neighbours.
+#[derive(Clone)]
 #[repr(C, align(64))]
 pub struct MapPage {
     /// A bit for each word that has changed since `checkpoint`.
     changed: [u64; WORDS.div_ceil(64)],
-    /// The checkpoint that last wrote this page to `maps`.
+    /// The checkpoint that last wrote this page to `maps`, or the version of a pooled page. 0: the page is new, or must
+    /// be written whole.
     pub written: CheckpointId,
     /// The checkpoint that last wrote this page, or deltas of it.
     pub checkpoint: CheckpointId,
@@ -89,6 +91,8 @@ pub struct MapPage {
     pub listed: bool,
     /// It names extents of another chunk. Most such pages are never written again.
     pub is_of_clone: bool,
+    /// Other chunks link to it, so it must not change (sharing.rs).
+    pub is_shared: bool,
     /// For each extent: 0 if it has no place, else its place in `data` + 1.
     extents: [u32; EXTENTS],
     crcs: [BlockCrc; PAGE_BLOCKS as usize],
@@ -108,6 +112,7 @@ impl Default for MapPage {
             used: true,
             listed: false,
             is_of_clone: false,
+            is_shared: false,
         }
     }
 }
@@ -115,7 +120,9 @@ impl Default for MapPage {
 impl MapPage {
     /// Replaces a damaged page. Its blocks can't be found, so reading one is an error until it is written again.
     pub fn lost() -> MapPage {
-        MapPage { crcs: [LOST; PAGE_BLOCKS as usize], ..MapPage::default() }
+        let mut page = MapPage::default();
+        (0..PAGE_BLOCKS).for_each(|block| page.set_crc(block, LOST));
+        page
     }
 
     /// A copy for another chunk, not on disk yet.
@@ -169,6 +176,14 @@ impl MapPage {
     /// The extents of `data` that the page names.
     pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
         self.places().flat_map(|(_, place)| place.extents())
+    }
+
+    /// The number of [`MapPage::extents`].
+    #[inline]
+    pub fn extent_count(&self) -> u32 {
+        let bases =
+            |words: &[u32; 2 * EXTENTS]| words[..EXTENTS].iter().map(|word| u32::from(*word != 0)).sum();
+        u32::from(self.placed) + self.bases.as_deref().map_or(0, bases)
     }
 
     pub fn has_partial_extents(&self) -> bool {
@@ -248,10 +263,17 @@ impl MapPage {
     #[inline]
     fn change(&mut self, at: usize, value: u32) {
         if self.word(at) != value {
+            shards::slow_assert!(!self.is_shared, "a shared map page changes");
             self.load_word(at, value);
-            self.change_count += u16::from(self.changed[at / 64] >> (at % 64) & 1 == 0);
-            self.changed[at / 64] |= 1 << (at % 64);
+            self.mark_changed(at);
         }
+    }
+
+    /// Makes the next checkpoint save a word.
+    #[inline]
+    pub fn mark_changed(&mut self, at: usize) {
+        self.change_count += u16::from(self.changed[at / 64] >> (at % 64) & 1 == 0);
+        self.changed[at / 64] |= 1 << (at % 64);
     }
 
     /// The number of words that have changed since the page's checkpoint.

@@ -31,7 +31,7 @@ impl Migration {
             let pages = parts.chunks.starting_at(self.next.0).flat_map(|(id, chunk)| {
                 let lacks_crc =
                     |n: &u32| chunk.map_crcs.get(*n) == PageCrc::UNKNOWN && chunk.is_on_disk_only(*n);
-                bits(chunk.exists).filter(lacks_crc).map(move |n| (id, n))
+                bits(chunk.in_slot).filter(lacks_crc).map(move |n| (id, n))
             });
             let pages: Vec<_> = pages.filter(|page| *page >= self.next).take(PAGES_AT_ONCE).collect();
             let Some(&(id, number)) = pages.last() else { return };

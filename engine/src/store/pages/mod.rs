@@ -1,10 +1,11 @@
-//! Pages of the metadata files `index`, `maps`, `checksums`, `units`, `shares` and `bases`: 4 KiB each, with two places.
+//! Pages of the metadata files `index`, `maps`, `checksums`, `units`, `shares`, `bases`, `links` and `pairs`:
+//! 4 KiB each, with two places.
 //!
 //! Every page contains the number of the checkpoint that wrote it (writeback/). A checkpoint writes each page to the
 //! place that does not hold the last committed version, and becomes valid as a whole when the root (root.rs) names it.
 //!
 //! The other place holds an intact older version, so damage of the newest one must not silently bring the old one back.
-//! For a map page, the index says which place is valid and what CRC it has (checksums.rs). For the other files, the
+//! For a map page, the index or the pool says which place is valid and what CRC it has. For the other files, the
 //! newest committed version is used, and the root contains a sum over the checkpoints of all these pages
 //! ([`mark`]) which proves that no newer version was missed. docs/formats.md describes the layouts.
 
@@ -15,21 +16,23 @@ pub mod copy_fill;
 pub mod deltas;
 pub mod map;
 pub mod migration;
+pub mod pool;
 pub mod root;
 pub mod scrub;
+pub mod set;
 
 use super::chunks::merged_to;
 use super::{ChunkInfo, MAX_PAGES};
 use checksums::{MAX_PARTS, PageCrc, PartCrcs};
 pub(crate) use map::LOST;
 pub use map::{Base, MapPage, Place};
+pub use set::{PageSet, WordTable};
 use shards::fields::{crc_without, u32_at, u64_at};
-use shards::sorted::SortedSet;
 use shards::{Buf, BufMut};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
 /// The file that a page belongs to, which determines its magic.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PageKind {
     Index,
     Map,
@@ -39,10 +42,12 @@ pub enum PageKind {
     /// Its blocks have the header of a page, and places of their own (deltas/).
     Deltas,
     Bases,
+    Links,
+    Pairs,
 }
 
 impl PageKind {
-    pub const ALL: [PageKind; 7] = [
+    pub const ALL: [PageKind; 9] = [
         PageKind::Index,
         PageKind::Map,
         PageKind::Units,
@@ -50,6 +55,17 @@ impl PageKind {
         PageKind::Checksums,
         PageKind::Deltas,
         PageKind::Bases,
+        PageKind::Links,
+        PageKind::Pairs,
+    ];
+    /// The files that a [`PageSet`] describes, in the order in which a start loads them.
+    pub const TABLES: [PageKind; 6] = [
+        PageKind::Index,
+        PageKind::Units,
+        PageKind::Shares,
+        PageKind::Bases,
+        PageKind::Pairs,
+        PageKind::Links,
     ];
 
     fn magic(self) -> &'static [u8; 8] {
@@ -61,6 +77,8 @@ impl PageKind {
             PageKind::Checksums => b"PSCKSUM1",
             PageKind::Deltas => b"PSDELTA1",
             PageKind::Bases => b"PSBASES1",
+            PageKind::Links => b"PSLINKS1",
+            PageKind::Pairs => b"PSPAIRS1",
         }
     }
 
@@ -73,6 +91,8 @@ impl PageKind {
             PageKind::Checksums => "checksums",
             PageKind::Deltas => "deltas",
             PageKind::Bases => "bases",
+            PageKind::Links => "links",
+            PageKind::Pairs => "pairs",
         }
     }
 }
@@ -82,6 +102,8 @@ impl PageKind {
 pub struct CheckpointId(pub u64);
 
 pub const BODY_AT: usize = 64;
+/// The body of a page in words of 32 bits.
+pub const BODY_WORDS: usize = (BLOCK_BYTES - BODY_AT) / 4;
 pub const CRC_AT: usize = 8;
 const OWNER_AT: usize = 32;
 /// In an index page: the CRCs of its pages of `checksums`.
@@ -141,51 +163,6 @@ impl Written {
     }
 }
 
-/// The pages of `index`, `units`, `shares` or `bases`.
-#[derive(Default)]
-pub struct PageSet {
-    /// The current place of each.
-    pub written: Vec<Written>,
-    /// Those that the next checkpoint writes.
-    changed: SortedSet<u32>,
-    /// Their contribution to the checkpoint's sum.
-    pub sum: u64,
-}
-
-impl PageSet {
-    /// Makes the next checkpoint write a page. It may be a new one.
-    pub fn touch(&mut self, page: u32) {
-        if page as usize >= self.written.len() {
-            self.written.resize(page as usize + 1, Written::NEVER);
-        }
-        self.changed.insert(page);
-    }
-
-    /// Whether the next checkpoint writes a page.
-    pub fn is_changed(&self, page: u32) -> bool {
-        self.changed.contains(&page)
-    }
-
-    /// A page was read from disk.
-    pub fn loaded(&mut self, kind: PageKind, page: u32, written: Written) {
-        self.touch(page);
-        self.changed.remove(&page);
-        self.written[page as usize] = written;
-        self.sum ^= mark(kind, page.into(), written.checkpoint);
-    }
-
-    /// The pages that this checkpoint writes, with the place for each.
-    pub fn take_changed(&mut self, kind: PageKind, checkpoint: CheckpointId) -> Vec<(u64, u8)> {
-        let next = |page: u32| {
-            let (number, written) = (u64::from(page), &mut self.written[page as usize]);
-            self.sum ^= mark(kind, number, written.checkpoint) ^ mark(kind, number, checkpoint);
-            *written = written.next(checkpoint);
-            (number, written.place)
-        };
-        std::mem::take(&mut self.changed).into_iter().map(next).collect()
-    }
-}
-
 /// Why a place does not contain a committed version of the page: never written, or damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bad {
@@ -200,6 +177,11 @@ impl Bad {
             Bad::Damaged => "no intact committed page",
         }
     }
+}
+
+/// The chunk that the header of a map page names.
+pub fn owner_of(b: &[u8]) -> ChunkId {
+    ChunkId(u64_at(b, OWNER_AT))
 }
 
 /// Checks one place of a page, and returns the checkpoint of the committed version there.
@@ -271,7 +253,7 @@ fn is_whole(b: &[u8], magic: &[u8; 8]) -> bool {
 pub struct IndexEntry {
     pub chunk: ChunkId,
     pub info: ChunkInfo,
-    /// Bit masks: map pages that exist, and which of its two places is valid for each.
+    /// Bit masks: map pages that are in its slot, and which of its two places is valid for each.
     pub pages: u128,
     pub places: u128,
     /// False only if none of its map pages has a partial extent.
@@ -369,27 +351,21 @@ pub fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> + '_ {
         .filter_map(|i| Some((i, get_entry(&b[BODY_AT + ENTRY_BYTES * i as usize..][..ENTRY_BYTES])?)))
 }
 
-/// Encodes page `number` of `units` from its part of the bitmap.
-pub fn encode_extents(number: u64, checkpoint: CheckpointId, words: &[u64]) -> Buf {
+/// Encodes a page of a [`WordTable`].
+pub fn encode_words(
+    kind: PageKind,
+    number: u64,
+    checkpoint: CheckpointId,
+    words: impl Iterator<Item = u32>,
+) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
-    for (i, word) in words.iter().enumerate() {
-        b[BODY_AT + 8 * i..][..8].copy_from_slice(&word.to_le_bytes());
-    }
-    seal(b, PageKind::Units, checkpoint, number, ChunkId(0))
-}
-
-/// Encodes page `number` of `shares` or `bases` from the counts of its extents.
-pub fn encode_counts(kind: PageKind, number: u64, checkpoint: CheckpointId, counts: &[u16]) -> Buf {
-    let mut b = BufMut::zeroed(BLOCK_BYTES);
-    for (i, count) in counts.iter().enumerate() {
-        b[BODY_AT + 2 * i..][..2].copy_from_slice(&count.to_le_bytes());
-    }
+    b[BODY_AT..].as_chunks_mut().0.iter_mut().zip(words).for_each(|(to, word)| *to = word.to_le_bytes());
     seal(b, kind, checkpoint, number, ChunkId(0))
 }
 
-/// The bitmap words of an extents page that [`find`] has returned.
-pub fn decode_extents(b: &[u8]) -> impl Iterator<Item = u64> + '_ {
-    (0..EXTENTS_PER_PAGE as usize / 64).map(|i| u64_at(b, BODY_AT + 8 * i))
+/// The body of such a page that [`find`] has returned.
+pub fn decode_words(b: &[u8]) -> [u32; BODY_WORDS] {
+    std::array::from_fn(|at| u32_at(b, BODY_AT + 4 * at))
 }
 
 fn u128_at(b: &[u8], at: usize) -> u128 {
@@ -434,14 +410,15 @@ mod tests {
         assert_eq!(bytes[at + 14..at + 16], [2, 0]);
         assert_eq!(decode_index(&bytes).collect::<Vec<_>>(), [(1, with_gap)]);
 
-        let bytes = encode_extents(2, CheckpointId(1), &[1, u64::MAX]);
+        let words = [1, 0, u32::MAX, u32::MAX];
+        let bytes = encode_words(PageKind::Units, 2, CheckpointId(1), words.into_iter());
         assert_eq!((&bytes[..8], bytes[64], bytes[72], bytes[79]), (&b"PSUNITS2"[..], 1, 0xff, 0xff));
-        assert_eq!(decode_extents(&bytes).take(3).collect::<Vec<_>>(), [1, u64::MAX, 0]);
+        assert_eq!(decode_words(&bytes)[..5], [1, 0, u32::MAX, u32::MAX, 0]);
     }
 
     #[test]
     fn only_committed_whole_pages_of_the_right_place_are_found() {
-        let page = |checkpoint| encode_extents(3, CheckpointId(checkpoint), &[7]);
+        let page = |checkpoint| encode_words(PageKind::Units, 3, CheckpointId(checkpoint), [7].into_iter());
         let look = |pair: &[u8], committed| find(pair, PageKind::Units, 3, CheckpointId(committed));
         let both = [&page(4)[..], &page(5)[..]].concat();
         assert_eq!(look(&both, 5), Ok(Written { place: 1, checkpoint: CheckpointId(5) }));

@@ -1,5 +1,5 @@
-//! The metadata scrub: verifies what is otherwise only read at a start, which is the pages of `index`, `checksums`,
-//! `units`, `shares` and `bases`, the delta log, and the journal's superblocks. A start may refuse if any is damaged, but while the server
+//! The metadata scrub: verifies what is otherwise only read at a start, which is the pages of `index`, `checksums`
+//! and the other tables, the delta log, and the journal's superblocks. A start may refuse if any is damaged, but while the server
 //! runs, memory has all of this data.
 //!
 //! The next checkpoint writes a damaged page to its other place, and the one after it to the damaged place, because a
@@ -57,7 +57,7 @@ pub struct MetadataScrub {
 
 impl MetadataScrub {
     /// Starts a pass, unless one is running.
-    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 4], deltas: Shape) {
+    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 6], deltas: Shape) {
         if !self.to_read.is_empty() {
             return;
         }

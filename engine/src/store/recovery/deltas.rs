@@ -1,9 +1,9 @@
-//! Loads the delta log (pages/deltas/). It comes before the index, whose entries it replaces.
+//! Loads the delta log (pages/deltas/). It comes before the tables, whose entries and words it replaces.
 
 use super::RecoveryOp;
 use crate::store::disk::Op;
-use crate::store::pages::deltas::DeltaLog;
-use crate::store::pages::deltas::format::{self, BlockId, GROUP_BYTES};
+use crate::store::pages::deltas::format::{self, BlockId, GROUP_BYTES, Record};
+use crate::store::pages::deltas::{DeltaLog, TablePage};
 use crate::store::pages::root::Root;
 use crate::store::pages::{CheckpointId, IndexEntry, PageKind};
 use crate::store::{Parts, StoreError};
@@ -12,11 +12,19 @@ use shards::{BLOCK_BYTES, Buf, BufMut};
 use std::collections::VecDeque;
 use std::io;
 
-/// The newest logged state of a slot of `index`.
-pub struct LoggedEntry {
-    pub entry: IndexEntry,
+/// The newest logged value of an entry or a word, and the block that has it.
+pub struct Logged<T> {
+    pub value: T,
     pub checkpoint: CheckpointId,
     pub half: u8,
+}
+
+/// What the log has for the tables.
+#[derive(Default)]
+pub struct LoggedTables {
+    /// By their slots in `index`.
+    pub entries: SortedMap<u32, Logged<IndexEntry>>,
+    pub words: SortedMap<TablePage, SortedMap<u16, Logged<u32>>>,
 }
 
 /// Its methods return whether the whole log is loaded.
@@ -27,7 +35,7 @@ pub struct DeltaLoader {
     groups: VecDeque<(BlockId, u32)>,
     /// If that one is unreadable as a whole: its bytes, and the offset of the single block that is being read.
     salvaged: Option<(BufMut, usize)>,
-    pub entries: SortedMap<u32, LoggedEntry>,
+    pub logged: LoggedTables,
 }
 
 impl DeltaLoader {
@@ -79,8 +87,19 @@ impl DeltaLoader {
             return Err(corrupt("no intact committed block".into()));
         };
         let records = format::decode(bytes).map_err(corrupt)?;
-        for (slot, entry) in parts.chunks.deltas.load(id, checkpoint, checkpoint == self.committed, records) {
-            self.entries.insert(slot, LoggedEntry { entry, checkpoint, half: id.half });
+        let half = id.half;
+        for record in parts.chunks.deltas.load(id, checkpoint, checkpoint == self.committed, records) {
+            match record {
+                Record::Entry { slot, entry } => {
+                    self.logged.entries.insert(slot, Logged { value: entry, checkpoint, half });
+                }
+                Record::TableWords { kind, page, words } => {
+                    let logged =
+                        words.into_iter().map(|(at, value)| (at, Logged { value, checkpoint, half }));
+                    self.logged.words.entry((kind, page)).or_default().extend(logged);
+                }
+                Record::Words { .. } | Record::Flushed { .. } => unreachable!("the log keeps these"),
+            }
         }
         Ok(())
     }

@@ -104,7 +104,7 @@ impl CrcLoader {
             && let Some((id, number)) = self.map_pages.pop()
         {
             self.in_flight += 1;
-            let (offset, op) = (parts.chunks[id].page_offset(number), RecoveryOp::MapCrc((id, number)));
+            let (offset, op) = (parts.chunks[id].offset_in_slot(number), RecoveryOp::MapCrc((id, number)));
             parts.disk.read(parts.io, PageKind::Map, offset, BLOCK_BYTES, Op::Recovery(op));
         }
         if self.in_flight > 0 {
@@ -129,6 +129,6 @@ impl CrcLoader {
 /// The map pages whose CRCs a part holds, in its order.
 fn map_pages_of(chunks: &Chunks, part: Part) -> Vec<PageId> {
     let owners = chunks.index.owners(part.index_page).iter().flatten();
-    let pages = owners.flat_map(|id| bits(chunks[*id].exists).map(move |number| (*id, number)));
+    let pages = owners.flat_map(|id| bits(chunks[*id].in_slot).map(move |number| (*id, number)));
     pages.skip(part.part * CRCS_PER_PAGE).take(CRCS_PER_PAGE).collect()
 }

@@ -3,7 +3,7 @@
 //! 1. the journal hands over its records and the root;
 //! 2. a superblock announces the id of the next checkpoint; the mark is written, and `data` is synced;
 //! 3. the witness shows whether the journal is older than the other files;
-//! 4. the delta log (deltas.rs), `index`, `units` and `shares` are loaded and verified against the root (metadata.rs);
+//! 4. the delta log (deltas.rs), `index` and the other tables are loaded and verified against the root (metadata.rs);
 //! 5. the CRCs of the map pages are loaded and verified against the index (map_crcs.rs);
 //! 6. the records are applied (replay.rs).
 //!
@@ -42,7 +42,7 @@ pub(super) enum RecoveryOp {
     SyncData,
     Witness,
     Deltas,
-    /// Pages of `index`, `units` or `shares`, starting with this one.
+    /// Pages of one of the tables, starting with this one.
     Pages(PageKind, u64),
     /// Pages of `checksums`, starting with this one.
     Checksums(u64),
@@ -169,8 +169,8 @@ impl Recovery {
     /// The delta log is loaded. Returns whether the CRCs of the map pages are too.
     fn load_pages(&mut self, parts: &mut Parts) -> Result<bool, StoreError> {
         self.findings.damaged_deltas = parts.chunks.deltas.is_damaged();
-        let entries = std::mem::take(&mut self.deltas.entries);
-        Ok(self.metadata.start(parts, self.root, entries)? && self.crcs.start(parts)?)
+        let logged = std::mem::take(&mut self.deltas.logged);
+        Ok(self.metadata.start(parts, self.root, logged)? && self.crcs.start(parts)?)
     }
 
     /// A map page that the replay waits for is in memory. Returns whether recovery is complete.

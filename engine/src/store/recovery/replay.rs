@@ -12,17 +12,18 @@
 //! The references to extents after the replay are those of the checkpoint, minus the extents that the touched pages
 //! named before, plus the extents they name now. (A record may name an extent that now belongs to another chunk. Then a
 //! later record has replaced it, so its page no longer names it after the replay. Therefore extents are only counted
-//! after all records were applied.)
+//! after all records were applied.) Each chunk first gets its own copy of the touched pages that it shares, so that the
+//! counts are exact for them.
 
 use super::{Findings, READS_AT_ONCE, RecoveryOp};
 use crate::store::chunks::overlay::{Held, NewBlock};
 use crate::store::chunks::{Awaited, Chunks, blocks_of};
 use crate::store::disk::{File, Op};
-use crate::store::pages::cache::{PageId, Waiter};
-use crate::store::pages::{self, PageKind, Place};
+use crate::store::pages::cache::{PageId, Stored, Waiter};
+use crate::store::pages::{PageKind, Place};
 use crate::store::record::{Kind, Record};
 use crate::store::{
-    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, pages_of,
+    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, pages_of, sharing,
 };
 use shards::Buf;
 use shards::journal::{Attempt, Position};
@@ -83,15 +84,18 @@ impl Replay {
         self.records.retain(|(record, _, position)| !parts.chunks.deltas.is_flushed(record.chunk, *position));
         self.forget_failed();
         let mut touched: SortedMap<ChunkId, u128> = SortedMap::new();
+        let mut originals = SortedMap::new();
         for (record, ..) in &self.records {
             let pages = match &record.kind {
                 Kind::Delete => u128::MAX,
                 Kind::Write { crcs } if !crcs.contains(&BlockCrc::HOLE) => 0,
                 _ => pages_of(&record.blocks),
             };
-            *touched.entry(record.chunk).or_default() |= pages;
+            // A pending clone has the pages of its original.
+            *touched.entry(*originals.get(&record.chunk).unwrap_or(&record.chunk)).or_default() |= pages;
             if let Kind::Clone { from } = record.kind {
-                touched.insert(from, u128::MAX);
+                originals.insert(record.chunk, from);
+                *touched.entry(from).or_default() |= parts.chunks.get(from).map_or(0, |chunk| chunk.in_slot);
             }
         }
         for (id, pages) in touched {
@@ -241,6 +245,10 @@ impl Replay {
     // ---- applying ----
 
     fn apply(self, parts: &mut Parts, findings: &mut Findings) -> Result<(), StoreError> {
+        let loaded = parts.chunks.iter().map(|(_, chunk)| (chunk.handle(), chunk.pages.mask()));
+        for (handle, pages) in loaded.filter(|(_, pages)| *pages != 0).collect::<Vec<_>>() {
+            sharing::own(parts.chunks, parts.space, handle, pages);
+        }
         let before = checked_references(parts)?;
         let (mut torn, bases_before) = (Torn::new(), base_references(parts.chunks));
         let recorded = self.accepted.iter().map(|&written| {
@@ -257,7 +265,7 @@ impl Replay {
                 add_clone(parts.chunks, findings, from, &record, position);
             }
             let is_accepted = |number| self.accepted.contains(&(index, number));
-            apply_record(parts.chunks, record, payload, position, is_accepted, &mut torn);
+            apply_record(parts, record, payload, position, is_accepted, &mut torn);
         }
         mark_torn(parts, findings, &torn, &before, &recorded);
         // No record makes an extent partial.
@@ -298,8 +306,7 @@ fn add_clone(
     record: &Record,
     position: Position,
 ) {
-    let map_pages = chunks[from].exists.count_ones();
-    chunks.pending.add(from, record.chunk, map_pages);
+    chunks.add_pending(from, record.chunk);
     chunks.pending.recorded(record.chunk, position);
     chunks.note_committed(from, record.stamp.committed);
     let damage = findings.damaged.iter().filter(|(of, _)| *of == from);
@@ -308,7 +315,7 @@ fn add_clone(
 }
 
 fn apply_record(
-    chunks: &mut Chunks,
+    Parts { chunks, space, .. }: &mut Parts,
     record: Record,
     payload: Held,
     position: Position,
@@ -316,7 +323,7 @@ fn apply_record(
     torn: &mut Torn,
 ) {
     if record.kind == Kind::Delete {
-        chunks.delete(record.chunk);
+        sharing::delete(chunks, space, record.chunk);
         torn.retain(|(of, _), _| *of != record.chunk);
         return;
     }
@@ -462,11 +469,15 @@ fn update_references(parts: &mut Parts, findings: &Findings, before: &References
 }
 
 fn two_owners(parts: &Parts, extent: u32) -> StoreError {
-    let (id, chunk) =
-        parts.chunks.iter().find(|(_, c)| c.extents().any(|e| e == extent)).expect("it is named");
+    let (id, number) = parts
+        .chunks
+        .iter()
+        .flat_map(|(id, chunk)| chunk.pages.iter().map(move |(number, page)| (id, number, page)))
+        .find_map(|(id, number, page)| page.extents().any(|named| named == extent).then_some((id, number)))
+        .expect("it is named");
     parts.disk.corrupt(
         PageKind::Map,
-        pages::offset(pages::map_number(chunk.slot, 0), 0),
+        Stored::of(parts.chunks, (id, number)).offset.unwrap_or(0),
         format!("extents of chunk {id} within the capacity, used only by chunks that share them"),
         format!("extent {extent} of {}", parts.space.extents.total()),
     )

@@ -9,7 +9,7 @@ use super::Space;
 use crate::budget::{Account, Budget};
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::pages::PAIR_BYTES;
-use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES};
+use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES, sharing};
 use shards::{Io, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
@@ -62,7 +62,9 @@ impl Needs {
             let all = blocks_of(nth);
             let written = all.start.max(blocks.start)..all.end.min(blocks.end);
             let place = chunk.place(nth);
-            if place.is_some_and(|place| space.shares.of(place.extent) > 0) {
+            let is_shared =
+                place.is_some_and(|place| chunk.shares_page_of(nth) || space.shares.of(place.extent) > 0);
+            if is_shared {
                 needs.is_new = true;
                 needs.bytes += EXTENT_BYTES;
             }
@@ -73,7 +75,7 @@ impl Needs {
                 needs.bytes += EXTENT_BYTES;
                 continue;
             }
-            let is_own = place.is_some_and(|place| !space.is_shared(place.extent));
+            let is_own = !is_shared && place.is_some_and(|place| !space.is_shared(place.extent));
             for block in written {
                 let is_hole = chunk.is_hole(block);
                 // A block that a partial extent takes from its base is a hole in the extent itself.
@@ -295,7 +297,7 @@ fn ample_bytes(space: &Space, chunks: &Chunks) -> u64 {
 fn backlog_bytes(space: &Space, chunks: &Chunks) -> u64 {
     // A write to a shared extent copies it, which needs space for a whole extent. Those of a pending clone do not count
     // as shared yet.
-    let copied = if space.shares.any() || !chunks.pending.is_empty() {
+    let copied = if sharing::shared_extents(chunks, space) > 0 || !chunks.pending.is_empty() {
         chunks.backlog.extents as u64 * EXTENT_BYTES
     } else {
         0

@@ -24,7 +24,7 @@ impl Default for Bases {
 impl Bases {
     /// A map page names this place.
     pub fn add(&mut self, place: Place) {
-        if let Some(base) = place.base.filter(|base| self.counts.can_add(base.extent)) {
+        if let Some(base) = place.base {
             self.counts.add(base.extent);
         }
     }

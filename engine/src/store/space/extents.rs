@@ -13,8 +13,7 @@
 //! file.
 
 use crate::store::EXTENT_BYTES;
-use crate::store::pages::{CheckpointId, EXTENTS_PER_PAGE, PageKind, PageSet, Written, encode_extents};
-use shards::Buf;
+use crate::store::pages::{EXTENTS_PER_PAGE, PageKind, PageSet, WordTable, Written};
 
 pub struct Extents {
     taken: Vec<u64>,
@@ -102,13 +101,9 @@ impl Extents {
     }
 
     /// Loads a page from disk. Extents beyond the capacity must not be referenced.
-    pub fn load(
-        &mut self,
-        page: u32,
-        written: Written,
-        words: impl Iterator<Item = u64>,
-    ) -> Result<(), String> {
+    pub fn load(&mut self, page: u32, written: Written, words: &[u32]) -> Result<(), String> {
         let at = page as usize * WORDS_PER_PAGE;
+        let words = words.as_chunks().0.iter().map(|&[low, high]| u64::from(low) | u64::from(high) << 32);
         for (i, word) in words.enumerate() {
             let first = (at + i) as u64 * 64;
             let valid = match u64::from(self.total).saturating_sub(first) {
@@ -235,7 +230,7 @@ impl Extents {
         self.referenced[extent as usize / 64] |= 1 << (extent % 64);
         clear_bit(&mut self.holes, extent);
         self.clear(extent);
-        self.pages.touch(extent / EXTENTS_PER_PAGE);
+        self.touch(extent);
     }
 
     /// No map page names the extent any more. It stays taken until [`Extents::release`].
@@ -243,7 +238,11 @@ impl Extents {
         self.named -= u32::from(self.is_referenced(extent));
         self.referenced[extent as usize / 64] &= !(1 << (extent % 64));
         self.clear(extent);
-        self.pages.touch(extent / EXTENTS_PER_PAGE);
+        self.touch(extent);
+    }
+
+    fn touch(&mut self, extent: u32) {
+        self.pages.touch_word(extent / EXTENTS_PER_PAGE, (extent % EXTENTS_PER_PAGE / u32::BITS) as usize);
     }
 
     pub fn release(&mut self, extent: u32) {
@@ -342,15 +341,20 @@ impl Extents {
         };
         suspects.iter().enumerate().flat_map(left).collect()
     }
+}
 
-    /// The changed pages for write-back: number, place to write to, contents.
-    pub fn changed_pages(&mut self, checkpoint: CheckpointId) -> Vec<(u64, u8, Buf)> {
-        let encode = |(number, place): (u64, u8)| {
-            let at = number as usize * WORDS_PER_PAGE;
-            let words = &self.referenced[at..(at + WORDS_PER_PAGE).min(self.referenced.len())];
-            (number, place, encode_extents(number, checkpoint, words))
-        };
-        self.pages.take_changed(PageKind::Units, checkpoint).into_iter().map(encode).collect()
+impl WordTable for Extents {
+    fn kind(&self) -> PageKind {
+        PageKind::Units
+    }
+
+    fn pages(&mut self) -> &mut PageSet {
+        &mut self.pages
+    }
+
+    fn word(&self, page: u32, at: usize) -> u32 {
+        let both = self.referenced.get(page as usize * WORDS_PER_PAGE + at / 2).copied().unwrap_or(0);
+        (both >> (at % 2 * 32)) as u32
     }
 }
 
@@ -377,7 +381,8 @@ fn next_bit(from: u32, to: u32, words: impl Fn(usize) -> u64) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::pages::decode_extents;
+    use crate::store::pages::set::save_whole;
+    use crate::store::pages::{CheckpointId, decode_words};
 
     #[test]
     fn extents_are_given_once_until_all_are_taken() {
@@ -445,7 +450,7 @@ mod tests {
     #[test]
     fn the_frontier_lies_behind_what_a_start_finds() {
         let mut extents = Extents::new(EXTENTS_PER_PAGE);
-        extents.load(0, Written::NEVER, [0, 0b1000].into_iter()).unwrap();
+        extents.load(0, Written::NEVER, &[0, 0, 0b1000, 0]).unwrap();
         assert_eq!(
             (extents.frontier(), extents.take_run(64), extents.take_run(64)),
             (68, Some((0, 64)), Some((68, 64)))
@@ -457,21 +462,21 @@ mod tests {
         let mut extents = Extents::new(EXTENTS_PER_PAGE + 10);
         let (first, second) = (extents.take().unwrap(), extents.take().unwrap());
         extents.refer(second);
-        let pages = extents.changed_pages(CheckpointId(1));
+        let pages = save_whole(&mut extents, CheckpointId(1));
         assert_eq!(pages.iter().map(|p| (p.0, p.1)).collect::<Vec<_>>(), [(0, 0), (1, 0)]);
-        assert!(extents.changed_pages(CheckpointId(2)).is_empty());
+        assert!(save_whole(&mut extents, CheckpointId(2)).is_empty());
         let mut back = Extents::new(EXTENTS_PER_PAGE + 10);
         for (number, place, bytes) in pages {
-            back.load(number as u32, Written { place, checkpoint: CheckpointId(1) }, decode_extents(&bytes))
+            back.load(number as u32, Written { place, checkpoint: CheckpointId(1) }, &decode_words(&bytes))
                 .unwrap();
         }
         assert_eq!(back.free(), EXTENTS_PER_PAGE + 9);
         assert!(back.claim(first) && !back.claim(second));
         assert_eq!(
-            back.changed_pages(CheckpointId(3)).iter().map(|p| (p.0, p.1)).collect::<Vec<_>>(),
+            save_whole(&mut back, CheckpointId(3)).iter().map(|p| (p.0, p.1)).collect::<Vec<_>>(),
             [(0, 1)]
         );
         let mut small = Extents::new(1);
-        assert!(small.load(0, Written::NEVER, [2].into_iter()).is_err());
+        assert!(small.load(0, Written::NEVER, &[2, 0]).is_err());
     }
 }

@@ -60,11 +60,12 @@ impl LeakScan {
             return parts.read_page(id, number, Waiter::LeakScan);
         }
         let leaked = parts.space.extents.clear_all();
+        // The page that was lost may have been shared with a fork that got it after the scan had passed.
+        if self.again {
+            return self.start(parts, writeback);
+        }
         tracing::info!(extents = leaked.len(), "leak_scan_done: extents without an owner are freed");
         leaked.into_iter().for_each(|extent| parts.space.found_leak(parts.disk, extent, writeback.last()));
         writeback.mark_dirty(parts.io);
-        if self.again {
-            self.start(parts, writeback);
-        }
     }
 }

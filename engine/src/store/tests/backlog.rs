@@ -114,6 +114,7 @@ fn write_back_on_a_slow_disk_keeps_one_request_in_flight_beside_reads() {
     b.put(2, 0, &[2; 16], 1);
     let mut b = with_backlog(b);
     b.store.start_checkpoint(&mut b.io);
+    while b.next_slice() {}
     let in_flight_after_steps = |b: &mut Bench, read: Option<OpId>| {
         for _ in 0..30 {
             b.io.advance(Duration::from_millis(10));

@@ -56,7 +56,7 @@ fn a_clone_costs_nothing_until_it_differs_and_then_an_extent() {
     b.rest(5);
     assert_eq!(b.read(2, 0, 800).unwrap(), two);
     assert_eq!(used(&b), before - 1, "without the hole");
-    assert!(!b.store.space.shares.any());
+    assert_eq!(b.store.shared_bytes(), 0);
     b.check_extents(0);
 }
 
@@ -250,6 +250,11 @@ impl Work {
         let (seed, mut totals) = (self.seed, CacheStat::default());
         for life in 0..4 {
             self.b.io.preallocated = Some(Vec::new());
+            // Every other store of release 0.8 is upgraded while it works.
+            if life == 2 && seed % 16 == 7 {
+                LEVEL.set(FeatureLevel::NEWEST);
+                self.b.store.set_level(FeatureLevel::NEWEST);
+            }
             self.b.store.start_reading_back();
             for _ in 0..self.random.below(150) {
                 self.b.store.read_back(&mut self.b.io);
@@ -317,6 +322,7 @@ impl Work {
             {
                 self.read_often(chunk)
             }
+            10 => _ = self.b.next_slice(),
             _ => {
                 for _ in 0..self.random.below(8) {
                     self.b.step(true);

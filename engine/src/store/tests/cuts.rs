@@ -190,7 +190,7 @@ impl Work {
     fn run_with_an_error(mut self) -> bool {
         self.cuts = false;
         let on = [FaultOn::Read, FaultOn::Write, FaultOn::Sync][self.random.below(3) as usize];
-        let file = ["data", "index", "maps", "units", "deltas", "journal"][self.random.below(6) as usize];
+        let file = *self.random.pick(&["data", "index", "maps", "units", "links", "deltas", "journal"]);
         let rule = FaultRule::next(on, &format!("shard-000/{file}"), FaultEffect::Eio);
         let most = if file == "data" || file == "journal" { 200 } else { 12 };
         let rule = rule.skipping(self.random.below(most) as u32);

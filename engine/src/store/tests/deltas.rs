@@ -46,7 +46,7 @@ fn a_scattered_overwrite_costs_little_more_than_its_own_request() {
 
 #[test]
 fn the_new_pages_of_a_chunk_are_written_together() {
-    let mut b = Bench::new();
+    let mut b = at_level(FeatureLevel::L8, Bench::new);
     (0..32).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[1], 1));
     b.pass(CHECKPOINT_AFTER);
     let requests = std::iter::from_fn(|| b.step(false).then_some(())).count();
@@ -125,7 +125,8 @@ fn a_block_with_one_good_copy_is_compacted_and_one_with_none_stops_the_start() {
         let repaired = if is_found_by_scrub { b.read_back() } else { b.repaired.clone() };
         assert_eq!(repaired, ["shard-000/deltas"]);
         (0..8).for_each(|_| b.apply());
-        b.io.disk().remove("shard-000/deltas");
+        assert!(!b.store.chunks.deltas.is_damaged());
+        assert_eq!(b.store.chunks.deltas.shape().groups().find(|(group, _)| *group == first), None);
         assert_has(&mut b.crash(2), &values);
     }
 }

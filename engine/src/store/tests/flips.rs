@@ -13,7 +13,7 @@
 use super::*;
 use shards::sim::VirtualDisk;
 
-const FILES: [&str; 6] = ["data", "index", "maps", "units", "deltas", "journal"];
+const FILES: [&str; 8] = ["data", "index", "maps", "units", "links", "pairs", "deltas", "journal"];
 const RING_START: u64 = 2 * BLOCK_BYTES as u64;
 
 fn small() -> StoreConfig {
@@ -52,7 +52,7 @@ impl Base {
                 write(&mut b, chunk, 16, &[checkpoint * 40 + chunk as u8; 48]);
                 write(&mut b, chunk, PAGE_BLOCKS + 3, &[checkpoint * 40 + 10 + chunk as u8; 5]);
             }
-            b.apply();
+            b.write_tables();
         }
         // From here on, nothing is written back. A large write that a later one of its chunk reports as committed:
         let large = write(&mut b, 2, 10, &[7; 40]);
@@ -189,11 +189,12 @@ fn what_only_a_start_reads_is_repaired_while_the_store_runs() {
     }
     let ticket = b.clone_chunk(1, 41);
     b.ok(ticket);
-    b.apply();
+    b.put(41, 0, &[3], 4);
+    b.write_tables();
     assert!(b.read_back().is_empty());
     // This write is only in the journal while bits are flipped in all of its blocks, and in both places of all pages.
     b.put(2, 1, &[9], 4);
-    for file in ["journal", "index", "units", "shares"] {
+    for file in ["journal", "index", "units", "shares", "links", "pairs"] {
         for block in used_blocks(b.io.disk(), file).0 {
             assert!(b.io.disk().flip_bit(&path(file), block * BLOCK_BYTES as u64 + 100, 3));
         }
@@ -201,11 +202,11 @@ fn what_only_a_start_reads_is_repaired_while_the_store_runs() {
     let disk = b.io.crash_copy(CrashKind::Power, 1);
     assert!(Bench::open(TestIo::with_disk(disk, 1), &small()).broken.is_some());
 
-    assert_eq!(b.read_back(), ["journal", "index", "units", "shares"].map(path));
+    assert_eq!(b.read_back(), ["journal", "index", "units", "shares", "links", "pairs"].map(path));
     b.apply();
     b.apply();
     assert!(b.read_back().is_empty());
-    for kind in [PageKind::Index, PageKind::Units, PageKind::Shares] {
+    for kind in [PageKind::Index, PageKind::Units, PageKind::Shares, PageKind::Links, PageKind::Pairs] {
         let pair = b.io.disk().peek(&path(kind.file()), 0, pages::PAIR_BYTES).expect("it is there");
         for place in [0, 1] {
             let found =

@@ -14,6 +14,10 @@ fn restarted(has_copy_at_first: bool) -> Bench {
     let mut b = Bench::open(io, &if has_copy_at_first { with_copy.clone() } else { config() });
     for (step, value) in [(1, 9), (2, 1), (1, 1)] {
         (0..PAGES).step_by(step).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[value], 1));
+        if value == 9 {
+            b.apply();
+            b.compact(1);
+        }
         b.apply();
     }
     Bench::open(TestIo::with_disk(b.io.crash(CrashKind::Process, 1), 1), &with_copy)
@@ -37,11 +41,11 @@ fn a_cold_read_does_not_read_maps() {
 #[test]
 fn a_new_copy_is_filled_once_in_the_background_and_again_by_misses() {
     let mut b = restarted(false);
-    b.rest(2);
+    b.rest(4);
     assert_eq!(read_all(&mut b), 0);
     b.io.disk().poke(COPY, 0, &[0; 1 << 20]);
     let mut b = b.crash(1);
-    b.rest(2);
+    b.rest(4);
     assert_eq!([read_all(&mut b), read_all(&mut b)], [PAGES, 0]);
 }
 
@@ -60,7 +64,8 @@ fn an_old_or_failing_copy_costs_only_its_hits() {
 #[test]
 fn the_scrub_finds_damage_in_maps_and_repairs_it_from_the_copy() {
     let mut b = restarted(true);
-    damage_map(b.io.disk(), 0);
+    let pair = b.pair_of(1);
+    damage_map(b.io.disk(), pair);
     b.store.sums(&mut b.io, Ticket(0), ChunkId(1), 0, 1, true);
     b.ok(0);
     b.apply();

@@ -214,6 +214,26 @@ fn an_image_that_aged_before_the_start_is_found_when_it_is_read() {
 }
 
 #[test]
+fn an_image_is_sorted_only_on_a_disk_that_seeks() {
+    for (is_flash, request_ms, is_sorted) in [(Some(true), 8, false), (None, 0, false), (None, 8, true)] {
+        let mut b = aged().crash(1);
+        b.store.disk.config.is_flash = is_flash;
+        (0..100).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[1], 1));
+        for second in 0..15 {
+            // By then a checkpoint has measured the disk.
+            if second == 5 {
+                b.put(1, 0, &[1; 16], 2);
+            }
+            while b.step(false) {
+                b.pass(Duration::from_millis(request_ms));
+            }
+            b.pass(Duration::from_secs(1));
+        }
+        assert_eq!(b.requests_to_read(1) == 1, is_sorted, "{is_flash:?}, {request_ms} ms");
+    }
+}
+
+#[test]
 fn shared_extents_stay_where_they_are() {
     let mut b = aged();
     b.snapshot(1, 2);
@@ -260,7 +280,7 @@ fn an_optional_move_does_not_replace_a_block_that_it_could_not_read_intact() {
         for mut b in with_optional_moves() {
             let (expected, before) = (b.read(1, 0, 16).unwrap(), b.place(1, 0));
             // A block that the move copies.
-            let at = before.offset(if b.store.space.is_shared(before.extent) { 6 } else { 5 });
+            let at = before.offset(if b.store.chunks[ChunkId(1)].shares_page_of(0) { 6 } else { 5 });
             let spoil =
                 |b: &mut Bench| assert!(is_unreadable || b.io.disk().flip_bit("shard-000/data", at, 1));
             if is_unreadable {
@@ -298,6 +318,10 @@ fn an_extent_goes_beside_its_neighbour_if_that_place_is_free() {
 #[test]
 fn new_extents_are_preallocated_together_unless_the_file_system_is_nearly_full() {
     let mut b = Bench::new();
+    b.put(2, 0, &[1], 1);
+    b.io.preallocated = Some(Vec::new());
+    b.apply();
+    // So far, `maps` has got its space.
     b.io.preallocated = Some(Vec::new());
     (0..5).for_each(|nth| b.put(1, nth * EXTENT_BLOCKS + 3, &[1], 1));
     b.apply();
@@ -307,5 +331,5 @@ fn new_extents_are_preallocated_together_unless_the_file_system_is_nearly_full()
     b.io.disk().set_capacity(used + 2 * DISK_RESERVE_BYTES);
     b.put(1, 100, &[1], 3);
     b.apply();
-    assert_eq!(b.io.preallocated, Some(vec![(EXTENT_BYTES, 4 * EXTENT_BYTES)]));
+    assert_eq!(b.io.preallocated, Some(vec![(2 * EXTENT_BYTES, 4 * EXTENT_BYTES)]));
 }

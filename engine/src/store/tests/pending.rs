@@ -6,8 +6,8 @@ const BLOCKS: u32 = 600;
 
 /// Chunk 1 with extents, a small write and a large one that no checkpoint has. Returns its contents too.
 fn with_original(level: FeatureLevel) -> (Bench, Vec<u8>) {
+    LEVEL.set(level);
     let mut b = Bench::open(TestIo::new(1), &StoreConfig { overlay_bytes: 2 << 20, ..config() });
-    b.store.set_level(level);
     b.put(1, 0, &[1; 544], 1);
     b.apply();
     b.put(1, 3, &[2], 2);
@@ -30,7 +30,7 @@ fn clone_and_write(b: &mut Bench, original: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_clone_is_written_and_read_before_any_checkpoint() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     let (checkpoint, used) = (b.store.writeback.last(), b.store.used_bytes());
     let clone = clone_and_write(&mut b, &original);
     for blocks in [0..BLOCKS, 20..21, 3..4, 19..22, 570..BLOCKS] {
@@ -61,8 +61,10 @@ fn below_level_6_a_clone_has_no_record() {
 
 #[test]
 fn a_clone_survives_a_crash_at_each_step_of_its_checkpoint_and_of_the_one_before() {
-    for change in 0..4 {
-        let (mut b, original) = with_original(FeatureLevel::L6);
+    for (level, change) in
+        [FeatureLevel::L6, FeatureLevel::NEWEST].into_iter().flat_map(|l| (0..4).map(move |n| (l, n)))
+    {
+        let (mut b, original) = with_original(level);
         b.pass(CHECKPOINT_AFTER);
         assert!(b.store.writeback.is_running());
         let clone = clone_and_write(&mut b, &original);
@@ -92,7 +94,7 @@ fn a_clone_survives_a_crash_at_each_step_of_its_checkpoint_and_of_the_one_before
 
 #[test]
 fn damage_in_a_large_write_of_the_original_does_not_give_the_clone_older_data() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     clone_and_write(&mut b, &original);
     let extent = b.store.chunks[ChunkId(1)].extent(2).unwrap();
     b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 32), 0);
@@ -106,7 +108,7 @@ fn records_that_contradict_a_pending_clone_are_refused() {
     use record::Kind::{Clone, Delete, Discard};
     let from = |id| Clone { from: ChunkId(id) };
     for (chunk, kind) in [(1, Delete), (2, Discard), (2, from(1)), (3, from(2)), (3, from(3))] {
-        let (mut b, original) = with_original(FeatureLevel::L6);
+        let (mut b, original) = with_original(FeatureLevel::NEWEST);
         clone_and_write(&mut b, &original);
         let blocks = 0..u32::from(kind == Discard);
         b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), blocks, kind));
@@ -142,7 +144,7 @@ fn a_delete_gives_room_to_a_checkpoint_with_a_clone() {
 
 #[test]
 fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     clone_and_write(&mut b, &original);
     (0..32).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[6], 6 + u64::from(nth)));
     let (total, free) = b.io.disk().space();
@@ -153,7 +155,7 @@ fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
 
 #[test]
 fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_again() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     clone_and_write(&mut b, &original);
     b.store.admission.disk_is_full(b.io.now());
     b.pass(LOOK_AT_DISK_EVERY);
@@ -163,7 +165,7 @@ fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_aga
 
 #[test]
 fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     clone_and_write(&mut b, &original);
     let (crcs, payload) = ([BlockCrc::GONE][..].into(), Buf::from_slice(&[0; BLOCK_BYTES]));
     let stamp = Stamp { sequence: Sequence(6), ..Stamp::default() };
@@ -183,7 +185,7 @@ fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
 
 #[test]
 fn damage_below_a_block_of_the_clone_is_not_the_clones() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     let clone = clone_and_write(&mut b, &original);
     let extent = b.store.chunks[ChunkId(1)].extent(1).unwrap();
     b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 20), 0);
@@ -193,16 +195,20 @@ fn damage_below_a_block_of_the_clone_is_not_the_clones() {
 
 #[test]
 fn the_scrub_does_not_skip_a_clone() {
-    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (mut b, original) = with_original(FeatureLevel::NEWEST);
     clone_and_write(&mut b, &original);
     assert_eq!(b.store.allocated_from(ChunkId(2), 0), Some(0..PAGE_BLOCKS));
 }
 
 #[test]
 fn a_discard_waits_for_a_checkpoint_only_where_the_original_has_data() {
-    for (level, first, waits) in
-        [(FeatureLevel::L8, 544, false), (FeatureLevel::L8, 540, true), (FeatureLevel::L7, 544, true)]
-    {
+    for (level, first, waits) in [
+        (FeatureLevel::L9, 544, false),
+        (FeatureLevel::L9, 540, true),
+        (FeatureLevel::L8, 544, false),
+        (FeatureLevel::L8, 540, true),
+        (FeatureLevel::L7, 544, true),
+    ] {
         let (mut b, original) = with_original(level);
         let mut clone = clone_and_write(&mut b, &original);
         let checkpoint = b.store.writeback.last();
@@ -217,15 +223,20 @@ fn a_discard_waits_for_a_checkpoint_only_where_the_original_has_data() {
 
 #[test]
 fn a_discard_at_each_step_of_the_checkpoint_survives_a_crash_at_each_later_one() {
+    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(discard_at_each_step);
+}
+
+fn discard_at_each_step(level: FeatureLevel) {
     for steps in 0.. {
-        let (mut b, original) = with_original(FeatureLevel::L8);
+        let (mut b, original) = with_original(level);
         let mut clone = clone_and_write(&mut b, &original);
         b.pass(MAP_CLONES_AFTER);
         if !(0..steps).all(|_| b.step(true)) {
             return assert!(steps > 5);
         }
+        let checkpoint = b.io.pending();
         let ticket = b.discard(2, 544, 20, 6);
-        b.settle_journal();
+        b.settle_without(&checkpoint);
         b.ok_now(ticket);
         clone[544..564].fill(0);
         // This write takes the discarded extent if that is free while the checkpoint still writes to it.

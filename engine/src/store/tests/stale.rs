@@ -7,8 +7,9 @@
 use super::*;
 use shards::fields::{crc_without, u64_at};
 
-const FILES: [&str; 9] =
-    ["data", "index", "maps", "checksums", "units", "shares", "bases", "deltas", "journal"];
+/// The last two are empty below feature level 9, and `checksums` has only the witness from then on.
+const FILES: [&str; 11] =
+    ["checksums", "data", "index", "maps", "units", "shares", "bases", "deltas", "journal", "links", "pairs"];
 const PHASES: u8 = 3;
 /// The first blocks of the ranges of [`SPAN`] blocks that the workload uses in each chunk.
 const SPOTS: [u32; 2] = [0, PAGE_BLOCKS];
@@ -16,6 +17,10 @@ const SPAN: u32 = 48;
 
 fn small() -> StoreConfig {
     StoreConfig { journal_bytes: 1 << 20, capacity_bytes: 16 << 20, ..config() }
+}
+
+fn files() -> &'static [&'static str] {
+    if LEVEL.get().has(Feature::SharedMapPages) { &FILES } else { &FILES[..9] }
 }
 
 fn path(file: &str) -> String {
@@ -80,6 +85,14 @@ impl Work {
     }
 
     fn checkpoint(&mut self) {
+        if !LEVEL.get().has(Feature::SharedMapPages) {
+            return self.b.apply();
+        }
+        // So little work would hardly leave the delta log. The last clone keeps a source of chunk 1 and its own deltas.
+        self.b.write_tables();
+        let loaded = self.b.store.chunks[ChunkId(1)].pages.mask();
+        bits(loaded).for_each(|number| self.b.store.chunks.change(ChunkId(1)).0.rewrite_page(number));
+        self.b.store.writeback.mark_dirty(&mut self.b.io);
         self.b.apply();
     }
 
@@ -144,10 +157,14 @@ fn writes_to(file: &str) -> Vec<u32> {
 
 #[test]
 fn no_lost_or_misdirected_write_leads_to_a_wrong_byte() {
+    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(|level| at_level(level, lose_each_write));
+}
+
+fn lose_each_write() {
     let block = BLOCK_BYTES as u64;
     let effects = [FaultEffect::Lost, FaultEffect::Misdirected(block), FaultEffect::Misdirected(2 * block)];
     let mut cases = Vec::new();
-    for file in FILES {
+    for &file in files() {
         let counts = writes_to(file);
         let all = *counts.last().unwrap();
         assert!(all >= PHASES.into(), "{file}: {counts:?}");
@@ -199,6 +216,10 @@ fn replace(disk: &VirtualDisk, file: &str, bytes: &[u8]) -> VirtualDisk {
 
 #[test]
 fn no_zeroed_truncated_or_old_file_leads_to_a_wrong_byte() {
+    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(|level| at_level(level, spoil_each_file));
+}
+
+fn spoil_each_file() {
     let mut work = Work::new();
     let mut stops = vec![(work.crashed(), Model::new())];
     for phase in 0..PHASES {
@@ -208,12 +229,12 @@ fn no_zeroed_truncated_or_old_file_leads_to_a_wrong_byte() {
         stops.push((work.crashed(), work.model.clone()));
     }
     // The last two stops: with records in the journal, and without.
-    let fates = on_all_cores(2 * FILES.len() as u64, |case| {
+    let fates = on_all_cores(2 * files().len() as u64, |case| {
         let (file, now) = (FILES[case as usize / 2], stops.len() - 1 - case as usize % 2);
         let (disk, model) = &stops[now];
         let whole = contents(disk, file);
         let mut spoiled = vec![("zeroed".to_string(), vec![0; whole.len()])];
-        for len in [0, 100, BLOCK_BYTES, 3 * BLOCK_BYTES, whole.len() / 2, whole.len() - 1] {
+        for len in [0, 100, BLOCK_BYTES, 3 * BLOCK_BYTES, whole.len() / 2, whole.len().saturating_sub(1)] {
             spoiled.push((format!("cut to {len}"), whole[..len.min(whole.len())].to_vec()));
         }
         spoiled.extend((0..now).map(|stop| (format!("of stop {stop}"), contents(&stops[stop].0, file))));
@@ -230,6 +251,7 @@ fn no_zeroed_truncated_or_old_file_leads_to_a_wrong_byte() {
 
 #[test]
 fn old_checksums_do_not_vouch_for_old_maps() {
+    LEVEL.set(FeatureLevel::L8);
     let mut work = Work::new();
     work.phase(0);
     work.checkpoint();
@@ -298,6 +320,7 @@ fn migrate(b: &mut Bench, mut each_step: impl FnMut(&mut Bench)) {
 
 #[test]
 fn a_store_of_0_1_gets_its_checksums_in_place_wherever_that_is_cut() {
+    LEVEL.set(FeatureLevel::L8);
     let mut work = Work::new();
     work.phase(0);
     work.checkpoint();
@@ -339,6 +362,7 @@ fn store_of_0_1_with_one_record() -> (VirtualDisk, Model) {
 
 #[test]
 fn the_migration_waits_for_space_in_the_file_system() {
+    LEVEL.set(FeatureLevel::L8);
     // Reads give CRCs to all map pages, which leaves nothing for the background pass to read.
     for is_read in [true, false] {
         let (mut disk, model) = store_of_0_1_with_one_record();
@@ -364,6 +388,7 @@ fn the_migration_waits_for_space_in_the_file_system() {
 
 #[test]
 fn checksums_may_be_lost_during_the_migration() {
+    LEVEL.set(FeatureLevel::L8);
     let (disk, model) = store_of_0_1_with_one_record();
     let mut disk = open(disk).io.crash_copy(CrashKind::Power, 1);
     disk.remove(&path("checksums"));
@@ -372,6 +397,7 @@ fn checksums_may_be_lost_during_the_migration() {
 
 #[test]
 fn what_0_1_has_written_meanwhile_is_not_taken_for_damage() {
+    LEVEL.set(FeatureLevel::L8);
     let mut work = Work::new();
     work.phase(0);
     work.checkpoint();
@@ -387,6 +413,7 @@ fn what_0_1_has_written_meanwhile_is_not_taken_for_damage() {
 
 #[test]
 fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
+    LEVEL.set(FeatureLevel::L8);
     let config = StoreConfig { capacity_bytes: 128 << 20, overlay_bytes: 8 << 20, ..config() };
     let mut b = Bench::open(TestIo::new(1), &config);
     // Two pages of `index`; the first has two of `checksums`.
@@ -421,6 +448,7 @@ fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
 
 #[test]
 fn intact_pages_with_any_contents_cause_no_panic() {
+    LEVEL.set(FeatureLevel::L8);
     let mut work = Work::new();
     work.phase(0);
     work.checkpoint();
@@ -440,21 +468,52 @@ fn intact_pages_with_any_contents_cause_no_panic() {
             page[at..at + 4].copy_from_slice(&word.to_le_bytes());
             true
         });
-        let mut b = open(disk);
-        let opened = b.broken.is_none();
-        let chunks: Vec<ChunkId> = b.store.chunks().collect();
-        for chunk in chunks.iter().filter(|_| opened) {
-            b.store.copy(&mut b.io, Ticket(0), *chunk, 0..SPAN, true);
-            b.write(chunk.0, 15, &[1; 18], 100);
-            b.apply();
-        }
-        for chunk in chunks.iter().filter(|_| opened) {
-            b.store.delete(&mut b.io, Ticket(0), *chunk);
-        }
-        b.apply();
-        opened
+        use_up(open(disk))
     });
     assert!(opened.contains(&true) && opened.contains(&false));
+}
+
+#[test]
+fn intact_links_and_pairs_with_any_contents_cause_no_panic() {
+    let mut work = Work::new();
+    for phase in 0..PHASES {
+        work.phase(phase);
+        work.checkpoint();
+    }
+    work.b.write_tables();
+    let disk = work.crashed();
+    let opened = on_all_cores(200, |seed| {
+        let mut random = shards::sim::Rng::new(seed);
+        let mut disk = disk.clone();
+        let (file, word) = match seed % 2 {
+            0 => ("links", random.below(6) * 32 + random.below(3)),
+            _ => ("pairs", random.below(48)),
+        };
+        let value =
+            [random.below(12) as u32, u32::MAX, random.below(1 << 20) as u32][random.below(3) as usize];
+        forge(&mut disk, file, |page| {
+            page[pages::BODY_AT + 4 * word as usize..][..4].copy_from_slice(&value.to_le_bytes());
+            true
+        });
+        use_up(open(disk))
+    });
+    assert!(opened.contains(&true) && opened.contains(&false));
+}
+
+/// Reads, writes and deletes all chunks. Returns whether the store had opened.
+fn use_up(mut b: Bench) -> bool {
+    let opened = b.broken.is_none();
+    let chunks: Vec<ChunkId> = b.store.chunks().collect();
+    for chunk in chunks.iter().filter(|_| opened) {
+        b.store.copy(&mut b.io, Ticket(0), *chunk, 0..SPAN, true);
+        b.write(chunk.0, 15, &[1; 18], 100);
+        b.apply();
+    }
+    for chunk in chunks.iter().filter(|_| opened) {
+        b.store.delete(&mut b.io, Ticket(0), *chunk);
+    }
+    b.apply();
+    opened
 }
 
 #[test]
@@ -495,7 +554,8 @@ fn a_leak_scan_that_a_restart_has_cut_off_is_repeated() {
     }
     b.apply();
     let mut b = b.crash(1);
-    damage_map(b.io.disk(), 0);
+    let pair = b.pair_of(1);
+    damage_map(b.io.disk(), pair);
     b.begin_read(1, 0, 1);
     while b.damaged.is_empty() {
         assert!(b.step(false));

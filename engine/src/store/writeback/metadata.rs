@@ -5,12 +5,14 @@ use super::scope::Scope;
 use crate::cache::Version;
 use crate::handle::ChunkHandle;
 use crate::store::chunks::Chunks;
-use crate::store::pages::cache::PageId;
+use crate::store::pages::cache::{PageId, Stored};
 use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
 use crate::store::pages::deltas::format::{Entries, GROUP_BLOCKS};
+use crate::store::pages::deltas::{DeltaLog, MAX_WORDS};
+use crate::store::pages::pool::pairs::Entry;
 use crate::store::pages::root::Root;
-use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind};
-use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit};
+use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind, WordTable, set};
+use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit, sharing};
 use shards::Buf;
 use shards::sorted::SortedSet;
 
@@ -18,20 +20,28 @@ pub struct Encoder {
     checkpoint: CheckpointId,
     /// Small changes go to the delta log.
     logs_deltas: bool,
+    /// The map pages that are written whole if they have deltas, to shorten the log.
+    compacted: SortedSet<PageId>,
     pub writes: Vec<FileWrite>,
     /// The map pages in which an extent has got another place.
     pub remapped: Vec<PageId>,
     /// The changed entries of `index`. They go to the delta log, unless their pages are written anyway.
     entries: Entries,
-    /// The slots of the chunks that have blocks for the next checkpoint.
-    still_dirty: Vec<u32>,
+    /// The chunks that have blocks for the next checkpoint.
+    still_dirty: Vec<ChunkHandle>,
 }
 
 impl Encoder {
-    pub fn new(checkpoint: CheckpointId, logs_deltas: bool, dirty_chunks: usize) -> Encoder {
+    pub fn new(
+        checkpoint: CheckpointId,
+        logs_deltas: bool,
+        compacted: SortedSet<PageId>,
+        dirty_chunks: usize,
+    ) -> Encoder {
         Encoder {
             checkpoint,
             logs_deltas,
+            compacted,
             writes: Vec::new(),
             remapped: Vec::new(),
             entries: Entries::with_capacity(if logs_deltas { dirty_chunks } else { 0 }),
@@ -39,28 +49,28 @@ impl Encoder {
         }
     }
 
-    /// Returns the root that names the pages. Memory counts them as written from here on. The map pages in `compacted`
-    /// are written whole if they have deltas.
-    pub fn encode(&mut self, parts: &mut Parts, scope: &Scope, compacted: &SortedSet<PageId>) -> Root {
+    /// Encodes all that is left. Returns the root that names the pages. Memory counts them as written from here on.
+    pub fn finish(&mut self, parts: &mut Parts, scope: &Scope) -> Root {
         let checkpoint = self.checkpoint;
         let dirty: Vec<_> = parts.chunks.dirty().collect();
-        dirty.iter().for_each(|chunk| self.encode_chunk(parts, *chunk, compacted));
-        self.still_dirty.iter().for_each(|slot| parts.chunks.mark_dirty(*slot));
+        dirty.iter().for_each(|chunk| self.encode_chunk(parts, *chunk));
+        for &chunk in &self.still_dirty {
+            if parts.chunks.get(chunk).is_some() {
+                parts.chunks.change(chunk);
+            }
+        }
         let Parts { chunks, space, disk, .. } = parts;
         chunks.index.clear_dead_slots();
         chunks.deltas.log_entries(&self.entries, |page| chunks.index.pages.is_changed(page));
         for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
             encode_index(chunks, number, place, checkpoint, &mut self.writes);
         }
-        for (number, place, bytes) in space.extents.changed_pages(checkpoint) {
-            self.writes.push(page_write(PageKind::Units, number, place, bytes));
-        }
-        for (kind, counts) in
-            [(PageKind::Shares, &mut space.shares), (PageKind::Bases, &mut space.bases.counts)]
-        {
-            let changed = counts.changed_pages(checkpoint).into_iter();
-            self.writes.extend(changed.map(|(number, place, bytes)| page_write(kind, number, place, bytes)));
-        }
+        let logs_words = self.logs_deltas && chunks.pool.is_on();
+        self.save_table(&mut space.extents, &mut chunks.deltas, logs_words);
+        self.save_table(&mut space.shares, &mut chunks.deltas, logs_words);
+        self.save_table(&mut space.bases.counts, &mut chunks.deltas, logs_words);
+        self.save_table(&mut chunks.pool.links, &mut chunks.deltas, logs_words);
+        self.save_table(&mut chunks.pool.pairs, &mut chunks.deltas, logs_words);
         scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
         let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
         for run in blocks.chunk_by(|_, (next, _)| next.number % GROUP_BLOCKS != 0) {
@@ -80,21 +90,29 @@ impl Encoder {
                 ^ space.extents.pages.sum
                 ^ space.shares.pages.sum
                 ^ space.bases.counts.pages.sum
+                ^ chunks.pool.links.pages.sum
+                ^ chunks.pool.pairs.pages.sum
                 ^ chunks.deltas.sum(),
             highest_deleted: chunks.highest_deleted,
         }
     }
 
-    /// Encodes the changed map pages of a chunk, and those to compact. The chunk must not change again before
-    /// [`Encoder::encode`], which does this for all that are left.
-    pub fn encode_chunk(&mut self, parts: &mut Parts, handle: ChunkHandle, compacted: &SortedSet<PageId>) {
+    fn save_table(&mut self, table: &mut impl WordTable, log: &mut DeltaLog, may_log: bool) {
+        let kind = table.kind();
+        let changed = set::save(table, self.checkpoint, log, may_log).into_iter();
+        self.writes.extend(changed.map(|(number, place, bytes)| page_write(kind, number, place, bytes)));
+    }
+
+    /// Encodes the changed map pages of a chunk, and those to compact. Unless the pool is on, the chunk must not change
+    /// again before [`Encoder::finish`].
+    pub fn encode_chunk(&mut self, parts: &mut Parts, handle: ChunkHandle) {
         let chunk = parts.chunks.held(handle);
         let (dirty, pinned, slot) =
             (std::mem::take(&mut chunk.dirty), std::mem::take(&mut chunk.pinned), chunk.slot);
         for number in bits(dirty | pinned & chunk.pages.mask()) {
             let is_compacted = has_bit(pinned, number)
-                && compacted.contains(&(handle.id, number))
-                && parts.chunks.deltas.has_deltas(pages::map_number(slot, number));
+                && self.compacted.contains(&(handle.id, number))
+                && parts.chunks.deltas.has_deltas(Stored::of(parts.chunks, (handle.id, number)).pair);
             if is_compacted || dirty >> number & 1 == 1 {
                 self.encode_map(parts, handle, number, self.logs_deltas && !is_compacted);
             }
@@ -106,7 +124,7 @@ impl Encoder {
         if awaited == 0 {
             chunk.shrink_lists();
         }
-        self.still_dirty.extend((awaited != 0).then_some(slot));
+        self.still_dirty.extend((awaited != 0).then_some(handle));
         match std::mem::take(&mut chunk.index_dirty) {
             true if self.logs_deltas && chunk.is_indexed => {
                 self.entries.push(slot, &parts.chunks.entry(Some(handle)).expect("the index has it"))
@@ -119,51 +137,106 @@ impl Encoder {
 
     fn encode_map(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
         let id = handle.id;
-        let (chunk, deltas) = parts.chunks.with_deltas(handle);
-        let (in_file, index_page) = (pages::map_number(chunk.slot, number), chunk.slot / INDEX_ENTRIES);
+        let (chunk, _, pool) = parts.chunks.with_storage(handle);
+        let is_pooled = pool.is_on() && !has_bit(chunk.in_slot, number);
         chunk.index_dirty = true;
         chunk.note_partial_extents(number);
         let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
         if page.is_empty() {
             chunk.drop_page(number);
             chunk.exists &= !(1 << number);
-            deltas.forget_map_page(in_file);
-            return parts.chunks.index.pages.touch(index_page);
+            return sharing::forget_page(parts.chunks, handle, number);
         }
         if let Some(cache) = &mut parts.disk.cache {
             let before = Version { chunk: id, round: page.checkpoint.0 };
             page.extents().for_each(|extent| cache.page_written(extent, before, self.checkpoint.0));
         }
         self.remapped.extend(page.is_remapped().then_some((id, number)));
-        let is_first = page.written == CheckpointId(0);
-        let is_logged =
-            may_log && !is_first && deltas.log_map_page(&parts.disk.config, in_file, page, self.checkpoint);
+        if !std::mem::replace(&mut page.listed, true) {
+            parts.pages.list((id, number));
+        }
+        match is_pooled {
+            true => self.save_pooled(parts, handle, number, may_log),
+            false => self.save_in_slot(parts, handle, number, may_log),
+        }
+    }
+
+    fn save_pooled(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
+        let (chunk, deltas, pool) = parts.chunks.with_storage(handle);
+        let in_slot = pages::map_number(chunk.slot, number);
+        let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
+        let found = pool.find(in_slot);
+        let is_damaged = found.is_some() && page.written == CheckpointId(0);
+        let (pair, stored) = found.unwrap_or_else(|| (pool.create(in_slot), Entry::default()));
+        let version = if stored.version == 0 { self.checkpoint.0 as u32 } else { stored.version };
+        let extents = page.extent_count();
+        page.written = CheckpointId(version.into());
+        let is_filled = page.change_count() > MAX_WORDS;
+        let is_logged = may_log
+            && !is_damaged
+            && deltas.log_map_page(&parts.disk.config, pair.0.into(), page, self.checkpoint);
         page.saved_by(self.checkpoint);
         if is_logged {
+            if (version, extents) != (stored.version, stored.extents) {
+                pool.pairs.set(pair, Entry { version, extents, ..stored });
+            }
             return;
         }
+        deltas.forget_map_page(pair.0.into());
+        let target = pool.target(in_slot, self.checkpoint);
+        let in_file = target.block.pair().0.into();
+        page.written = self.checkpoint;
+        let bytes = page.encode(handle.id, in_file, self.checkpoint);
+        pool.written(target.block, PageCrc::of(&bytes), self.checkpoint, extents);
+        // Beside the data of a filled page, a second block costs little, and joins the requests of all neighbours. Without
+        // the log the file system is nearly full, and the pair may not be preallocated.
+        let takes_pair = target.has_whole_pair && (is_filled || !self.logs_deltas);
+        self.write_map(parts, in_file, target.block.place() as u8, bytes, takes_pair);
+    }
+
+    fn save_in_slot(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
+        let (chunk, deltas, pool) = parts.chunks.with_storage(handle);
+        let (in_file, index_page) = (pages::map_number(chunk.slot, number), chunk.slot / INDEX_ENTRIES);
+        let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
+        let is_first = page.written == CheckpointId(0);
+        if may_log && !is_first && deltas.log_map_page(&parts.disk.config, in_file, page, self.checkpoint) {
+            return page.saved_by(self.checkpoint);
+        }
+        if page.written == self.checkpoint {
+            // Its other place belongs to the committed checkpoint.
+            sharing::adopt(parts.chunks, handle, number);
+            return self.save_pooled(parts, handle, number, false);
+        }
+        page.saved_by(self.checkpoint);
         deltas.forget_map_page(in_file);
         page.written = self.checkpoint;
         chunk.places ^= 1 << number;
-        let bytes = page.encode(id, in_file, self.checkpoint);
+        chunk.in_slot |= 1 << number;
+        pool.reserve_in_slot(chunk.slot, 1 << number);
+        let bytes = page.encode(handle.id, in_file, self.checkpoint);
         chunk.map_crcs.set(number, PageCrc::of(&bytes));
-        let mut write = page_write(PageKind::Map, in_file, (chunk.places >> number & 1) as u8, bytes.clone());
-        if is_first && !page.is_of_clone {
-            // Both places: an overwrite must find space for its map page when the file system is full. A write to a
-            // shared extent is refused long before that.
-            write.offset = pages::offset(in_file, 0);
+        // Both places: an overwrite must find space for its map page when the file system is full. A write to a shared
+        // extent is refused long before that.
+        let takes_pair = is_first && !page.is_of_clone;
+        let place = (chunk.places >> number & 1) as u8;
+        self.write_map(parts, in_file, place, bytes, takes_pair);
+        parts.chunks.index.pages.touch(index_page);
+    }
+
+    /// Writes a map page to this place of a pair, or to both if it `takes_pair`.
+    fn write_map(&mut self, parts: &mut Parts, pair: u64, place: u8, bytes: Buf, takes_pair: bool) {
+        let mut write = page_write(PageKind::Map, pair, place, bytes.clone());
+        parts.chunks.pool.note_write(write.offset, &bytes);
+        if takes_pair {
+            write.offset = pages::offset(pair, 0);
             write.buffers.push(bytes);
         }
-        // The new pages of a chunk are neighbours, and each request that fills a hole takes the file's lock.
+        // New pages are neighbours, and each request that fills a hole takes the file's lock.
         let apart = match self.writes.last_mut() {
             Some(last) => last.join(write),
             None => Some(write),
         };
         self.writes.extend(apart);
-        if !std::mem::replace(&mut page.listed, true) {
-            parts.pages.list((id, number));
-        }
-        parts.chunks.index.pages.touch(index_page);
     }
 }
 
@@ -181,7 +254,7 @@ fn encode_index(
 ) {
     let entries: Vec<_> = chunks.index.owners(number).iter().map(|owner| chunks.entry(*owner)).collect();
     entries.iter().flatten().for_each(|entry| chunks.held(entry.chunk).is_indexed = true);
-    chunks.deltas.forget_index_page(number as u32);
+    chunks.deltas.forget_table_page(PageKind::Index, number as u32);
     let map_crcs = entries.iter().flatten().flat_map(|entry| {
         let crcs = &chunks[entry.chunk].map_crcs;
         bits(entry.pages).map(|page| crcs.get(page))

@@ -2,10 +2,11 @@
 //! Only one checkpoint runs at a time; requests continue meanwhile. It takes the oldest records, as many as the disk
 //! writes in a few seconds (scope.rs, meter.rs).
 //!
-//! Each [`Step`] starts when the previous one is complete. The journal's superblock trims the journal and commits the
+//! checkpoint.rs has the steps. In the last but one, the journal's superblock trims the journal and commits the
 //! checkpoint's pages in one atomic write. After a crash before that, the previous checkpoint is still valid, and the
 //! journal is replayed on top of it. Pages that the interrupted checkpoint has left are ignored (`pages::find`).
 
+mod checkpoint;
 mod gather;
 mod metadata;
 mod meter;
@@ -13,27 +14,26 @@ mod moves;
 mod pace;
 mod plan;
 mod scope;
+mod slice;
 
 use super::chunks::Chunks;
-use super::chunks::overlay::max_blocks_in_memory;
-use super::clone::{self, Cloning, Work};
+use super::clone::{Cloning, Work};
 use super::defrag::Job;
 use super::disk::{Disk, File, Op};
-use super::pages::cache::{PageId, Waiter};
+use super::pages::cache::PageId;
 use super::pages::checksums::Witness;
 use super::pages::root::Root;
 use super::pages::{CheckpointId, PAIR_BYTES, PageKind};
 use super::{
-    CHECKPOINT_AFTER, CHECKPOINT_TIMER, CLONE_TIMER, DISK_FULL_TIMER, EXTENT_BYTES, MAP_CLONES_AFTER, Parts,
-    StoreError, bits,
+    CHECKPOINT_AFTER, CHECKPOINT_TIMER, CLONE_TIMER, DISK_FULL_TIMER, MAP_CLONES_AFTER, Parts, StoreError,
+    bits,
 };
-use gather::{Gather, Gatherer};
-use metadata::Encoder;
+use checkpoint::{CALM_IN_FLIGHT, Checkpoint, Step};
+use gather::Gather;
 #[cfg(test)]
 pub(super) use meter::with_budget;
 pub(super) use meter::{CHECKPOINT_TIME, Meter};
-use pace::{BATCH_BLOCKS, Pace};
-use plan::{Plan, Planner, Reserved};
+use pace::BATCH_BLOCKS;
 use scope::Flushes;
 pub(super) use scope::Scope;
 use shards::journal::Position;
@@ -45,13 +45,6 @@ use std::io;
 use std::ops::Range;
 use wire::ChunkId;
 
-/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out or a
-/// [`Pace`] starts a batch. The limit is low so that journal writes don't queue behind them, and so that each flush of
-/// the journal has little else to make durable. Also, many of these writes fill holes in files (new extents, the first
-/// pages of new chunks). The kernel hands such a write to a separate thread, which spins on the file's lock; hundreds
-/// of them take half of a server's CPU time when small files are created.
-const CALM_IN_FLIGHT: u32 = 4;
-const URGENT_IN_FLIGHT: u32 = 64;
 /// Both slots of all map pages of a chunk of the default size.
 const MAX_JOINED_PAGES: usize = 64;
 
@@ -65,6 +58,8 @@ pub(super) struct FileWrite {
 /// A disk operation of the running checkpoint.
 pub(super) enum CheckpointOp {
     Preallocate,
+    /// Of these pairs of `maps`.
+    PreallocatePairs(Range<u32>),
     Gather(Gather),
     Write(FileWrite),
     Sync(File),
@@ -102,52 +97,6 @@ pub(super) enum Progress {
         /// Map pages that may have work for a later job.
         pages: Vec<PageId>,
     },
-}
-
-enum Step {
-    /// Reads the map pages of the waiting blocks.
-    Load(VecDeque<PageId>),
-    /// Gives these new extents their space in the file system.
-    Preallocate(VecDeque<Range<u32>>, Plan),
-    /// Writes these blocks to `data`. Those of pending clones follow in a second such step.
-    Data(Plan, Gatherer),
-    /// Writes the changed pages while `data` is synced. With the files that they are in, and the root that names them.
-    Pages(VecDeque<FileWrite>, Vec<File>, Root),
-    /// Syncs these files.
-    Sync(Root),
-    /// Writes the journal's superblock.
-    Commit,
-    /// Notes outside the journal that the checkpoint is committed.
-    Witness,
-}
-
-struct Checkpoint {
-    id: CheckpointId,
-    step: Step,
-    /// Operations of the step in progress, including `no_space`.
-    in_flight: u32,
-    scope: Scope,
-    options: Options,
-    /// The map pages that it writes whole, to shorten the delta log.
-    compacted: SortedSet<PageId>,
-    /// For [`Progress::Committed`], unless an optional move has failed there.
-    to_look_at: SortedSet<PageId>,
-    failed: SortedSet<PageId>,
-    /// The most requests that the disk should have of it at once.
-    depth: u32,
-    clones: Vec<Cloning>,
-    /// The pending clones whose records are before their cuts.
-    pending: Vec<ChunkId>,
-    /// For their blocks, from the first plan until they get their map pages.
-    reserved: Option<Reserved>,
-    wrote_data: bool,
-    /// Writes that found the file system full. They are repeated when there may be space.
-    no_space: Vec<FileWrite>,
-    was_full: bool,
-    /// Only the timer has asked for this checkpoint.
-    is_periodic: bool,
-    /// Set while a periodic checkpoint has blocks to start, and new writes have arrived since it began.
-    pace: Option<Pace>,
 }
 
 #[derive(Default)]
@@ -296,24 +245,25 @@ impl Writeback {
         let clones = self.clones.extract_if(.., is_covered).collect();
         let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
         compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
-        let step = Step::Load(pages_to_load(
-            parts.chunks,
-            &scope,
-            !compacted.is_empty() || !options.job.pages.is_empty(),
-        ));
+        let pending = parts.chunks.pending.before(|id| scope.cut_of(id));
+        let mut to_load =
+            pages_to_load(parts.chunks, &scope, !compacted.is_empty() || !options.job.pages.is_empty());
+        to_load.extend(pending.iter().flat_map(|id| pages_of_original(parts.chunks, &scope, *id)));
         parts.space.pin_all();
         self.is_dirty = false;
         self.meter.resume(parts.io.now());
         self.last = CheckpointId(self.last.0 + 1);
         self.running = Some(Checkpoint {
             id: self.last,
-            step,
+            step: Step::Load(to_load),
             in_flight: 0,
-            pending: parts.chunks.pending.before(|id| scope.cut_of(id)),
+            is_between_slices: false,
+            pending,
             scope,
             to_look_at: options.job.pages.iter().copied().collect(),
             options,
             compacted,
+            encoder: None,
             failed: SortedSet::new(),
             depth: 0,
             clones,
@@ -346,12 +296,12 @@ impl Writeback {
         Scope::bounded(parts.chunks, applied_before, self.budget(parts.disk), flushes)
     }
 
-    /// Returns the map pages. Those of `index` need only be marked.
+    /// Returns the map pages. The others need only be marked.
     fn pages_to_compact(&self, parts: &mut Parts) -> SortedSet<PageId> {
-        let (maps, index) = parts.chunks.deltas.due_pages(&parts.disk.config, self.budget(parts.disk));
-        index.into_iter().for_each(|page| parts.chunks.index.pages.touch(page));
+        let (maps, tables) = parts.chunks.deltas.due_pages(&parts.disk.config, self.budget(parts.disk));
+        tables.into_iter().for_each(|(kind, page)| parts.page_set(kind).touch(page));
         maps.into_iter()
-            .map(|number| parts.chunks.page_at(number).expect("only pages that exist have deltas"))
+            .map(|pair| parts.chunks.holder_of(pair).expect("only pages that exist have deltas"))
             .collect()
     }
 
@@ -406,6 +356,20 @@ impl Writeback {
         self.checkpoint().advance(parts, is_urgent)
     }
 
+    pub fn on_slice_timer(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
+        if !self.is_between_slices() {
+            return Ok(());
+        }
+        self.checkpoint().is_between_slices = false;
+        self.meter.resume(parts.io.now());
+        self.advance(parts, is_urgent)
+    }
+
+    /// Whether the running checkpoint waits for [`super::SLICE_TIMER`].
+    pub fn is_between_slices(&self) -> bool {
+        self.running.as_ref().is_some_and(|checkpoint| checkpoint.is_between_slices)
+    }
+
     /// A map page that the checkpoint waits for is in memory.
     pub fn page_done(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         self.checkpoint().in_flight -= 1;
@@ -439,6 +403,13 @@ impl Writeback {
                 checkpoint.in_flight -= 1;
                 self.meter.resume(parts.io.now());
                 return self.advance(parts, is_urgent).map(|()| Progress::Running);
+            }
+            // The next checkpoint asks again.
+            (CheckpointOp::PreallocatePairs(pairs), result) => {
+                checkpoint.in_flight -= 1;
+                if result.is_ok() {
+                    parts.chunks.pool.preallocated(pairs);
+                }
             }
             // Without the witness, an old copy of the journal may go unnoticed here. Nothing else depends on it.
             (CheckpointOp::Witness, _) => return Ok(self.finish(parts)),
@@ -508,186 +479,13 @@ impl Writeback {
         }
         self.meter.checkpoint_done();
         parts.chunks.index.checkpoint_committed();
+        parts.chunks.pool.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
         let Checkpoint { clones, is_periodic, to_look_at, failed, .. } = checkpoint;
         Progress::Committed { clones, is_periodic, pages: to_look_at.difference(&failed).copied().collect() }
-    }
-}
-
-impl Checkpoint {
-    /// Starts further operations of the step, and the next step when it is complete.
-    fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
-        loop {
-            let max = if is_urgent { URGENT_IN_FLIGHT } else { max_in_flight(parts) };
-            self.start_operations(parts, max);
-            if self.in_flight > 0 || self.pace.is_some() {
-                return Ok(());
-            }
-            self.step = match std::mem::replace(&mut self.step, Step::Commit) {
-                Step::Load(_) => self.plan(parts)?,
-                Step::Preallocate(_, plan) => Step::Data(plan, Gatherer::default()),
-                Step::Data(plan, _) => self.data_written(parts, plan)?,
-                Step::Pages(_, files, root) => {
-                    files.into_iter().for_each(|file| self.sync(parts, file));
-                    Step::Sync(root)
-                }
-                Step::Sync(root) => {
-                    parts.disk.journal.trim_with(parts.io, self.scope.cut, root.encode());
-                    return Ok(());
-                }
-                Step::Commit | Step::Witness => unreachable!("the journal ends these steps"),
-            };
-        }
-    }
-
-    fn begin_pace(&mut self, io: &mut dyn Io) {
-        if let Step::Data(plan, _) = &self.step
-            && self.is_periodic
-            && plan.has_runs()
-        {
-            self.pace.get_or_insert_with(|| Pace::new(plan.unstarted_blocks(), io.now()));
-        }
-    }
-
-    fn start_operations(&mut self, parts: &mut Parts, max_in_flight: u32) {
-        while self.in_flight < max_in_flight.min(self.depth)
-            && !self.pace.as_mut().is_some_and(|pace| pace.pauses(parts.io))
-            && self.start_operation(parts)
-        {
-            self.in_flight += 1;
-        }
-    }
-
-    /// Returns false if the step has nothing more to start.
-    fn start_operation(&mut self, parts: &mut Parts) -> bool {
-        match &mut self.step {
-            Step::Load(pages) => {
-                // A page may have been read meanwhile, or its chunk deleted.
-                let is_missing =
-                    |(id, n): &PageId| parts.chunks.get(*id).is_some_and(|c| c.is_on_disk_only(*n));
-                let next = std::iter::from_fn(|| pages.pop_front()).find(is_missing);
-                next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
-            }
-            Step::Preallocate(runs, _) => runs.pop_front().is_some_and(|extents| {
-                let bytes = u64::from(extents.start) * EXTENT_BYTES..u64::from(extents.end) * EXTENT_BYTES;
-                parts.disk.preallocate(parts.io, bytes, Op::Checkpoint(CheckpointOp::Preallocate))
-            }),
-            Step::Data(plan, gatherer) => {
-                let Some(run) = plan.next_run(parts.chunks) else { return false };
-                match &mut self.pace {
-                    Some(pace) if plan.has_runs() => pace.started(run.len()),
-                    pace => *pace = None,
-                }
-                let (offset, sources) = plan.take_sources(run);
-                gatherer.start(parts, offset, sources);
-                true
-            }
-            Step::Pages(writes, ..) => {
-                let Some(write) = writes.pop_front() else { return false };
-                if write.file == PageKind::Map.into() {
-                    write.pages().for_each(|(number, page)| parts.disk.copy_map_page(parts.io, number, page));
-                }
-                write.start(parts);
-                true
-            }
-            Step::Sync(_) | Step::Commit | Step::Witness => false,
-        }
-    }
-
-    fn sync(&mut self, parts: &mut Parts, file: File) {
-        self.in_flight += 1;
-        parts.disk.sync(parts.io, file, Op::Checkpoint(CheckpointOp::Sync(file)));
-    }
-
-    #[inline(never)]
-    fn gathered(
-        &mut self,
-        parts: &mut Parts,
-        read: Gather,
-        result: io::Result<Buf>,
-    ) -> Result<Progress, StoreError> {
-        let Step::Data(plan, gatherer) = &mut self.step else {
-            unreachable!("only this step gathers blocks")
-        };
-        if let (Some(offset), Ok(bytes)) = (read.copies_to(), &result) {
-            plan.moves.verify(offset, Some(bytes));
-        }
-        let lost = gatherer.on_read(parts, read, result)?;
-        lost.into_iter().for_each(|offset| plan.moves.verify(offset, None));
-        match gatherer.take_complete(read) {
-            Some(write) if plan.moves.is_spoiled_fill(write.offset) => self.in_flight -= 1,
-            Some(write) => write.start(parts),
-            None => {}
-        }
-        let lost = lost.and_then(|offset| plan.owner_of(parts.chunks, offset));
-        Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
-    }
-
-    #[cold]
-    fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        let mut chunks = Vec::with_capacity(parts.chunks.dirty_count());
-        parts
-            .chunks
-            .dirty()
-            .filter(|chunk| !parts.chunks.pending.contains(chunk.id))
-            .for_each(|chunk| chunks.push(chunk));
-        let mut planner = Planner::new(parts.chunks, parts.space, self.options.may_split);
-        chunks.into_iter().try_for_each(|chunk| planner.add_chunk(chunk, &self.scope, None))?;
-        planner.add_job(&self.options.job, &self.scope);
-        let plan = planner.finish();
-        if !self.pending.is_empty() {
-            self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending, &self.scope)?);
-        }
-        // The extents that pending clones share with their originals need no pin: no request can free them.
-        let mut pinned = plan.extents();
-        pinned.extend(self.reserved.iter().flat_map(Reserved::values));
-        parts.space.pin_only(pinned);
-        Ok(self.first_step_of(plan))
-    }
-
-    fn first_step_of(&self, plan: Plan) -> Step {
-        Step::Preallocate(if self.options.preallocates { plan.sparse_runs() } else { VecDeque::new() }, plan)
-    }
-
-    /// Puts the checksums of the written blocks into the map pages.
-    #[cold]
-    fn data_written(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
-        self.wrote_data |= !plan.is_empty();
-        let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts, plan) };
-        self.failed.extend(plan.take_effect(parts, |_, _| {})?);
-        self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
-        plan::release_unneeded(parts.chunks, parts.space, &reserved);
-        let (mut planner, all) =
-            (Planner::new(parts.chunks, parts.space, self.options.may_split), Scope::all(self.scope.cut));
-        self.pending.iter().try_for_each(|id| planner.add_chunk((*id).into(), &all, Some(&reserved)))?;
-        Ok(self.first_step_of(planner.finish()))
-    }
-
-    /// Lets the last plan take effect, and encodes all changed pages. What changes from here on belongs to the next
-    /// checkpoint.
-    fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
-        let logs_deltas = self.options.logs_deltas && parts.chunks.deltas.has_room(&parts.disk.config);
-        let mut encoder = Encoder::new(self.id, logs_deltas, parts.chunks.dirty_count());
-        // A chunk is encoded while its pages are in the processor's cache, unless a clone may change it yet.
-        let failed = plan.take_effect(parts, |parts, chunk| {
-            if self.clones.is_empty() {
-                encoder.encode_chunk(parts, chunk, &self.compacted);
-            }
-        })?;
-        self.failed.extend(failed);
-        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, &self.scope))?;
-        let root = encoder.encode(parts, &self.scope, &self.compacted);
-        let Encoder { writes, remapped, .. } = encoder;
-        self.to_look_at.extend(remapped);
-        let files = PageKind::ALL.into_iter().map(File::from);
-        let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();
-        if self.wrote_data {
-            self.sync(parts, File::Data);
-        }
-        Ok(Step::Pages(writes.into(), files, root))
     }
 }
 
@@ -721,7 +519,9 @@ impl FileWrite {
 /// The map pages that a checkpoint may have to read. `has_pins`: it has pinned some.
 fn pages_to_load(chunks: &Chunks, scope: &Scope, has_pins: bool) -> VecDeque<PageId> {
     let mut pages = chunks.dirty().flat_map(|chunk| {
-        let needed = chunks[chunk].unloaded_pages(scope.due_before(chunk.id)) | chunks[chunk].pinned;
+        let unloaded = chunks[chunk].unloaded_pages();
+        let needed =
+            chunks[chunk].with_due_blocks(unloaded, scope.due_before(chunk.id)) | chunks[chunk].pinned;
         bits(needed).map(move |number| (chunk.id, number))
     });
     // A page that was in memory when its block came stays there.
@@ -732,16 +532,9 @@ fn pages_to_load(chunks: &Chunks, scope: &Scope, has_pins: bool) -> VecDeque<Pag
     pages.collect()
 }
 
-/// The limit grows once the journal, or the memory for waiting blocks, is more than half full. It grows slowly at
-/// first, because a fuller journal gives the next checkpoint more neighbours to join and more overwritten blocks.
-fn max_in_flight(parts: &Parts) -> u32 {
-    let urgency = |used: u64, total: u64| {
-        let Some(excess) = used.checked_sub(total / 2) else { return 0 };
-        let linear = excess * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1);
-        linear * linear / u64::from(URGENT_IN_FLIGHT)
-    };
-    let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
-    let memory =
-        urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
-    (journal.max(memory) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
+/// The map pages of its original that a checkpoint must read for the blocks of a pending clone.
+fn pages_of_original(chunks: &Chunks, scope: &Scope, clone: ChunkId) -> impl Iterator<Item = PageId> {
+    let original = chunks.pending.source_of(clone).expect("no checkpoint has mapped the clone");
+    let needed = chunks[clone].with_due_blocks(chunks[original].unloaded_pages(), scope.due_before(clone));
+    bits(needed).map(move |number| (original, number))
 }

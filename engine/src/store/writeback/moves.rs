@@ -12,12 +12,13 @@
 //! - no journal record that outlives the checkpoint names an extent that is relocated.
 
 use super::plan::Source;
+use super::slice::Slice;
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::defrag::{self, Job, Room};
 use crate::store::pages::cache::PageId;
 use crate::store::pages::{Base, MapPage, Place};
 use crate::store::space::Space;
-use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits};
+use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, sharing};
 use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
@@ -83,15 +84,18 @@ impl Moves {
     }
 
     /// Adds the optional moves of the job's pages, as far as its requests go. The checkpoint trims up to `cut`.
-    pub fn add_job(&mut self, chunks: &Chunks, space: &mut Space, job: &Job, cut: Position) {
+    pub fn add_job(&mut self, chunks: &mut Chunks, space: &mut Space, job: &Job, cut: Position) {
         let mut requests = 0;
         for &(id, number) in &job.pages {
             let is_usable = !chunks.pending.contains(id) && !chunks.pending.is_original(id);
-            let Some(chunk) = chunks.get(id).filter(|_| is_usable && requests < job.requests) else {
-                continue;
-            };
-            let Some(page) = chunk.pages.get(number) else { continue };
-            if job.relocates && chunk.written_before <= cut {
+            let page = chunks.get(id).and_then(|chunk| chunk.pages.get(number));
+            let Some(page) = page.filter(|_| is_usable && requests < job.requests) else { continue };
+            if defrag::has_merge(page, space) {
+                sharing::own(chunks, space, id.into(), 1 << number);
+            }
+            let chunk = &chunks[id];
+            let page = chunk.pages.get(number).expect("just seen");
+            if job.relocates && chunk.written_before <= cut && !page.is_shared {
                 requests += self.relocate(chunks, space, (id, number), page);
             }
             for (nth, from) in page.places().map(|(nth, place)| (number * PAGE_EXTENTS + nth, place)) {
@@ -187,9 +191,12 @@ impl Moves {
         }
     }
 
-    /// All blocks are written: changes the map pages. Returns the pages whose optional moves have failed.
-    pub fn take_effect(self, parts: &mut Parts) -> Result<Vec<PageId>, StoreError> {
-        for ((id, nth), Move { from, to, copied, is_cancelled }) in self.moves {
+    /// All blocks are written: changes the map pages, until the slice ends or no move is left.
+    pub fn take_effect(&mut self, parts: &mut Parts, slice: &mut Slice) -> Result<(), StoreError> {
+        while !slice.has_ended()
+            && let Some(((id, nth), Move { from, to, copied, is_cancelled })) = self.moves.pop_first()
+        {
+            slice.spend(1);
             // The extent may have been replaced or dropped meanwhile.
             if is_cancelled || parts.chunks.get(id).and_then(|chunk| chunk.place(nth)) != Some(from) {
                 to.extents_beyond(from).for_each(|extent| parts.space.extents.release(extent));
@@ -204,7 +211,12 @@ impl Moves {
                 bits(copied.into()).for_each(|block| cache.forget_block(to.extent, block));
             }
         }
-        Ok(self.failed)
+        Ok(())
+    }
+
+    /// The pages whose optional moves have failed.
+    pub fn into_failed(self) -> Vec<PageId> {
+        self.failed
     }
 }
 

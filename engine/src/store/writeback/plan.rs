@@ -4,15 +4,16 @@
 
 use super::moves::{self, Moves};
 use super::scope::Scope;
+use super::slice::Slice;
 use crate::handle::ChunkHandle;
 use crate::store::chunks::overlay::Held;
-use crate::store::chunks::{Chunk, Chunks};
+use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::defrag::Job;
 use crate::store::pages::Place;
-use crate::store::pages::cache::PageId;
 use crate::store::space::Space;
 use crate::store::{
-    EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
+    EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits,
+    offset_in_data, sharing,
 };
 use shards::PushInPlace;
 use shards::sabotage::{Sabotage, on};
@@ -89,19 +90,19 @@ pub fn reserve(
     Ok(reserved)
 }
 
-/// Frees the reserved extents whose blocks were all discarded meanwhile.
-pub fn release_unneeded(chunks: &Chunks, space: &mut Space, reserved: &Reserved) {
-    for (&(id, nth), &extent) in reserved {
-        if !chunks[id].overlay.has_any(nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS) {
+/// Frees the reserved extents of a clone that has just got its map pages, if their blocks were all discarded meanwhile, or
+/// came too late for the checkpoint to load their page.
+pub fn release_unneeded(chunks: &Chunks, space: &mut Space, id: ChunkId, reserved: &Reserved) {
+    let chunk = &chunks[id];
+    for (&(_, nth), &extent) in reserved.range((id, 0)..=(id, u32::MAX)) {
+        if !chunk.overlay.has_any(blocks_of(nth)) || chunk.is_on_disk_only(nth / PAGE_EXTENTS) {
             space.extents.release(extent);
         }
     }
 }
 
 /// Collects the blocks and moves of a [`Plan`].
-pub struct Planner<'a> {
-    chunks: &'a mut Chunks,
-    space: &'a mut Space,
+pub struct Planner {
     /// Copies on write may leave partial extents.
     may_split: bool,
     plan: Plan,
@@ -114,15 +115,16 @@ pub struct Plan {
     started: usize,
     /// Those of `blocks`, then those of `moves`. `None` once started or skipped.
     sources: Vec<Option<Source>>,
-    /// Those of a chunk are together, and in order.
+    /// Those of a chunk are together, and in order. The first `applied` of them have taken effect.
     blocks: Vec<Block>,
+    applied: usize,
     pub moves: Moves,
     /// New extents that have no space in the file system yet.
     sparse: Vec<u32>,
 }
 
-impl<'a> Planner<'a> {
-    pub fn new(chunks: &'a mut Chunks, space: &'a mut Space, may_split: bool) -> Planner<'a> {
+impl Planner {
+    pub fn new(chunks: &mut Chunks, may_split: bool) -> Planner {
         chunks.backlog.removed = Default::default();
         let waiting = chunks.backlog.blocks;
         let plan = Plan {
@@ -131,7 +133,7 @@ impl<'a> Planner<'a> {
             blocks: Vec::with_capacity(waiting),
             ..Plan::default()
         };
-        Planner { chunks, space, may_split, plan }
+        Planner { may_split, plan }
     }
 
     /// Adds the due blocks of a chunk, and allocates missing extents unless they are `reserved`. Blocks that were added
@@ -139,12 +141,20 @@ impl<'a> Planner<'a> {
     /// are behind the cut.
     pub fn add_chunk(
         &mut self,
+        Parts { chunks, space, .. }: &mut Parts,
         handle: ChunkHandle,
         scope: &Scope,
         reserved: Option<&Reserved>,
     ) -> Result<(), StoreError> {
-        let Planner { chunks, space, plan, .. } = self;
+        let plan = &mut self.plan;
         let id = handle.id;
+        let chunk = &chunks[handle];
+        let shared = bits(chunk.awaited).filter(|number| chunk.shares_page_of(number * PAGE_EXTENTS));
+        let shared = shared.fold(0, |mask, number| mask | 1 << number);
+        if shared != 0 {
+            let due = chunk.with_due_blocks(shared, scope.due_before(id));
+            sharing::own(chunks, space, handle, due);
+        }
         let chunk = chunks.held(handle);
         let (mut copies, mut last) = (Vec::new(), None);
         // The overlay is borrowed while new extents change the chunk.
@@ -180,12 +190,13 @@ impl<'a> Planner<'a> {
         added
     }
 
-    pub fn add_job(&mut self, job: &Job, scope: &Scope) {
-        self.plan.moves.add_job(self.chunks, self.space, job, scope.cut);
+    /// After all chunks.
+    pub fn add_job(&mut self, parts: &mut Parts, job: &Job, scope: &Scope) {
+        self.plan.moves.add_job(parts.chunks, parts.space, job, scope.cut);
     }
 
-    pub fn finish(self) -> Plan {
-        let Planner { mut plan, space, .. } = self;
+    pub fn finish(self, space: &Space) -> Plan {
+        let mut plan = self.plan;
         let moves = std::mem::take(&mut plan.moves);
         moves.copies().for_each(|(offset, source)| plan.add_target(offset, source));
         plan.sparse.extend(moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
@@ -300,18 +311,24 @@ impl Plan {
         self.blocks.iter().find(goes_there).map(|block| (block.chunk.id, block.number))
     }
 
-    /// All runs are written: moves the blocks from the overlay to the map pages. Returns the pages whose optional moves
-    /// have failed. `chunk_done` is called as soon as all blocks of a chunk are moved.
+    /// All runs are written: moves the blocks from the overlay to the map pages, until the slice ends. Returns whether all
+    /// have taken effect. `chunk_done` is called as soon as all blocks of a chunk are moved.
     pub fn take_effect(
-        self,
+        &mut self,
         parts: &mut Parts,
+        slice: &mut Slice,
         mut chunk_done: impl FnMut(&mut Parts, ChunkHandle),
-    ) -> Result<Vec<PageId>, StoreError> {
+    ) -> Result<bool, StoreError> {
         assert!(!self.has_runs(), "blocks leave the overlay before they are written");
-        let failed = self.moves.take_effect(parts)?;
+        self.moves.take_effect(parts, slice)?;
         // The partial extents of one chunk, each with the blocks that were written to it.
         let mut partial: Vec<(u32, u16)> = Vec::new();
-        for blocks in self.blocks.chunk_by(|a, b| a.chunk.id == b.chunk.id) {
+        for blocks in self.blocks[self.applied..].chunk_by(|a, b| a.chunk.id == b.chunk.id) {
+            if slice.has_ended() {
+                return Ok(false);
+            }
+            slice.spend(1 + blocks.len());
+            self.applied += blocks.len();
             if parts.chunks.get(blocks[0].chunk).is_none() {
                 continue; // It was deleted meanwhile.
             }
@@ -346,7 +363,7 @@ impl Plan {
             }
             chunk_done(parts, handle);
         }
-        Ok(failed)
+        Ok(self.moves.is_empty())
     }
 }
 

@@ -167,6 +167,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
                 map_cache_bytes: 1 << 20,
                 map_copy_path: None,
                 overlay_bytes: 1 << 20,
+                is_flash: None,
                 cache: None,
             },
             chunks: (1..=args.chunks)

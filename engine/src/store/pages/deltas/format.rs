@@ -2,7 +2,7 @@
 
 use crate::store::MAX_PAGES;
 use crate::store::pages::map::WORDS;
-use crate::store::pages::{self, BODY_AT, CheckpointId, ENTRY_BYTES, IndexEntry, PageKind};
+use crate::store::pages::{self, BODY_AT, BODY_WORDS, CheckpointId, ENTRY_BYTES, IndexEntry, PageKind};
 use shards::fields::{u32_at, u64_at};
 use shards::journal::Position;
 use shards::{Buf, BufMut};
@@ -56,6 +56,28 @@ pub enum Record {
     Entry { slot: u32, entry: IndexEntry },
     /// The checkpoint has the effects of all journal records of the chunk before this position.
     Flushed { chunk: ChunkId, before: Position },
+    /// Changes of a page of one of the [`TABLES`]. They apply if the page is older than the record. Feature level 9.
+    TableWords { kind: PageKind, page: u32, words: Words },
+}
+
+/// The files whose words are logged, by their numbers in a record.
+const TABLES: [PageKind; 5] =
+    [PageKind::Units, PageKind::Shares, PageKind::Bases, PageKind::Links, PageKind::Pairs];
+/// No table has so many pages.
+const MAX_TABLE_PAGES: u32 = 1 << 24;
+
+/// `None` if a word is not below `end`.
+fn decode_words(bytes: &[u8], end: usize) -> Option<Words> {
+    let word = |b: &[u8]| (u16::from_le_bytes([b[0], b[1]]), u32_at(b, 2));
+    bytes.chunks_exact(6).map(word).map(|word| (usize::from(word.0) < end).then_some(word)).collect()
+}
+
+#[inline(always)]
+fn encode_words(words: &Words, out: &mut [u8]) {
+    for (out, (word, value)) in out.as_chunks_mut::<6>().0.iter_mut().zip(words) {
+        out[..2].copy_from_slice(&word.to_le_bytes());
+        out[2..].copy_from_slice(&value.to_le_bytes());
+    }
 }
 
 /// The parts of an entry of `index` that a record has before its tail.
@@ -87,11 +109,9 @@ impl Record {
         match kind {
             1 => {
                 let head = take(10).filter(|head| u32::from(head[4]) < MAX_PAGES)?;
-                let words = take(6 * usize::from(head[9]))?.chunks_exact(6);
-                let words: Words = words.map(|b| (u16::from_le_bytes([b[0], b[1]]), u32_at(b, 2))).collect();
+                let words = decode_words(take(6 * usize::from(head[9]))?, WORDS)?;
                 let page = pages::map_number(u32_at(head, 0), head[4].into());
-                let is_valid = words.iter().all(|(word, _)| usize::from(*word) < WORDS);
-                is_valid.then_some(Record::Words { page, version: u32_at(head, 5), words })
+                Some(Record::Words { page, version: u32_at(head, 5), words })
             }
             2 => {
                 let (slot, mut bytes) = (u32_at(take(4)?, 0), [0; ENTRY_BYTES]);
@@ -104,6 +124,15 @@ impl Record {
             }
             3 => take(16)
                 .map(|b| Record::Flushed { chunk: ChunkId(u64_at(b, 0)), before: Position(u64_at(b, 8)) }),
+            4 => {
+                let head = take(6).filter(|head| u32_at(head, 1) < MAX_TABLE_PAGES)?;
+                let words = decode_words(take(6 * usize::from(head[5]))?, BODY_WORDS)?;
+                Some(Record::TableWords {
+                    kind: *TABLES.get(usize::from(head[0]))?,
+                    page: u32_at(head, 1),
+                    words,
+                })
+            }
             _ => None,
         }
     }
@@ -161,10 +190,16 @@ impl Batch {
                 head[5] = page as u8;
                 head[6..10].copy_from_slice(&version.to_le_bytes());
                 head[10] = count;
-                for (out, (word, value)) in body.as_chunks_mut::<6>().0.iter_mut().zip(words) {
-                    out[..2].copy_from_slice(&word.to_le_bytes());
-                    out[2..].copy_from_slice(&value.to_le_bytes());
-                }
+                encode_words(words, body);
+            }
+            Record::TableWords { kind, page, words } => {
+                let count = u8::try_from(words.len()).expect("a page with many changes is written whole");
+                let (head, body) = self.reserve(7 + 6 * usize::from(count)).split_at_mut(7);
+                head[0] = 4;
+                head[1] = TABLES.iter().position(|table| table == kind).expect("only these have words") as u8;
+                head[2..6].copy_from_slice(&page.to_le_bytes());
+                head[6] = count;
+                encode_words(words, body);
             }
             Record::Entry { slot, entry } => {
                 let mut encoded = Vec::new();
@@ -238,7 +273,7 @@ mod tests {
     use shards::sim::Rng;
     use wire::{Epoch, Sequence, TailEntry};
 
-    fn samples() -> [Record; 3] {
+    fn samples() -> [Record; 4] {
         let (last_sequence, tail) = (Sequence(5), smallvec::smallvec![TailEntry::new(Sequence(5), &(1..3))]);
         let info =
             ChunkInfo { epoch: Epoch(2), last_sequence, complete: last_sequence, tail, ..Default::default() };
@@ -253,6 +288,7 @@ mod tests {
                 entry: IndexEntry { info, has_partial_extents: true, ..Default::default() },
             },
             Record::Flushed { chunk: ChunkId(7), before: Position(0x1000) },
+            Record::TableWords { kind: PageKind::Links, page: 258, words: [(1007, 5)][..].into() },
         ]
     }
 
@@ -270,7 +306,8 @@ mod tests {
         assert_eq!(b[64..81], [1, 3, 0, 0, 0, 4, 6, 0, 0, 0, 1, 33, 0, 0xef, 0xbe, 0xad, 0xde]);
         assert_eq!(b[81..95], [2, 9, 0, 0, 0, 2, 0, 0, 0, 1, 0x81, 0, 0, 5]);
         assert_eq!(b[126..142], [5, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0]);
-        assert_eq!(b[142..160], [3, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(b[142..159], [3, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(b[159..173], [4, 3, 2, 1, 0, 0, 1, 0xef, 3, 5, 0, 0, 0, 0]);
         assert_eq!(decode(b).unwrap(), samples());
     }
 
@@ -304,12 +341,12 @@ mod tests {
                 refused += 1;
                 continue;
             };
-            let is_in_page = |word: &(u16, u32)| usize::from(word.0) < WORDS;
-            assert!(
-                records
-                    .iter()
-                    .all(|r| !matches!(r, Record::Words { words, .. } if !words.iter().all(is_in_page)))
-            );
+            let is_below = |words: &Words, end| words.iter().all(|(word, _)| usize::from(*word) < end);
+            assert!(records.iter().all(|record| match record {
+                Record::Words { words, .. } => is_below(words, WORDS),
+                Record::TableWords { words, .. } => is_below(words, BODY_WORDS),
+                _ => true,
+            }));
         }
         assert!((300..2700).contains(&refused), "{refused}");
     }

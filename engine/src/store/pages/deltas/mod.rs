@@ -1,6 +1,6 @@
-//! The delta log (docs/internals/chunk-store.md, "The delta log"): a checkpoint appends small changes of map pages and of
-//! the index to the file `deltas`, instead of writing a page for each. They stay in memory (table.rs), and are applied
-//! when a map page is loaded.
+//! The delta log (docs/internals/chunk-store.md, "The delta log"): a checkpoint appends small changes of map pages, of
+//! the index and of the other tables to the file `deltas`, instead of writing a page for each. Those of map pages stay in
+//! memory (table.rs), and are applied when the page is loaded. A map page is named by the number of its pair here.
 //!
 //! The log has two *generations*, each in its own half of the file. Checkpoints append to the current one, and *compact*
 //! the old one: they write its pages whole, a few at a time. Then its half is free, and the current one may become old.
@@ -13,19 +13,20 @@
 pub mod format;
 mod table;
 
-use super::{CheckpointId, IndexEntry, MapPage, PageKind, mark};
-use crate::store::{MAX_PAGES, StoreConfig};
+use super::{CheckpointId, MapPage, PageKind, mark};
+use crate::store::StoreConfig;
 use format::{Batch, BlockId, Entries, GROUP_BLOCKS, Record, Words};
 use shards::journal::Position;
 use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf};
 use table::Table;
+pub use table::TablePage;
 use wire::ChunkId;
 
 /// One page is compacted for so many that change.
 pub const CHANGES_PER_PAGE: u32 = 16;
 /// A map page with more changed words than this is written whole.
-const MAX_WORDS: usize = 48;
+pub const MAX_WORDS: usize = 48;
 
 /// Where the two generations are, as the root stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -112,18 +113,17 @@ impl DeltaLog {
         self.table.forget_map_page(number);
     }
 
-    pub fn forget_index_page(&mut self, number: u32) {
-        self.table.forget_index_page(number);
+    /// The words in which a map page differs from its version in `maps`.
+    pub fn logged_words(&self, number: u64) -> impl Iterator<Item = u16> {
+        self.table.words(number)
     }
 
-    /// The chunk in this slot is gone.
-    pub fn forget_slot(&mut self, slot: u32) {
-        let first = super::map_number(slot, 0);
-        self.retain_map_pages(first..first + u64::from(MAX_PAGES), |_| false);
+    pub fn forget_table_page(&mut self, kind: PageKind, page: u32) {
+        self.table.forget_table_page((kind, page));
     }
 
-    pub fn retain_map_pages(&mut self, numbers: std::ops::Range<u64>, exists: impl Fn(u64) -> bool) {
-        let gone = self.table.map_pages(numbers).into_iter().filter(|number| !exists(*number));
+    pub fn retain_map_pages(&mut self, exists: impl Fn(u64) -> bool) {
+        let gone = self.table.map_pages().into_iter().filter(|number| !exists(*number));
         gone.for_each(|number| self.table.forget_map_page(number));
     }
 
@@ -134,8 +134,8 @@ impl DeltaLog {
 
     // ---- a checkpoint ----
 
-    /// The pages of `maps` and of `index` that a checkpoint with this budget of requests compacts.
-    pub fn due_pages(&mut self, config: &StoreConfig, budget: u64) -> (Vec<u64>, Vec<u32>) {
+    /// The pages of `maps` and of the other files that a checkpoint with this budget of requests compacts.
+    pub fn due_pages(&mut self, config: &StoreConfig, budget: u64) -> (Vec<u64>, Vec<TablePage>) {
         let blocks_left = Limits::of(config).blocks.saturating_sub(self.current().len());
         let earned = (self.credit / CHANGES_PER_PAGE) as usize;
         self.credit %= CHANGES_PER_PAGE;
@@ -179,9 +179,15 @@ impl DeltaLog {
     /// Logs the states of chunks that the index has, except on the pages that the checkpoint writes.
     pub fn log_entries(&mut self, entries: &Entries, is_written: impl Fn(u32) -> bool) {
         for (page, records) in entries.by_page().filter(|(page, _)| !is_written(*page)) {
-            self.table.add_index_page(page, self.table.half());
+            self.table.add_table_page((PageKind::Index, page), self.table.half());
             records.for_each(|record| self.batch.push_encoded(record));
         }
+    }
+
+    /// Logs changed words of a page of a table.
+    pub fn log_table_page(&mut self, kind: PageKind, page: u32, words: Words) {
+        self.table.add_table_page((kind, page), self.table.half());
+        self.batch.push(&Record::TableWords { kind, page, words });
     }
 
     /// The checkpoint has the effects of the chunk's records before this position.
@@ -258,33 +264,33 @@ impl DeltaLog {
         DeltaLog { table: Table::new(shape.half), ..DeltaLog::default() }
     }
 
-    /// Adds a block and its records. Returns the entries among these, for the pages of `index`.
+    /// Adds a block and its records. Returns those among them that are for the pages of other files than `maps`.
     pub fn load(
         &mut self,
         id: BlockId,
         checkpoint: CheckpointId,
         is_last_checkpoint: bool,
         records: Vec<Record>,
-    ) -> Vec<(u32, IndexEntry)> {
+    ) -> Vec<Record> {
         self.add_block(id, checkpoint);
-        let mut entries = Vec::new();
+        let mut others = Vec::new();
         for record in records {
             match record {
                 Record::Words { page, version, words } => {
                     self.table.add_words(page, version, &words, checkpoint, id.half);
                 }
-                Record::Entry { slot, entry } => entries.push((slot, entry)),
                 Record::Flushed { chunk, before } if is_last_checkpoint => self.log_flushed(chunk, before),
                 Record::Flushed { .. } => {}
+                Record::Entry { .. } | Record::TableWords { .. } => others.push(record),
             }
         }
-        entries
+        others
     }
 
-    /// Entries of this page of `index` come from these halves of the log.
-    pub fn entries_loaded(&mut self, page: u32, halves: [bool; 2]) {
+    /// Changes of this page come from these halves of the log.
+    pub fn table_page_loaded(&mut self, page: TablePage, halves: [bool; 2]) {
         let current = self.table.half();
         let oldest = [1 - current, current].into_iter().find(|half| halves[usize::from(*half)]);
-        oldest.into_iter().for_each(|half| self.table.add_index_page(page, half));
+        oldest.into_iter().for_each(|half| self.table.add_table_page(page, half));
     }
 }

@@ -3,16 +3,18 @@
 //! Invariant: `old` counts the pages of both tables whose first delta is not in the current half of the log.
 
 use super::format::Words;
-use crate::store::pages::{CheckpointId, MapPage, map_number, slot_and_page};
+use crate::store::pages::{CheckpointId, MapPage, PageKind, map_number, slot_and_page};
 use crate::store::{bits, has_bit};
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{Entry, SortedMap, SortedSet};
-use std::ops::Range;
 
 /// Memory of a map page's entry, and of each of its words.
 const PAGE_MEMORY: u64 = 96;
 const WORD_MEMORY: u64 = 12;
+
+/// A page of one of [`PageKind::TABLES`].
+pub type TablePage = (PageKind, u32);
 
 struct PageDeltas {
     /// The low bits of the checkpoint that wrote the version to which they apply.
@@ -29,7 +31,7 @@ impl PageDeltas {
     }
 }
 
-/// The map pages of one chunk that have deltas.
+/// The map pages that have deltas among the pairs of one slot. In the pool, these may belong to any chunks.
 struct OfChunk {
     /// A bit for each, and their deltas in the same order.
     numbers: u128,
@@ -46,14 +48,14 @@ impl OfChunk {
 
 #[derive(Default)]
 pub struct Table {
-    /// By the slots of their chunks. None is empty.
+    /// By the slots of their pairs. None is empty.
     maps: ByNumber<u32, OfChunk>,
     /// The keys of `maps` in order, for compaction.
     slots: SortedSet<u32>,
     /// The number of pages in `maps`.
     map_pages: usize,
-    /// Pages of `index` with logged entries, and the half of the log that has the oldest of these.
-    index: SortedMap<u32, u8>,
+    /// Pages of the other files that have deltas, and the half of the log that has the oldest of these.
+    tables: SortedMap<TablePage, u8>,
     /// The half of the current generation.
     half: u8,
     old: usize,
@@ -83,7 +85,7 @@ impl Table {
     /// The current generation becomes the old one.
     pub fn rotate(&mut self) {
         assert_eq!(self.old, 0, "a generation is reused while pages need it");
-        (self.half, self.old, self.cursor) = (1 - self.half, self.map_pages + self.index.len(), 0);
+        (self.half, self.old, self.cursor) = (1 - self.half, self.map_pages + self.tables.len(), 0);
     }
 
     fn get(&self, number: u64) -> Option<&PageDeltas> {
@@ -106,6 +108,11 @@ impl Table {
 
     pub fn contains(&self, page: u64) -> bool {
         self.get(page).is_some()
+    }
+
+    /// The words of a map page that have deltas.
+    pub fn words(&self, page: u64) -> impl Iterator<Item = u16> {
+        self.get(page).into_iter().flat_map(|deltas| deltas.words.iter().map(|(word, _)| *word))
     }
 
     /// Adds words that a checkpoint has logged in this half. Those for another version of the page are obsolete.
@@ -150,8 +157,8 @@ impl Table {
         known
     }
 
-    pub fn add_index_page(&mut self, page: u32, half: u8) {
-        if let Entry::Vacant(entry) = self.index.entry(page) {
+    pub fn add_table_page(&mut self, page: TablePage, half: u8) {
+        if let Entry::Vacant(entry) = self.tables.entry(page) {
             self.old += usize::from(*entry.insert(half) != self.half);
         }
     }
@@ -188,29 +195,26 @@ impl Table {
         }
     }
 
-    /// The map pages in this range that have deltas.
-    pub fn map_pages(&self, numbers: Range<u64>) -> Vec<u64> {
-        self.starting_at(numbers.start)
-            .map(|(number, _)| number)
-            .take_while(|number| *number < numbers.end)
-            .collect()
+    /// The map pages that have deltas.
+    pub fn map_pages(&self) -> Vec<u64> {
+        self.starting_at(0).map(|(number, _)| number).collect()
     }
 
-    pub fn forget_index_page(&mut self, page: u32) {
-        if let Some(half) = self.index.remove(&page) {
+    pub fn forget_table_page(&mut self, page: TablePage) {
+        if let Some(half) = self.tables.remove(&page) {
             self.old -= usize::from(half != self.half);
         }
     }
 
-    /// So many of the pages that need the old generation: of `maps` in the order of the file, then of `index`, most of
-    /// which are written with their map pages.
-    pub fn next_old(&mut self, count: usize) -> (Vec<u64>, Vec<u32>) {
+    /// So many of the pages that need the old generation: of `maps` in the order of the file, then of the other
+    /// files, many of which are written with their map pages.
+    pub fn next_old(&mut self, count: usize) -> (Vec<u64>, Vec<TablePage>) {
         let count = count.min(self.old);
         let old = self.starting_at(self.cursor).filter(|(_, deltas)| deltas.half != self.half);
         let maps: Vec<u64> = old.map(|(number, _)| number).take(count).collect();
         self.cursor = maps.first().copied().unwrap_or(self.cursor);
-        let index = self.index.iter().filter(|(_, half)| **half != self.half).map(|(page, _)| *page);
-        let index = index.take(count - maps.len()).collect();
-        (maps, index)
+        let tables = self.tables.iter().filter(|(_, half)| **half != self.half).map(|(page, _)| *page);
+        let tables = tables.take(count - maps.len()).collect();
+        (maps, tables)
     }
 }
