@@ -179,7 +179,7 @@ metrics() {
     say "metrics: of a line in the unit"
 }
 
-backups() { # as described in object-backups.md
+backups() { # as described in backups.md
     local job=pstorage-backup-job@nightly key='--key-file /root/backup.key'
     must 1 'mkdir -p /mnt/pcs1/machines /etc/pstorage/backups && head -c 32 /dev/urandom > backup.key
         dd if=/dev/urandom of=/mnt/pcs1/machines/disk bs=1M count=4 conv=fsync'

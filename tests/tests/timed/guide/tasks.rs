@@ -9,7 +9,7 @@ const TASKS: [(&str, &str); 16] = [
     ("maintenance", "maintenance.md"),
     ("replac", "maintenance.md"),
     ("remov", "hosts.md"),
-    ("restore", "object-backups.md"),
+    ("restore", "backups.md"),
     ("capacity", "chunk-servers.md"),
     ("rebalanc", "chunk-servers.md"),
     ("rebuild traffic", "chunk-servers.md"),
@@ -19,7 +19,7 @@ const TASKS: [(&str, &str); 16] = [
     ("ipv6", "setting-up.md"),
     ("quorum", "metadata-servers.md"),
     ("scrub", "troubleshooting.md"),
-    ("backup", "object-backups.md"),
+    ("backup", "backups.md"),
     ("latency", "troubleshooting.md"),
 ];
 
