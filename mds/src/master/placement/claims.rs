@@ -1,4 +1,4 @@
-//! The one ranking of the claims on free space (docs/admin-guide/free-space.md). Each leaves more of a server's space free
+//! The one ranking of the claims on free space (docs/internals/placement.md). Each leaves more of a server's space free
 //! than the one above it, so it stops first.
 //!
 //! Overwrites rank above all of these, with a reserve that servers don't report as free. The archive lies outside their

@@ -1,4 +1,4 @@
-//! What people save and type. docs/admin-guide/input.md lists the accepted forms and the limits.
+//! What people save and type. docs/internals/input.md lists the accepted forms and the limits.
 //!
 //! [`TextFile`] reads every small text file; [`size`], [`duration`], [`boolean`] and [`address`] parse the values of
 //! files, flags and mount options. Input gives the result that its clean form gives, or a message: never another result.
