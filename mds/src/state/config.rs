@@ -166,7 +166,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 1000,
         unit: "chunks",
-        meaning: "Maximum number of concurrent backfills from one shard of a chunk server.",
+        meaning: "A rebuild copies at most this many chunks at a time from one shard of a chunk server.",
     },
     Key {
         name: COPIES_TO_SERVER,
@@ -175,7 +175,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 1000,
         unit: "chunks",
-        meaning: "Maximum number of concurrent backfills to one chunk server.",
+        meaning: "A rebuild copies at most this many chunks at a time to one chunk server.",
     },
     Key {
         name: MOVES,
@@ -204,7 +204,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 1,
         unit: "1 = on, 0 = off",
-        meaning: "Files in the trash are deleted before their time when new data or repair needs their space.",
+        meaning: "Files in the trash are deleted before their time when new data or a rebuild needs their space.",
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,
