@@ -1,30 +1,39 @@
 #!/usr/bin/env bash
-# One disk of a guest on the raw disk, on Ceph's RBD and on pstorage, in turns on the same three disks; or many guests on pstorage.
+# One disk of a guest on the raw disk, on Ceph's RBD and on pstorage, or on several builds of pstorage, in turns on the same three disks;
+# or many guests on pstorage.
 #
 #   perf/hosting.sh [DIR on a disk] disk|fleet
+#   perf/hosting.sh [DIR on a disk] compare 'PROGRAMS [options of make-cs]'...
 #
-# As root, with fio; it takes 18 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
-# SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the same front ends of the programs in DIR, in tables on stderr.
-# ROUNDS=3, SECONDS_EACH=8, STEADY_SECONDS=30.
-# BIN is where the programs are (target/release, built first unless NO_BUILD is set). PLOTS=DIR gets the plots.
+# As root, with fio; it takes 18 GB in DIR (fleet: 31 GB), more with larger journals, and leaves nothing there. It runs in namespaces of its own.
+# ROWS selects rows of perf/rows.sh, and SYSTEMS="raw ceph mount daemon" the systems of `disk`. `compare` uses WAY=daemon, or the mount.
+# JOURNAL=256M, GIB=100, ROUNDS=3 (compare: 2), SECONDS_EACH=8 (compare: 5), STEADY_SECONDS=30. Write-back has ended after a REST=2.5 s.
+# BIN has pcs-bench, pcs-lab and the programs of `disk` and `fleet` (target/release, built first unless NO_BUILD is set).
+# PLOTS=DIR gets the plots, and KEEP=DIR the reports and the servers' logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 script=("$PWD/perf/hosting.sh" "$@")
-part=${*: -1}
-[[ $part == disk || $part == fleet ]] || { echo "usage: perf/hosting.sh [DIR] disk|fleet" >&2; exit 2; }
+fail() { echo "$*" >&2; exit 2; }
 dir=/var/tmp
-[ $# = 1 ] || dir=$1
+[[ ${1:-disk} =~ ^(disk|fleet|compare)$ ]] || { dir=$1; shift; }
+part=${1:-}
+[[ $part =~ ^(disk|fleet)$ && $# = 1 || $part = compare && $# -gt 1 ]] ||
+    fail "usage: perf/hosting.sh [DIR] disk | fleet | compare 'PROGRAMS [options of make-cs]'..."
+sides=("${@:2}")
 bin=$(realpath -m "${BIN:-target/release}")
 ceph=$(realpath -m "${CEPH:-target/ceph}")
 systems=${SYSTEMS:-raw ceph mount daemon}
-[[ -z ${BASELINE:-} || $systems != *mount* ]] || systems+=" baseline"
-[[ -z ${BASELINE:-} || $systems != *daemon* ]] || systems+=" baseline_daemon"
-seconds=${SECONDS_EACH:-8}
+seconds=${SECONDS_EACH:-8} rounds=${ROUNDS:-3}
+[ "$part" != compare ] || seconds=${SECONDS_EACH:-5} rounds=${ROUNDS:-2}
 source perf/testbed.sh
 source perf/ceph.sh
+source perf/rows.sh
+rows=${ROWS:-$(all_rows)}
 
 if [ -z "${work:-}" ]; then
+    for row in $rows; do [[ " $(all_rows)" == *" $row "* ]] || fail "there is no row $row, only: $(all_rows)"; done
     source perf/build.sh
+    for side in "${sides[@]}"; do [ -x "${side%% *}/pstorage-csd" ] || fail "${side%% *} has no pstorage-csd"; done
     [[ $part != disk || $systems != *ceph* ]] || fetch_ceph
     work=$(realpath "$(mktemp -d "$dir/hosting.XXXXXX")")
     trap 'rm -rf "$work"' EXIT
@@ -32,81 +41,108 @@ if [ -z "${work:-}" ]; then
     exit
 fi
 
-fleet() { "$bin/pcs-bench" fleet "$work/mnt" --pids "$pids" --seconds "$seconds" --json "$@"; }
-
-# with_fleet RESULT OPTION...
-with_fleet() {
-    local result=$1 disk=(--guests 1 --no-template --mix read --mix write --disks "$(disk_devices)")
-    shift
-    fleet "${disk[@]}" --size 100G --data 200M --piece 4K --depths 1,32 "$@" > "$result-small.json"
-    fleet "${disk[@]}" --size 512M --data 512M --piece 1M --block 1M --depths 8 "$@" > "$result-large.json"
+# on_pstorage WAY PROGRAMS OPTION...: runs pcs-bench on a new cluster. Its copy has no `pstorage` beside it, and so takes that of the cluster.
+on_pstorage() {
+    local programs=$2 daemon=()
+    start_pstorage "$programs"
+    [ "$1" = mount ] || { start_daemon "$programs"; daemon=(--daemon="$work/volumed"); }
+    PATH=$programs:$PATH "$work/pcs-bench" fleet "$work/mnt" --json --pids "$pids" --disks "$(disk_devices)" --rest "${REST:-2.5}" "${daemon[@]}" "${@:3}"
 }
 
-# with_fio RESULT STRIDE_KIB SMALL LARGE COMMAND...: the same runs. SMALL and LARGE are the options that name the two disks.
+# with_fio SYSTEM GROUP RESULT: a report for each row. The raw disk has no snapshots, and its blocks are as far apart as those of a chunk server.
 with_fio() {
-    local result=$1 stride=$2 small=$3 large=$4 kind depth jobs=() timed=(--time_based --runtime="$seconds" --ramp_time=500ms --norandommap)
-    shift 4
-    local fio=("$@" --output-format=json --direct=1 --stonewall --fallocate=none --refill_buffers=0)
-    for kind in randread randwrite; do
-        for depth in 1 32; do jobs+=(--name="$kind" --rw="$kind" --iodepth="$depth" --blockalign="${stride}k" "${timed[@]}"); done
+    local row options stride=64 file=$work/disk1/image log=$work/log fio=(fio --ioengine=io_uring --filename="$work/disk1/image")
+    if [ "$1" = ceph ]; then
+        stride=2048 file=image log=/work/log fio=(in_ceph fio --ioengine=rbd --pool=rbd --rbdname=image)
+        start_ceph
+        in_ceph rbd create image --size $((pieces * 2 > 512 ? pieces * 2 : 512))M >&2
+    else
+        truncate -s $((pieces * stride > 512 << 10 ? pieces * stride : 512 << 10))K "$file"
+    fi
+    fio+=(--output-format=json --direct=1 --fallocate=none --refill_buffers=0)
+    fio_options "fill_$2" $stride
+    "${fio[@]}" --name=fill "${options[@]}" > "$3-fill.json"
+    for row in $(chosen "$2"); do
+        [[ $row != first && $1-$row != raw-snapshot* ]] || continue
+        fio_options "$row" $stride
+        if [[ $row =~ ^(snapshot|wide|skewed) ]]; then
+            write_log "$row" "$file" $stride > "$work/log"
+            options+=(--rw=randwrite --read_iolog="$log")
+        fi
+        [[ $row != snapshot* ]] || in_ceph rbd snap create --no-progress image@before >&2
+        "${fio[@]}" --name="$row" "${options[@]}" > "$3-$row.json"
     done
-    "${fio[@]}" "$small" --bs=4k --size=$((51200 * stride))k \
-        --name=first --rw="write:$((stride - 4))k" --io_size=200m --iodepth=32 "${jobs[@]}" > "$result-small.json"
-    "${fio[@]}" "$large" --bs=1m --size=512m --name=first --rw=write --iodepth=32 \
-        --name=read --rw=randread --iodepth=8 "${timed[@]}" --name=write --rw=randwrite --iodepth=8 "${timed[@]}" > "$result-large.json"
 }
 
-# measure SYSTEM RESULT
+# measure SYSTEM|NUMBER_OF_A_SIDE GROUP RESULT
 measure() {
+    local options programs=$bin way=$1 cs_options=()
     case $1 in
-        raw)
-            # Its blocks are as far apart as those of a chunk server.
-            truncate -s 3200M "$work/disk1/small" && truncate -s 512M "$work/disk1/large"
-            with_fio "$2" 64 --filename="$work/disk1/small" --filename="$work/disk1/large" fio --ioengine=io_uring ;;
-        ceph)
-            start_ceph
-            in_ceph rbd create small --size 100G && in_ceph rbd create large --size 512M
-            with_fio "$2" 2048 --rbdname=small --rbdname=large in_ceph fio --ioengine=rbd --pool=rbd ;;
-        mount) start_pstorage "$bin" && with_fleet "$2" ;;
-        baseline) start_pstorage "$BASELINE" && with_fleet "$2" ;;
-        baseline_daemon) start_pstorage "$BASELINE" && start_daemon "$BASELINE" && with_fleet "$2" --daemon="$work/volumed" ;;
-        daemon) start_pstorage "$bin" && start_daemon "$bin" && with_fleet "$2" --daemon="$work/volumed" ;;
+        raw | ceph) with_fio "$@"; return ;;
+        mount | daemon) ;;
+        *)
+            read -r -a cs_options <<< "${sides[$1]}"
+            programs=$(realpath "${cs_options[0]}") way=${WAY:-daemon} cs_options=("${cs_options[@]:1}") ;;
     esac
+    fleet_options "$2" "$(journal_bytes "${cs_options[*]}")"
+    on_pstorage "$way" "$programs" "${options[@]}" > "$3.json"
 }
 
-# many_guests OPTION...: a table with one new cluster for each load.
+# in_turns SYSTEM...: every second round has the reverse order, so that a drift of the machine affects all alike.
+in_turns() {
+    local round group system order=("$@")
+    for round in $(seq "$rounds"); do
+        for group in $groups; do
+            [ -n "$(chosen "$group")" ] || continue
+            for system in "${order[@]}"; do
+                echo "$SECONDS s: round $round, $group, $system" >&2
+                mkdir -p "$work/results/$system/$round"
+                measure "$system" "$group" "$work/results/$system/$round/$group"
+                stop_all
+            done
+        done
+        mapfile -t order < <(printf '%s\n' "${order[@]}" | tac)
+    done
+}
+
+# many_guests first|steady: a table with one new cluster for each load.
 many_guests() {
-    local load options number=0
+    local load options number=0 before=(--mix read --seconds 0.01) time=$seconds
+    if [ "$1" = steady ]; then
+        before=(--aged --mix write --depths 8 --seconds "$lead_in" --at-least $(($(journal_bytes "") * 2 / 16)))
+        time=${STEADY_SECONDS:-30}
+    fi
     for load in "--depths 1,8" "--rate 100 --noisy" "--rate 100 --snapshots 2"; do
-        read -r -a options <<< "$load"
         number=$((number + 1))
-        start_pstorage "$bin"
-        start_daemon "$bin"
-        fleet --daemon="$work/volumed" --disks "$(disk_devices)" --data 64M --guests 16 "${options[@]}" "$@" > "$work/results/$number.json"
+        options=(--guests 16 --size $((pieces * 2))M --data $((pieces * 64))K --used $((pieces * 64 / 50 / 64 * 64))K)
+        on_pstorage daemon "$bin" "${options[@]}" --title warm-up "${before[@]}" --no-pause --then "$load --seconds $time" > "$work/results/$1-$number.json"
         stop_all
     done
-    "$bin/pcs-lab" hosting fleet "$work"/results/*.json
+    "$bin/pcs-lab" hosting fleet "$work/results/$1"-*.json
 }
 
+largest_journal=$(for side in "${sides[@]:-}"; do journal_bytes "$side"; done | sort -n | tail -1)
+data_mib=$((pieces * 5744 / 51200 > 2000 ? pieces * 5744 / 51200 : 2000))
+[ "$part" != fleet ] || data_mib=$((data_mib + 4000))
+DISK_MIB=${DISK_MIB:-$((data_mib + (largest_journal >> 20)))}
 make_network
 make_disks
 mkdir "$work/results"
-if [ "$part" = fleet ]; then
-    printf '### The first seconds\n'
-    many_guests
-    printf '\n### The steady rate\n'
-    seconds=${STEADY_SECONDS:-30} many_guests --aged
-    exit
-fi
-[[ $systems != *ceph* ]] || prepare_ceph
-for round in $(seq "${ROUNDS:-3}"); do
-    for system in $systems; do
-        echo "round $round: $system" >&2
-        measure "$system" "$work/results/$system-$round"
-        stop_all
-    done
-done
-# shellcheck disable=SC2086 # a list
-[ -z "${BASELINE:-}" ] || "$bin/pcs-lab" hosting disk "$work/results" $systems >&2
-# shellcheck disable=SC2086 # a list
-"$bin/pcs-lab" hosting disk "$work/results" ${systems%% baseline*} ${PLOTS:+--plots "$PLOTS"}
+cp "$bin/pcs-bench" "$work"
+[ -z "${KEEP:-}" ] || trap 'mkdir -p "$KEEP" && cp -r "$work"/results "$work"/*.log "$KEEP"' EXIT
+case $part in
+    fleet)
+        printf '### The first seconds\n'
+        many_guests first
+        printf '\n### The steady rate\n'
+        many_guests steady ;;
+    disk)
+        [[ $systems != *ceph* ]] || prepare_ceph
+        # shellcheck disable=SC2086 # a list
+        in_turns $systems
+        # shellcheck disable=SC2086 # a list
+        "$bin/pcs-lab" hosting disk "$work/results" $systems ${PLOTS:+--plots "$PLOTS"} ;;
+    compare)
+        in_turns "${!sides[@]}"
+        "$bin/pcs-lab" hosting compare "$work/results" "${sides[@]}" ;;
+esac

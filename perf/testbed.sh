@@ -1,19 +1,28 @@
 # shellcheck shell=bash
 # Sourced, in mount, network and process namespaces of the script's own, with $work: three disks, a network, and a cluster on them.
-# shellcheck disable=SC2154 # $work
+# shellcheck disable=SC2154 # $work and $cs_options
 
 # Each stands for an SSD with power-loss protection: it gets no flushes, and its file is written out. DISK_MIB is the size of one.
+# All else that is in $work from here on is in memory: one flush by a metadata server would stop the disk below all three.
 make_disks() {
-    local number device
+    local number device images=$work writers=()
+    work+=/memory
+    mkdir "$work"
+    mount -t tmpfs none "$work"
     for number in 1 2 3; do
-        dd if=/dev/zero of="$work/disk$number.img" bs=1M count="${DISK_MIB:-6000}" oflag=direct status=none
-        mkfs.ext4 -q -T largefile4 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 -J size=64 "$work/disk$number.img"
+        dd if=/dev/zero of="$images/disk$number.img" bs=4M count=$((${DISK_MIB:-6000} / 4)) oflag=direct status=none &
+        writers+=($!)
+    done
+    for number in 1 2 3; do
+        wait "${writers[number - 1]}"
+        mkfs.ext4 -q -T largefile4 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 -J size=64 "$images/disk$number.img"
         mkdir "$work/disk$number"
         # The device goes with its last mount, and so with the namespace.
-        mount -o loop,noatime "$work/disk$number.img" "$work/disk$number"
+        mount -o loop,noatime "$images/disk$number.img" "$work/disk$number"
         device=$(findmnt --noheadings --output SOURCE "$work/disk$number")
         losetup --direct-io=on "$device"
         echo "write through" > "/sys/block/${device#/dev/}/queue/write_cache"
+        echo 0 > "/sys/block/${device#/dev/}/queue/rotational"
     done
 }
 
@@ -65,10 +74,20 @@ await() {
     return 1
 }
 
-# start_cs PROGRAMS NUMBER: a new chunk server.
+# journal_bytes OPTIONS_OF_MAKE_CS: the size of a journal, which is JOURNAL unless they have a --journal-size.
+journal_bytes() {
+    local size=${JOURNAL:-256M}
+    [[ ! $1 =~ --journal-size[=\ ]+([^ ]+) ]] || size=${BASH_REMATCH[1]}
+    [[ $size != *[0-9] ]] || size+=M
+    numfmt --from=iec "$size"
+}
+
+# start_cs PROGRAMS NUMBER: a new chunk server. The array $cs_options may have more options for make-cs.
 start_cs() {
-    local bin=$1 number=$2
-    on_host "$number" "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" --shards 1 --journal-size 256M
+    local bin=$1 number=$2 options=("${cs_options[@]}")
+    [[ ${options[*]} == *--shards* ]] || options+=(--shards 1)
+    [[ ${options[*]} == *--journal-size* ]] || options+=(--journal-size "${JOURNAL:-256M}")
+    on_host "$number" "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" "${options[@]}"
     start "cs$number" nsenter "--net=/run/netns/host$number" "$bin/pstorage-csd" -r "$work/disk$number/cs" --etc "$work/etc$number"
 }
 

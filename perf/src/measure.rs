@@ -256,9 +256,14 @@ impl Run {
         if now >= self.until {
             return false;
         }
+        self.start_even_late(slot, now);
+        true
+    }
+
+    /// Starts one more operation, which prolongs the run if its time is over.
+    pub fn start_even_late(&mut self, slot: usize, now: Timestamp) {
         self.sent_at[slot] = now;
         self.under_way += 1;
-        true
     }
 
     /// Counts the operation in `slot`, which has succeeded.

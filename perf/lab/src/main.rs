@@ -3,6 +3,7 @@
 mod commands;
 mod fleet;
 mod ratio;
+mod rows;
 
 use clap::Parser;
 use std::process::ExitCode;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Chunk servers write their journals back within this time of the last write.
-const QUIET_FOR: Duration = Duration::from_millis(2500);
-const MAX_WRITEBACK: Duration = Duration::from_secs(30);
+/// Disks that never rest are awaited for this many times the rest that would end the wait.
+const MAX_RESTS: u32 = 24;
+const SECTOR_BYTES: u64 = 512;
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Costs {
@@ -17,6 +17,7 @@ pub struct Costs {
     /// Only with `--disks`. The kernel counts flushes as writes.
     pub disk_reads_per_op: Option<f64>,
     pub disk_writes_per_op: Option<f64>,
+    pub disk_written_bytes_per_op: Option<f64>,
     pub strangers_percent: f64,
 }
 
@@ -33,23 +34,23 @@ impl Disk {
             .ok_or_else(|| format!("--disks: this host has no block device '{text}'"))
     }
 
-    /// Reads and writes.
-    fn requests(&self) -> Option<[u64; 2]> {
+    /// Reads, writes, and bytes written.
+    fn requests(&self) -> Option<[u64; 3]> {
         let text = std::fs::read_to_string(&self.0).ok()?;
-        let field = |at| text.split_whitespace().nth(at)?.parse().ok();
-        Some([field(0)?, field(4)?])
+        let field = |at| text.split_whitespace().nth(at)?.parse::<u64>().ok();
+        Some([field(0)?, field(4)?, field(6)? * SECTOR_BYTES])
     }
 }
 
-fn requests(disks: &[Disk]) -> [u64; 2] {
-    disks.iter().filter_map(Disk::requests).fold([0, 0], |sum, of| [sum[0] + of[0], sum[1] + of[1]])
+fn requests(disks: &[Disk]) -> [u64; 3] {
+    disks.iter().filter_map(Disk::requests).fold([0; 3], |sum, of| std::array::from_fn(|at| sum[at] + of[at]))
 }
 
 pub struct Counter<'a> {
     meter: Meter,
     machine: Option<MachineTime>,
     disks: &'a [Disk],
-    requests: [u64; 2],
+    requests: [u64; 3],
 }
 
 impl<'a> Counter<'a> {
@@ -62,8 +63,8 @@ impl<'a> Counter<'a> {
         }
     }
 
-    /// It waits until the disks have stopped writing.
-    pub fn stop(self, operations: u64) -> Costs {
+    /// It waits until the disks have written nothing for the time `rest`.
+    pub fn stop(self, operations: u64, rest: Duration) -> Costs {
         let (used, per_op) = (self.meter.stop(), |amount: f64| amount / operations.max(1) as f64);
         let host = self
             .machine
@@ -74,14 +75,14 @@ impl<'a> Counter<'a> {
             *cpu_us_per_op.entry(role(&name).to_string()).or_default() += per_op(time.as_secs_f64() * 1e6);
         }
         let (began, mut last) = (Instant::now(), (Instant::now(), requests(self.disks)));
-        while !self.disks.is_empty() && last.0.elapsed() < QUIET_FOR && began.elapsed() < MAX_WRITEBACK {
-            std::thread::sleep(QUIET_FOR / 10);
+        while !self.disks.is_empty() && last.0.elapsed() < rest && began.elapsed() < rest * MAX_RESTS {
+            std::thread::sleep(rest / 10);
             // A few requests are those of an idle server or file system.
             if requests(self.disks)[1] > last.1[1] + 16 * self.disks.len() as u64 {
                 last = (Instant::now(), requests(self.disks));
             }
         }
-        let [disk_reads_per_op, disk_writes_per_op] = [0, 1].map(|kind| {
+        let [disk_reads_per_op, disk_writes_per_op, disk_written_bytes_per_op] = [0, 1, 2].map(|kind| {
             (!self.disks.is_empty())
                 .then(|| per_op(requests(self.disks)[kind].saturating_sub(self.requests[kind]) as f64))
         });
@@ -89,6 +90,7 @@ impl<'a> Counter<'a> {
             cpu_us_per_op,
             disk_reads_per_op,
             disk_writes_per_op,
+            disk_written_bytes_per_op,
             strangers_percent: used.strangers_percent,
         }
     }

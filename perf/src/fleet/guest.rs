@@ -2,11 +2,14 @@
 
 use crate::measure::{Case, Figures, Operation, Pattern, Run};
 use shards::{BLOCK_BYTES, Timestamp};
+use std::ops::Range;
 use std::time::Duration;
 use wire::extents::EXTENT_BYTES;
 
 /// A guest that has fallen behind its rate makes up for at most this much.
 const MAX_LAG: Duration = Duration::from_millis(100);
+/// The enterprise workload of JEDEC's JESD219: the percent of requests that go to each range of percent of the disk.
+const SKEW: [(u64, Range<u64>); 3] = [(50, 0..5), (30, 5..20), (20, 20..100)];
 const KINDS: [(&str, Kind); 5] = [
     ("read", Kind::Read),
     ("write", Kind::Write),
@@ -71,6 +74,10 @@ impl Mix {
         self.kinds().any(|(_, kind, _)| matches!(kind, Kind::New | Kind::Discard))
     }
 
+    pub fn writes(&self) -> bool {
+        self.kinds().any(|(_, kind, _)| matches!(kind, Kind::Write | Kind::New))
+    }
+
     fn choose(&self, random: u64) -> Kind {
         let mut left = (random % u64::from(self.total())) as u32;
         let found =
@@ -94,6 +101,8 @@ pub struct Layout {
     pub pieces: u64,
     pub piece_bytes: u64,
     pub stride_bytes: u64,
+    /// The strides that the pieces are spread over. A sample has more of them than pieces.
+    strides: u64,
 }
 
 impl Layout {
@@ -108,7 +117,17 @@ impl Layout {
         } else {
             BLOCK_BYTES as u64
         };
-        Ok(Layout { pieces, piece_bytes, stride_bytes: stride / unit * unit })
+        Ok(Layout { pieces, piece_bytes, stride_bytes: stride / unit * unit, strides: pieces })
+    }
+
+    /// So much of the data, spread evenly over the disk. `None` if that is no piece, or more than there is.
+    pub fn sample(&self, data_bytes: u64) -> Option<Layout> {
+        let pieces = data_bytes / self.piece_bytes;
+        (1..=self.pieces).contains(&pieces).then_some(Layout { pieces, ..*self })
+    }
+
+    fn offset(&self, piece: u64) -> u64 {
+        (u128::from(piece) * u128::from(self.strides) / u128::from(self.pieces)) as u64 * self.stride_bytes
     }
 
     /// The extents of a stride that its piece does not touch.
@@ -124,14 +143,10 @@ impl Layout {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
-    /// Writes each piece once, in order.
-    Fill,
-    Mix {
-        mix: Mix,
-        block_bytes: usize,
-        rate: Option<u32>,
-        time: Duration,
-    },
+    /// Writes each piece once.
+    Fill { is_shuffled: bool },
+    /// Lasts for `time`, and until it has written `min_written_bytes`.
+    Mix { mix: Mix, block_bytes: usize, is_skewed: bool, time: Duration, min_written_bytes: u64 },
 }
 
 pub enum Next {
@@ -145,6 +160,10 @@ pub enum Next {
 pub struct Guest {
     layout: Layout,
     work: Work,
+    rate: Option<u32>,
+    /// The order of the pieces in a shuffled fill.
+    order: Vec<u64>,
+    written_bytes: u64,
     run: Run,
     free_slots: Vec<usize>,
     has_stopped: bool,
@@ -155,7 +174,7 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub fn new(layout: Layout, work: Work, depth: usize, now: Timestamp) -> Guest {
+    pub fn new(layout: Layout, work: Work, depth: usize, rate: Option<u32>, now: Timestamp) -> Guest {
         let case = |block_bytes| Case {
             operation: Operation::Write,
             pattern: Pattern::Random,
@@ -164,13 +183,16 @@ impl Guest {
             flushed: false,
         };
         let run = match work {
-            Work::Fill => Run::without_end(case(layout.piece_bytes as usize), now),
+            Work::Fill { .. } => Run::without_end(case(layout.piece_bytes as usize), now),
             Work::Mix { block_bytes, time, .. } => Run::new(case(block_bytes), now, time),
         };
         let (free_slots, random) = ((0..depth).collect(), u64::from_le_bytes(shards::host::random_bytes()));
-        Guest {
+        let mut guest = Guest {
             layout,
             work,
+            rate,
+            order: Vec::new(),
+            written_bytes: 0,
             run,
             free_slots,
             has_stopped: false,
@@ -178,7 +200,13 @@ impl Guest {
             due: now,
             last_new: None,
             random,
+        };
+        if let Work::Fill { is_shuffled: true } = work {
+            let mut order: Vec<u64> = (0..layout.pieces).collect();
+            order.sort_by_cached_key(|_| guest.random());
+            guest.order = order;
         }
+        guest
     }
 
     fn random(&mut self) -> u64 {
@@ -192,32 +220,50 @@ impl Guest {
         if now < self.due {
             return Next::Until(self.due);
         }
-        let is_filled = matches!(self.work, Work::Fill) && self.started == self.layout.pieces;
-        if is_filled || !self.run.start(slot, now) {
+        let must_go_on = match self.work {
+            Work::Fill { .. } => self.started < self.layout.pieces,
+            Work::Mix { min_written_bytes, .. } => self.written_bytes < min_written_bytes,
+        };
+        if must_go_on {
+            self.run.start_even_late(slot, now);
+        } else if matches!(self.work, Work::Fill { .. }) || !self.run.start(slot, now) {
             self.has_stopped = true;
             return Next::Wait;
         }
         self.free_slots.pop();
+        if let Some(rate) = self.rate {
+            let earliest = Timestamp(now.0.saturating_sub(MAX_LAG.as_nanos() as u64));
+            self.due = self.due.max(earliest).after(Duration::from_secs(1) / rate);
+        }
         let request = match self.work {
-            Work::Fill => Request::Write {
-                offset: self.started * self.layout.stride_bytes,
-                len: self.layout.piece_bytes as usize,
-            },
-            Work::Mix { mix, block_bytes, rate, .. } => {
-                if let Some(rate) = rate {
-                    let earliest = Timestamp(now.0.saturating_sub(MAX_LAG.as_nanos() as u64));
-                    self.due = self.due.max(earliest).after(Duration::from_secs(1) / rate);
-                }
-                self.request(mix, block_bytes)
+            Work::Fill { is_shuffled } => {
+                let piece = if is_shuffled { self.order[self.started as usize] } else { self.started };
+                Request::Write { offset: self.layout.offset(piece), len: self.layout.piece_bytes as usize }
+            }
+            Work::Mix { mix, block_bytes, is_skewed, .. } => {
+                let piece = if is_skewed { self.skewed_piece() } else { self.random() % self.layout.pieces };
+                self.request(mix, piece, block_bytes)
             }
         };
+        if let Request::Write { len, .. } = request {
+            self.written_bytes += len as u64;
+        }
         self.started += 1;
         Next::Start(slot, request)
     }
 
-    fn request(&mut self, mix: Mix, len: usize) -> Request {
+    fn skewed_piece(&mut self) -> u64 {
+        let mut left = self.random() % 100;
+        let found =
+            SKEW.into_iter().find(|(share, _)| left.checked_sub(*share).map(|rest| left = rest).is_none());
+        let (_, zone) = found.expect("the shares add up to 100");
+        let pieces = self.layout.pieces;
+        (zone.start * pieces + self.random() % ((zone.end - zone.start) * pieces)) / 100
+    }
+
+    fn request(&mut self, mix: Mix, piece: u64, len: usize) -> Request {
         let (layout, kind, within) = (self.layout, mix.choose(self.random()), self.random());
-        let stride = self.random() % layout.pieces * layout.stride_bytes;
+        let stride = layout.offset(piece);
         let data = stride + within % (layout.piece_bytes / len as u64) * len as u64;
         // Counted from the stride's end, so that a large write stays within it.
         let hole = || {
@@ -260,9 +306,9 @@ mod tests {
     use super::*;
 
     /// Each request takes a millisecond.
-    fn requests(layout: Layout, work: Work) -> (Vec<Request>, Figures) {
+    fn requests(layout: Layout, work: Work, rate: Option<u32>) -> (Vec<Request>, Figures) {
         let (mut now, mut all) = (Timestamp(0), Vec::new());
-        let mut guest = Guest::new(layout, work, 1, now);
+        let mut guest = Guest::new(layout, work, 1, rate, now);
         while !guest.is_done() {
             match guest.next(now) {
                 Next::Start(slot, request) => {
@@ -285,8 +331,9 @@ mod tests {
             (2 << 20, 31, 3200 << 20)
         );
         let mix = Mix::parse("read=50, NEW=25%,discard=25").unwrap();
-        let work = Work::Mix { mix, block_bytes: 4096, rate: Some(500), time: Duration::from_secs(20) };
-        let (all, figures) = requests(layout, work);
+        let time = Duration::from_secs(20);
+        let work = Work::Mix { mix, block_bytes: 4096, is_skewed: false, time, min_written_bytes: 0 };
+        let (all, figures) = requests(layout, work, Some(500));
         assert!((figures.ops_per_s - 500.0).abs() < 1.0, "{figures:?}");
         let mut reads = 0;
         for request in &all {
@@ -305,9 +352,47 @@ mod tests {
 
     #[test]
     fn a_fill_writes_each_piece_once_and_counts_them_all() {
-        let (all, figures) = requests(Layout::new(1 << 20, 16 << 10, 4096).unwrap(), Work::Fill);
+        let (all, figures) =
+            requests(Layout::new(1 << 20, 16 << 10, 4096).unwrap(), Work::Fill { is_shuffled: false }, None);
         assert_eq!(all, [0, 256, 512, 768].map(|kib| Request::Write { offset: kib << 10, len: 4096 }));
         assert_eq!((figures.ops, figures.ops_per_s), (4, 1000.0));
+    }
+
+    fn offsets(requests: &[Request]) -> Vec<u64> {
+        let offset = |request: &Request| match *request {
+            Request::Write { offset, .. } => offset,
+            other => panic!("{other:?} is no write"),
+        };
+        requests.iter().map(offset).collect()
+    }
+
+    #[test]
+    fn a_shuffled_quarter_of_the_data_has_eight_different_blocks_in_each_chunk() {
+        let quarter = Layout::new(100 << 30, 200 << 20, 4096).unwrap().sample(50 << 20).unwrap();
+        let mut all = offsets(&requests(quarter, Work::Fill { is_shuffled: true }, None).0);
+        assert!(!all.is_sorted());
+        all.sort();
+        assert!(all.into_iter().eq((0..12_800).map(|nth| nth * (8 << 20))));
+    }
+
+    #[test]
+    fn a_skewed_run_keeps_its_shares_and_lasts_until_it_has_written_enough() {
+        let work = Work::Mix {
+            mix: Mix::parse("write").unwrap(),
+            block_bytes: 4096,
+            is_skewed: true,
+            time: Duration::from_secs(1),
+            min_written_bytes: 50_000 * 4096,
+        };
+        let (all, figures) = requests(Layout::new(100 << 30, 3200 << 20, 64 << 10).unwrap(), work, None);
+        assert_eq!(all.len(), 50_000);
+        assert!((figures.ops_per_s - 1000.0).abs() < 1.0, "{figures:?}");
+        let all = offsets(&all);
+        assert!(all.iter().all(|offset| offset % (2 << 20) < 64 << 10));
+        for (gib, percent) in [(0..5, 50), (5..20, 30), (20..100, 20)] {
+            let count = all.iter().filter(|offset| gib.contains(&(*offset >> 30))).count();
+            assert!(count.abs_diff(percent * 500) < 1000, "{count} in {gib:?}");
+        }
     }
 
     #[test]

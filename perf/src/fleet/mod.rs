@@ -2,6 +2,7 @@
 //!
 //! | file | subject |
 //! |---|---|
+//! | `load` | the options of the runs |
 //! | `guest` | the requests of one guest |
 //! | `on_mount`, `on_vhost` | the two ways to its disk |
 //! | `site` | the disks in the cluster |
@@ -9,6 +10,7 @@
 
 mod costs;
 mod guest;
+mod load;
 mod on_mount;
 mod on_vhost;
 mod results;
@@ -21,7 +23,8 @@ use crate::report::{Finding, Report};
 use crate::text::{bytes, time_us};
 use clap::Args;
 use costs::{Counter, Disk};
-use guest::{Guest, Layout, Mix, Work};
+use guest::{Guest, Layout, Work};
+use load::{Load, Snapshots, seconds};
 pub use results::FleetRun;
 use results::GuestFigures;
 use shards::text::parse_size;
@@ -56,36 +59,26 @@ pub struct Arguments {
     /// The size of the pieces of that data, up to 1M.
     #[arg(long, default_value = "64K", value_parser = request_size)]
     piece: u64,
+    /// How much of that data the guests use, spread evenly over the disk. [default: all]
+    #[arg(long, value_name = "SIZE", value_parser = blocks)]
+    used: Option<u64>,
     /// Fill each guest's disk by itself, in place of cloning a template.
     #[arg(long)]
     no_template: bool,
-    /// Let each guest overwrite all data of its clone first, as a guest does that has run for long.
+    /// Let each guest overwrite all data that it uses first, as a guest does that has run for long.
     #[arg(long, conflicts_with = "no_template")]
     aged: bool,
-    /// Weights of read, write (over data), new (a write into a hole), flush and discard. Each --mix is a run.
-    #[arg(long = "mix", value_name = "KIND=WEIGHT,...", default_value = "read=60,write=28,new=6,flush=5,discard=1", value_parser = Mix::parse)]
-    mixes: Vec<Mix>,
-    /// The size of reads and writes, up to that of a piece.
-    #[arg(long, default_value = "4K", value_parser = request_size)]
-    block: u64,
-    /// Requests that each guest has under way at once. Each depth is a run.
-    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u16).range(1..=128))]
-    depths: Vec<u16>,
-    /// Requests per second of each guest. [default: as many as it gets]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
-    rate: Option<u32>,
-    /// Repeat each run beside one more guest, which has 128 requests under way and no rate.
-    #[arg(long)]
-    noisy: bool,
-    /// Take a snapshot of all disks this often while the guests run.
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
-    snapshots: Option<Duration>,
-    /// The length of each run.
-    #[arg(long, default_value = "10", value_parser = seconds)]
-    seconds: Duration,
     /// Count the requests to these block devices of this host, until their write-back has ended.
     #[arg(long, value_delimiter = ',', value_name = "DEV")]
     disks: Vec<String>,
+    /// Write-back has ended when these devices have rested for this long.
+    #[arg(long, value_name = "SECONDS", default_value = "2.5", value_parser = seconds)]
+    rest: Duration,
+    /// One more load for the same disks, in options of the section "Load": --then '--mix write --skewed'.
+    #[arg(long, value_name = "OPTIONS", allow_hyphen_values = true, value_parser = Load::parse)]
+    then: Vec<Load>,
+    #[command(flatten)]
+    load: Load,
 }
 
 fn blocks(text: &str) -> Result<u64, String> {
@@ -103,11 +96,6 @@ fn request_size(text: &str) -> Result<u64, String> {
     })
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds = Some(shards::input::seconds_f64(text)?).filter(|seconds| (0.01..=3600.0).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or("it lies between 0.01 and 3600".into())
-}
-
 /// What one guest does in a run.
 #[derive(Clone)]
 struct Plan {
@@ -117,6 +105,7 @@ struct Plan {
     layout: Layout,
     work: Work,
     depth: usize,
+    rate: Option<u32>,
 }
 
 /// For each plan, what [`Guest::result`] gives.
@@ -124,7 +113,7 @@ type Results = Vec<(Figures, u64)>;
 
 impl Plan {
     fn guest(&self, now: Timestamp) -> Guest {
-        Guest::new(self.layout, self.work, self.depth, now)
+        Guest::new(self.layout, self.work, self.depth, self.rate, now)
     }
 
     fn request_bytes(&self) -> usize {
@@ -137,17 +126,21 @@ impl Plan {
 }
 
 impl Arguments {
-    fn layout(&self) -> Result<Layout, String> {
-        let layout = Layout::new(self.size, self.data, self.piece)?;
-        if self.block > self.piece {
-            return Err("--block must not exceed --piece".into());
-        }
-        if self.mixes.iter().any(Mix::needs_holes)
-            && layout.holes_in_stride() < self.block.div_ceil(wire::extents::EXTENT_BYTES)
-        {
-            return Err("'new' and 'discard' need holes between the pieces: choose a larger --size, less --data, or another --mix".into());
-        }
-        Ok(layout)
+    fn loads(&self) -> impl Iterator<Item = &Load> {
+        std::iter::once(&self.load).chain(&self.then)
+    }
+
+    fn has_noisy_guest(&self) -> bool {
+        self.loads().any(|load| load.noisy)
+    }
+
+    /// All data of a disk, and the part that the guests use.
+    fn layouts(&self) -> Result<(Layout, Layout), String> {
+        let whole = Layout::new(self.size, self.data, self.piece)?;
+        let used = whole.sample(self.used.unwrap_or(self.data));
+        let used = used.ok_or("--used must lie between --piece and --data")?;
+        self.loads().try_for_each(|load| load.check(used))?;
+        Ok((whole, used))
     }
 }
 
@@ -165,13 +158,19 @@ impl Bench<'_> {
         &mut self,
         title: String,
         plans: Vec<Plan>,
-        snapshots: Option<Duration>,
+        snapshots: Snapshots,
+        rest: Duration,
     ) -> Result<&FleetRun, String> {
         let (_spinner, counter) = (self.progress.activity(&title), Counter::start(self.watched, self.disks));
         let ((running, ended), site) = (channel::<()>(), self.site);
+        if snapshots == Snapshots::AtStart {
+            site.snapshot()?;
+        }
         let take_snapshots = move || {
-            let mut count = 0;
-            while snapshots.is_some_and(|every| ended.recv_timeout(every) == Err(RecvTimeoutError::Timeout)) {
+            let mut count = u32::from(snapshots == Snapshots::AtStart);
+            while let Snapshots::Every(every) = snapshots
+                && ended.recv_timeout(every) == Err(RecvTimeoutError::Timeout)
+            {
                 count += site.snapshot().map(|()| 1)?;
             }
             Ok::<u32, String>(count)
@@ -183,10 +182,16 @@ impl Bench<'_> {
             drop(running);
             Ok::<_, String>((results?, taker.join().expect("no panic")?))
         })?;
-        let costs = counter.stop(results.iter().map(|(_, operations)| operations).sum());
+        let costs = counter.stop(results.iter().map(|(_, operations)| operations).sum(), rest);
         let named =
             |(Plan { name, .. }, (figures, _))| GuestFigures { is_noisy: name == NOISY, name, figures };
-        let run = FleetRun::new(title, plans.into_iter().zip(results).map(named).collect(), snapshots, costs);
+        let run = FleetRun::new(
+            title,
+            plans[0].rate,
+            plans.into_iter().zip(results).map(named).collect(),
+            snapshots,
+            costs,
+        );
         drop(_spinner);
         self.progress.table(&run.text());
         self.report.fleet.push(run);
@@ -198,22 +203,23 @@ impl Bench<'_> {
         let site = self.site;
         let names: Vec<String> = (1..=arguments.guests)
             .map(|number| format!("guest{number}"))
-            .chain(arguments.noisy.then(|| NOISY.into()))
+            .chain(arguments.has_noisy_guest().then(|| NOISY.into()))
             .collect();
         let attach = |name: &String| {
             Ok::<_, String>(Plan {
                 name: name.clone(),
                 place: site.attach(name)?,
                 layout,
-                work: Work::Fill,
+                work: Work::Fill { is_shuffled: false },
                 depth: FILL_DEPTH,
+                rate: None,
             })
         };
         let filled = if arguments.no_template { names.clone() } else { vec![TEMPLATE.into()] };
         filled.iter().try_for_each(|name| site.create_disk(name, arguments.size))?;
         let plans: Vec<Plan> = filled.iter().map(attach).collect::<Result<_, _>>()?;
         let title = format!("first writes to a thin disk, {}, depth {FILL_DEPTH}", bytes(arguments.piece));
-        self.measure(title, plans.clone(), None)?;
+        self.measure(title, plans.clone(), Snapshots::Never, arguments.rest)?;
         if arguments.no_template {
             return Ok(plans);
         }
@@ -222,27 +228,27 @@ impl Bench<'_> {
         names.iter().map(|name| site.clone_disk(TEMPLATE, name).and_then(|()| attach(name))).collect()
     }
 
-    fn measure_mix(
+    fn measure_work(
         &mut self,
         arguments: &Arguments,
         disks: &[Plan],
-        mix: Mix,
-        depth: usize,
+        load: &Load,
+        work: Work,
+        depth: u16,
     ) -> Result<(), String> {
-        let plan = |disk: &Plan| {
-            let (depth, rate) =
-                if disk.name == NOISY { (NOISY_DEPTH, None) } else { (depth, arguments.rate) };
-            let work =
-                Work::Mix { mix, block_bytes: arguments.block as usize, rate, time: arguments.seconds };
-            Plan { work, depth, ..disk.clone() }
+        let layout = load.layout(disks[0].layout);
+        let plan = |disk: &Plan| match disk.name == NOISY {
+            true => Plan { layout, work, depth: NOISY_DEPTH, rate: None, ..disk.clone() },
+            false => Plan { layout, work, depth: depth.into(), rate: load.rate, ..disk.clone() },
         };
-        let (plans, title) =
-            (disks.iter().map(plan), format!("{mix}; {}, depth {depth}", bytes(arguments.block)));
+        let plans = disks.iter().map(plan);
+        let title = load.title(work, layout, depth);
+        let rest = if load.no_pause { Duration::ZERO } else { arguments.rest };
         let quiet = plans.clone().take(arguments.guests.into()).collect();
-        let alone = self.measure(title.clone(), quiet, arguments.snapshots)?.quiet_p99_us();
-        if arguments.noisy {
+        let alone = self.measure(title.clone(), quiet, load.snapshots(), rest)?.quiet_p99_us();
+        if load.noisy {
             let beside = self
-                .measure(format!("{title}; beside a noisy guest"), plans.collect(), arguments.snapshots)?
+                .measure(format!("{title}; beside a noisy guest"), plans.collect(), load.snapshots(), rest)?
                 .quiet_p99_us();
             let text = format!(
                 "{title}: a noisy guest takes the others' p99 from {} to {}.",
@@ -264,13 +270,18 @@ pub fn run(
     watched: &[Watched],
     progress: &Progress,
 ) -> Result<Report, String> {
-    let (dir, layout) = (&arguments.dir, arguments.layout()?);
+    let dir = &arguments.dir;
+    let (layout, used) = arguments.layouts()?;
     let disks: Vec<Disk> = arguments.disks.iter().map(|name| Disk::named(name)).collect::<Result<_, _>>()?;
     if !shards::device::mounted(dir).is_some_and(|(source, _)| source.starts_with("pstorage://")) {
         return Err(format!("{} is not a directory in a mount of a cluster", dir.display()));
     }
-    let count = u64::from(arguments.guests) + u64::from(arguments.noisy) + u64::from(!arguments.no_template);
-    crate::disk::enough_space(dir, count.saturating_mul(layout.stored_bytes()))?;
+    let guests = u64::from(arguments.guests) + u64::from(arguments.has_noisy_guest());
+    let needed_bytes = match arguments.no_template {
+        true => guests.saturating_mul(layout.stored_bytes()),
+        false => guests.saturating_mul(used.stored_bytes()).saturating_add(layout.stored_bytes()),
+    };
+    crate::disk::enough_space(dir, needed_bytes)?;
 
     let mut report = Report::new("fleet", dir.display().to_string());
     let origin = if arguments.no_template { "disks of their own" } else { "clones of a template" };
@@ -292,7 +303,7 @@ pub fn run(
             "the mount, with O_DIRECT"
         },
     );
-    arguments.rate.inspect(|rate| report.fact("rate", format!("at most {rate} per s for each guest")));
+    arguments.load.rate.inspect(|rate| report.fact("rate", format!("at most {rate} per s for each guest")));
     progress.header(&report);
 
     let (site, _undo) = Site::create(dir, etc, arguments.daemon.clone())?;
@@ -305,15 +316,17 @@ pub fn run(
         report: &mut report,
     };
     let plans = bench.prepare(arguments, layout)?;
+    let plans: Vec<Plan> = plans.into_iter().map(|plan| Plan { layout: used, ..plan }).collect();
     if arguments.aged {
         let title = format!("first writes to the clones, {}, depth {FILL_DEPTH}", bytes(arguments.piece));
-        bench.measure(title, plans.clone(), None)?;
+        bench.measure(title, plans.clone(), Snapshots::Never, arguments.rest)?;
     }
-    for mix in &arguments.mixes {
-        arguments
-            .depths
-            .iter()
-            .try_for_each(|depth| bench.measure_mix(arguments, &plans, *mix, (*depth).into()))?;
+    for load in arguments.loads() {
+        for work in load.works() {
+            load.depths
+                .iter()
+                .try_for_each(|depth| bench.measure_work(arguments, &plans, load, work, *depth))?;
+        }
     }
     Ok(report)
 }

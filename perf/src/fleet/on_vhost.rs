@@ -6,9 +6,12 @@ use crate::drive::noise_blocks;
 use crate::measure::Figures;
 use crate::vhost::{completed, succeeded};
 use shards::Timestamp;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use vhost::blk::T_DISCARD;
 use vhost::driver::{Driver, Layout, Queue};
+
+/// A guest that has a rate and a free slot looks for answers this often. If it waited for one, a stall would delay a single request.
+const POLL_EVERY: Duration = Duration::from_micros(50);
 
 pub fn run(plans: Vec<Plan>) -> Result<Results, String> {
     let mut drivers: Vec<Driver> = plans.iter().map(connect).collect::<Result<_, _>>()?;
@@ -53,9 +56,15 @@ fn load(plan: &Plan, queue: &mut Queue, began: Instant) -> Result<(Figures, u64)
                 continue;
             }
             Next::Wait if guest.is_idle() => continue,
-            Next::Until(_) | Next::Wait => {
-                queue.ring.next_used().map_or_else(|| completed(queue), succeeded)?
+            Next::Until(due) => {
+                queue.kick();
+                let Some(used) = queue.ring.next_used() else {
+                    std::thread::sleep(due.since(now()).min(POLL_EVERY));
+                    continue;
+                };
+                succeeded(used)?
             }
+            Next::Wait => queue.ring.next_used().map_or_else(|| completed(queue), succeeded)?,
         };
         guest.complete(slot.into(), now());
     }

@@ -21,6 +21,8 @@ pub struct FleetRun {
     pub title: String,
     /// Of all guests together.
     pub ops_per_s: f64,
+    /// The rate that each guest but the noisy one keeps to.
+    pub max_ops_per_s: Option<u32>,
     /// Jain's index of the rates, without the noisy guest's: 1 if all are equal, and 1/N if one guest has everything.
     pub fairness: f64,
     pub snapshots: u32,
@@ -30,12 +32,18 @@ pub struct FleetRun {
 }
 
 impl FleetRun {
-    pub fn new(title: String, guests: Vec<GuestFigures>, snapshots: u32, costs: Costs) -> FleetRun {
+    pub fn new(
+        title: String,
+        max_ops_per_s: Option<u32>,
+        guests: Vec<GuestFigures>,
+        snapshots: u32,
+        costs: Costs,
+    ) -> FleetRun {
         let rates = || guests.iter().filter(|guest| !guest.is_noisy).map(|guest| guest.figures.ops_per_s);
         let squares = rates().count() as f64 * rates().map(|rate| rate * rate).sum::<f64>();
         let fairness = if squares > 0.0 { rates().sum::<f64>().powi(2) / squares } else { 1.0 };
         let ops_per_s = guests.iter().map(|guest| guest.figures.ops_per_s).sum();
-        FleetRun { title, ops_per_s, fairness, snapshots, costs, guests }
+        FleetRun { title, ops_per_s, max_ops_per_s, fairness, snapshots, costs, guests }
     }
 
     /// The median over the guests that are not noisy.
@@ -51,7 +59,8 @@ impl FleetRun {
     }
 
     fn summary(&self) -> Vec<String> {
-        let Costs { cpu_us_per_op, disk_reads_per_op, disk_writes_per_op, .. } = &self.costs;
+        let Costs { cpu_us_per_op, disk_reads_per_op, disk_writes_per_op, disk_written_bytes_per_op, .. } =
+            &self.costs;
         let cpu: Vec<String> =
             cpu_us_per_op.iter().map(|(role, us)| format!("{role} {}", number(*us))).collect();
         let snapshots = if self.snapshots > 0 {
@@ -63,9 +72,12 @@ impl FleetRun {
             format!("Together {} per s, fairness {:.3}{snapshots}", number(self.ops_per_s), self.fairness),
             format!("CPU us per operation: {}", cpu.join(", ")),
         ];
-        let requests = disk_reads_per_op.zip(*disk_writes_per_op);
-        lines.extend(requests.map(|(reads, writes)| {
-            format!("Disk requests per operation: {reads:.2} reads, {writes:.2} writes")
+        let requests = disk_reads_per_op.zip(*disk_writes_per_op).zip(*disk_written_bytes_per_op);
+        lines.extend(requests.map(|((reads, writes), bytes)| {
+            format!(
+                "Disk requests per operation: {reads:.2} reads, {writes:.2} writes, {:.1} KiB written",
+                bytes / 1024.0
+            )
         }));
         lines
     }
@@ -139,10 +151,16 @@ mod tests {
                 cpu_us_per_op: Default::default(),
                 disk_reads_per_op: None,
                 disk_writes_per_op: None,
+                disk_written_bytes_per_op: None,
                 strangers_percent: 0.0,
             };
-            let run =
-                FleetRun::new(String::new(), rates.into_iter().enumerate().map(guest).collect(), 0, costs);
+            let run = FleetRun::new(
+                String::new(),
+                None,
+                rates.into_iter().enumerate().map(guest).collect(),
+                0,
+                costs,
+            );
             (run.fairness, run.ops_per_s)
         };
         assert_eq!(

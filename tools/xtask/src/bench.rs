@@ -33,27 +33,38 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "disk",
         title: "One guest",
-        about: "Small requests go at random to one block in each 2 MiB of a thin disk of 100 GiB, and large ones to a full disk of 512 MiB. The first writes fill those blocks in order.\n\
-                Three loop devices stand for SSDs with power-loss protection, each with ext4 and one server. The client is in another network namespace.\n\n\
+        about: "Small requests go to a thin disk of 100 GiB that has data in every 2 MiB, and large ones to a full disk of 512 MiB. Three loop devices stand for SSDs with\n\
+                power-loss protection, each with ext4 and one server. The metadata server or monitor keeps its files in memory, because its flushes would stop the one disk\n\
+                below all three. The client is in another network namespace.\n\n\
+                | requests of 4 KiB | where they go |\n\
+                |---|---|\n\
+                | first writes to a thin disk | to one block in each 2 MiB, in order: 51,200 blocks |\n\
+                | first writes after a snapshot | to every fourth of these blocks once, in a random order: eight to a chunk |\n\
+                | narrow overwrites, and reads | to these blocks at random |\n\
+                | wide overwrites | to 16 blocks in each 2 MiB at random: 819,200 blocks, or 3,200 MiB |\n\
+                | skewed overwrites | to the same blocks as in JEDEC's enterprise workload, JESD219: 50 % to the first 5 % of the disk, 30 % to the next 15 %, and 20 % to the rest |\n\n\
                 | system | how it is driven |\n\
                 |---|---|\n\
                 | raw disk | by fio, on a file of one of the disks, without replicas |\n\
                 | Ceph 20.2 RBD | by fio's `rbd` engine. BlueStore is on a file, and all settings are the defaults, except that the client has no cache |\n\
                 | pstorage | by [`pcs-bench fleet`](admin-guide/benchmarking.md#many-guests), on the mount with `O_DIRECT`, or by vhost-user-blk on the [disk daemon](admin-guide/volumed.md) |\n\n\
-                The systems take turns for three rounds, each time with a new cluster, and a timed run lasts 8 s. Figures are medians, with the lowest and highest rate.\n\
-                The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.\n\
-                The p99 of large writes varies widely. The likely cause is the virtual disk below the loop devices: on another virtual machine, a flush stopped it for up to two seconds.",
-        script: "PLOTS=docs/pictures perf/hosting.sh DIR disk",
+                The systems take turns for three rounds, with a new cluster for each disk, and a timed run lasts at least 8 s. Figures are medians, with the lowest and highest rate.\n\
+                Small overwrites at depth 32 go on until pstorage's journals have gone round twice, and only the second lap counts, so the figures include write-back. Those at\n\
+                depth 1 and at a fixed rate follow two such laps. Rates of first writes are those of a burst, but their disk writes are counted until write-back has ended.\n\n\
+                Judge latencies by the rows with a fixed rate: at full speed, they are mostly those of a queue for the two cores.\n\
+                The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.",
+        script: "JOURNAL=256M PLOTS=docs/pictures perf/hosting.sh DIR disk",
     },
     Measurement {
         name: "fleet",
         title: "Many guests",
-        about: "Sixteen guests run on the daemon, on clones of a template of 100 GiB that has 64 MiB of data. Their requests of 4 KiB are 60 % reads, 28 % overwrites, 6 % writes into holes,\n\
+        about: "Sixteen guests run on the daemon, on clones of a template of 100 GiB that has data in every 2 MiB, and so all its map pages. Each uses 64 MiB of that data,\n\
+                spread over the disk. Their requests of 4 KiB are 60 % reads, 28 % overwrites, 6 % writes into holes,\n\
                 5 % flushes and 1 % discards. The noisy guest has 128 such requests under way. Latencies are those of the median guest. CPU time is that of the whole machine, and disk requests\n\
                 are those of all three disks, each for one operation.\n\n\
                 In the first table, the clones are new and the runs last 8 s. Many writes are then a guest's first to their chunk, which [forks](internals/clones.md)\n\
-                it on three servers. In the second table, the guests have overwritten all their data once, and the runs last 30 s.",
-        script: "perf/hosting.sh DIR fleet",
+                it on three servers. In the second table, the guests have overwritten all their data once, the journals have gone round twice, and the runs last 30 s.",
+        script: "JOURNAL=256M perf/hosting.sh DIR fleet",
     },
     Measurement {
         name: "failures",

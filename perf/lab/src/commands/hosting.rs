@@ -1,29 +1,18 @@
 //! Turns the reports of `perf/hosting.sh` into tables and plots.
 
+use crate::ratio::Ratio;
+use crate::rows::{Figure, ROWS, Rounds, read_report};
 use perf::svg::{Bars, file_of_bars};
 use perf::text::{number, time_us};
 use serde_json::Value;
 use shards::text::at;
 use std::path::{Path, PathBuf};
 
-/// The title of each row, the report that has it, and the number of its run there.
-const ROWS: [(&str, &str, usize); 7] = [
-    ("4 KiB first writes to a thin disk, depth 32", "small", 0),
-    ("4 KiB overwrites, depth 1", "small", 3),
-    ("4 KiB overwrites, depth 32", "small", 4),
-    ("4 KiB reads, depth 1", "small", 1),
-    ("4 KiB reads, depth 32", "small", 2),
-    ("1 MiB overwrites, depth 8", "large", 2),
-    ("1 MiB reads, depth 8", "large", 1),
-];
-const SYSTEMS: [(&str, &str); 6] = [
-    ("raw", "raw disk"),
-    ("ceph", "Ceph RBD"),
-    ("mount", "pstorage, mount"),
-    ("daemon", "pstorage, daemon"),
-    ("baseline", "baseline, mount"),
-    ("baseline_daemon", "baseline, daemon"),
-];
+const SYSTEMS: [(&str, &str); 4] =
+    [("raw", "raw disk"), ("ceph", "Ceph RBD"), ("mount", "pstorage, mount"), ("daemon", "pstorage, daemon")];
+const COSTS: [Figure; 3] = [Figure::DiskWrites, Figure::WrittenKib, Figure::Cpu];
+/// A comparison marks a figure as WORSE from this many percent on.
+const TOLERANCE_PERCENT: f64 = 5.0;
 
 /// Prints the tables of perf/hosting.sh.
 #[derive(clap::Args)]
@@ -34,7 +23,7 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Part {
-    /// One disk on several systems: medians of the rounds in DIR/SYSTEM-ROUND-REPORT.json.
+    /// One disk on several systems: medians of the rounds in DIR/SYSTEM/.
     Disk {
         dir: PathBuf,
         #[arg(required = true, value_parser = SYSTEMS.map(|(name, _)| name))]
@@ -43,69 +32,58 @@ enum Part {
         #[arg(long, value_name = "DIR")]
         plots: Option<PathBuf>,
     },
+    /// One disk on several builds, whose rounds are in DIR/0/, DIR/1/ and so on: their ratios to the first.
+    Compare {
+        dir: PathBuf,
+        #[arg(required = true)]
+        sides: Vec<String>,
+    },
     /// The runs in reports of 'pcs-bench fleet'.
     Fleet { reports: Vec<PathBuf> },
 }
 
-fn read(path: &Path) -> Result<Value, String> {
-    let text = std::fs::read_to_string(path).map_err(at(path))?;
-    // fio prints warnings before its report.
-    serde_json::from_str(&text[text.find('{').unwrap_or(0)..])
-        .map_err(|why| format!("{}: {why}", path.display()))
-}
-
-/// The rate, and p99 in microseconds, from a report of `pcs-bench fleet` or of fio.
-fn figures(report: &Value, run: usize) -> Option<[f64; 2]> {
-    if let Some(guest) = report["fleet"][run]["guests"].get(0) {
-        return Some([guest["ops_per_s"].as_f64()?, guest["latency_us"]["p99"].as_f64()?]);
+/// Not a number if there are no figures.
+fn median(figures: &[f64]) -> f64 {
+    let mut sorted = figures.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    if sorted.is_empty() {
+        f64::NAN
+    } else {
+        (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2.0
     }
-    let job = Some(&report["jobs"][run]).filter(|job| job["error"] == 0)?;
-    let side = [&job["read"], &job["write"]].into_iter().find(|side| side["total_ios"].as_u64() > Some(0))?;
-    Some([side["iops"].as_f64()?, side["clat_ns"]["percentile"]["99.000000"].as_f64()? / 1e3])
 }
 
-/// The figure of each round, in order.
-fn rounds(
-    dir: &Path,
-    system: &str,
-    (_, report, run): (&str, &str, usize),
-    figure: usize,
-) -> Result<Vec<f64>, String> {
-    let paths = (1..).map(|round| dir.join(format!("{system}-{round}-{report}.json")));
-    let of_round = |path: PathBuf| {
-        figures(&read(&path)?, run)
-            .map(|both| both[figure])
-            .ok_or_else(|| format!("{} lacks run {run}", path.display()))
-    };
-    let mut all: Vec<f64> =
-        paths.take_while(|path| path.exists()).map(of_round).collect::<Result<_, String>>()?;
-    all.sort_by(f64::total_cmp);
-    if all.is_empty() { Err(format!("{system} has no result")) } else { Ok(all) }
-}
-
-fn median(sorted: &[f64]) -> f64 {
-    (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2.0
+fn print_head(first: &str, titles: &[&str]) {
+    println!("| {first} | {} |\n|---|{}", titles.join(" | "), "---|".repeat(titles.len()));
 }
 
 fn disk(dir: &Path, systems: &[String], plots: Option<&Path>) -> Result<(), String> {
     let title =
         |system: &String| SYSTEMS.iter().find(|(name, _)| name == system).expect("clap has checked it").1;
     let titles: Vec<&str> = systems.iter().map(title).collect();
-    for (figure, heading, file) in [(0, "per second", "rates.svg"), (1, "p99, us", "p99.svg")] {
-        println!("| {heading} | {} |\n|---|{}", titles.join(" | "), "---|".repeat(titles.len()));
+    let results: Vec<Rounds> =
+        systems.iter().map(|system| Rounds::read(&dir.join(system))).collect::<Result<_, _>>()?;
+    for (figure, file) in [(Figure::Rate, "rates.svg"), (Figure::P99, "p99.svg")] {
+        let heading = figure.heading();
+        print_head(heading, &titles);
         let mut groups = Vec::new();
-        for row in ROWS {
-            let all: Vec<Vec<f64>> =
-                systems.iter().map(|system| rounds(dir, system, row, figure)).collect::<Result<_, _>>()?;
-            let cell = |rounds: &Vec<f64>| match (figure, &rounds[..]) {
-                (0, [least, .., most]) => {
-                    format!("{} ({} to {})", number(median(rounds)), number(*least), number(*most))
+        for row in &ROWS {
+            let all: Vec<Vec<f64>> = results.iter().map(|rounds| rounds.figures(row, figure)).collect();
+            if all.iter().all(Vec::is_empty) {
+                continue;
+            }
+            let cell = |rounds: &Vec<f64>| {
+                let [least, most] =
+                    [f64::min, f64::max].map(|pick| rounds.iter().copied().fold(f64::NAN, pick));
+                match figure == Figure::Rate && rounds.len() > 1 {
+                    true => format!("{} ({} to {})", number(median(rounds)), number(least), number(most)),
+                    false => number(median(rounds)),
                 }
-                _ => number(median(rounds)),
             };
-            println!("| {} | {} |", row.0, all.iter().map(cell).collect::<Vec<_>>().join(" | "));
-            let values = titles.iter().zip(&all).map(|(title, rounds)| (title.to_string(), median(rounds)));
-            groups.push(Bars { title: row.0.into(), values: values.collect() });
+            println!("| {} | {} |", row.title, all.iter().map(cell).collect::<Vec<_>>().join(" | "));
+            let measured = titles.iter().zip(&all).filter(|(_, rounds)| !rounds.is_empty());
+            let values = measured.map(|(title, rounds)| (title.to_string(), median(rounds)));
+            groups.push(Bars { title: row.title.into(), values: values.collect() });
         }
         println!();
         if let Some(path) = plots.map(|plots| plots.join(file)) {
@@ -113,23 +91,67 @@ fn disk(dir: &Path, systems: &[String], plots: Option<&Path>) -> Result<(), Stri
             println!("![{heading}]({})\n", path.display());
         }
     }
+    if let Some(daemon) = systems.iter().position(|system| system == "daemon") {
+        print_costs(&results[daemon]);
+    }
     Ok(())
 }
 
-fn fleet_row(report: &Value, run: &Value) -> Option<String> {
+fn print_costs(rounds: &Rounds) {
+    print_head("for each write by the daemon, on three replicas", &COSTS.map(Figure::heading));
+    for row in ROWS.iter().filter(|row| !rounds.figures(row, Figure::DiskWrites).is_empty()) {
+        let cells = COSTS.map(|figure| number(median(&rounds.figures(row, figure))));
+        println!("| {} | {} |", row.title, cells.join(" | "));
+    }
+}
+
+/// A median, and its ratio to the figures of the same rounds of the first side.
+fn compared(figure: Figure, base: &[f64], other: &[f64]) -> String {
+    let ratios: Vec<f64> = other.iter().zip(base).map(|(other, base)| other / base).collect();
+    let ratio = match Ratio::of(&ratios) {
+        Some(ratio) => {
+            let each: Vec<String> = ratios.iter().map(|ratio| format!("{ratio:.2}")).collect();
+            let verdict = ratio.verdict(figure == Figure::Rate, TOLERANCE_PERCENT);
+            format!("{:.2} ({}) {verdict}", ratio.mean, each.join(", "))
+        }
+        None => format!("{:.2}", median(&ratios)),
+    };
+    format!("{}: x {}", number(median(other)), ratio.trim_end())
+}
+
+fn compare(dir: &Path, sides: &[String]) -> Result<(), String> {
+    let results: Vec<Rounds> =
+        (0..sides.len()).map(|side| Rounds::read(&dir.join(side.to_string()))).collect::<Result<_, _>>()?;
+    let titles: Vec<&str> = sides.iter().map(String::as_str).collect();
+    for figure in [Figure::Rate, Figure::P99, Figure::Longest].into_iter().chain(COSTS) {
+        print_head(figure.heading(), &titles);
+        for row in &ROWS {
+            let base = results[0].figures(row, figure);
+            if !base.is_empty() {
+                let others =
+                    results[1..].iter().map(|rounds| compared(figure, &base, &rounds.figures(row, figure)));
+                let cells: Vec<String> = [number(median(&base))].into_iter().chain(others).collect();
+                println!("| {} | {} |", row.name, cells.join(" | "));
+            }
+        }
+        println!();
+    }
+    Ok(())
+}
+
+fn fleet_row(run: &Value) -> Option<String> {
     let quiet: Vec<&Value> =
         run["guests"].as_array()?.iter().filter(|guest| guest["is_noisy"] == false).collect();
     let latency = |name: &str| {
-        let mut all: Vec<f64> = quiet.iter().filter_map(|guest| guest["latency_us"][name].as_f64()).collect();
-        all.sort_by(f64::total_cmp);
+        let all: Vec<f64> = quiet.iter().filter_map(|guest| guest["latency_us"][name].as_f64()).collect();
         time_us(median(&all))
     };
-    let rate =
-        report["facts"].as_array()?.iter().find(|fact| fact[0] == "rate").and_then(|fact| fact[1].as_str());
+    let rate = run["max_ops_per_s"].as_u64().map(|rate| format!("at most {rate} per s for each guest"));
     let how = run["title"].as_str()?.split_once("; ")?.1.replace("; ", ", ");
     let snapshots =
         run["snapshots"].as_u64().filter(|count| *count > 0).map(|count| format!("snapshots taken: {count}"));
-    let load: Vec<&str> = [Some(&*how), rate, snapshots.as_deref()].into_iter().flatten().collect();
+    let load: Vec<&str> =
+        [Some(&*how), rate.as_deref(), snapshots.as_deref()].into_iter().flatten().collect();
     let (reads, writes) = (run["disk_reads_per_op"].as_f64()?, run["disk_writes_per_op"].as_f64()?);
     Some(format!(
         "| {} | {} | {:.3} | {} | {} | {} | {reads:.2} / {writes:.2} |",
@@ -145,20 +167,19 @@ fn fleet_row(report: &Value, run: &Value) -> Option<String> {
 pub fn main(args: Args) -> Result<(), String> {
     let reports = match args.part {
         Part::Disk { dir, systems, plots } => return disk(&dir, &systems, plots.as_deref()),
+        Part::Compare { dir, sides } => return compare(&dir, &sides),
         Part::Fleet { reports } => reports,
     };
     println!(
         "| load | per second | fairness | p99 | p99.9 | CPU us | disk reads / writes |\n|---|---|---|---|---|---|---|"
     );
     for path in reports {
-        let report = read(&path)?;
-        let is_mix =
-            |run: &&Value| run["title"].as_str().is_none_or(|title| !title.starts_with("first writes"));
+        let report = read_report(&path)?;
+        let is_mix = |run: &&Value| {
+            run["title"].as_str().is_none_or(|title| !title.starts_with("first writes") && title != "warm-up")
+        };
         for run in report["fleet"].as_array().into_iter().flatten().filter(is_mix) {
-            println!(
-                "{}",
-                fleet_row(&report, run).ok_or_else(|| format!("{} lacks a figure", path.display()))?
-            );
+            println!("{}", fleet_row(run).ok_or_else(|| format!("{} lacks a figure", path.display()))?);
         }
     }
     Ok(())
