@@ -9,7 +9,7 @@
 # ROWS selects rows of perf/rows.sh, and SYSTEMS="raw ceph mount daemon" the systems of `disk`. `compare` uses WAY=daemon, or the mount.
 # JOURNAL=256M, GIB=100, ROUNDS=3 (compare: 2), SECONDS_EACH=8 (compare: 5), STEADY_SECONDS=30. Write-back has ended after a REST=2.5 s.
 # BIN has pcs-bench, pcs-lab and the programs of `disk` and `fleet` (target/release, built first unless NO_BUILD is set).
-# PLOTS=DIR gets the plots, and KEEP=DIR the reports and the servers' logs.
+# PLOTS=DIR gets the plots, and KEEP=DIR the reports and the servers' logs. SPARSE=1 starts sooner, and is good for counts, but not for times.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 script=("$PWD/perf/hosting.sh" "$@")

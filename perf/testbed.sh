@@ -2,15 +2,16 @@
 # Sourced, in mount, network and process namespaces of the script's own, with $work: three disks, a network, and a cluster on them.
 # shellcheck disable=SC2154 # $work and $cs_options
 
-# Each stands for an SSD with power-loss protection: it gets no flushes, and its file is written out. DISK_MIB is the size of one.
+# Each stands for an SSD with power-loss protection: it gets no flushes, and its file is written out unless SPARSE is set. DISK_MIB is the size of one.
 # All else that is in $work from here on is in memory: one flush by a metadata server would stop the disk below all three.
 make_disks() {
-    local number device images=$work writers=()
+    local number device images=$work writers=() extent=(count=$((${DISK_MIB:-6000} / 4)))
+    [ -z "${SPARSE:-}" ] || extent=(count=0 seek=$((${DISK_MIB:-6000} / 4)))
     work+=/memory
     mkdir "$work"
     mount -t tmpfs none "$work"
     for number in 1 2 3; do
-        dd if=/dev/zero of="$images/disk$number.img" bs=4M count=$((${DISK_MIB:-6000} / 4)) oflag=direct status=none &
+        dd if=/dev/zero of="$images/disk$number.img" bs=4M "${extent[@]}" oflag=direct status=none &
         writers+=($!)
     done
     for number in 1 2 3; do
@@ -24,6 +25,8 @@ make_disks() {
         echo "write through" > "/sys/block/${device#/dev/}/queue/write_cache"
         echo 0 > "/sys/block/${device#/dev/}/queue/rotational"
     done
+    # Otherwise the next flush by any program would have to write these files, and would stop a run for seconds.
+    sync "$images"/disk?.img
 }
 
 disk_devices() {
@@ -87,7 +90,7 @@ start_cs() {
     local bin=$1 number=$2 options=("${cs_options[@]}")
     [[ ${options[*]} == *--shards* ]] || options+=(--shards 1)
     [[ ${options[*]} == *--journal-size* ]] || options+=(--journal-size "${JOURNAL:-256M}")
-    on_host "$number" "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" "${options[@]}"
+    on_host "$number" "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" "${options[@]}" > /dev/null
     start "cs$number" nsenter "--net=/run/netns/host$number" "$bin/pstorage-csd" -r "$work/disk$number/cs" --etc "$work/etc$number"
 }
 
@@ -95,7 +98,7 @@ start_cs() {
 start_pstorage() {
     local bin=$1 number
     export PSTORAGE_NAME=bench PSTORAGE_ETC=$work/etc
-    on_servers "$bin/pstorage" make-mds -I -a 10.77.1.1 -r "$work/mds"
+    on_servers "$bin/pstorage" make-mds -I -a 10.77.1.1 -r "$work/mds" > /dev/null
     start mds nsenter --net=/run/netns/servers "$bin/pstorage-mdsd" -r "$work/mds" --no-mdns
     for number in 1 2 3; do
         mkdir "$work/etc$number"

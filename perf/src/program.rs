@@ -151,11 +151,12 @@ enum Command {
     /// It reports each guest's rate and latencies, how fair they are, and what an operation costs.
     Fleet {
         #[command(flatten)]
-        arguments: fleet::Arguments,
-        #[command(flatten)]
         host: Host,
         #[command(flatten)]
         output: Output,
+        // Last, because its heading in the help applies to all that follows.
+        #[command(flatten)]
+        arguments: fleet::Arguments,
     },
     /// Measures the network to another host, where the listening half must run. Anybody who reaches its port can load it.
     Net {

@@ -33,6 +33,8 @@ pub enum Figure {
     Cpu,
     DiskWrites,
     WrittenKib,
+    Strangers,
+    Flushes,
 }
 
 impl Figure {
@@ -44,6 +46,8 @@ impl Figure {
             Figure::Cpu => "CPU us",
             Figure::DiskWrites => "disk writes",
             Figure::WrittenKib => "KiB written",
+            Figure::Strangers => "disturbance: % of the CPU for other programs",
+            Figure::Flushes => "disturbance: % of the time in flushes of the disk below",
         }
     }
 
@@ -56,6 +60,8 @@ impl Figure {
             Figure::Cpu => run["cpu_us_per_op"]["host"].as_f64(),
             Figure::DiskWrites => run["disk_writes_per_op"].as_f64(),
             Figure::WrittenKib => Some(run["disk_written_bytes_per_op"].as_f64()? / 1024.0),
+            Figure::Strangers => run["strangers_percent"].as_f64(),
+            Figure::Flushes => run["other_flushes_percent"].as_f64(),
         }
     }
 
@@ -76,7 +82,7 @@ impl Row {
         match figure {
             Figure::Rate => !self.name.ends_with("paced"),
             Figure::DiskWrites | Figure::WrittenKib => !self.name.contains("read"),
-            Figure::P99 | Figure::Longest | Figure::Cpu => true,
+            _ => true,
         }
     }
 }

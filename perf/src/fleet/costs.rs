@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 /// Disks that never rest are awaited for this many times the rest that would end the wait.
 const MAX_RESTS: u32 = 24;
+const BLOCK_DEVICES: &str = "/sys/class/block";
 const SECTOR_BYTES: u64 = 512;
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -19,6 +20,8 @@ pub struct Costs {
     pub disk_writes_per_op: Option<f64>,
     pub disk_written_bytes_per_op: Option<f64>,
     pub strangers_percent: f64,
+    /// The percent of the run for which a block device outside `--disks` was flushing. That stops the loop devices on it.
+    pub other_flushes_percent: f64,
 }
 
 /// A block device of this host.
@@ -27,8 +30,7 @@ pub struct Disk(PathBuf);
 impl Disk {
     pub fn named(text: &str) -> Result<Disk, String> {
         let real = Path::new(text).canonicalize().unwrap_or(text.into());
-        let disk =
-            Disk(Path::new("/sys/class/block").join(real.file_name().unwrap_or_default()).join("stat"));
+        let disk = Disk(Path::new(BLOCK_DEVICES).join(real.file_name().unwrap_or_default()).join("stat"));
         disk.requests()
             .map(|_| disk)
             .ok_or_else(|| format!("--disks: this host has no block device '{text}'"))
@@ -46,11 +48,25 @@ fn requests(disks: &[Disk]) -> [u64; 3] {
     disks.iter().filter_map(Disk::requests).fold([0; 3], |sum, of| std::array::from_fn(|at| sum[at] + of[at]))
 }
 
+/// The time that each block device of this host, except these, has spent on flushes.
+fn flush_times(except: &[Disk]) -> BTreeMap<PathBuf, Duration> {
+    let all = std::fs::read_dir(BLOCK_DEVICES).into_iter().flatten().flatten();
+    let others =
+        all.map(|entry| entry.path().join("stat")).filter(|path| except.iter().all(|disk| disk.0 != *path));
+    let with_time = |path: PathBuf| {
+        let millis = std::fs::read_to_string(&path).ok()?.split_whitespace().nth(16)?.parse().ok()?;
+        Some((path, Duration::from_millis(millis)))
+    };
+    others.filter_map(with_time).collect()
+}
+
 pub struct Counter<'a> {
     meter: Meter,
     machine: Option<MachineTime>,
     disks: &'a [Disk],
     requests: [u64; 3],
+    began: Instant,
+    flush_times: BTreeMap<PathBuf, Duration>,
 }
 
 impl<'a> Counter<'a> {
@@ -60,6 +76,8 @@ impl<'a> Counter<'a> {
             machine: MachineTime::now(),
             disks,
             requests: requests(disks),
+            began: Instant::now(),
+            flush_times: flush_times(disks),
         }
     }
 
@@ -74,6 +92,9 @@ impl<'a> Counter<'a> {
         for (name, time) in used.watched.into_iter().chain(host) {
             *cpu_us_per_op.entry(role(&name).to_string()).or_default() += per_op(time.as_secs_f64() * 1e6);
         }
+        let since_start = |(path, time): (PathBuf, Duration)| time.checked_sub(*self.flush_times.get(&path)?);
+        let flushing = flush_times(self.disks).into_iter().filter_map(since_start).max().unwrap_or_default();
+        let other_flushes_percent = 100.0 * flushing.div_duration_f64(self.began.elapsed());
         let (began, mut last) = (Instant::now(), (Instant::now(), requests(self.disks)));
         while !self.disks.is_empty() && last.0.elapsed() < rest && began.elapsed() < rest * MAX_RESTS {
             std::thread::sleep(rest / 10);
@@ -92,6 +113,7 @@ impl<'a> Counter<'a> {
             disk_writes_per_op,
             disk_written_bytes_per_op,
             strangers_percent: used.strangers_percent,
+            other_flushes_percent,
         }
     }
 }

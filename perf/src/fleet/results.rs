@@ -153,6 +153,7 @@ mod tests {
                 disk_writes_per_op: None,
                 disk_written_bytes_per_op: None,
                 strangers_percent: 0.0,
+                other_flushes_percent: 0.0,
             };
             let run = FleetRun::new(
                 String::new(),

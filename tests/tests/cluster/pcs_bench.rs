@@ -219,11 +219,19 @@ fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
         assert!(page.matches("<polyline").count() == 7 && !page.contains("NaN") && is_clean());
     }
 
-    let run = pcs_bench(&[&common[..], &["--aged", "--seconds", "0.1", "--json"]].concat());
+    let then =
+        ["--then", "--after-snapshot 256K", "--then", "--mix write --seconds 0.01 --at-least 1M --title lap"];
+    let run = pcs_bench(
+        &[&common[..], &["--aged", "--used", "512K", "--seconds", "0.1", "--json"], &then].concat(),
+    );
     assert!(run.status.success(), "{}", text(&run.stderr));
     let report: Value = serde_json::from_slice(&run.stdout).unwrap();
-    let [_template, clones, _mix] = &report["fleet"].as_array().unwrap()[..] else { panic!("{report}") };
-    assert_eq!([0, 1, 2].map(|guest| clones["guests"][guest]["ops"].as_u64()), [Some(16); 3]);
+    let [_template, clones, _mix, forks, lap] = &report["fleet"].as_array().unwrap()[..] else {
+        panic!("{report}")
+    };
+    assert_eq!([0, 1, 2].map(|guest| clones["guests"][guest]["ops"].as_u64()), [Some(8); 3]);
+    assert_eq!((&forks["snapshots"], &forks["guests"][2]["ops"]), (&1.into(), &4.into()));
+    assert!(lap["title"] == "lap" && lap["snapshots"] == 0, "{lap}");
 
     let mut long = Command::new(crate::common::programs().join("pcs-bench"));
     let mut long = long

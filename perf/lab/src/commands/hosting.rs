@@ -136,7 +136,25 @@ fn compare(dir: &Path, sides: &[String]) -> Result<(), String> {
         }
         println!();
     }
+    print_by_round(&titles, &results, Figure::Strangers);
+    print_by_round(&titles, &results, Figure::Flushes);
     Ok(())
+}
+
+fn print_by_round(titles: &[&str], results: &[Rounds], figure: Figure) {
+    print_head(figure.heading(), titles);
+    for row in ROWS.iter().filter(|row| !results[0].figures(row, figure).is_empty()) {
+        let cell = |rounds: &Rounds| {
+            rounds
+                .figures(row, figure)
+                .iter()
+                .map(|percent| format!("{percent:.0}"))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        println!("| {} | {} |", row.name, results.iter().map(cell).collect::<Vec<_>>().join(" | "));
+    }
+    println!();
 }
 
 fn fleet_row(run: &Value) -> Option<String> {
