@@ -218,7 +218,7 @@ fn an_image_is_sorted_only_on_a_disk_that_seeks() {
     for (is_flash, request_ms, is_sorted) in [(Some(true), 8, false), (None, 0, false), (None, 8, true)] {
         let mut b = aged().crash(1);
         b.store.disk.config.is_flash = is_flash;
-        (0..100).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[1], 1));
+        (0..100).for_each(|nth| _ = b.write(2, nth * EXTENT_BLOCKS, &[1], 1));
         for second in 0..15 {
             // By then a checkpoint has measured the disk.
             if second == 5 {
