@@ -2,7 +2,7 @@
 
 use super::bases::Written;
 use super::chunks::ChunkSlot;
-use super::permit::{Claim, Permit, Terms, Writer};
+use super::permit::{Claim, LentMap, Permit, Terms, Writer};
 use super::request::{Op, Request};
 use super::table::Table;
 use crate::call::Handle;
@@ -32,6 +32,7 @@ pub(super) struct LentChunk {
     pub map: Arc<ChunkMap>,
     pub written: Option<Arc<Written>>,
     pub slot: ChunkSlot,
+    may_write: bool,
 }
 
 /// A read or write that the lane may send.
@@ -91,7 +92,7 @@ impl Permits {
         let chunk = chunks.get_mut(&(index as u32)).ok_or(Unfit::NoPermit)?;
         let is_within_limits = || terms.meter.as_ref().is_none_or(|meter| meter.take_if_first(now, len));
         let claim = if is_write {
-            let claims = terms.claims.as_ref().filter(|_| chunk.map.belongs_to(op.handle.file));
+            let claims = terms.claims.as_ref().filter(|_| chunk.may_write);
             let claims = claims.ok_or(Unfit::NoPermit)?;
             let blocks = offset / BLOCK..end / BLOCK;
             let claim = claims.publish(self.writer, &blocks).ok_or(Unfit::Otherwise)?;
@@ -125,8 +126,11 @@ impl Permits {
         let file = terms.handle.file;
         let known = self.by_file.remove(&file).filter(|lent| lent.terms.are(&terms));
         let mut chunks = known.map(|lent| lent.chunks).unwrap_or_default();
-        for (index, map, written) in maps {
-            chunks.insert(index, LentChunk { map: Arc::new(map), written, slot: ChunkSlot::default() });
+        for LentMap { index, map, written, may_write } in maps {
+            chunks.insert(
+                index,
+                LentChunk { map: Arc::new(map), written, slot: ChunkSlot::default(), may_write },
+            );
         }
         self.by_file.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, chunks });
     }

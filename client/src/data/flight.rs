@@ -92,7 +92,6 @@ impl Begun {
     pub fn succeed(&self, shared: &Shared, stored: Buf, wall_ms: impl FnOnce() -> u64) -> Outcome {
         if let (Some(claim), Some(claims)) = (self.claim, &self.terms.claims) {
             claims.note_written(claim, wall_ms(), shared);
-            claims.note_chunk(self.index);
             Outcome::Done
         } else if let Some(cipher) = &self.terms.cipher {
             Outcome::Data(cipher.decrypt(self.offset, &stored))

@@ -118,16 +118,21 @@ pub(crate) struct Permit {
     pub size: u64,
     /// The MDS has committed the whole size, so a write with `O_SYNC` needs no more than any other.
     pub is_recorded: bool,
-    /// By the index of the chunk.
-    pub maps: Vec<(u32, ChunkMap, Option<Arc<Written>>)>,
+    pub maps: Vec<LentMap>,
+}
+
+pub(crate) struct LentMap {
+    pub index: u32,
+    pub map: ChunkMap,
+    pub written: Option<Arc<Written>>,
+    /// False: the chunk is shared, or the control node has to see its next write.
+    pub may_write: bool,
 }
 
 /// Claims in one row. Further writes of a lane go to the control node.
 pub(crate) const SLOTS: usize = 128;
 /// A claim is the first block and, in this many lower bits, the number of blocks.
 const COUNT_BITS: u32 = 14;
-/// Enough for 1 TiB in chunks of the default size.
-const CHUNK_WORDS: usize = 256;
 /// A row counts its claims in each zone of 1 MiB, so that a writer seldom has to read them. Distant zones share a counter.
 const ZONE_BLOCKS: u64 = 256;
 const ZONES: usize = 509; // A prime, so that writes at a regular distance use all counters.
@@ -198,8 +203,6 @@ pub(crate) struct Claims {
     writers: AtomicUsize,
     /// The control node wants to hear of the next claim that a lane releases.
     control_waits: AtomicBool,
-    /// A bit for each chunk that a lane has written. The chunks of a larger file share bits.
-    chunks: [AtomicU64; CHUNK_WORDS],
 }
 
 impl Default for Claims {
@@ -214,7 +217,6 @@ impl Default for Claims {
             rows: std::array::from_fn(row),
             writers: AtomicUsize::new(1),
             control_waits: AtomicBool::new(false),
-            chunks: [const { AtomicU64::new(0) }; CHUNK_WORDS],
         }
     }
 }
@@ -302,20 +304,6 @@ impl Claims {
         if !shared.is_written.load(SeqCst) {
             shared.is_written.store(true, SeqCst);
         }
-    }
-
-    pub fn note_chunk(&self, index: u32) {
-        if !self.has_written_chunk(index) {
-            self.chunks[index as usize / 64 % CHUNK_WORDS].fetch_or(1 << (index % 64), SeqCst);
-        }
-    }
-
-    pub fn has_written_chunk(&self, index: u32) -> bool {
-        self.chunks[index as usize / 64 % CHUNK_WORDS].load(SeqCst) >> (index % 64) & 1 == 1
-    }
-
-    pub fn forget_chunks(&self) {
-        self.chunks.iter().for_each(|word| word.store(0, SeqCst));
     }
 
     /// Unix time of the last write of a lane, if there was one since this was last asked.

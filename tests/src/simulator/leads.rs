@@ -197,7 +197,7 @@ pub fn lead_follows_writer(seed: u64) -> Result<(), String> {
         guest.cluster.run_for(Duration::from_millis(50))?;
     }
     let shared = guest.maps()?;
-    // The guest keeps to two chunks, since a third miss would fork their whole group ahead.
+    // The guest keeps to two chunks, so that no others are forked ahead.
     for _ in 0..35 {
         guest.write(&[0, 1])?;
         guest.cluster.run_for(Duration::from_secs(1))?;

@@ -228,10 +228,14 @@ pub fn original_is_rewritten(seed: u64) -> Result<(), String> {
     }
 }
 
-/// The chunks that a writer has used are forked after a clone before it writes again, and no others.
+/// The chunks that a writer has used in two intervals in a row are forked after a clone before it writes again, and no
+/// others.
 pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
-    for expected in [1, 0] {
+    for (is_written, expected) in [(true, 0), (true, 1), (true, 1), (false, 0), (true, 0), (true, 1)] {
+        if is_written {
+            family.write(1, 3)?;
+        }
         let before = family.stage.cluster.maps()?.len();
         family.clone_file()?;
         family.stage.wait_ms(1000)?;
@@ -244,9 +248,9 @@ pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
     family.verify(true)
 }
 
-/// After three writes to idle chunks of a group of 16, the rest of that group is forked, and nothing else.
-pub fn groups_are_forked_ahead(seed: u64) -> Result<(), String> {
-    const HOLE: u64 = 9;
+/// The shared chunks in front of a sequential writer are forked, and none for scattered writes.
+pub fn runs_are_forked_ahead(seed: u64) -> Result<(), String> {
+    const HOLE: u64 = 11;
     let mut family = Family::new(seed)?;
     let (file, chunks) = (family.stage.file, (1..20).filter(|index| *index != HOLE));
     let write = |family: &mut Family, index: u64, byte: u8| {
@@ -255,12 +259,17 @@ pub fn groups_are_forked_ahead(seed: u64) -> Result<(), String> {
         family.stage.cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
     };
     chunks.clone().try_for_each(|index| write(&mut family, index, 1))?;
-    // All chunks are idle from the first clone to the second.
+    // No chunk is written from the first clone to the second, so none is hot.
     family.clone_file()?;
     family.stage.wait_ms(2000)?;
     let clone = family.clone_file()?;
-    let writes = [(12, 1), (12, 0), (17, 1), (3, 1), (7, 13), (4, 0), (18, 1)];
-    for (index, expected) in writes {
+    let writes = {
+        let scattered = [(14, 1), (14, 0), (17, 1), (19, 1), (16, 1)];
+        // From the fourth chunk of a run on the next one is forked, and from the eighth on two. A hole needs no fork.
+        let run = [(2, 1), (3, 1), (4, 1), (5, 2), (6, 1), (7, 1), (8, 1), (9, 1), (10, 1)];
+        [&scattered[..], &run].concat()
+    };
+    for &(index, expected) in &writes {
         let before = family.stage.cluster.maps()?.len();
         write(&mut family, index, 2)?;
         family.stage.wait_ms(1000)?;

@@ -81,7 +81,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("original-is-rewritten", super::relatives::original_is_rewritten),
     ("lender-is-written", super::relatives::lender_is_written),
     ("chunks-are-forked-ahead", super::relatives::chunks_are_forked_ahead),
-    ("groups-are-forked-ahead", super::relatives::groups_are_forked_ahead),
+    ("runs-are-forked-ahead", super::relatives::runs_are_forked_ahead),
     ("fork-passes-checkpoint", super::relatives::fork_passes_checkpoint),
     ("fork-is-late", super::relatives::fork_is_late),
     ("clones-are-trimmed", super::placement::clones_are_trimmed),

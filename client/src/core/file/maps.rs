@@ -163,9 +163,9 @@ impl Maps {
     }
 
     /// The map for a lane, unless a request may be about to change it.
-    pub fn for_lane(&mut self, index: u32) -> Option<(u32, ChunkMap, Option<Arc<Written>>)> {
+    pub(super) fn for_lane(&mut self, index: u32) -> Option<(ChunkMap, Option<Arc<Written>>)> {
         let map = self.slots.get(&index).filter(|slot| !slot.is_busy())?.map()?;
-        Some((index, ChunkMap::clone(map), self.written.of(map)))
+        Some((ChunkMap::clone(map), self.written.of(map)))
     }
 
     /// `may_fork`: the file has a write lease.

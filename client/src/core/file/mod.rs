@@ -53,6 +53,7 @@ pub use users::Opener;
 
 use super::namespace::{LIFE, PRIVILEGES};
 use super::requests::RequestId;
+use crate::data::permit::LentMap;
 use shards::{BLOCK_BYTES, Timestamp};
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
 use wire::{FileId, LeaseId};
@@ -261,12 +262,12 @@ impl File {
         Some(told)
     }
 
-    /// A pause ends, and the maps from before it are still known.
-    pub fn plan_forks(&mut self) {
-        let claims = self.changes.lending().claims();
-        self.forks
-            .plan(self.maps.indexes().filter(|index| claims.is_some_and(|c| c.has_written_chunk(*index))));
-        claims.inspect(|claims| claims.forget_chunks());
+    /// What a lane gets of a chunk, unless a request may be about to change its map, or a failed write may still arrive.
+    pub fn map_for_lane(&mut self, index: u32) -> Option<LentMap> {
+        let (map, written) =
+            self.maps.for_lane(index).filter(|_| !self.changes.lending().is_doubtful(index))?;
+        let may_write = map.belongs_to(self.attr.file) && !self.forks.expects_write(index);
+        Some(LentMap { index, map, written, may_write })
     }
 
     /// Attributes, including what only this client knows.

@@ -225,7 +225,7 @@ impl Acquire {
         f.coherence.set_version(version);
         f.coherence.set_looked(self.asked);
         if f.changes.is_paused() {
-            f.plan_forks();
+            f.forks.plan();
         }
         // Others may have written to the file meanwhile, or cloned it.
         if follows_gap || f.lease().id() != Some(grant.id) {

@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 use wire::FileId;
 
 pub fn after_write(cx: &mut Context, file: FileId, next: AfterWrite) {
-    if let Some(indexes) = next.group {
-        spawn(cx, ForkGroup { file, indexes });
+    if let Some(indexes) = next.ahead {
+        spawn(cx, ForkRange { file, indexes });
     }
     if next.has_resumed {
         cx.requests.soon(Action::ForkAhead(file));
@@ -60,12 +60,12 @@ impl Kind for Fork {
 }
 
 /// Adds the shared ones among these chunks to the plan.
-pub struct ForkGroup {
+pub struct ForkRange {
     pub file: FileId,
     indexes: RangeInclusive<u32>,
 }
 
-impl Kind for ForkGroup {
+impl Kind for ForkRange {
     type Wait = Answer;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {

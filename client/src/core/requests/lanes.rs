@@ -206,10 +206,9 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     let grant = f.lease().grant().filter(|_| f.may_be_lent() && !is_in_doubt)?;
     let index = f.chunk_at(offset);
     let first = index / MAPS_AT_ONCE * MAPS_AT_ONCE;
-    let certain =
-        (first..=first + (MAPS_AT_ONCE - 1)).filter(|index| !f.changes.lending().is_doubtful(*index));
-    let maps: Vec<_> = certain.filter_map(|index| f.maps.for_lane(index)).collect();
-    maps.iter().find(|(known, ..)| *known == index)?;
+    let maps: Vec<_> =
+        (first..=first + (MAPS_AT_ONCE - 1)).filter_map(|index| f.map_for_lane(index)).collect();
+    maps.iter().find(|lent| lent.index == index)?;
     let cipher = f.cipher().ok()?.cloned();
     let may_write =
         grant.mode == LeaseMode::Write && f.users.has_writers() && f.handover.allows(Need::Change);

@@ -138,7 +138,7 @@ kinds! {
     flock::StopLeasing "stop-leasing" file,
     flock::StopWriting "downgrade-lease" file,
     fork::Fork "fork-chunk" file,
-    fork::ForkGroup "fork-chunks" file,
+    fork::ForkRange "fork-chunks" file,
     handover::Advance "advance-generation" file,
     handover::Gate "await-handover" file,
     handover::Offer "offer-lease" file,
