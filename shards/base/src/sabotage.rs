@@ -155,6 +155,14 @@ pub enum Sabotage {
     LaneIgnoresClaims,
     /// The control node repeats a lane's write while the first copy may still arrive.
     LaneIsNotFenced,
+    /// Lanes write to a block that the control node keeps for writes of parts of it.
+    EdgeIsNotClaimed,
+    /// The control node goes on keeping a block that it overwrites or discards.
+    EdgeOutlastsWrite,
+    /// The control node goes on keeping blocks when a file's lease or its chunks change.
+    EdgeOutlastsLease,
+    /// A lane goes on using a chunk map that the control node has replaced.
+    LaneKeepsReplacedMap,
     /// A journal may end before a batch that was durable at the last checkpoint.
     TrustJournalEnd,
     /// A replica is taken to have all writes below its highest sequence.

@@ -148,6 +148,86 @@ pub fn permits_are_recalled(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// A file that sectors are appended to, with the bytes that it must hold.
+struct Log {
+    stage: Stage,
+    bytes: Vec<u8>,
+    /// Where the next append begins.
+    end: u64,
+}
+
+impl Log {
+    fn begin_append(&mut self, byte: u8) -> Pending<()> {
+        let len = [512, 512, 700, BLOCK][self.stage.cluster.world.rng().below(4) as usize];
+        let offset = if self.end > (BLOCKS - 4) * BLOCK { 0 } else { self.end };
+        self.end = offset + len;
+        self.begin_write(offset, len, byte)
+    }
+
+    fn begin_write(&mut self, offset: u64, len: u64, byte: u8) -> Pending<()> {
+        self.bytes[offset as usize..][..len as usize].fill(byte);
+        self.stage.begin_write(offset, len, byte)
+    }
+
+    /// The writer loses its lease to another host, which overwrites the file, and opens the file again.
+    fn overwrite_elsewhere(&mut self, byte: u8) -> Result<(), String> {
+        let (file, mode, cluster) = (self.stage.file, LeaseMode::Write, &mut self.stage.cluster);
+        cluster.ask(MdsRequest::Revoke { file })?;
+        cluster.run_for(Duration::from_secs(3))?;
+        self.bytes.fill(byte);
+        let (data, how) = (Buf::from_slice(&self.bytes), WriteHow::default());
+        cluster.admin("open", |done| Call::Open { file, mode, done })?;
+        cluster.admin("write", |done| Call::Write { file, offset: 0, data, how, done })?;
+        cluster.admin("close", |done| Call::Close { file, mode, done })?;
+        self.stage.call(|done| Call::Open { file, mode, done }).map(drop)
+    }
+
+    fn verify(&mut self) -> Result<(), String> {
+        let (file, len) = (self.stage.file, self.bytes.len());
+        let read = self.stage.call(|done| Call::Read { file, offset: 0, len, done })?;
+        match (0..len).find(|at| read.get(*at) != Some(&self.bytes[*at])) {
+            Some(at) => Err(format!("byte {at} is {:?}, not {}", read.get(at), self.bytes[at])),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The blocks that the control node keeps for appends, or reads ahead of them, are changed in every other way.
+pub fn appends_meet_other_changes(seed: u64) -> Result<(), String> {
+    let mut log = Log { stage: Stage::new(seed)?, bytes: vec![1; (BLOCKS * BLOCK) as usize], end: 0 };
+    let file = log.stage.file;
+    log.stage.fill(1)?;
+    for byte in 2..120 {
+        let append = log.begin_append(byte);
+        log.stage.pause(400)?;
+        let beside = (byte % 3 == 0).then(|| log.begin_write(log.end.next_multiple_of(BLOCK), BLOCK, !byte));
+        [append].into_iter().chain(beside).try_for_each(|write| log.stage.end(write))?;
+        let offset = log.end / BLOCK * BLOCK;
+        match byte % 40 {
+            5 | 15 | 25 => {
+                let write = log.begin_write(offset, BLOCK, !byte);
+                log.stage.end(write)?;
+            }
+            10 | 20 => {
+                log.bytes[offset as usize..][..2 * BLOCK as usize].fill(0);
+                log.stage.call(|done| Call::Zero { file, offset, len: 2 * BLOCK, keep_size: true, done })?;
+            }
+            30 | 33 => {
+                let size = if byte % 2 == 0 { 0 } else { log.end / 2 };
+                log.bytes[size as usize..].fill(0);
+                for size in [size, BLOCKS * BLOCK] {
+                    let resize = log.stage.begin_resize(size);
+                    log.stage.end(resize)?;
+                }
+            }
+            37 => log.overwrite_elsewhere(!byte)?,
+            _ => {}
+        }
+        log.verify()?;
+    }
+    Ok(())
+}
+
 /// An encrypted file is written and discarded at any offset while its chunk servers crash, so that the control node repeats
 /// what lanes have begun.
 pub fn encrypted_writes_are_repeated(seed: u64) -> Result<(), String> {

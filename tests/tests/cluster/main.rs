@@ -6,6 +6,7 @@ mod common;
 
 mod acknowledged;
 mod all_features;
+mod appends;
 mod archive;
 mod backups;
 mod balance;

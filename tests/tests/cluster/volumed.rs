@@ -97,7 +97,7 @@ impl<'a> Daemon<'a> {
         fs::read_to_string(self.c.dir.path(&format!("{}.log", self.name))).expect("a log")
     }
 
-    fn metric(&self, name: &str, label: &str) -> f64 {
+    pub fn metric(&self, name: &str, label: &str) -> f64 {
         sum(&scrape(self.metrics), name, label)
     }
 }

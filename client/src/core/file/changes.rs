@@ -3,13 +3,16 @@
 //! Invariants:
 //! - two changes that touch the same block never run at the same time, in the control node or in lanes, so a
 //!   read-modify-write of a part of a block can't undo another write;
-//! - while the file is paused for a clone, the pause holds or awaits the lock on all blocks.
+//! - while the file is paused for a clone, the pause holds or awaits the lock on all blocks;
+//! - each block among the [`Edges`] is claimed like a locked one, so a lane forwards a write to it.
 
-use super::lending::Lending;
+use super::edges::{Edge, Edges};
+use super::lending::{Holder, Lending};
 use super::locks::{Blocks, Cancelled, RangeLocks};
 use crate::core::requests::RequestId;
-use crate::data::permit::Gate;
-use shards::Timestamp;
+use crate::data::permit::{Gate, SLOTS};
+use shards::sabotage::{Sabotage, on};
+use shards::{Buf, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -36,6 +39,7 @@ pub struct Changes {
     syncs: BTreeSet<(Op, RequestId)>,
     locks: RangeLocks<RequestId>,
     lending: Lending,
+    edges: Edges,
     pause: Option<(Op, RequestId)>,
     /// Where the last write ended: sequential writers get their next chunks ahead.
     last_write_end: u64,
@@ -103,7 +107,7 @@ impl Changes {
     /// True: `op` has the blocks now. Otherwise `waiter` is returned when it has.
     pub fn lock(&mut self, op: Op, blocks: Blocks, waiter: RequestId) -> bool {
         assert!(op != LANE_WRITES && op <= self.last_op, "{op:?} has not begun");
-        if !self.lending.keep_off(op.0, &blocks) {
+        if !self.lending.keep_off(Holder::Lock(op.0), &blocks) {
             self.recall_lanes();
         }
         self.locks.lock(op.0, blocks, waiter, &|blocks| self.lending.must_wait(blocks)).is_some()
@@ -112,7 +116,7 @@ impl Changes {
     /// Ends the lock of `op`, or its wait. Returns the requests that have their blocks now.
     #[must_use]
     pub fn unlock(&mut self, op: Op) -> Vec<RequestId> {
-        self.lending.withdraw(op.0);
+        self.lending.withdraw(Holder::Lock(op.0));
         self.locks.unlock(op.0, &|blocks| self.lending.must_wait(blocks))
     }
 
@@ -178,7 +182,13 @@ impl Changes {
 
     /// Lets lanes use the file, if it is in demand. Returns the gate and its version.
     pub fn lend(&mut self, to_write: bool) -> Option<(Arc<Gate>, u64)> {
-        self.lending.is_in_demand().then(|| self.lending.open(to_write, &self.locks))?
+        if !self.lending.is_in_demand() {
+            return None;
+        }
+        if self.locks.count() + self.edges.count() > SLOTS {
+            self.forget_edges(&ALL_BLOCKS); // Their claims must not keep the gate closed.
+        }
+        self.lending.open(to_write, &self.locks, &self.edges)
     }
 
     /// Ends all permits of lanes. Their writes in progress count as one change from now on, so that whatever waits for
@@ -201,7 +211,56 @@ impl Changes {
     /// A write to this chunk is reported as failed, and a shard may still get it.
     pub fn write_in_doubt(&mut self, index: u32, now: Timestamp) {
         self.lending.doubt(index, now);
+        self.forget_contents();
+    }
+
+    /// The file's blocks may change without a write of this client: ends all permits, and keeps no block.
+    pub fn forget_contents(&mut self) {
         self.recall_lanes();
+        if !on(Sabotage::EdgeOutlastsLease) {
+            self.forget_edges(&ALL_BLOCKS);
+        }
+    }
+
+    pub fn edges(&self) -> &Edges {
+        &self.edges
+    }
+
+    /// Keeps a block that the holder of its lock has just written.
+    pub fn keep_edge(&mut self, block: u64, data: Buf) {
+        self.add_edge(block, Edge::Known(data));
+    }
+
+    /// True: nobody is changing these blocks, and they are kept when `reader` has read them, unless that changes.
+    pub fn await_edges(&mut self, blocks: Blocks, reader: RequestId) -> bool {
+        if self.locks.is_held(&blocks) {
+            return false;
+        }
+        blocks.clone().for_each(|block| self.add_edge(block, Edge::Awaited(reader)));
+        // After the claims, so that a lane either sees those or is seen here.
+        let is_contested = self.lending.must_wait(&blocks);
+        if is_contested {
+            self.forget_edges(&blocks);
+        }
+        !is_contested
+    }
+
+    pub fn fill_edge(&mut self, block: u64, reader: RequestId, data: &[u8]) {
+        self.edges.fill(block, reader, data);
+    }
+
+    fn add_edge(&mut self, block: u64, edge: Edge) {
+        let blocks = block..block + 1;
+        self.forget_edges(&blocks);
+        if self.lending.keep_off(Holder::Edge(block), &blocks)
+            && let Some(oldest) = self.edges.insert(block, edge)
+        {
+            self.lending.withdraw(Holder::Edge(oldest));
+        }
+    }
+
+    pub fn forget_edges(&mut self, blocks: &Blocks) {
+        self.edges.remove(blocks).for_each(|block| self.lending.withdraw(Holder::Edge(block)));
     }
 
     /// The control node has written to the chunk, with a frame that was sent at this time.

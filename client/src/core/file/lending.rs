@@ -1,13 +1,15 @@
 //! The control node's side of a file's permits ([`crate::data::permit`]): whether lanes may use the file by themselves.
 //!
 //! Invariants:
-//! - while the gate is open, every range that is locked or waited for in [`RangeLocks`] is claimed in the control
-//!   node's row, if lanes may write;
+//! - while the gate is open, every range that is locked or waited for in [`RangeLocks`], and every block among the
+//!   [`Edges`], is claimed in the control node's row, if lanes may write;
 //! - the gate is not opened again before the writes under the last version have ended.
 
+use super::edges::Edges;
 use super::locks::{Blocks, RangeLocks};
 use crate::data::permit::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use std::sync::Arc;
 
@@ -25,6 +27,15 @@ enum Phase {
     },
 }
 
+/// What a claim of the control node stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Holder {
+    /// The lock of the operation with this id.
+    Lock(u64),
+    /// The kept block with this number.
+    Edge(u64),
+}
+
 #[derive(Default)]
 pub struct Lending {
     phase: Phase,
@@ -33,8 +44,8 @@ pub struct Lending {
     version: u64,
     /// Once a lane has wanted to write.
     claims: Option<Arc<Claims>>,
-    /// The control node's claims, by the id of the change.
-    held: Vec<(u64, Claim)>,
+    /// The control node's claims.
+    held: Vec<(Holder, Claim)>,
     /// Chunks for which a shard may still get a write that was reported as failed, with the time of the failure. Only
     /// the control node's connections are ordered behind that write, so lanes don't get these maps.
     doubtful: SortedMap<u32, Timestamp>,
@@ -57,11 +68,6 @@ impl Lending {
         self.claims.as_ref()
     }
 
-    /// Whether a lane may change blocks without the control node's knowledge.
-    pub fn lanes_may_write(&self) -> bool {
-        self.claims.is_some() && self.phase != Phase::Closed
-    }
-
     /// Counts a forwarded request. True: a permit is worth its cost.
     pub fn is_in_demand(&mut self) -> bool {
         self.forwards = self.forwards.saturating_add(1);
@@ -69,7 +75,12 @@ impl Lending {
     }
 
     /// Opens the gate, unless it is open, and returns it with its version. `None`: not now.
-    pub fn open<W>(&mut self, to_write: bool, locks: &RangeLocks<W>) -> Option<(Arc<Gate>, u64)> {
+    pub fn open<W>(
+        &mut self,
+        to_write: bool,
+        locks: &RangeLocks<W>,
+        edges: &Edges,
+    ) -> Option<(Arc<Gate>, u64)> {
         if to_write && self.claims.is_none() {
             self.close(); // No lane writes, so nothing drains.
             self.claims = Some(Arc::default());
@@ -79,7 +90,11 @@ impl Lending {
             if self.claims.is_some() && locks.count() > SLOTS || locks.reach_end() {
                 return None;
             }
-            if self.claims.is_some() && !locks.taken().all(|(op, blocks)| self.claim(op, blocks)) {
+            let locked = locks.taken().map(|(op, blocks)| (Holder::Lock(op), blocks.clone()));
+            let kept = edges.blocks().map(|block| (Holder::Edge(block), block..block + 1));
+            if self.claims.is_some()
+                && !locked.chain(kept).all(|(holder, blocks)| self.claim(holder, &blocks))
+            {
                 self.withdraw_all();
                 return None;
             }
@@ -116,21 +131,26 @@ impl Lending {
     }
 
     /// Keeps lanes from beginning writes to these blocks. False: only closing the gate can.
-    pub fn keep_off(&mut self, op: u64, blocks: &Blocks) -> bool {
-        !self.is_open() || self.claim(op, blocks)
+    pub fn keep_off(&mut self, holder: Holder, blocks: &Blocks) -> bool {
+        !self.is_open() || self.claim(holder, blocks)
     }
 
-    fn claim(&mut self, op: u64, blocks: &Blocks) -> bool {
+    fn claim(&mut self, holder: Holder, blocks: &Blocks) -> bool {
         // The file may shrink, or is cloned: reads of lanes must end too.
         if blocks.end == u64::MAX {
             return false;
         }
         let Some(claims) = &self.claims else { return true };
-        claims.publish(Writer::CONTROL, blocks).map(|claim| self.held.push((op, claim))).is_some()
+        if on(Sabotage::EdgeIsNotClaimed) && matches!(holder, Holder::Edge(_)) {
+            return true;
+        }
+        claims.publish(Writer::CONTROL, blocks).map(|claim| self.held.push((holder, claim))).is_some()
     }
 
-    pub fn withdraw(&mut self, op: u64) {
-        if let (Some(claims), Some(at)) = (&self.claims, self.held.iter().position(|(held, _)| *held == op)) {
+    pub fn withdraw(&mut self, holder: Holder) {
+        if let (Some(claims), Some(at)) =
+            (&self.claims, self.held.iter().position(|(held, _)| *held == holder))
+        {
             claims.withdraw(self.held.swap_remove(at).1);
         }
     }

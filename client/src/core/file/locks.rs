@@ -65,6 +65,13 @@ impl<W> RangeLocks<W> {
         sole.chain(self.locks.iter().map(|(id, lock)| (*id, &lock.blocks)))
     }
 
+    /// Whether some of these blocks have a holder.
+    pub fn is_held(&self, blocks: &Blocks) -> bool {
+        let holders = self.locks.values().filter(|lock| lock.waiter.is_none()).map(|lock| &lock.blocks);
+        let mut held = self.sole.iter().map(|(_, held)| held).chain(holders);
+        held.any(|held| held.start < blocks.end && blocks.start < held.end)
+    }
+
     /// Of holders and waiters.
     pub fn count(&self) -> usize {
         self.locks.len() + usize::from(self.sole.is_some())

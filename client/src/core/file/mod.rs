@@ -5,6 +5,7 @@
 //! | [`lease`], [`users`] | the lease; who has the file open, or waits to |
 //! | [`size`], [`growth`] | the size, and how much of it the MDS knows; order between writes that extend the file |
 //! | [`changes`], [`locks`], [`lending`] | operations in progress; order between overlapping changes; permits of lanes |
+//! | [`edges`] | blocks that are kept for writes of parts of them |
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |
 //! | [`coherence`] | how recent the kernel's pages are |
@@ -17,6 +18,7 @@
 
 mod changes;
 mod coherence;
+mod edges;
 mod flocks;
 mod forks;
 mod growth;
@@ -98,7 +100,7 @@ impl File {
     }
 
     pub fn change_lease(&mut self) -> &mut Lease {
-        self.changes.recall_lanes();
+        self.changes.forget_contents();
         &mut self.lease
     }
 
@@ -129,7 +131,7 @@ impl File {
 
     /// Forgets the maps of the chunks from `first` on.
     pub fn forget_maps(&mut self, first: u32) {
-        self.changes.recall_lanes();
+        self.changes.forget_contents();
         self.maps.forget_from(first);
     }
 

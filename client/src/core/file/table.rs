@@ -2,7 +2,8 @@
 //!
 //! Invariant: a file leaves the table only when it is unused, so a request that holds a file can index the table.
 
-use super::{File, Pages, record};
+use super::edges::EdgeBudget;
+use super::{ALL_BLOCKS, File, Pages, record};
 use crate::call::Handle;
 use crate::error::{ClientError, Result};
 use crate::ledger::Ledger;
@@ -38,6 +39,7 @@ pub struct Files {
     /// New files that were closed. Their data is written in a moment, together.
     unwritten: Vec<FileId>,
     buffered_bytes: usize,
+    edge_budget: EdgeBudget,
     /// When the MDS was last told the times of all writes.
     mtimes_told_at: Timestamp,
     ledger: Option<Arc<Ledger>>,
@@ -105,6 +107,7 @@ impl Files {
     pub fn remove(&mut self, file: FileId) -> File {
         let f = self.open.remove(&file).expect("a file is removed once");
         assert!(f.is_unused(), "file {file} is in use");
+        self.edge_budget.release(file);
         self.ledger.iter().for_each(|ledger| record::remove(ledger, file, &f));
         f
     }
@@ -188,6 +191,15 @@ impl Files {
         self.buffered_bytes = self.buffered_bytes.checked_sub(bytes).expect("buffered bytes are counted");
     }
 
+    /// The file has begun to keep further blocks. Other files lose theirs if the client has too many.
+    pub fn charge_edges(&mut self, file: FileId) {
+        let count = self[file].changes.edges().count();
+        self.edge_budget.charge(file, count);
+        while let Some(oldest) = self.edge_budget.evict() {
+            self[oldest].changes.forget_edges(&ALL_BLOCKS);
+        }
+    }
+
     /// True once in each period after which the MDS is told the times of all writes.
     pub fn are_all_mtimes_due(&mut self, now: Timestamp) -> bool {
         let are_due = now.since(self.mtimes_told_at) >= crate::config::TELL_TIMES_EVERY;
@@ -219,7 +231,7 @@ impl Files {
         if let Some(ledger) = &self.ledger {
             record::replace_key(ledger, file, &f.key, &key);
         }
-        f.changes.recall_lanes();
+        f.changes.forget_contents();
         f.key = key;
     }
 

@@ -35,8 +35,6 @@ pub struct Writeback {
     in_flight: usize,
     /// Why an acknowledged write has failed.
     failure: Option<ClientError>,
-    /// Number and contents of the block that the last write filled only in part.
-    edge: Option<(u64, Buf)>,
 }
 
 impl Writeback {
@@ -106,15 +104,6 @@ impl Writeback {
     /// The same, for the last time.
     pub fn take_failure(&mut self) -> Result<()> {
         self.failure.take().map_or(Ok(()), Err)
-    }
-
-    /// The edge, if it is among these blocks, which are being written.
-    pub fn take_edge(&mut self, blocks: Range<u64>) -> Option<(u64, Buf)> {
-        self.edge.take_if(|(block, _)| blocks.contains(block))
-    }
-
-    pub fn set_edge(&mut self, edge: Option<(u64, Buf)>) {
-        self.edge = edge;
     }
 }
 

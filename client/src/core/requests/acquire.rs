@@ -220,7 +220,6 @@ impl Acquire {
             f.size.set_tail_clean(
                 has_no_data(&attr) || seen.is_some_and(|seen| seen.clean_from == Some(attr.size_bytes)),
             );
-            f.writeback.set_edge(None);
         }
         f.coherence.set_version(version);
         f.coherence.set_looked(self.asked);

@@ -1,8 +1,8 @@
 //! Writes and zeroes bytes at any offset, on top of transfers of whole blocks. The caller holds the file, and has locked
 //! the blocks.
 
-use super::cache;
 use super::{Ended, Kind, Step, Task, done, done_as};
+use super::{cache, edges};
 use crate::core::context::Context;
 use crate::core::transfers::{BLOCK, Job};
 use shards::Buf;
@@ -24,31 +24,37 @@ fn block_end(offset: u64) -> u64 {
 
 /// Writes bytes, and completes the edges with what is stored.
 pub fn write<W>(cx: &mut Context, task: &Task, file: FileId, offset: u64, data: Buf, wait: W) -> Step<W> {
-    let (f, end) = (&mut cx.files[file], offset + data.len() as u64);
+    let (f, end) = (&cx.files[file], offset + data.len() as u64);
     let (from, to) = (block_start(offset), block_end(end));
-    let edge = f.writeback.take_edge(from / BLOCK..to / BLOCK);
     if (from, to) == (offset, end) {
         return task.transfer(cx, file, from..to, Job::Write(data), wait);
     }
     f.key().check_partial_block()?;
     let head = (from < offset && from < f.size.bytes()).then_some(from);
     let tail = (end < to && end < f.size.bytes()).then_some(to - BLOCK).filter(|tail| Some(*tail) != head);
-    let mut wanted: Vec<u64> = head.into_iter().chain(tail).collect();
-    let known = edge.map(|(block, bytes)| (block * BLOCK, bytes)).filter(|(at, _)| wanted.contains(at));
-    wanted.retain(|at| known.as_ref().is_none_or(|(known, _)| known != at));
-    task.call(
-        cx,
-        WritePartial { file, offset, data, wanted, edges: known.into_iter().collect(), tail: None },
-        wait,
-    )
+    let continues = head.is_some() && f.changes.edges().get(from / BLOCK).is_some();
+    let mut wanted: Vec<Range<u64>> = Vec::new();
+    let mut edges = Vec::new();
+    for at in head.into_iter().chain(tail) {
+        match (f.changes.edges().get(at / BLOCK), wanted.last_mut()) {
+            (Some(kept), _) => edges.push((at, kept.clone())),
+            (None, Some(neighbour)) if neighbour.end == at => neighbour.end += BLOCK,
+            (None, _) => wanted.push(at..at + BLOCK),
+        }
+    }
+    if continues {
+        edges::read_ahead(cx, file, offset..end);
+    }
+    task.call(cx, WritePartial { file, offset, data, wanted, edges, tail: None }, wait)
 }
 
 pub struct WritePartial {
     pub file: FileId,
     offset: u64,
     data: Buf,
-    /// The offsets of the edge blocks that are still to be read, and those that are known.
-    wanted: Vec<u64>,
+    /// The bytes of the edge blocks that are still to be read.
+    wanted: Vec<Range<u64>>,
+    /// The edge blocks that are known, by their offsets.
     edges: Vec<(u64, Buf)>,
     /// Number and new contents of the last block, if the write ends within it.
     tail: Option<(u64, Buf)>,
@@ -61,17 +67,17 @@ pub enum EdgeWait {
     Write,
 }
 
-fn read_edge(cx: &mut Context, task: &Task, file: FileId, at: u64) -> Step<EdgeWait> {
-    cx.counters.stats.edge_reads += 1;
-    cache::read_blocks(cx, task, file, at..at + BLOCK, EdgeWait::Read)
+fn read_edge(cx: &mut Context, task: &Task, file: FileId, bytes: Range<u64>) -> Step<EdgeWait> {
+    cx.counters.stats.edge_reads += (bytes.end - bytes.start) / BLOCK;
+    cache::read_blocks(cx, task, file, bytes, EdgeWait::Read)
 }
 
 impl Kind for WritePartial {
     type Wait = EdgeWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if let Some(at) = self.wanted.last() {
-            return read_edge(cx, task, self.file, *at);
+        if let Some(bytes) = self.wanted.last() {
+            return read_edge(cx, task, self.file, bytes.clone());
         }
         let end = self.offset + self.data.len() as u64;
         let (from, to) = (block_start(self.offset), block_end(end));
@@ -92,12 +98,13 @@ impl Kind for WritePartial {
     ) -> Step<Self::Wait> {
         let data: Buf = ended.result()?;
         if wait == EdgeWait::Read {
-            self.edges.push((self.wanted.pop().expect("it was read"), data));
+            self.edges.push((self.wanted.pop().expect("it was read").start, data));
             return self.start(cx, task);
         }
-        let f = &mut cx.files[self.file];
-        if !f.changes.lending().lanes_may_write() {
-            f.writeback.set_edge(self.tail.take()); // The next write of a sequential writer begins in this block.
+        // The next write of a sequential writer begins in this block.
+        if let Some((block, data)) = self.tail.take() {
+            cx.files[self.file].changes.keep_edge(block, data);
+            cx.files.charge_edges(self.file);
         }
         done(())
     }
@@ -117,7 +124,7 @@ impl Kind for ZeroEdge {
             done(())
         } else {
             cx.files[self.file].key().check_partial_block()?;
-            read_edge(cx, task, self.file, block_start(self.bytes.start))
+            read_edge(cx, task, self.file, block_start(self.bytes.start)..block_end(self.bytes.end))
         }
     }
 
@@ -157,8 +164,7 @@ impl Kind for ZeroRange {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let (file, Range { start, end }) = (self.file, self.bytes.clone());
-        let f = &mut cx.files[file];
-        f.writeback.set_edge(None);
+        let f = &cx.files[file];
         if start >= end {
             done(())
         } else if !start.is_multiple_of(BLOCK) {

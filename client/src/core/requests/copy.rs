@@ -199,7 +199,6 @@ impl ShareChunks {
         cx.files.bypass_pages(self.to);
         let f = &mut cx.files[self.to];
         f.forget_maps(0);
-        f.writeback.set_edge(None);
         f.size.set_tail_clean(false);
         // Otherwise the session was renewed, and the lease with it.
         if f.lease().id() == Some(self.lease) && !f.lease().is_asking() {

@@ -216,7 +216,6 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     let claims = f.changes.lending().claims().filter(|_| may_write).cloned();
     if let Some(claims) = &claims {
         claims.admit(Writer::lane(lane));
-        f.writeback.set_edge(None);
     }
     cx.lanes.note_lent(handle.file);
     let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);

@@ -7,6 +7,7 @@
 //! | [`handover`], [`standby`] | moving a lease between two hosts that have the file open |
 //! | [`read`], [`seek`] | reads; holes and extents |
 //! | [`write`], [`change`], [`blocks`] | writes of programs; the locking of a change; parts of blocks, zeroing |
+//! | [`edges`] | reads ahead of a writer of parts of blocks |
 //! | [`truncate`], [`sync`] | changes of the size; durability |
 //! | [`maps`], [`fork`], [`quiesce`] | chunk maps; forks ahead of a writer; the pause for a clone |
 //! | [`copy`], [`measure`] | copies that share chunks; the space that a thin file takes |
@@ -26,6 +27,7 @@ pub mod cache;
 pub mod change;
 pub mod copy;
 pub mod delegate;
+mod edges;
 pub mod flock;
 pub mod fork;
 pub mod handover;
@@ -132,6 +134,7 @@ kinds! {
     delegate::Delegate "delegate" directory,
     delegate::Enter "enter-names" directory,
     delegate::SyncNames "sync-directory" directory,
+    edges::ReadEdges "read-partial-blocks-ahead" file,
     flock::ConfirmSession "confirm-session" file,
     flock::Flock "flock" file,
     flock::ShareLease "share-lease" file,

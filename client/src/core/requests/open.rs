@@ -139,7 +139,6 @@ pub fn created(
     let f = cx.files.get_or_insert(file, || attr.clone());
     if f.lease().grant().is_none() {
         f.size.set_tail_clean(has_no_data(&attr) || is_new && attr.allocated_bytes == 0);
-        f.writeback.set_edge(None);
     }
     if f.lease().id() != Some(lease) {
         f.forget_maps(0);

@@ -136,7 +136,7 @@ pub fn released(cx: &mut Context, file: FileId, lease: LeaseId, result: Result<(
 fn forget(cx: &mut Context, file: FileId, closed: Result<()>) {
     let mut f = cx.files.remove(file);
     open::answer_closers(cx, f.users.take_closers(), closed);
-    // These hold no file: fills of the read cache, and locks of killed programs.
+    // These hold no file: fills of the read cache, reads ahead, and locks of killed programs.
     transfers::run_all(cx, f.maps.take_all_waiting());
     cx.requests.wake_all(f.flocks.take_waiters(), Err(NOT_OPEN));
 }

@@ -153,8 +153,7 @@ impl Kind for Cut {
     type Wait = CutWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let f = &mut cx.files[self.file];
-        f.writeback.set_edge(None);
+        let f = &cx.files[self.file];
         let (old, new) = (f.size.bytes(), self.change.size_bytes.expect("a cut has a size"));
         let chunk_end = new.next_multiple_of(f.chunk_bytes());
         self.unclean = f.key().visible_bytes(new)..if f.size.is_tail_clean() {

@@ -40,6 +40,15 @@ pub fn back_off(failures: u32) -> Duration {
 
 /// Moves whole blocks. `waiter` is woken with the data of a read, or with a byte for each block that says if it holds data.
 pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64>, job: Job) {
+    begin(cx, waiter, file, bytes, job, false);
+}
+
+/// Reads blocks that nobody needs yet. A part is not repeated, as a refresh of its map would hold up other requests.
+pub fn try_read(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64>) {
+    begin(cx, waiter, file, bytes, Job::Read, true);
+}
+
+fn begin(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64>, job: Job, is_optional: bool) {
     assert!(bytes.start.is_multiple_of(BLOCK) && bytes.end.is_multiple_of(BLOCK), "{bytes:?} is not aligned");
     let chunk_bytes = match cx.files.usable(file) {
         Ok(f) if !bytes.is_empty() => f.chunk_bytes(),
@@ -58,6 +67,9 @@ pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64
         Job::Checksums => (MAX_FIND_BYTES, BLOCK / 4),
         Job::Read | Job::Write(_) => (MAX_IO_BYTES as u64, 1),
     };
+    if !job.is_read() && !on(Sabotage::EdgeOutlastsWrite) {
+        cx.files[file].changes.forget_edges(&(bytes.start / BLOCK..bytes.end / BLOCK));
+    }
     let (len, began) = (bytes.end - bytes.start, cx.io.now());
     let cache_change = if job.is_read() { None } else { cx.cache.change_begins(file, bytes.clone()) };
     let read_at = matches!(job, Job::Read).then_some(bytes.start);
@@ -74,6 +86,7 @@ pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64
         let index = u32::try_from(index).unwrap_or(u32::MAX);
         let mut part = Part::new(transfer, file, index, within as u32, part_len as u32, part_job, began);
         part.at = (at / scale) as usize;
+        part.is_optional = is_optional;
         last = cx.transfers.add_part(part);
         at += part_len;
     }
@@ -203,6 +216,7 @@ pub fn attempted(cx: &mut Context, report: Report) {
             probed(cx, id, &blocks)
         }
         End::Done(data) => succeeded(cx, id, data),
+        _ if part.is_optional => end(cx, id, Err(ClientError::Closed("an optional read has failed"))),
         End::Refused(status) => refused(cx, id, status),
         End::Damaged(why) => damaged(cx, id, &why),
         End::NoServer => {

@@ -49,6 +49,8 @@ pub struct Part {
     pub(super) bad_sums: u32,
     /// Of a discard in a shared chunk: whether the range is known to hold data, so that the chunk has to be forked.
     pub(super) needs_fork: bool,
+    /// It ends with its first attempt.
+    pub(super) is_optional: bool,
 }
 
 impl Part {
@@ -84,6 +86,7 @@ impl Part {
             busy_answers: 0,
             bad_sums: 0,
             needs_fork: false,
+            is_optional: false,
         }
     }
 
