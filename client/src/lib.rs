@@ -66,7 +66,9 @@ pub use self::core::{CACHE_MAGIC, CacheCounts, ClientCore};
 pub use call::{CacheState, CacheStats, Call, Done, FileMap, OpenFile, Stats, WriteHow};
 pub use cluster::{Cluster, File};
 pub use config::{CacheConfig, ClientConfig};
-pub use data::{Completion, FrontEnd, LaneHandle, MAX_LANES, Outcome, Polling, Queue, Request, VolumeCounts};
+pub use data::{
+    Completion, FrontEnd, LaneHandle, LaneSet, MAX_LANES, Outcome, Polling, Queue, Request, VolumeCounts,
+};
 pub use error::{ClientError, Result};
 pub use metrics::figures;
 pub use volume::Volume;

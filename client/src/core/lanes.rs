@@ -5,11 +5,12 @@ use super::requests::RequestId;
 use super::session::Session;
 use super::unreachable::Unreachable;
 use crate::config::ClientConfig;
-use crate::data::permit::Shared;
+use crate::data::permit::{Shared, group_of};
 use crate::data::request::ToLane;
 use crate::data::{Identity, Lane, LaneMessage, MAX_LANES, Post};
 use crate::error::{ClientError, Result};
 use shards::{Io, Timestamp};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::{CsId, FileId};
@@ -22,8 +23,8 @@ pub struct Lanes {
     /// Lane 1 comes first.
     others: Vec<Post<LaneMessage>>,
     shared: Arc<Shared>,
-    /// Files whose gate has been open since the last tick.
-    lent: Vec<FileId>,
+    /// Files whose gate has been open since the last tick, or that lanes may have written, each behind its group.
+    lent: BTreeSet<(usize, FileId)>,
     unreachable: Unreachable,
     counted_at: Timestamp,
 }
@@ -35,7 +36,7 @@ impl Lanes {
             own: Lane::new(0, config, shared.clone()),
             others: Vec::new(),
             shared,
-            lent: Vec::new(),
+            lent: BTreeSet::new(),
             unreachable: Unreachable::default(),
             counted_at: Timestamp(0),
         }
@@ -103,19 +104,14 @@ impl Lanes {
     }
 
     pub fn note_lent(&mut self, file: FileId) {
-        if !self.lent.contains(&file) {
-            self.lent.push(file);
-        }
+        self.lent.insert((group_of(file), file));
     }
 
     /// Takes over the times of the writes that lanes have completed. Called before anything else is handled, so that
     /// whoever has seen such a write complete finds the file changed.
     pub fn note_writes(&mut self, files: &mut Files) {
-        if !self.shared.take_written() {
-            return;
-        }
-        for file in &self.lent {
-            if let Some(f) = files.get_mut(*file)
+        let mut note = |file: FileId| {
+            if let Some(f) = files.get_mut(file)
                 && let Some(wall_ms) = f.changes.lending().claims().and_then(|claims| claims.take_written())
             {
                 f.coherence.set_pages(Pages::PassedBy);
@@ -123,7 +119,10 @@ impl Lanes {
                     f.size.mtime_written((wall_ms as i64).saturating_mul(1_000_000));
                 }
             }
-        }
+        };
+        self.shared.take_written(|group| {
+            self.lent.range((group, FileId(0))..(group + 1, FileId(0))).for_each(|(_, file)| note(*file));
+        });
     }
 
     /// Tells lanes what has changed about the session.
@@ -147,7 +146,7 @@ impl Lanes {
 
     pub fn tick(&mut self, io: &mut dyn Io, files: &Files) {
         self.own.tick(io);
-        self.lent.retain(|file| {
+        self.lent.retain(|(_, file)| {
             let Some(f) = files.get(*file) else { return false };
             let lending = f.changes.lending();
             assert!(!lending.is_open() || f.may_be_lent(), "lanes were not recalled from file {file}");

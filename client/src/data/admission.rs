@@ -20,9 +20,28 @@ struct Lent {
     size: u64,
     is_recorded: bool,
     chunks: ByNumber<u32, LentChunk>,
+    /// The count of the file's replaced maps up to which `chunks` lacks them.
+    replaced_seen: u64,
 }
 
 impl Lent {
+    #[inline(always)]
+    fn follow_replaced(&mut self) {
+        if self.terms.gate.replaced.count() != self.replaced_seen {
+            self.drop_replaced();
+        }
+    }
+
+    #[cold]
+    fn drop_replaced(&mut self) {
+        let replaced = &self.terms.gate.replaced;
+        let seen = replaced.visit_since(self.replaced_seen, |index| drop(self.chunks.remove(&index)));
+        self.replaced_seen = seen.unwrap_or_else(|| {
+            self.chunks.clear();
+            replaced.count()
+        });
+    }
+
     fn is_valid_for(&self, handle: Handle) -> bool {
         self.terms.handle == handle && self.terms.hold()
     }
@@ -45,6 +64,7 @@ pub(super) struct Admitted<'a> {
     pub len: u32,
     /// Of a write.
     pub claim: Option<Claim>,
+    pub replaced_seen: u64,
 }
 
 /// Why a lane does not send a request.
@@ -80,7 +100,9 @@ impl Permits {
             return Err(Unfit::Otherwise);
         }
         let lent = self.by_file.get_mut(&op.handle.file).filter(|lent| lent.is_valid_for(op.handle));
-        let Lent { terms, size, is_recorded, chunks } = lent.ok_or(Unfit::NoPermit)?;
+        let lent = lent.ok_or(Unfit::NoPermit)?;
+        lent.follow_replaced();
+        let Lent { terms, size, is_recorded, chunks, replaced_seen } = lent;
         let index = offset / terms.chunk_bytes;
         let offset_in_chunk = offset % terms.chunk_bytes;
         if offset_in_chunk + len > terms.chunk_bytes || op.how.drops_privileges && terms.has_privileges {
@@ -114,6 +136,7 @@ impl Permits {
             offset_in_chunk: offset_in_chunk as u32,
             len: len as u32,
             claim,
+            replaced_seen: *replaced_seen,
         })
     }
 
@@ -122,9 +145,11 @@ impl Permits {
         self.by_file.get(&handle.file).filter(|lent| lent.is_valid_for(handle)).map(|lent| lent.size)
     }
 
-    pub fn add(&mut self, Permit { terms, size, is_recorded, maps }: Permit) {
+    pub fn add(&mut self, Permit { terms, size, is_recorded, maps, replaced_seen }: Permit) {
         let file = terms.handle.file;
-        let known = self.by_file.remove(&file).filter(|lent| lent.terms.are(&terms));
+        let mut known = self.by_file.remove(&file).filter(|lent| lent.terms.are(&terms));
+        // First, because the permit may bring the successors of replaced maps.
+        known.iter_mut().for_each(Lent::follow_replaced);
         let mut chunks = known.map(|lent| lent.chunks).unwrap_or_default();
         for LentMap { index, map, written, may_write } in maps {
             chunks.insert(
@@ -132,10 +157,13 @@ impl Permits {
                 LentChunk { map: Arc::new(map), written, slot: ChunkSlot::default(), may_write },
             );
         }
-        self.by_file.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, chunks });
+        self.by_file.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, chunks, replaced_seen });
     }
 
-    pub fn drop_recalled(&mut self) {
+    /// Drops recalled permits and replaced maps. Returns how many maps are left.
+    pub fn drop_outdated(&mut self) -> usize {
         self.by_file.retain(|lent| lent.terms.hold());
+        self.by_file.iter_mut().for_each(|(_, lent)| lent.follow_replaced());
+        self.by_file.values().map(|lent| lent.chunks.len()).sum()
     }
 }

@@ -13,6 +13,7 @@ use super::attempt::{Attempt, End, Target};
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Timestamp};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -22,8 +23,8 @@ use wire::coding::{BaseMap, MAX_CODED_BLOCKS};
 use wire::mds_api::ChunkMap;
 use wire::{ChunkId, Epoch, LeaseId, Replica, Role, Status};
 
-/// A map takes 2 KiB.
-const MAX_MAPS: usize = 1 << 14;
+/// The maps that a lane has room for in any case. A map takes 2 KiB.
+const MIN_ROOM: usize = 1 << 14;
 /// A question that has failed is repeated after this time, and so is one whose places have failed.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
@@ -86,6 +87,9 @@ impl Known {
 pub(super) struct Bases {
     /// Clones that share a chunk have a lease each.
     known: ByNumber<(ChunkId, LeaseId), Known>,
+    /// The keys of `known`, the oldest first.
+    by_age: VecDeque<(ChunkId, LeaseId)>,
+    room: usize,
     /// A confined client gets no permit for fragments: a base can hold blocks of other tenants' clones.
     is_denied: bool,
 }
@@ -105,6 +109,23 @@ pub(super) fn note_write(attempt: &Attempt) {
 }
 
 impl Bases {
+    /// The lane has the maps of so many chunks.
+    pub fn make_room_for(&mut self, chunks: usize) {
+        self.room = chunks;
+    }
+
+    /// Once the room is used up, the oldest map is dropped. Its primary tells it again.
+    fn add(&mut self, key: (ChunkId, LeaseId), known: Known) {
+        if self.known.insert(key, known).is_none() {
+            self.by_age.push_back(key);
+        }
+        if self.by_age.len() > self.room.max(MIN_ROOM)
+            && let Some(oldest) = self.by_age.pop_front()
+        {
+            self.known.remove(&oldest);
+        }
+    }
+
     /// Whether the primary is to be asked for the map of the base, beside this read.
     pub fn must_ask(&mut self, read: &Attempt, now: Timestamp) -> bool {
         let Some(written) = read.written.as_ref().filter(|_| read.lease != LeaseId(0) && !self.is_denied)
@@ -114,11 +135,8 @@ impl Bases {
         match self.known.get_mut(&key_of(read)).filter(|known| known.is_for(read)) {
             Some(known) => known.ask_at.take_if(|at| *at <= now).is_some(),
             None => {
-                if self.known.len() >= MAX_MAPS {
-                    self.known.clear(); // The primaries tell them again.
-                }
                 let known = Known { written: written.clone(), map: None, ask_at: None };
-                self.known.insert(key_of(read), known);
+                self.add(key_of(read), known);
                 true
             }
         }
@@ -160,9 +178,28 @@ impl Bases {
         if matches!(end, Some(End::Refused(Status::Denied))) {
             self.is_denied = true;
             self.known.clear();
+            self.by_age.clear();
         }
         if let Some(known) = self.known.get_mut(&key_of(read)) {
             known.ask_at.get_or_insert(now.after(ASK_AGAIN));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_maps_of_a_coded_disk_of_4_tib_fit_and_a_further_one_replaces_only_the_oldest() {
+        const CHUNKS: u64 = 65_536;
+        let written = Arc::new(Written { of: Default::default(), words: OnceLock::new() });
+        let key = |chunk| (ChunkId(chunk), LeaseId(1));
+        let mut bases = Bases::default();
+        bases.make_room_for(CHUNKS as usize);
+        for chunk in 0..=CHUNKS {
+            bases.add(key(chunk), Known { written: written.clone(), map: None, ask_at: None });
+        }
+        assert!((0..=CHUNKS).all(|chunk| bases.known.contains_key(&key(chunk)) == (chunk > 0)));
     }
 }

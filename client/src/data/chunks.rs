@@ -8,8 +8,10 @@ use shards::{ConnId, Timestamp};
 use wire::mds_api::ChunkMap;
 use wire::{ChunkId, Epoch, LeaseId, Sequence};
 
-/// Each further chunk replaces the oldest.
-const MAX_CHUNKS: usize = 1 << 16;
+/// The entries that a lane has room for in any case. Once the room is used up, each further chunk replaces the oldest.
+const MIN_ROOM: usize = 1 << 16;
+/// The index has so many parts, because a hash table holds the lane up while it grows.
+const PARTS: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Chunk {
@@ -52,11 +54,22 @@ pub(super) struct ChunkSlot(u32);
 #[derive(Default)]
 pub(super) struct Chunks {
     entries: Vec<Chunk>,
-    slots: ByNumber<(ChunkId, LeaseId), ChunkSlot>,
-    added: usize,
+    slots: [ByNumber<(ChunkId, LeaseId), ChunkSlot>; PARTS],
+    /// The entry that is replaced next.
+    oldest: usize,
+    room: usize,
+}
+
+fn part_of((chunk, _): (ChunkId, LeaseId)) -> usize {
+    chunk.0 as usize % PARTS
 }
 
 impl Chunks {
+    /// The lane has the maps of so many chunks. A snapshot gives each a second entry: that of its fork.
+    pub fn make_room_for(&mut self, chunks: usize) {
+        self.room = 2 * chunks;
+    }
+
     /// Corrects `slot` if the entry is not there.
     #[inline]
     pub fn at(&mut self, slot: &mut ChunkSlot, chunk: ChunkId, lease: LeaseId) -> &mut Chunk {
@@ -70,19 +83,22 @@ impl Chunks {
 
     #[cold]
     fn find_or_add(&mut self, key: (ChunkId, LeaseId)) -> ChunkSlot {
-        if let Some(slot) = self.slots.get(&key) {
+        if let Some(slot) = self.slots[part_of(key)].get(&key) {
             return *slot;
         }
-        let slot = ChunkSlot((self.added % MAX_CHUNKS) as u32);
-        self.added += 1;
         let entry = Chunk { key, ..Chunk::default() };
-        if let Some(oldest) = self.entries.get_mut(slot.0 as usize) {
-            self.slots.remove(&oldest.key);
-            *oldest = entry;
-        } else {
+        let index = if self.entries.len() < self.room.max(MIN_ROOM) {
             self.entries.push(entry);
-        }
-        self.slots.insert(key, slot);
+            self.entries.len() - 1
+        } else {
+            let index = self.oldest;
+            let replaced = std::mem::replace(&mut self.entries[index], entry).key;
+            self.slots[part_of(replaced)].remove(&replaced);
+            self.oldest = (index + 1) % self.entries.len();
+            index
+        };
+        let slot = ChunkSlot(index as u32);
+        self.slots[part_of(key)].insert(key, slot);
         slot
     }
 }
@@ -98,8 +114,23 @@ mod tests {
         chunks.at(&mut slot, ChunkId(7), LeaseId(3)).acknowledged = Sequence(9);
         let mut named = |chunk, lease| chunks.at(&mut slot, ChunkId(chunk), LeaseId(lease)).acknowledged.0;
         assert_eq!([named(7, 4), named(8, 3), named(7, 3)], [0, 0, 9]);
-        assert!((0..MAX_CHUNKS as u64).all(|n| named(100 + n, 3) == 0));
+        assert!((0..MIN_ROOM as u64).all(|n| named(100 + n, 3) == 0));
         assert_eq!(named(7, 3), 0);
-        assert_eq!([chunks.entries.len(), chunks.slots.len()], [MAX_CHUNKS; 2]);
+        assert_eq!([chunks.entries.len(), chunks.slots.iter().map(ByNumber::len).sum()], [MIN_ROOM; 2]);
+    }
+
+    #[test]
+    fn the_chunks_of_a_host_fit_and_nightly_leases_take_no_further_memory() {
+        const CHUNKS: u64 = 50 * 640 + 2 * 65_536;
+        let mut chunks = Chunks::default();
+        chunks.make_room_for(CHUNKS as usize);
+        for lease in (1..=3).map(LeaseId) {
+            let mut was_known = |chunk| {
+                let entry = chunks.at(&mut ChunkSlot::default(), ChunkId(chunk), lease);
+                std::mem::replace(&mut entry.acknowledged, Sequence(1)) == Sequence(1)
+            };
+            assert_eq!([(); 2].map(|()| (0..CHUNKS).filter(|n| was_known(*n)).count() as u64), [0, CHUNKS]);
+        }
+        assert_eq!(chunks.entries.len() as u64, 2 * CHUNKS);
     }
 }

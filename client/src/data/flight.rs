@@ -78,6 +78,8 @@ pub(super) struct Begun {
     pub offset: u64,
     /// Of the chunk in the file.
     pub index: u32,
+    /// The file's count of replaced maps when that of the chunk was current.
+    pub replaced_seen: u64,
     pub len: u32,
     /// Of a write.
     pub claim: Option<Claim>,
@@ -87,11 +89,17 @@ pub(super) struct Begun {
 }
 
 impl Begun {
+    /// Whether the permit and the map that the request was sent with are still valid.
+    #[inline(always)]
+    pub fn is_permitted(&self) -> bool {
+        self.terms.hold() && !self.terms.gate.replaced.includes(self.index, self.replaced_seen)
+    }
+
     /// Returns what the front end gets for the verified answer, which is empty for a write.
     #[inline(always)]
     pub fn succeed(&self, shared: &Shared, stored: Buf, wall_ms: impl FnOnce() -> u64) -> Outcome {
         if let (Some(claim), Some(claims)) = (self.claim, &self.terms.claims) {
-            claims.note_written(claim, wall_ms(), shared);
+            claims.note_written(claim, wall_ms(), self.terms.handle.file, shared);
             Outcome::Done
         } else if let Some(cipher) = &self.terms.cipher {
             Outcome::Data(cipher.decrypt(self.offset, &stored))

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - every request completes exactly once;
-//! - a read completes only if its permit and the session's leases are still valid when the data has arrived;
+//! - a read completes only if its permit, its map and the session's leases are still valid when the data has arrived;
 //! - a write holds its claim from before it is sent until it completes.
 
 use super::admission::{Admitted, Permits, Unfit};
@@ -88,6 +88,8 @@ pub struct Lane {
     router: Router,
     overdue: OverdueWatch,
     permits: Permits,
+    /// How many maps the control node has, if this lane makes its attempts.
+    pub(crate) chunks_of_control: usize,
     /// By their tickets.
     handed: Slots<Handed>,
     pub(super) ports: Ports,
@@ -117,6 +119,7 @@ impl Lane {
             router: Router::new(timer(number, HEDGE_TIMER)),
             overdue: OverdueWatch::default(),
             permits: Permits::new(number),
+            chunks_of_control: 0,
             handed: Slots::default(),
             ports: Ports::default(),
             last_trace: 0,
@@ -171,7 +174,7 @@ impl Lane {
     pub(super) fn submit(&mut self, io: &mut dyn Io, port: Port, tag: u64, op: Op) {
         let caller = self.ports.enter(port, tag);
         let now = io.now();
-        let Admitted { terms, chunk, offset, index, offset_in_chunk, len, claim } =
+        let Admitted { terms, chunk, offset, index, offset_in_chunk, len, claim, replaced_seen } =
             match self.permits.admit(&op, now) {
                 Ok(admitted) => admitted,
                 Err(unfit) => return self.forward(caller, op, unfit, now),
@@ -201,6 +204,7 @@ impl Lane {
                 terms: terms.clone(),
                 offset,
                 index,
+                replaced_seen,
                 len,
                 claim,
                 submitted_at: now,
@@ -243,7 +247,7 @@ impl Lane {
         let Some(begun) = &flight.request else { return self.report(id, end) };
         let End::Done(data) = end else { return self.report(id, end) };
         // The data of such a read may come from a deposed primary, or from a chunk that has left the file.
-        if begun.claim.is_none() && !(begun.terms.hold() && self.shared.leases_are_valid(now)) {
+        if begun.claim.is_none() && !(begun.is_permitted() && self.shared.leases_are_valid(now)) {
             return self.report(id, End::Again);
         }
         if now.0.saturating_sub(begun.began.0) > self.slow_request_ns
@@ -432,7 +436,9 @@ impl Lane {
         }
         io.set_cooperative(self.links.flights.len() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
-        self.permits.drop_recalled();
+        let chunks = self.permits.drop_outdated().max(self.chunks_of_control);
+        self.links.chunks.make_room_for(chunks);
+        self.router.bases.make_room_for(chunks);
         self.handed.shrink();
         self.withdraw_handed();
         let mut late = Vec::new();

@@ -11,6 +11,8 @@
 //! | [`ports`] | completions that wait for their front ends |
 //! | [`budget`] | what all queues of a disk may have in flight |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
+//! | [`replaced`] | the maps that lanes must drop |
+//! | [`lane_set`] | which lanes host the queues of a disk |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
 //! | [`volume_meter`] | a lane's counters, and the slowest request of each volume |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
@@ -32,6 +34,7 @@ mod detours;
 mod flight;
 mod front;
 mod lane;
+mod lane_set;
 mod links;
 pub(crate) mod meter;
 mod nearest;
@@ -39,6 +42,7 @@ mod overdue;
 pub(crate) mod permit;
 mod polling;
 mod ports;
+mod replaced;
 pub(crate) mod request;
 mod route;
 mod slots;
@@ -49,6 +53,7 @@ pub use budget::{Budget, BudgetShare};
 pub(crate) use front::LaneMailbox;
 pub use front::{DRAIN_TIMEOUT, FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
 pub use lane::Lane;
+pub use lane_set::LaneSet;
 pub(crate) use links::Identity;
 pub use polling::Polling;
 pub use ports::Port;

@@ -15,6 +15,7 @@
 
 use super::MAX_LANES;
 use super::bases::Written;
+use super::replaced::Replaced;
 use crate::call::Handle;
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -22,8 +23,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, fence};
-use wire::LeaseId;
 use wire::mds_api::ChunkMap;
+use wire::{FileId, LeaseId};
+
+/// Files are marked as written in groups, each with a bit. There are more groups than a host has disks.
+const GROUP_WORDS: usize = 32;
+
+pub(crate) fn group_of(file: FileId) -> usize {
+    file.0 as usize % (GROUP_WORDS * 64)
+}
 
 /// The state of the whole client.
 #[derive(Default)]
@@ -32,7 +40,9 @@ pub(crate) struct Shared {
     valid_until: AtomicU64,
     /// Counts the connections of all lanes to shards.
     generation: AtomicU64,
-    /// A time in some file's [`Claims`] is new.
+    /// The groups of files in whose [`Claims`] a time is new.
+    written_groups: [AtomicU64; GROUP_WORDS],
+    /// Some bit of `written_groups` is set.
     is_written: AtomicBool,
 }
 
@@ -57,9 +67,29 @@ impl Shared {
         self.generation.load(SeqCst)
     }
 
-    /// Whether a lane has written to some file since this was last asked.
-    pub fn take_written(&self) -> bool {
-        self.is_written.load(SeqCst) && self.is_written.swap(false, SeqCst)
+    #[inline(always)]
+    fn note_written(&self, file: FileId) {
+        let (word, bit) = (&self.written_groups[group_of(file) / 64], 1 << (group_of(file) % 64));
+        if word.load(SeqCst) & bit == 0 {
+            word.fetch_or(bit, SeqCst);
+        }
+        if !self.is_written.load(SeqCst) {
+            self.is_written.store(true, SeqCst);
+        }
+    }
+
+    /// Visits the [groups](group_of) of the files that lanes have written since this was last asked.
+    pub fn take_written(&self, mut visit: impl FnMut(usize)) {
+        if !(self.is_written.load(SeqCst) && self.is_written.swap(false, SeqCst)) {
+            return;
+        }
+        for (at, word) in self.written_groups.iter().enumerate().filter(|(_, word)| word.load(SeqCst) != 0) {
+            let mut bits = word.swap(0, SeqCst);
+            while bits != 0 {
+                visit(at * 64 + bits.trailing_zeros() as usize);
+                bits &= bits - 1;
+            }
+        }
     }
 }
 
@@ -70,17 +100,21 @@ fn raise(word: &AtomicU64, to: u64) {
     }
 }
 
-/// The version of a file's valid permits; 0 while there are none.
 #[derive(Default)]
-pub(crate) struct Gate(AtomicU64);
+pub(crate) struct Gate {
+    /// The version of a file's valid permits; 0 while there are none.
+    version: AtomicU64,
+    /// The maps in those permits that are valid no longer.
+    pub replaced: Replaced,
+}
 
 impl Gate {
     pub fn open(&self, version: u64) {
-        self.0.store(version, SeqCst);
+        self.version.store(version, SeqCst);
     }
 
     pub fn close(&self) {
-        self.0.store(0, SeqCst);
+        self.version.store(0, SeqCst);
     }
 }
 
@@ -104,7 +138,7 @@ pub(crate) struct Terms {
 
 impl Terms {
     pub fn hold(&self) -> bool {
-        self.gate.0.load(SeqCst) == self.version || on(Sabotage::LaneIgnoresRecall)
+        self.gate.version.load(SeqCst) == self.version || on(Sabotage::LaneIgnoresRecall)
     }
 
     pub fn are(&self, other: &Terms) -> bool {
@@ -119,6 +153,8 @@ pub(crate) struct Permit {
     /// The MDS has committed the whole size, so a write with `O_SYNC` needs no more than any other.
     pub is_recorded: bool,
     pub maps: Vec<LentMap>,
+    /// The count of [`Gate::replaced`] when the maps were current.
+    pub replaced_seen: u64,
 }
 
 pub(crate) struct LentMap {
@@ -299,11 +335,9 @@ impl Claims {
     }
 
     #[inline(always)]
-    pub fn note_written(&self, claim: Claim, wall_ms: u64, shared: &Shared) {
+    pub fn note_written(&self, claim: Claim, wall_ms: u64, file: FileId, shared: &Shared) {
         raise(&self.rows[usize::from(claim.row)].written_ms, wall_ms.max(1));
-        if !shared.is_written.load(SeqCst) {
-            shared.is_written.store(true, SeqCst);
-        }
+        shared.note_written(file);
     }
 
     /// Unix time of the last write of a lane, if there was one since this was last asked.
@@ -354,6 +388,19 @@ mod tests {
         }
         claims.withdraw(long);
         assert!(claims.rows.iter().flat_map(|row| &row.zones).all(|zone| zone.load(SeqCst) == 0));
+    }
+
+    #[test]
+    fn the_control_node_visits_only_the_files_that_lanes_have_written() {
+        let shared = Shared::default();
+        let take = || {
+            let mut groups = Vec::new();
+            shared.take_written(|group| groups.push(group));
+            groups
+        };
+        [400, 7, 63, 7].into_iter().for_each(|file| shared.note_written(FileId(file)));
+        assert_eq!(take(), [7, 63, 400].map(|file| group_of(FileId(file))));
+        assert_eq!(take(), []);
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(super) struct Router {
     nearest: Nearest,
     /// The shard of the last read, if others may follow it there.
     recent: Option<SocketAddr>,
-    bases: Bases,
+    pub bases: Bases,
     timer: TimerId,
     /// When the timer fires next.
     armed: Option<Timestamp>,

@@ -7,7 +7,7 @@ use super::protocol::{
     self, Agreed, CLIENT_FLAGS_BYTES, GREETING, MAX_OPTION_BYTES, Next, OPTION_HEAD_BYTES, Offer,
 };
 use super::resize::Resizer;
-use crate::{ClientError, Cluster, Volume};
+use crate::{ClientError, Cluster, LaneSet, Volume};
 use shards::descriptors::is_closed;
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -25,10 +25,9 @@ pub struct Export {
     bitmaps: Arc<Vec<Bitmap>>,
     resizer: Resizer,
     connections: Connections,
-    /// How many connections each lane serves.
+    lanes: LaneSet,
+    /// How many connections each of `lanes` serves.
     lane_loads: Vec<AtomicUsize>,
-    /// Among lanes with the same load, this one is preferred.
-    first_lane: usize,
     clients_reconnect: bool,
 }
 
@@ -52,14 +51,19 @@ impl Export {
             resizer,
             connections: Connections::default(),
             lane_loads,
-            first_lane: 0,
+            lanes: LaneSet::all_of(lanes),
             clients_reconnect: false,
         }
     }
 
     /// For a client with many exports: uses `count` lanes, beginning with the `first`.
     pub fn on_lanes(self, count: usize, first: usize) -> Export {
-        Export { lane_loads: (0..count).map(|_| AtomicUsize::new(0)).collect(), first_lane: first, ..self }
+        self.on_lane_set(LaneSet::all_of(count).for_disk(first))
+    }
+
+    /// The same for any set of lanes.
+    pub fn on_lane_set(self, lanes: LaneSet) -> Export {
+        Export { lane_loads: (0..lanes.count()).map(|_| AtomicUsize::new(0)).collect(), lanes, ..self }
     }
 
     /// A request that a stopping server has not begun gets no reply, so that its client repeats it with the next
@@ -93,12 +97,11 @@ impl Export {
 
     /// Serves the requests of a connection on the lane with the fewest, and returns when all have ended.
     fn serve_on_lane(&self, socket: OwnedFd, terms: Terms) -> io::Result<()> {
-        let loads =
-            self.lane_loads.iter().enumerate().cycle().skip(self.first_lane).take(self.lane_loads.len());
+        let loads = self.lane_loads.iter().enumerate();
         let (lane, load) =
             loads.min_by_key(|(_, load)| load.load(Ordering::Relaxed)).expect("there is a lane");
         let (connection, ended) = Connection::new(socket, self.volume.clone(), self.resizer.clone(), terms)?;
-        self.volume.cluster().lanes(lane + 1).map_err(io::Error::other)?[lane].host(Box::new(connection));
+        self.lanes.lane(self.volume.cluster(), lane).map_err(io::Error::other)?.host(Box::new(connection));
         load.fetch_add(1, Ordering::Relaxed);
         let outcome = ended.recv().unwrap_or_else(|_| Err(io::Error::other("the client has stopped")));
         load.fetch_sub(1, Ordering::Relaxed);

@@ -5,7 +5,8 @@ use crate::drain::Drain;
 use crate::error::Error;
 use crate::guest::Served;
 use crate::message::{self, Message, REPLY, RESIZE};
-use crate::session::{Lanes, Session};
+use crate::session::Session;
+use client::LaneSet;
 use client::owner::KeptVolume;
 use shards::descriptors::{is_closed, is_peer_privileged};
 use std::io;
@@ -19,7 +20,7 @@ pub const MAX_QUEUES: u16 = 256;
 const DEFAULT_LANES: usize = 4;
 
 pub struct Server {
-    lanes: Lanes,
+    lanes: LaneSet,
     served: Served,
     frontend: Mutex<Option<Arc<UnixStream>>>,
     frontend_left: Condvar,
@@ -43,16 +44,16 @@ impl Server {
         };
         let served = Served::new(kept, Arc::new(disk))?;
         Ok(Server {
-            lanes: Lanes { count, first: 0 },
+            lanes: LaneSet::all_of(count),
             served,
             frontend: Mutex::default(),
             frontend_left: Condvar::new(),
         })
     }
 
-    /// For a client with many disks: the queues take turns among `count` lanes, beginning with the `first`.
-    pub fn on_lanes(mut self, count: usize, first: usize) -> Server {
-        self.lanes = Lanes { count, first };
+    /// For a client with many disks: the queues take turns among these lanes.
+    pub fn on_lanes(mut self, lanes: LaneSet) -> Server {
+        self.lanes = lanes;
         self
     }
 

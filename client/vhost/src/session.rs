@@ -13,6 +13,7 @@ use crate::message::{self, *};
 use crate::queue::Queue;
 use crate::virtqueue::{Addresses, Virtqueue};
 use crate::worker::{self, Notifiers, Running};
+use client::LaneSet;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use shards::shared_memory::{Mapping, anonymous_file};
@@ -67,15 +68,8 @@ fn number(value: u64) -> Reply {
     Reply::Payload(value.to_ne_bytes().to_vec())
 }
 
-/// The lanes that queues take in turn.
-#[derive(Clone, Copy)]
-pub struct Lanes {
-    pub count: usize,
-    pub first: usize,
-}
-
 pub struct Session<'a> {
-    lanes: Lanes,
+    lanes: LaneSet,
     served: &'a Served,
     guest: Guest<'a>,
     socket: &'a UnixStream,
@@ -92,7 +86,7 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(lanes: Lanes, served: &'a Served, socket: &'a UnixStream, drain: Drain<'a>) -> Session<'a> {
+    pub fn new(lanes: LaneSet, served: &'a Served, socket: &'a UnixStream, drain: Drain<'a>) -> Session<'a> {
         Session {
             lanes,
             served,
@@ -352,9 +346,8 @@ impl<'a> Session<'a> {
     }
 
     fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, Error> {
-        let lane = (self.lanes.first + index) % self.lanes.count;
-        let lanes = self.served.kept.volume().cluster().lanes(lane + 1)?;
-        Ok(Running::start(&lanes[lane], self.served.kept.volume().clone(), queue, notifiers))
+        let lane = self.lanes.lane(self.served.kept.volume().cluster(), index)?;
+        Ok(Running::start(&lane, self.served.kept.volume().clone(), queue, notifiers))
     }
 
     /// Whether the guest has used a queue since it last reset the device.

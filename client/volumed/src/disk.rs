@@ -1,7 +1,7 @@
 //! One attachment. Its thread binds the socket, waits for the cluster, starts the front end, and then accepts connections.
 //! A step that fails is tried again, because the attachment is stored.
 
-use super::frontend::{Frontend, Lanes, Stop, keep};
+use super::frontend::{Frontend, Stop, keep};
 use super::guests::{Guests, Sharing};
 use super::listener::Listener;
 use super::process::Kept;
@@ -10,6 +10,7 @@ use super::sockets::{Protocol, SocketServer};
 use super::store::{Attachment, Endpoint};
 use super::{lock, program_name, records, spawn, ublk};
 use crate::error::{Error, Result};
+use client::LaneSet;
 use client::nbd::Export;
 use client::owner::Standing;
 use client::{Cluster, Volume};
@@ -34,23 +35,23 @@ pub(super) struct Host {
     pub dir: PathBuf,
     pub kept: Kept,
     pub quarantine: Quarantine,
-    lanes: usize,
-    next_lane: AtomicUsize,
+    lanes: LaneSet,
+    next_disk: AtomicUsize,
     cluster: OnceLock<Cluster>,
     /// The predecessor's leases that no disk has taken yet.
     leases: Mutex<Vec<client::File>>,
 }
 
 impl Host {
-    pub fn new(dir: PathBuf, cluster: &str, kept: Kept, quarantine: Quarantine, lanes: usize) -> Host {
+    pub fn new(dir: PathBuf, cluster: &str, kept: Kept, quarantine: Quarantine, threads: usize) -> Host {
         Host {
             name: shards::host::host_name(),
             daemon: program_name(&dir, cluster),
             dir,
             kept,
             quarantine,
-            lanes,
-            next_lane: AtomicUsize::new(0),
+            lanes: LaneSet::of_threads(threads),
+            next_disk: AtomicUsize::new(0),
             cluster: OnceLock::new(),
             leases: Mutex::default(),
         }
@@ -284,18 +285,15 @@ impl Disk {
     fn make_frontend(&self, volume: Volume) -> Result<Arc<dyn Frontend>> {
         volume.refresh_size()?;
         let Attachment { path, options, .. } = &self.attachment;
-        let count = self.host.lanes;
-        let lanes = Lanes { count, first: self.host.next_lane.fetch_add(1, Ordering::Relaxed) % count };
+        let lanes = self.host.lanes.for_disk(self.host.next_disk.fetch_add(1, Ordering::Relaxed));
         let kept = keep(volume.clone())?;
         let (sharing, protocol) = match &options.endpoint {
             Endpoint::VhostUser(_) => {
                 let server = vhost::Server::new(kept.clone(), options.queues)?;
-                (Sharing::Refused, Protocol::VhostUser(server.on_lanes(lanes.count, lanes.first)))
+                (Sharing::Refused, Protocol::VhostUser(server.on_lanes(lanes)))
             }
             Endpoint::Nbd(_) => {
-                let export = Export::of(volume.clone(), path)
-                    .on_lanes(lanes.count, lanes.first)
-                    .for_reconnecting_clients();
+                let export = Export::of(volume.clone(), path).on_lane_set(lanes).for_reconnecting_clients();
                 let sharing =
                     if options.shared || options.read_only { Sharing::Writes } else { Sharing::Reads };
                 (sharing, Protocol::Nbd { export: Arc::new(export), allows_resize: options.allow_resize })

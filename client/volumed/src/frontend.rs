@@ -7,13 +7,6 @@ use client::owner::{KeptVolume, Standing};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The lanes of one disk. Most guests use one queue at a time, so the disks begin with different lanes.
-#[derive(Clone, Copy)]
-pub(crate) struct Lanes {
-    pub count: usize,
-    pub first: usize,
-}
-
 /// Why a front end stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stop {

@@ -26,7 +26,8 @@ pub struct Arguments {
     /// Directory with the clusters' keys and addresses.
     #[arg(long, env = "PSTORAGE_ETC", value_name = "DIR", default_value = "/etc/pstorage")]
     pub etc: PathBuf,
-    /// Threads that serve requests. Each has its own connections to the chunk servers. [default: cores, at most 4]
+    /// Threads that serve requests. Each has its own connections to the chunk servers. Of five or more, the first
+    /// only takes what the others pass on. [default: cores, at most 4; from 8 cores on, 1 + cores / 16, at least 5]
     #[arg(long, env = "PSTORAGE_THREADS", value_name = "N",
           value_parser = clap::value_parser!(u8).range(1..=client::MAX_LANES as i64))]
     threads: Option<u8>,
@@ -43,8 +44,8 @@ impl Arguments {
     }
 
     pub fn threads(&self) -> usize {
-        self.threads
-            .map_or_else(|| std::thread::available_parallelism().map_or(1, usize::from).min(4), usize::from)
+        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+        self.threads.map_or_else(|| client::LaneSet::threads_for(cores()), usize::from)
     }
 }
 

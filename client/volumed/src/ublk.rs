@@ -4,12 +4,13 @@
 //!
 //! Invariant: the device's standing is stored before it starts, and a device whose claim fails gets only errors.
 
-use super::frontend::{Frontend, Lanes, Stop};
+use super::frontend::{Frontend, Stop};
 use super::guest_file::{parse_standing, standing_text};
 use super::lock;
 use super::store::Options;
 use super::ublk_queues::{Commands, Worker, await_first_block};
 use crate::error::{Error, Result, at};
+use client::LaneSet;
 use client::owner::{Activity, KeptVolume, Standing};
 use client::{ClientError, Volume};
 use sha2::{Digest, Sha256};
@@ -93,7 +94,7 @@ impl Server {
         kept: Arc<KeptVolume>,
         options: &Options,
         dir: &Path,
-        lanes: Lanes,
+        lanes: LaneSet,
         of_new_device: impl FnOnce() -> Result<Standing>,
     ) -> Result<Server> {
         let volume = kept.volume();
@@ -142,11 +143,12 @@ fn run_device(
     cookie: u64,
     volume: &Volume,
     options: &Options,
-    lanes: Lanes,
+    lanes: LaneSet,
     commands: &Arc<Commands>,
 ) -> std::result::Result<(Device, Receiver<()>), ublk::Error> {
-    let handles = volume.cluster().lanes(lanes.count).map_err(std::io::Error::other)?;
-    let queues = options.queues.unwrap_or(u16::MAX).min(lanes.count as u16);
+    let handles = (0..lanes.count()).map(|queue| lanes.lane(volume.cluster(), queue));
+    let handles = handles.collect::<client::Result<Vec<_>>>().map_err(std::io::Error::other)?;
+    let queues = options.queues.unwrap_or(u16::MAX).min(lanes.count() as u16);
     let is_new = found.is_none();
     let device = match found {
         Some(device) => device.begin_recovery().map(|()| device)?,
@@ -159,7 +161,7 @@ fn run_device(
     let started = device.open_queues().and_then(|queues| {
         for (index, queue) in queues.into_iter().enumerate() {
             let worker = Worker::new(queue, volume.clone(), commands.clone(), running.clone());
-            handles[(lanes.first + index) % lanes.count].host(Box::new(worker));
+            handles[index % handles.len()].host(Box::new(worker));
         }
         if is_new { commands.start(&device) } else { device.end_recovery() }
     });

@@ -4,6 +4,7 @@
 use super::cluster::Cluster;
 use super::mds_disks::at_rest_with;
 use super::plan::Place;
+use super::workload::CHUNK_BYTES;
 use client::{Call, ClientCore, Done, WriteHow};
 use shards::Buf;
 use shards::sim::CrashKind;
@@ -143,6 +144,25 @@ pub fn permits_are_recalled(seed: u64) -> Result<(), String> {
     for _ in 0..8 {
         if stage.write(0, BLOCK, 8).is_ok() || stage.expect(0, BLOCK, 7).is_ok() {
             return Err("a request succeeded under a revoked lease".into());
+        }
+    }
+    Ok(())
+}
+
+/// Lanes read the chunks that a clone shares, and must read each fork from its first write on.
+pub fn forks_replace_maps(seed: u64) -> Result<(), String> {
+    const CHUNKS: u64 = 3;
+    let mut stage = Stage::new(seed)?;
+    let (file, offsets) = (stage.file, (0..CHUNKS).map(|index| index * CHUNK_BYTES));
+    offsets.clone().try_for_each(|offset| stage.write(offset, BLOCK, 1))?;
+    let clone = MdsRequest::Clone { client: Default::default(), file, parent: ROOT, name: "clone".into() };
+    while stage.cluster.ask(clone.clone()).is_err() {
+        stage.cluster.run_for(Duration::from_millis(20))?;
+    }
+    for written in offsets.clone() {
+        stage.write(written, BLOCK, 2)?;
+        for offset in offsets.clone().cycle().take(16 * CHUNKS as usize) {
+            stage.expect(offset, BLOCK, if offset <= written { 2 } else { 1 })?;
         }
     }
     Ok(())

@@ -157,6 +157,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
     (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
     (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),
+    (LaneKeepsReplacedMap, Quick, Scenario(lane_races::forks_replace_maps), 1),
     (EdgeIsNotClaimed, Quick, Scenario(lane_races::appends_meet_other_changes), 1),
     (EdgeOutlastsWrite, Quick, Scenario(lane_races::appends_meet_other_changes), 1),
     (EdgeOutlastsLease, Quick, Scenario(lane_races::appends_meet_other_changes), 1),

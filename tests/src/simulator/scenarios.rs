@@ -33,6 +33,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("reader-outlives-its-lease", late_writes::reader_outlives_its_lease),
     ("client-dies-after-a-sync", late_writes::client_dies_after_a_sync),
     ("client-dies-after-a-sync-of-names", late_writes::client_dies_after_a_sync_of_names),
+    ("forks-replace-maps", lane_races::forks_replace_maps),
     ("appends-meet-other-changes", lane_races::appends_meet_other_changes),
     ("encrypted-writes-are-repeated", lane_races::encrypted_writes_are_repeated),
     ("snapshots-meet-writers", super::snapshots::snapshots_meet_writers),

@@ -15,9 +15,9 @@ const MOST_READ: usize = 2 * (SECTORS / 8 + 10);
 
 /// Returns the first bytes that the disk must hold afterwards.
 fn append_sectors(start: usize, mut write: impl FnMut(u64, &[u8])) -> Vec<u8> {
-    let mut disk = pattern(256 << 10, 1);
+    let mut disk = pattern(1, 64);
     disk.chunks(4096).zip(0..).for_each(|(block, n)| write(n * 4096, block));
-    for (sector, data) in pattern(SECTORS * 512, 2).chunks(512).enumerate() {
+    for (sector, data) in pattern(2, SECTORS / 8).chunks(512).enumerate() {
         let offset = start + sector * 512;
         disk[offset..][..512].copy_from_slice(data);
         write(offset as u64, data);

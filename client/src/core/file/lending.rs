@@ -115,6 +115,13 @@ impl Lending {
         drains
     }
 
+    /// Ends the use of a chunk's map by lanes. Their writes under it go on, and are refused if its epoch has ended.
+    pub fn recall_map(&self, index: u32) {
+        if let Some(gate) = self.gate.as_ref().filter(|_| self.is_open()) {
+            gate.replaced.note(index);
+        }
+    }
+
     pub fn note_orphans(&mut self) {
         if let Phase::Draining { has_orphans } = &mut self.phase {
             *has_orphans = true;

@@ -287,15 +287,15 @@ impl Maps {
         claim.version == self.version
     }
 
-    /// Takes over the answer for a claim. `are_all`: the chunks that it leaves out are holes. Returns whether a known map
-    /// was replaced.
-    pub fn learn(&mut self, claim: Claim, maps: Vec<ChunkMap>, are_all: bool) -> bool {
+    /// Takes over the answer for a claim. `are_all`: the chunks that it leaves out are holes. Returns the chunks whose
+    /// known maps were replaced.
+    pub fn learn(&mut self, claim: Claim, maps: Vec<ChunkMap>, are_all: bool) -> Vec<u32> {
+        let mut replaced = Vec::new();
         if !self.is_current(claim) {
-            return false;
+            return replaced;
         }
-        let mut has_replaced = false;
-        for (_, slot) in self.slots.range_mut(claim.indexes()) {
-            has_replaced |= slot.map().is_some();
+        for (index, slot) in self.slots.range_mut(claim.indexes()) {
+            replaced.extend(slot.map().map(|_| *index));
             slot.known = if are_all { Known::Hole } else { Known::Nothing };
         }
         for map in maps.into_iter().filter(|map| claim.indexes().contains(&map.index)) {
@@ -303,7 +303,7 @@ impl Maps {
                 slot.known = Known::Chunk(Arc::new(map));
             }
         }
-        has_replaced
+        replaced
     }
 
     pub fn learn_unknown(&mut self, claim: Claim, maps: &[ChunkMap]) {
@@ -320,9 +320,9 @@ impl Maps {
     }
 
     /// Takes over maps that nobody has asked for. They may be older than a truncation or a clone, so they only replace
-    /// earlier epochs of the file's own chunks. Returns whether any was replaced.
-    pub fn learn_newer(&mut self, file: FileId, maps: Vec<ChunkMap>) -> bool {
-        let mut has_replaced = false;
+    /// earlier epochs of the file's own chunks. Returns those chunks.
+    pub fn learn_newer(&mut self, file: FileId, maps: Vec<ChunkMap>) -> Vec<u32> {
+        let mut replaced = Vec::new();
         for map in maps.into_iter().filter(|map| map.belongs_to(file)) {
             let is_older =
                 |old: &Arc<ChunkMap>| old.chunk == map.chunk && old.epoch < map.epoch && old.belongs_to(file);
@@ -330,11 +330,11 @@ impl Maps {
                 && !slot.is_busy()
                 && slot.map().is_some_and(is_older)
             {
+                replaced.push(map.index);
                 slot.known = Known::Chunk(Arc::new(map));
-                has_replaced = true;
             }
         }
-        has_replaced
+        replaced
     }
 
     /// Takes over the map of the first chunk, which came with the lease.

@@ -220,9 +220,10 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     cx.lanes.note_lent(handle.file);
     let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);
     let meter = cx.throttles.meter(handle.file).cloned();
+    let replaced_seen = gate.replaced.count();
     let terms =
         Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, cipher, meter };
-    Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps })
+    Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps, replaced_seen })
 }
 
 /// Goes on with a lane's request as if its failed attempt had been the control node's. It takes no lock: the lane's claim
@@ -290,6 +291,7 @@ pub fn tick(cx: &mut Context) {
     cx.counters.add_lane(&cx.lanes.own().take_stats());
     if cx.lanes.is_count_due(now) {
         limits::report_loads(cx);
+        cx.lanes.own().chunks_of_control = cx.files.iter().map(|(_, f)| f.maps.indexes().len()).sum();
         cx.lanes.ask_for_counts(None, now);
     }
 }

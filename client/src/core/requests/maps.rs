@@ -63,10 +63,11 @@ fn run_reads(cx: &mut Context, file: FileId, index: u32) -> Vec<u64> {
 }
 
 fn learn(cx: &mut Context, file: FileId, claim: Claim, maps: Vec<ChunkMap>, are_all: bool) {
-    if let Some(f) = cx.files.get_mut(file)
-        && f.maps.learn(claim, maps, are_all)
-    {
-        f.changes.recall_lanes();
+    if let Some(f) = cx.files.get_mut(file) {
+        f.maps
+            .learn(claim, maps, are_all)
+            .into_iter()
+            .for_each(|index| f.changes.lending().recall_map(index));
     }
 }
 
@@ -283,7 +284,7 @@ impl Refresh {
             (map.epoch, &map.grant, map.belongs_to(file)) == (old.epoch, &old.grant, old.belongs_to(file))
         };
         if !map.as_ref().is_some_and(is_same) {
-            f.changes.recall_lanes();
+            f.changes.lending().recall_map(index);
         }
         let Some(mut map) = map else {
             // The chunk is gone, or may be, or the file was truncated meanwhile.
@@ -342,11 +343,9 @@ pub fn report_writing(cx: &mut Context, loads: &[(FileId, FileCounts)]) {
 }
 
 pub fn leads_moved(cx: &mut Context, file: FileId, maps: Vec<ChunkMap>) {
-    if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Sabotage::IgnoreMovedLeads))
-        && f.maps.learn_newer(file, maps)
-    {
+    if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Sabotage::IgnoreMovedLeads)) {
         // As after a refresh, no lane may read under an older epoch than that of a write.
-        f.changes.recall_lanes();
+        f.maps.learn_newer(file, maps).into_iter().for_each(|index| f.changes.lending().recall_map(index));
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod copies;
 mod edges;
+mod lanes;
 mod leases;
 mod names;
 mod pending;
