@@ -400,7 +400,7 @@ mod tests {
         };
         [400, 7, 63, 7].into_iter().for_each(|file| shared.note_written(FileId(file)));
         assert_eq!(take(), [7, 63, 400].map(|file| group_of(FileId(file))));
-        assert_eq!(take(), []);
+        assert!(take().is_empty());
     }
 
     #[test]

@@ -232,9 +232,10 @@ pub fn original_is_rewritten(seed: u64) -> Result<(), String> {
 /// others.
 pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
-    for (is_written, expected) in [(true, 0), (true, 1), (true, 1), (false, 0), (true, 0), (true, 1)] {
+    let intervals = [(true, 0), (true, 1), (true, 1), (false, 0), (true, 0), (true, 1)];
+    for ((is_written, expected), byte) in intervals.into_iter().zip(3..) {
         if is_written {
-            family.write(1, 3)?;
+            family.write(1, byte)?;
         }
         let before = family.stage.cluster.maps()?.len();
         family.clone_file()?;
@@ -250,7 +251,7 @@ pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
 
 /// The shared chunks in front of a sequential writer are forked, and none for scattered writes.
 pub fn runs_are_forked_ahead(seed: u64) -> Result<(), String> {
-    const HOLE: u64 = 11;
+    const HOLE: u64 = 9;
     let mut family = Family::new(seed)?;
     let (file, chunks) = (family.stage.file, (1..20).filter(|index| *index != HOLE));
     let write = |family: &mut Family, index: u64, byte: u8| {
@@ -266,7 +267,7 @@ pub fn runs_are_forked_ahead(seed: u64) -> Result<(), String> {
     let writes = {
         let scattered = [(14, 1), (14, 0), (17, 1), (19, 1), (16, 1)];
         // From the fourth chunk of a run on the next one is forked, and from the eighth on two. A hole needs no fork.
-        let run = [(2, 1), (3, 1), (4, 1), (5, 2), (6, 1), (7, 1), (8, 1), (9, 1), (10, 1)];
+        let run = [(1, 1), (2, 1), (3, 1), (4, 2), (5, 1), (6, 1), (7, 1), (8, 1), (10, 0)];
         [&scattered[..], &run].concat()
     };
     for &(index, expected) in &writes {

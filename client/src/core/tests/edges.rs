@@ -175,9 +175,9 @@ fn thirty_thousand_files_keep_32_mib_and_the_busy_ones_lose_nothing() {
     };
     for file in 400..30_000 {
         keep(file, 0);
-        keep(file % 400, file / 400 % 20);
+        keep(file % 400, file / 400 % 16);
     }
     let count = |(_, f): (FileId, &File)| f.changes.edges().count();
     assert_eq!(files.iter().map(count).sum::<usize>() * 4096, 32 << 20);
-    assert!(files.iter().take(400).map(count).all(|count| count == 20));
+    assert!(files.iter().take(400).map(count).all(|count| count == 16));
 }

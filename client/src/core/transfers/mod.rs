@@ -360,8 +360,8 @@ fn succeeded(cx: &mut Context, id: u64, data: Buf) {
     if let Some(f) = cx.files.get_mut(file) {
         had_lease &= !f.lease().is_looking(); // It may have been given up since this was sent.
         f.maps.note_success(index);
-        if let Some(sent) = part.sent.filter(|_| !part.job.is_read()) {
-            f.changes.chunk_written(index, sent);
+        if !part.job.is_read() {
+            part.sent.into_iter().for_each(|sent| f.changes.chunk_written(index, sent));
             forks = Some(f.forks.note_written(index, epoch));
         }
     }
