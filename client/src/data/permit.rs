@@ -15,6 +15,7 @@
 
 use super::MAX_LANES;
 use super::bases::Written;
+use super::replaced::Replaced;
 use crate::call::Handle;
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -22,8 +23,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, fence};
-use wire::LeaseId;
 use wire::mds_api::ChunkMap;
+use wire::{FileId, LeaseId};
+
+/// Files are marked as written in groups, each with a bit. There are more groups than a host has disks.
+const GROUP_WORDS: usize = 32;
+
+pub(crate) fn group_of(file: FileId) -> usize {
+    file.0 as usize % (GROUP_WORDS * 64)
+}
 
 /// The state of the whole client.
 #[derive(Default)]
@@ -32,7 +40,9 @@ pub(crate) struct Shared {
     valid_until: AtomicU64,
     /// Counts the connections of all lanes to shards.
     generation: AtomicU64,
-    /// A time in some file's [`Claims`] is new.
+    /// The groups of files in whose [`Claims`] a time is new.
+    written_groups: [AtomicU64; GROUP_WORDS],
+    /// Some bit of `written_groups` is set.
     is_written: AtomicBool,
 }
 
@@ -57,9 +67,29 @@ impl Shared {
         self.generation.load(SeqCst)
     }
 
-    /// Whether a lane has written to some file since this was last asked.
-    pub fn take_written(&self) -> bool {
-        self.is_written.load(SeqCst) && self.is_written.swap(false, SeqCst)
+    #[inline(always)]
+    fn note_written(&self, file: FileId) {
+        let (word, bit) = (&self.written_groups[group_of(file) / 64], 1 << (group_of(file) % 64));
+        if word.load(SeqCst) & bit == 0 {
+            word.fetch_or(bit, SeqCst);
+        }
+        if !self.is_written.load(SeqCst) {
+            self.is_written.store(true, SeqCst);
+        }
+    }
+
+    /// Visits the [groups](group_of) of the files that lanes have written since this was last asked.
+    pub fn take_written(&self, mut visit: impl FnMut(usize)) {
+        if !(self.is_written.load(SeqCst) && self.is_written.swap(false, SeqCst)) {
+            return;
+        }
+        for (at, word) in self.written_groups.iter().enumerate().filter(|(_, word)| word.load(SeqCst) != 0) {
+            let mut bits = word.swap(0, SeqCst);
+            while bits != 0 {
+                visit(at * 64 + bits.trailing_zeros() as usize);
+                bits &= bits - 1;
+            }
+        }
     }
 }
 
@@ -70,17 +100,21 @@ fn raise(word: &AtomicU64, to: u64) {
     }
 }
 
-/// The version of a file's valid permits; 0 while there are none.
 #[derive(Default)]
-pub(crate) struct Gate(AtomicU64);
+pub(crate) struct Gate {
+    /// The version of a file's valid permits; 0 while there are none.
+    version: AtomicU64,
+    /// The maps in those permits that are valid no longer.
+    pub replaced: Replaced,
+}
 
 impl Gate {
     pub fn open(&self, version: u64) {
-        self.0.store(version, SeqCst);
+        self.version.store(version, SeqCst);
     }
 
     pub fn close(&self) {
-        self.0.store(0, SeqCst);
+        self.version.store(0, SeqCst);
     }
 }
 
@@ -104,7 +138,7 @@ pub(crate) struct Terms {
 
 impl Terms {
     pub fn hold(&self) -> bool {
-        self.gate.0.load(SeqCst) == self.version || on(Sabotage::LaneIgnoresRecall)
+        self.gate.version.load(SeqCst) == self.version || on(Sabotage::LaneIgnoresRecall)
     }
 
     pub fn are(&self, other: &Terms) -> bool {
@@ -118,16 +152,23 @@ pub(crate) struct Permit {
     pub size: u64,
     /// The MDS has committed the whole size, so a write with `O_SYNC` needs no more than any other.
     pub is_recorded: bool,
-    /// By the index of the chunk.
-    pub maps: Vec<(u32, ChunkMap, Option<Arc<Written>>)>,
+    pub maps: Vec<LentMap>,
+    /// The count of [`Gate::replaced`] when the maps were current.
+    pub replaced_seen: u64,
+}
+
+pub(crate) struct LentMap {
+    pub index: u32,
+    pub map: ChunkMap,
+    pub written: Option<Arc<Written>>,
+    /// False: the chunk is shared, or the control node has to see its next write.
+    pub may_write: bool,
 }
 
 /// Claims in one row. Further writes of a lane go to the control node.
 pub(crate) const SLOTS: usize = 128;
 /// A claim is the first block and, in this many lower bits, the number of blocks.
 const COUNT_BITS: u32 = 14;
-/// Enough for 1 TiB in chunks of the default size.
-const CHUNK_WORDS: usize = 256;
 /// A row counts its claims in each zone of 1 MiB, so that a writer seldom has to read them. Distant zones share a counter.
 const ZONE_BLOCKS: u64 = 256;
 const ZONES: usize = 509; // A prime, so that writes at a regular distance use all counters.
@@ -198,8 +239,6 @@ pub(crate) struct Claims {
     writers: AtomicUsize,
     /// The control node wants to hear of the next claim that a lane releases.
     control_waits: AtomicBool,
-    /// A bit for each chunk that a lane has written. The chunks of a larger file share bits.
-    chunks: [AtomicU64; CHUNK_WORDS],
 }
 
 impl Default for Claims {
@@ -214,7 +253,6 @@ impl Default for Claims {
             rows: std::array::from_fn(row),
             writers: AtomicUsize::new(1),
             control_waits: AtomicBool::new(false),
-            chunks: [const { AtomicU64::new(0) }; CHUNK_WORDS],
         }
     }
 }
@@ -297,25 +335,9 @@ impl Claims {
     }
 
     #[inline(always)]
-    pub fn note_written(&self, claim: Claim, wall_ms: u64, shared: &Shared) {
+    pub fn note_written(&self, claim: Claim, wall_ms: u64, file: FileId, shared: &Shared) {
         raise(&self.rows[usize::from(claim.row)].written_ms, wall_ms.max(1));
-        if !shared.is_written.load(SeqCst) {
-            shared.is_written.store(true, SeqCst);
-        }
-    }
-
-    pub fn note_chunk(&self, index: u32) {
-        if !self.has_written_chunk(index) {
-            self.chunks[index as usize / 64 % CHUNK_WORDS].fetch_or(1 << (index % 64), SeqCst);
-        }
-    }
-
-    pub fn has_written_chunk(&self, index: u32) -> bool {
-        self.chunks[index as usize / 64 % CHUNK_WORDS].load(SeqCst) >> (index % 64) & 1 == 1
-    }
-
-    pub fn forget_chunks(&self) {
-        self.chunks.iter().for_each(|word| word.store(0, SeqCst));
+        shared.note_written(file);
     }
 
     /// Unix time of the last write of a lane, if there was one since this was last asked.
@@ -366,6 +388,19 @@ mod tests {
         }
         claims.withdraw(long);
         assert!(claims.rows.iter().flat_map(|row| &row.zones).all(|zone| zone.load(SeqCst) == 0));
+    }
+
+    #[test]
+    fn the_control_node_visits_only_the_files_that_lanes_have_written() {
+        let shared = Shared::default();
+        let take = || {
+            let mut groups = Vec::new();
+            shared.take_written(|group| groups.push(group));
+            groups
+        };
+        [400, 7, 63, 7].into_iter().for_each(|file| shared.note_written(FileId(file)));
+        assert_eq!(take(), [7, 63, 400].map(|file| group_of(FileId(file))));
+        assert!(take().is_empty());
     }
 
     #[test]

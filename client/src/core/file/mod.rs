@@ -5,6 +5,7 @@
 //! | [`lease`], [`users`] | the lease; who has the file open, or waits to |
 //! | [`size`], [`growth`] | the size, and how much of it the MDS knows; order between writes that extend the file |
 //! | [`changes`], [`locks`], [`lending`] | operations in progress; order between overlapping changes; permits of lanes |
+//! | [`edges`] | blocks that are kept for writes of parts of them |
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |
 //! | [`coherence`] | how recent the kernel's pages are |
@@ -17,6 +18,7 @@
 
 mod changes;
 mod coherence;
+mod edges;
 mod flocks;
 mod forks;
 mod growth;
@@ -53,6 +55,7 @@ pub use users::Opener;
 
 use super::namespace::{LIFE, PRIVILEGES};
 use super::requests::RequestId;
+use crate::data::permit::LentMap;
 use shards::{BLOCK_BYTES, Timestamp};
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
 use wire::{FileId, LeaseId};
@@ -97,7 +100,7 @@ impl File {
     }
 
     pub fn change_lease(&mut self) -> &mut Lease {
-        self.changes.recall_lanes();
+        self.changes.forget_contents();
         &mut self.lease
     }
 
@@ -128,7 +131,7 @@ impl File {
 
     /// Forgets the maps of the chunks from `first` on.
     pub fn forget_maps(&mut self, first: u32) {
-        self.changes.recall_lanes();
+        self.changes.forget_contents();
         self.maps.forget_from(first);
     }
 
@@ -261,12 +264,12 @@ impl File {
         Some(told)
     }
 
-    /// A pause ends, and the maps from before it are still known.
-    pub fn plan_forks(&mut self) {
-        let claims = self.changes.lending().claims();
-        self.forks
-            .plan(self.maps.indexes().filter(|index| claims.is_some_and(|c| c.has_written_chunk(*index))));
-        claims.inspect(|claims| claims.forget_chunks());
+    /// What a lane gets of a chunk, unless a request may be about to change its map, or a failed write may still arrive.
+    pub fn map_for_lane(&mut self, index: u32) -> Option<LentMap> {
+        let (map, written) =
+            self.maps.for_lane(index).filter(|_| !self.changes.lending().is_doubtful(index))?;
+        let may_write = map.belongs_to(self.attr.file) && !self.forks.expects_write(index);
+        Some(LentMap { index, map, written, may_write })
     }
 
     /// Attributes, including what only this client knows.

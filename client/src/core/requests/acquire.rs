@@ -220,12 +220,11 @@ impl Acquire {
             f.size.set_tail_clean(
                 has_no_data(&attr) || seen.is_some_and(|seen| seen.clean_from == Some(attr.size_bytes)),
             );
-            f.writeback.set_edge(None);
         }
         f.coherence.set_version(version);
         f.coherence.set_looked(self.asked);
         if f.changes.is_paused() {
-            f.plan_forks();
+            f.forks.plan();
         }
         // Others may have written to the file meanwhile, or cloned it.
         if follows_gap || f.lease().id() != Some(grant.id) {

@@ -206,10 +206,9 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     let grant = f.lease().grant().filter(|_| f.may_be_lent() && !is_in_doubt)?;
     let index = f.chunk_at(offset);
     let first = index / MAPS_AT_ONCE * MAPS_AT_ONCE;
-    let certain =
-        (first..=first + (MAPS_AT_ONCE - 1)).filter(|index| !f.changes.lending().is_doubtful(*index));
-    let maps: Vec<_> = certain.filter_map(|index| f.maps.for_lane(index)).collect();
-    maps.iter().find(|(known, ..)| *known == index)?;
+    let maps: Vec<_> =
+        (first..=first + (MAPS_AT_ONCE - 1)).filter_map(|index| f.map_for_lane(index)).collect();
+    maps.iter().find(|lent| lent.index == index)?;
     let cipher = f.cipher().ok()?.cloned();
     let may_write =
         grant.mode == LeaseMode::Write && f.users.has_writers() && f.handover.allows(Need::Change);
@@ -217,14 +216,14 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     let claims = f.changes.lending().claims().filter(|_| may_write).cloned();
     if let Some(claims) = &claims {
         claims.admit(Writer::lane(lane));
-        f.writeback.set_edge(None);
     }
     cx.lanes.note_lent(handle.file);
     let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);
     let meter = cx.throttles.meter(handle.file).cloned();
+    let replaced_seen = gate.replaced.count();
     let terms =
         Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, cipher, meter };
-    Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps })
+    Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps, replaced_seen })
 }
 
 /// Goes on with a lane's request as if its failed attempt had been the control node's. It takes no lock: the lane's claim
@@ -292,6 +291,7 @@ pub fn tick(cx: &mut Context) {
     cx.counters.add_lane(&cx.lanes.own().take_stats());
     if cx.lanes.is_count_due(now) {
         limits::report_loads(cx);
+        cx.lanes.own().chunks_of_control = cx.files.iter().map(|(_, f)| f.maps.indexes().len()).sum();
         cx.lanes.ask_for_counts(None, now);
     }
 }

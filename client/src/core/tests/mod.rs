@@ -1,6 +1,8 @@
 //! What the control node does when the metadata service and the chunk servers answer, refuse or are silent.
 
 mod copies;
+mod edges;
+mod lanes;
 mod leases;
 mod names;
 mod pending;
