@@ -8,7 +8,7 @@
 //! - memory changes only when a write is durable, all at once;
 //! - the journal is not trimmed beyond the first record of a write that has not taken effect.
 
-use super::chunks::overlay::{Backlog, Held, NewBlock, max_blocks_in_memory};
+use super::chunks::overlay::{Backlog, Held, InJournal, NewBlock, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunk, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
@@ -522,8 +522,9 @@ impl Write {
             let Some(piece) = pieces.next_small() else { break };
             for block in piece.clone() {
                 let nth = block - self.blocks.start;
+                let in_journal = InJournal::at(*payload_at, (block - piece.start) as usize);
                 let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
-                    Held::Journal(*payload_at).block((block - piece.start) as usize)
+                    Held::Journal(in_journal.offset())
                 } else if is_large {
                     // A slice would keep the whole large write in memory.
                     Held::Memory(Buf::from_slice(&data.bytes_of(nth..nth + 1)))
@@ -532,7 +533,7 @@ impl Write {
                 };
                 let needs_extent = chunk.own_extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
                 let crc = data.crcs[nth as usize];
-                chunk.put_overlay(block, NewBlock { held, crc, position, needs_extent }, backlog);
+                chunk.put_overlay(block, NewBlock { held, in_journal, crc, position, needs_extent }, backlog);
             }
         }
         replaced
@@ -612,7 +613,7 @@ fn take_runs(extents: &mut Extents, goal: Option<u32>, count: u32) -> SmallVec<[
 
 /// Whether all of a write may go through the journal.
 pub(super) fn fits_journal(op: &WriteOp, disk: &Disk) -> bool {
-    op.payload.len() as u64 <= disk.journal.total_bytes() / JOURNAL_PARTS
+    op.payload.len() as u64 <= disk.journal_fill().1 / JOURNAL_PARTS
 }
 
 /// The whole extents within a range of blocks, as blocks; empty if there are none.

@@ -269,7 +269,10 @@ impl Journal {
     /// disk says so: after a start, the owner repeats it before it appends.
     pub fn retain_from(&mut self, position: Option<Position>) {
         self.retained = position.filter(|_| !on(Sabotage::OverwriteParkedBlocks)).map_or(u64::MAX, |at| at.0);
-        assert!(self.next.position.saturating_sub(self.retained) <= self.ring_bytes, "retained space is reused");
+        assert!(
+            self.next.position.saturating_sub(self.retained) <= self.ring_bytes,
+            "retained space is reused"
+        );
     }
 
     /// The position of the bytes that are at this offset of the ring's file now.
