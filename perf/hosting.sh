@@ -5,7 +5,7 @@
 #   perf/hosting.sh [DIR on a disk] disk|fleet
 #   perf/hosting.sh [DIR on a disk] compare 'PROGRAMS [options of make-cs]'...
 #
-# As root, with fio; it takes 18 GB in DIR (fleet: 31 GB), more with larger journals, and leaves nothing there. It runs in namespaces of its own.
+# As root, with fio; it takes 18 GB in DIR (fleet: 33 GB), more with larger journals, and leaves nothing there. It runs in namespaces of its own.
 # ROWS selects rows of perf/rows.sh, and SYSTEMS="raw ceph mount daemon" the systems of `disk`. `compare` uses WAY=daemon, or the mount.
 # JOURNAL=256M, GIB=100, ROUNDS=3 (compare: 2), SECONDS_EACH=8 (compare: 5), STEADY_SECONDS=30. Write-back has ended after a REST=2.5 s.
 # BIN has pcs-bench, pcs-lab and the programs of `disk` and `fleet` (target/release, built first unless NO_BUILD is set).
@@ -123,7 +123,7 @@ many_guests() {
 
 largest_journal=$(for side in "${sides[@]:-}"; do journal_bytes "$side"; done | sort -n | tail -1)
 data_mib=$((pieces * 5744 / 51200 > 2000 ? pieces * 5744 / 51200 : 2000))
-[ "$part" != fleet ] || data_mib=$((data_mib + 4000))
+[ "$part" != fleet ] || data_mib=$((data_mib + 5000))
 DISK_MIB=${DISK_MIB:-$((data_mib + (largest_journal >> 20)))}
 make_network
 make_disks
