@@ -171,7 +171,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (ReclaimLocksAnyway, Quick, Scenario(locks::lock_outlasts_its_session), 1),
     (DropFilesOfReaders, Quick, Scenario(locks::reader_keeps_a_removed_file), 1),
     (DiscardUncoversBase, Quick, Coding, 2),
-    (ConvertOverWrites, Quick, Coding, 14),
+    (ConvertOverWrites, Quick, Coding, 119),
     (TrimUnequal, Quick, Coding, 4),
     (TrustAnyFragment, Quick, Coding, 3),
     (SecondaryReturnsHoles, Quick, Coding, 1),
