@@ -15,8 +15,8 @@ use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// The files of a shard that faults choose from.
-const FILES: [&str; 9] =
-    ["data", "maps", "index", "units", "shares", "journal", "checksums", "deltas", "bases"];
+const FILES: [&str; 11] =
+    ["data", "maps", "index", "units", "shares", "journal", "checksums", "deltas", "bases", "links", "pairs"];
 
 /// What happens to the disk of the untrusted server, or to all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -59,6 +59,7 @@ mod snapshots;
 mod stage;
 mod stale_copies;
 mod steady;
+mod store_savings;
 mod takeover;
 mod tenants;
 mod timed_guest;

@@ -96,6 +96,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("forks-amid-faults", super::first_writes::forks_amid_faults),
     ("spares-are-returned", super::first_writes::spares_are_returned),
     ("write-meets-returned-spare", super::first_writes::write_meets_returned_spare),
+    ("forks-share-map-pages", super::store_savings::forks_share_map_pages),
+    ("hot-blocks-are-parked", super::store_savings::hot_blocks_are_parked),
     ("lead-follows-writer", super::leads::lead_follows_writer),
     ("lead-moves-amid-faults", super::leads::lead_moves_amid_faults),
     ("lead-rests-between-writers", super::leads::lead_rests_between_writers),

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 14] = [
     "data",
     "index",
     "maps",
@@ -18,6 +18,8 @@ const FILES: [&str; 12] = [
     "shares",
     "deltas",
     "bases",
+    "links",
+    "pairs",
     "journal",
     "store",
     "scrub",
