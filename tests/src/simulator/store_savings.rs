@@ -73,7 +73,8 @@ impl Images {
             if let Ok(MdsReply::Attr(attr)) = self.cluster.ask(clone.clone()) {
                 let file = attr.file;
                 self.images.push(Image { name, file, blocks });
-                return self.cluster.admin("open", |done| Call::Open { file, mode: LeaseMode::Write, done });
+                self.cluster.admin("open", |done| Call::Open { file, mode: LeaseMode::Write, done })?;
+                return Ok(());
             }
             self.cluster.run_for(Duration::from_millis(5))?;
         }
