@@ -218,12 +218,9 @@ fn an_image_is_sorted_only_on_a_disk_that_seeks() {
     for (is_flash, request_ms, is_sorted) in [(Some(true), 8, false), (None, 0, false), (None, 8, true)] {
         let mut b = aged().crash(1);
         b.store.disk.config.is_flash = is_flash;
+        // Their checkpoint measures the disk.
         (0..100).for_each(|nth| _ = b.write(2, nth * EXTENT_BLOCKS, &[1], 1));
-        for second in 0..15 {
-            // By then a checkpoint has measured the disk.
-            if second == 5 {
-                b.put(1, 0, &[1; 16], 2);
-            }
+        for _ in 0..15 {
             while b.step(false) {
                 b.pass(Duration::from_millis(request_ms));
             }
