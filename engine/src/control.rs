@@ -34,7 +34,7 @@ pub const fn format_at(level: FeatureLevel) -> u32 {
 }
 
 /// Memory of all shards together for small writes that wait for write-back. With requests in flight, a chunk server of
-/// 16 TB needs 1 GB at most besides its map pages, whatever the size of its journal.
+/// 16 TB needs 1 GB at most besides its map pages and their pool, whatever the size of its journal.
 const OVERLAY_BYTES: u64 = 192 << 20;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
