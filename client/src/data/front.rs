@@ -43,6 +43,10 @@ pub trait FrontEnd: Send {
     fn is_idle(&self) -> bool {
         false
     }
+    /// Front ends on other lanes watch the same file, and each arrival is to wake only one of those that take turns.
+    fn takes_turns(&self) -> bool {
+        false
+    }
     /// The file to which a crash during its turns is attributed ([`shards::faults`]).
     fn file(&self) -> Option<wire::FileId> {
         None
@@ -243,6 +247,10 @@ impl Tenant for Hosted {
 
     fn awake(&self) {
         self.front.awake();
+    }
+
+    fn takes_turns(&self) -> bool {
+        self.front.takes_turns()
     }
 
     fn rest(&mut self, node: Option<&mut dyn Any>) -> bool {

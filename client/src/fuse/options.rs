@@ -92,7 +92,7 @@ impl MountExtras {
         std::time::Duration::from_secs(self.open_wait_s.unwrap_or(10))
     }
 
-    /// By default a lane for every eight cores, and at most four: each request wakes all idle lanes, and the cores
+    /// By default a lane for every eight cores, and at most four: the cores
     /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
     pub fn lane_count(&self, options: &MountOptions) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

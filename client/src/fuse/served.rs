@@ -277,6 +277,11 @@ impl FrontEnd for Served {
         self.device.file.as_raw_fd()
     }
 
+    /// A request wakes the control node's lane and one other, so it waits for neither of the two while that is busy.
+    fn takes_turns(&self) -> bool {
+        self.ended.is_none()
+    }
+
     fn turn(&mut self, queue: &mut Queue<'_>, is_called: bool) -> bool {
         self.answer_completed(queue);
         if !self.parked.is_empty() {

@@ -33,6 +33,10 @@ pub trait Tenant: Send {
     fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool;
     fn sleep(&self, node: Option<&mut dyn Any>) -> bool;
     fn awake(&self);
+    /// Tenants of other loops watch the same file, and each arrival is to call only one of those that take turns.
+    fn takes_turns(&self) -> bool {
+        false
+    }
     /// Asked ten times a second. True: as after `sleep`, and no method is called until the descriptor is readable.
     fn rest(&mut self, _node: Option<&mut dyn Any>) -> bool {
         false

@@ -366,7 +366,7 @@ impl<N: Node> Loop<'_, N> {
             match post {
                 Post::Message(message) => self.deliver(Event::Message(message)),
                 Post::Host(guest) => {
-                    self.world.watch_guest(guest.descriptor());
+                    self.world.watch_guest(guest.descriptor(), guest.takes_turns());
                     self.guests.push(guest);
                 }
                 Post::Shutdown => self.deliver(Event::Shutdown),
@@ -385,7 +385,7 @@ impl<N: Node> Loop<'_, N> {
             let is_called = world.calls.contains(&fd);
             let goes_on = guest.turn(node.as_any(), world, is_called);
             match (goes_on, is_called) {
-                (true, true) => world.watch_guest(fd),
+                (true, true) => world.watch_guest(fd, guest.takes_turns()),
                 (false, false) => world.unwatch_guest(fd),
                 _ => {}
             }

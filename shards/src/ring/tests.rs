@@ -138,6 +138,74 @@ fn a_guest_hears_its_host_and_other_threads_at_once() {
     shard.join().unwrap();
 }
 
+/// A tenant that reports its first call, and then ends without reading.
+struct Watcher {
+    socket: UnixStream,
+    takes_turns: bool,
+    called: mpsc::Sender<bool>,
+}
+
+impl Tenant for Watcher {
+    fn descriptor(&self) -> std::os::fd::RawFd {
+        self.socket.as_raw_fd()
+    }
+
+    fn turn(&mut self, _: Option<&mut dyn std::any::Any>, _: &mut dyn Io, is_called: bool) -> bool {
+        if is_called {
+            self.called.send(self.takes_turns).unwrap();
+        }
+        !is_called
+    }
+
+    fn linger(&mut self, _: Option<&mut dyn std::any::Any>, _: &mut dyn Io, _: bool) -> bool {
+        false
+    }
+
+    fn sleep(&self, _: Option<&mut dyn std::any::Any>) -> bool {
+        true
+    }
+
+    fn awake(&self) {}
+
+    fn takes_turns(&self) -> bool {
+        self.takes_turns
+    }
+}
+
+#[test]
+fn an_arrival_calls_one_of_the_tenants_that_take_turns_and_all_others() {
+    let (mut sender, socket) = UnixStream::pair().unwrap();
+    let (called, calls) = mpsc::channel();
+    let shards = [true, true, false, true].map(|takes_turns| {
+        let shard = start("turns", |event, io| {
+            if matches!(event, Event::Shutdown) {
+                io.stop(Ok(()));
+            }
+        });
+        let socket = socket.try_clone().unwrap();
+        shard.mailbox().lodge(Box::new(Watcher { socket, takes_turns, called: called.clone() }));
+        shard
+    });
+    // After a few turns a loop has submitted its poll, and has handled a call that was due.
+    let let_turn = |shard: &RunningShard<u32>| {
+        let until = shard.pulse().turns + 4;
+        while shard.pulse().turns < until {
+            shard.mailbox().send(0);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    shards.iter().for_each(let_turn);
+    sender.write_all(&[1]).unwrap();
+    shards.iter().for_each(let_turn);
+    let mut calls: Vec<bool> = calls.try_iter().collect();
+    calls.sort_unstable();
+    assert_eq!(calls, [false, true]);
+    for shard in shards {
+        shard.shutdown();
+        shard.join().unwrap();
+    }
+}
+
 #[test]
 fn frames_of_all_sizes_come_back_in_order_under_pipelining() {
     let (shard, addr, _) = echo_server();

@@ -230,8 +230,9 @@ impl World {
         self.submit(Operation::Mailbox { counter }, entry);
     }
 
-    pub fn watch_guest(&mut self, fd: RawFd) {
-        let entry = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build();
+    pub fn watch_guest(&mut self, fd: RawFd, takes_turns: bool) {
+        let events = libc::EPOLLIN | if takes_turns { libc::EPOLLEXCLUSIVE } else { 0 };
+        let entry = opcode::PollAdd::new(types::Fd(fd), events as u32).build();
         let user_data = self.operations.insert(Operation::Guest(fd));
         self.receives.push(entry.user_data(user_data));
     }
