@@ -1448,11 +1448,12 @@ impl Store {
         let may_park = keeps_parked && self.is_flash();
         let limits = parked::Limits::of(&self.disk.config, &self.disk.journal);
         self.disk.parking = limits.filter(|_| may_park || !self.disk.parked.is_empty());
-        let is_idle = self.idle.lasts(self.chunks.backlog.generation);
+        // A large record may need more of the ring than the parked blocks leave.
+        let sends_early = self.writes.stalled() > 0 || self.idle.lasts(self.chunks.backlog.generation);
         Options {
             keeps_parked,
             parking: limits.filter(|_| may_park),
-            early_homes: if is_idle { self.writeback.budget(&self.disk) as usize } else { 0 },
+            early_homes: if sends_early { self.writeback.budget(&self.disk) as usize } else { 0 },
             takes_all: self.needs_all_trimmed() || !logs_deltas && !torn.is_empty(),
             must_flush: torn,
             logs_deltas,

@@ -613,7 +613,7 @@ fn take_runs(extents: &mut Extents, goal: Option<u32>, count: u32) -> SmallVec<[
 
 /// Whether all of a write may go through the journal.
 pub(super) fn fits_journal(op: &WriteOp, disk: &Disk) -> bool {
-    op.payload.len() as u64 <= disk.journal_fill().1 / JOURNAL_PARTS
+    op.payload.len() as u64 <= disk.journal.total_bytes() / JOURNAL_PARTS
 }
 
 /// The whole extents within a range of blocks, as blocks; empty if there are none.

@@ -315,14 +315,7 @@ impl Journal {
         assert!(meta.len() <= MAX_META_BYTES, "journal metadata of {} bytes", meta.len());
         // Upper bound: one header block for each record.
         let bytes = (payload.len().next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES) as u64;
-        let reserve = match urgency {
-            Urgency::Usual => self.ring_bytes / 8,
-            Urgency::Urgent => self.ring_bytes / 32,
-            Urgency::Unblocks => self.ring_bytes / 128,
-        };
-        // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
-        let most_skipped = MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes);
-        if self.occupied_bytes() + bytes + most_skipped + reserve > self.ring_bytes {
+        if self.occupied_bytes() + bytes + self.headroom(bytes, urgency) > self.ring_bytes {
             return Err(Full);
         }
         self.pending_bytes += bytes;
@@ -333,6 +326,23 @@ impl Journal {
         self.pending.push_in_place(Record { descriptor_bytes, payload: whole_blocks(payload), token });
         self.pump(io);
         Ok(())
+    }
+
+    /// What must stay free behind a record of so many bytes.
+    #[inline]
+    fn headroom(&self, bytes: u64, urgency: Urgency) -> u64 {
+        let reserve = match urgency {
+            Urgency::Usual => self.ring_bytes / 8,
+            Urgency::Urgent => self.ring_bytes / 32,
+            Urgency::Unblocks => self.ring_bytes / 128,
+        };
+        // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
+        reserve + MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes)
+    }
+
+    /// The part of the ring that small records of the usual urgency may occupy.
+    pub fn usable_bytes(&self) -> u64 {
+        self.ring_bytes - self.headroom(0, Urgency::Usual)
     }
 
     /// Starts a batch with the records of all events that the driver handles together. An owner that calls this must do

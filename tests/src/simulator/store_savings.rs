@@ -162,7 +162,11 @@ pub fn hot_blocks_are_parked(seed: u64) -> Result<(), String> {
     if all.parked_bytes() == 0 {
         return Err("no block is parked".into());
     }
-    all.write(0, 2 * HOT, EXTENT_BLOCKS)?;
+    // The second write gets the extent that the first has freed.
+    for _ in 0..2 {
+        all.write(0, 2 * HOT, EXTENT_BLOCKS)?;
+        all.cluster.run_for(WRITE_BACK)?;
+    }
     if seed.is_multiple_of(2) {
         all.add_clone(0)?;
         all.write(0, 2 * HOT + EXTENT_BLOCKS, 1)?;

@@ -69,8 +69,7 @@ impl Limits {
     /// `None` if the journal is too small to park blocks.
     pub fn of(config: &StoreConfig, journal: &Journal) -> Option<Limits> {
         let replayed_bytes = config.overlay_bytes / 3 * 4;
-        // The journal keeps an eighth for urgent records.
-        let window_bytes = (journal.total_bytes() / 8 * 7).saturating_sub(replayed_bytes);
+        let window_bytes = journal.usable_bytes().saturating_sub(replayed_bytes);
         let blocks = (config.overlay_bytes as usize / 96).min(DeltaLog::max_parked_blocks(config));
         (window_bytes >= replayed_bytes).then_some(Limits { replayed_bytes, window_bytes, blocks })
     }
@@ -148,7 +147,7 @@ impl Parked {
 
     /// Whether the oldest blocks must go home. `limits` is `None` if all must.
     pub fn is_due(&self, limits: Option<Limits>, journal: &Journal) -> bool {
-        self.queue.front().is_some_and(|group| {
+        self.queue.front().filter(|_| !on(Sabotage::OverwriteParkedBlocks)).is_some_and(|group| {
             limits.is_none_or(|limits| {
                 journal.end().0 - group.oldest.0 > limits.window_bytes || self.queued > limits.blocks
             })

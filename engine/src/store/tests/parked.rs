@@ -46,6 +46,21 @@ fn a_block_that_is_written_again_and_again_goes_home_when_the_ring_comes_round()
 }
 
 #[test]
+fn parked_blocks_make_room_for_a_record_that_waits() {
+    let mut b = with_parked_blocks();
+    let limits = b.store.disk.parking.expect("blocks are parked");
+    while b.store.disk.journal.occupied_bytes() + (64 << 10) < limits.window_bytes {
+        b.put(9, b.next as u32 * 8, &[9; 8], b.next);
+    }
+    b.apply();
+    assert_eq!(b.store.disk.parked.count(), 8);
+    let tickets: Vec<_> = (0..40).map(|nth| b.write(8, nth * 16, &[8; 15], 1)).collect();
+    assert!(b.store.writes.stalled() > 0);
+    tickets.into_iter().for_each(|ticket| _ = b.ok(ticket));
+    assert_eq!(at_home(&mut b), 3);
+}
+
+#[test]
 fn a_start_reads_no_parked_block_and_keeps_all() {
     let mut b = with_parked_blocks().crash(1);
     assert_eq!((b.store.disk.parked.count(), b.store.chunks.backlog.generation), (8, 0));

@@ -124,9 +124,14 @@ impl Places {
     pub fn checkpoint_committed(&mut self) {
         for block in std::mem::take(&mut self.releasing) {
             let pair = block.pair().0;
+            if on(Sabotage::ReuseSourcePages) && !self.is_used(block) {
+                continue;
+            }
             self.uses.update(pair.into(), |uses| uses.blocks[block.place()] -= 1);
-            let uses = self.uses.get(pair.into());
-            if uses == Uses::default() || uses.holder == 0 && on(Sabotage::ReuseSourcePages) {
+            if on(Sabotage::ReuseSourcePages) && self.holder(block.pair()).is_none() {
+                self.uses.set(pair.into(), Uses::default());
+            }
+            if self.uses.get(pair.into()) == Uses::default() {
                 let word = (pair / u128::BITS) as usize;
                 self.taken[word] &= !(1 << (pair % u128::BITS));
                 self.first_free = self.first_free.min(word);
