@@ -45,8 +45,12 @@ pub struct Chunk {
     pub written_before: Position,
     /// How many pages of `awaited` were not in memory when the last block came.
     pub cold_pages: u32,
+    /// A fork has got its pages since the start.
+    pub was_forked: bool,
 
     pub overlay: Overlay,
+    /// Of the pages in `in_slot`.
+    pub map_crcs: MapCrcs,
 
     /// Bit masks: map pages that exist, and those that differ from disk (which are all in memory).
     pub exists: u128,
@@ -59,10 +63,10 @@ pub struct Chunk {
     /// Bit masks: map pages that are stored in its slot and not in the pool, and the place to which each was last written.
     pub in_slot: u128,
     pub places: u128,
-    pub map_crcs: MapCrcs,
-    /// A fork has got its pages since the start.
-    pub was_forked: bool,
 }
+
+// A server may have a million chunks.
+const _: () = assert!(size_of::<Chunk>() == 384);
 
 /// What a discard does with an extent that has no data left, but small writes waiting for it.
 #[derive(Clone, Copy, PartialEq)]

@@ -16,33 +16,50 @@ const ROWS_PER_SLOT: u32 = MAX_PAGES / GROUP as u32;
 /// So many pages for the same map pages are neighbours in the file, so that chunks of the default size leave few holes.
 const RUN_PAGES: u32 = PAIRS_AT_ONCE as u32;
 
+/// The slots of a page's neighbours in its ring. A fork has its pages at the same numbers as its original. Both are XORed with
+/// the page's own slot, so that a page that is alone has the default value, and takes no memory.
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Link {
-    /// The pair + 1, or 0.
-    word: u32,
-    /// The slots of its neighbours in the ring. A fork has its pages at the same numbers as its original.
+struct Neighbours {
     next: u32,
     previous: u32,
 }
 
 #[derive(Default)]
 pub struct Links {
-    links: Sparse<Link>,
+    /// The pair + 1, or 0.
+    words: Sparse<u32>,
+    rings: Sparse<Neighbours>,
     pub pages: PageSet,
 }
 
 impl Links {
     #[inline]
     pub fn pair_of(&self, number: u64) -> Option<Pair> {
-        self.links.get(number).word.checked_sub(1).map(Pair)
+        self.words.get(number).checked_sub(1).map(Pair)
     }
 
     /// The next page in the ring, unless the page is alone there.
     #[inline]
     pub fn next_sharer(&self, number: u64) -> Option<u64> {
-        let link = self.links.get(number);
+        Some(self.next(number)).filter(|next| *next != number)
+    }
+
+    #[inline]
+    fn next(&self, number: u64) -> u64 {
         let (slot, page) = slot_and_page(number);
-        (link.word != 0 && link.next != slot).then(|| map_number(link.next, page))
+        map_number(slot ^ self.rings.get(number).next, page)
+    }
+
+    fn previous(&self, number: u64) -> u64 {
+        let (slot, page) = slot_and_page(number);
+        map_number(slot ^ self.rings.get(number).previous, page)
+    }
+
+    /// Makes two pages neighbours in their ring.
+    fn join(&mut self, previous: u64, next: u64) {
+        let both = slot_and_page(previous).0 ^ slot_and_page(next).0;
+        self.rings.update(previous, |neighbours| neighbours.next = both);
+        self.rings.update(next, |neighbours| neighbours.previous = both);
     }
 
     /// The other pages in the ring.
@@ -60,27 +77,25 @@ impl Links {
     /// Like [`Links::add`], for a link that the file has.
     pub fn load(&mut self, number: u64, pair: Pair, sharer: Option<u64>) {
         assert!(self.pair_of(number).is_none(), "map page {number} has two pairs");
-        let (slot, page) = slot_and_page(number);
-        let mut link = Link { word: pair.0 + 1, next: slot, previous: slot };
         if let Some(sharer) = sharer {
-            assert_eq!((self.pair_of(sharer), slot_and_page(sharer).1), (Some(pair), page));
-            link.previous = slot_and_page(sharer).0;
-            link.next = self.links.get(sharer).next;
-            self.links.update(map_number(link.next, page), |next| next.previous = slot);
-            self.links.update(sharer, |previous| previous.next = slot);
+            assert_eq!(
+                (self.pair_of(sharer), slot_and_page(sharer).1),
+                (Some(pair), slot_and_page(number).1)
+            );
+            self.join(number, self.next(sharer));
+            self.join(sharer, number);
         }
-        self.links.set(number, link);
+        self.words.set(number, pair.0 + 1);
     }
 
     /// Returns a page that remains in the ring.
     pub fn remove(&mut self, number: u64) -> Option<u64> {
-        let Link { next, previous, .. } = self.links.get(number);
         let remaining = self.next_sharer(number);
         if let Some(remaining) = remaining {
-            self.links.update(remaining, |link| link.previous = previous);
-            self.links.update(map_number(previous, slot_and_page(number).1), |link| link.next = next);
+            self.join(self.previous(number), remaining);
+            self.rings.set(number, Neighbours::default());
         }
-        self.links.set(number, Link::default());
+        self.words.set(number, 0);
         self.touch(number);
         remaining
     }
@@ -88,7 +103,7 @@ impl Links {
     /// Links the whole ring of a page to another pair.
     pub fn move_ring(&mut self, number: u64, pair: Pair) {
         for sharer in self.other_sharers(number).chain([number]).collect::<Vec<_>>() {
-            self.links.update(sharer, |link| link.word = pair.0 + 1);
+            self.words.set(sharer, pair.0 + 1);
             self.touch(sharer);
         }
     }
@@ -121,7 +136,7 @@ impl WordTable for Links {
     }
 
     fn word(&self, page: u32, at: usize) -> u32 {
-        number_at(page, at).map_or(0, |number| self.links.get(number).word)
+        number_at(page, at).map_or(0, |number| self.words.get(number))
     }
 }
 

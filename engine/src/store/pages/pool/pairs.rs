@@ -29,14 +29,16 @@ impl Entry {
 
 #[derive(Default)]
 pub struct Pairs {
-    entries: Sparse<Entry>,
+    /// As the file has them, which takes less memory.
+    entries: Sparse<[u32; ENTRY_WORDS]>,
     pub pages: PageSet,
 }
 
 impl Pairs {
     #[inline]
     pub fn get(&self, pair: Pair) -> Entry {
-        self.entries.get(pair.0.into())
+        let [source, crc, version, extents] = self.entries.get(pair.0.into());
+        Entry { source: source.checked_sub(1).map(Block), crc: PageCrc(crc), version, extents }
     }
 
     pub fn set(&mut self, pair: Pair, entry: Entry) {
@@ -46,16 +48,15 @@ impl Pairs {
                 self.pages.touch_word(pair.0 / PER_PAGE, word);
             }
         }
-        self.entries.set(pair.0.into(), entry);
+        self.entries.set(pair.0.into(), entry.words());
     }
 
     /// Loads the words of a page from disk.
     pub fn load(&mut self, page: u32, words: &[u32]) {
         let first = u64::from(page) * u64::from(PER_PAGE);
-        for (pair, &[source, crc, version, extents]) in (first..).zip(words.as_chunks::<ENTRY_WORDS>().0) {
+        for (pair, &entry @ [_, _, version, _]) in (first..).zip(words.as_chunks::<ENTRY_WORDS>().0) {
             if version != 0 {
-                let source = source.checked_sub(1).map(Block);
-                self.entries.set(pair, Entry { source, crc: PageCrc(crc), version, extents });
+                self.entries.set(pair, entry);
             }
         }
     }
@@ -72,7 +73,7 @@ impl WordTable for Pairs {
 
     fn word(&self, page: u32, at: usize) -> u32 {
         let pair = u64::from(page) * u64::from(PER_PAGE) + (at / ENTRY_WORDS) as u64;
-        self.entries.get(pair).words()[at % ENTRY_WORDS]
+        self.entries.get(pair)[at % ENTRY_WORDS]
     }
 }
 

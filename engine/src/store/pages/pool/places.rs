@@ -14,7 +14,7 @@ const PREALLOCATED_PAIRS: u32 = 16;
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Uses {
     /// The [`crate::store::pages::map_number`] + 1 of a page that links to the pair, or 0.
-    holder: u64,
+    holder: u32,
     /// For each of the two blocks, the pages whose source it is.
     blocks: [u32; 2],
 }
@@ -73,12 +73,13 @@ impl Places {
     }
 
     pub fn holder(&self, pair: Pair) -> Option<u64> {
-        self.uses.get(pair.0.into()).holder.checked_sub(1)
+        self.uses.get(pair.0.into()).holder.checked_sub(1).map(u64::from)
     }
 
     pub fn set_holder(&mut self, pair: Pair, number: u64) {
         self.mark(pair);
-        self.uses.update(pair.0.into(), |uses| uses.holder = number + 1);
+        let holder = u32::try_from(number + 1).expect("a shard has fewer than 33 million chunks");
+        self.uses.update(pair.0.into(), |uses| uses.holder = holder);
     }
 
     /// No page links to the pair any more.
