@@ -13,7 +13,6 @@ pub struct ShardFigures {
     pub active_primaries: u64,
     pub space: Space,
     pub maps: MapStat,
-    pub parked_bytes: u64,
     /// Reads and writes of the store, and requests of clients.
     pub io_times: Histogram,
     pub read_times: Histogram,
@@ -70,12 +69,6 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.gauge("cs_queue_depth", "Requests in progress", of, load.queue_depth.into());
     f.gauge("cs_journal_used_bytes", "Journal in use", of, load.journal_used_bytes);
     f.gauge("cs_journal_size_bytes", "Size of the journal", of, load.journal_total_bytes);
-    f.gauge(
-        "cs_journal_parked_bytes",
-        "Data that only the journal has, after its checkpoint",
-        of,
-        figures.parked_bytes,
-    );
     f.counter("cs_cache_hits", "Extents of 64 KiB read that the read cache answered", of, load.cache_hits);
     f.counter(
         "cs_cache_misses",

@@ -806,7 +806,6 @@ impl CsShard {
             active_primaries: self.replication.active_primaries() as u64,
             space: space(store, io),
             maps: store.map_stat(),
-            parked_bytes: store.parked_bytes(),
             io_times,
             read_times,
             write_times,

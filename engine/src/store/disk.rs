@@ -1,9 +1,8 @@
-//! The devices of a store: its files, its journal with the parked blocks, its read cache, and the table of operations in flight on them.
+//! The devices of a store: its files, its journal and its read cache, and the table of operations in flight on them.
 
 use super::pages::PageKind;
 use super::pages::cache::PageRead;
 use super::pages::copy::MapCopy;
-use super::parked::{Home, Limits, Parked};
 use super::read::ReadOp;
 use super::recovery::RecoveryOp;
 use super::write::DataOp;
@@ -76,9 +75,6 @@ pub(super) struct Disk {
     pub journal: Journal,
     pub cache: Option<Cache>,
     pub map_copy: Option<MapCopy>,
-    pub parked: Parked,
-    /// Set while blocks are parked or may be.
-    pub parking: Option<Limits>,
     data: FileHandle,
     /// By [`PageKind`].
     pages: [FileHandle; PageKind::ALL.len()],
@@ -125,8 +121,6 @@ impl Disk {
             journal,
             cache: None,
             map_copy,
-            parked: Parked::default(),
-            parking: None,
             data,
             pages,
             next_id: 1,
@@ -141,28 +135,6 @@ impl Disk {
             File::Data => self.data,
             File::Journal => self.journal.file(),
             File::Pages(kind) => self.pages[kind as usize],
-        }
-    }
-
-    /// The used and total bytes of the part of the journal that write-back must keep free. Parked blocks count only if they
-    /// are overdue.
-    #[inline]
-    pub fn journal_fill(&self) -> (u64, u64) {
-        let used = self.journal.used_bytes();
-        match self.parking {
-            None => (self.journal.occupied_bytes(), self.journal.total_bytes()),
-            Some(Limits { replayed_bytes, window_bytes, .. }) => {
-                (used.max(self.journal.occupied_bytes().saturating_sub(window_bytes)), replayed_bytes)
-            }
-        }
-    }
-
-    /// Where the block that belongs at this offset of `data` is.
-    #[inline]
-    pub fn locate(&self, offset: u64) -> (File, u64) {
-        match self.parked.find(Home::at(offset)) {
-            Some(position) => (File::Journal, self.journal.offset_of(position)),
-            None => (File::Data, offset),
         }
     }
 

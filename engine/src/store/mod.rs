@@ -24,7 +24,6 @@
 //! | part | owns |
 //! |---|---|
 //! | `disk` | files, journal, read cache, operations in flight |
-//! | `parked` | the blocks that stay in the journal after their checkpoint; `disk` holds it |
 //! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
 //! | `pages` | formats of the metadata; loading of map pages, their pool, delta log and copy, the metadata scrub, the migration from 0.1 |
@@ -50,7 +49,6 @@ mod defrag;
 mod disk;
 mod order;
 mod pages;
-mod parked;
 mod parts;
 mod payload;
 mod pending;
@@ -87,7 +85,6 @@ use pages::copy_fill::CopyFill;
 pub(crate) use pages::copy_fill::FILLED_MARK;
 use pages::migration::Migration;
 use pages::scrub::MetadataScrub;
-use parked::idle::Idle;
 use parts::Parts;
 use read::{Reads, Want};
 use recovery::{Findings, Recovery};
@@ -143,7 +140,6 @@ const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
 const DEFRAG_TIMER: TimerId = TimerId(NAMESPACE | 10);
 const COPY_FILL_TIMER: TimerId = TimerId(NAMESPACE | 11);
 const SLICE_TIMER: TimerId = TimerId(NAMESPACE | 12);
-const IDLE_TIMER: TimerId = TimerId(NAMESPACE | 13);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -199,7 +195,6 @@ pub struct Store {
     writeback: Writeback,
     throttle: Throttle,
     defrag: Defrag,
-    idle: Idle,
     gate: Gate,
     leak_scan: LeakScan,
     scrub: MetadataScrub,
@@ -239,7 +234,6 @@ impl Store {
             writeback: Writeback::default(),
             throttle: Throttle::default(),
             defrag: Defrag::default(),
-            idle: Idle::default(),
             gate: Gate::Open,
             leak_scan: LeakScan::default(),
             scrub: MetadataScrub::default(),
@@ -599,11 +593,6 @@ impl Store {
         (self.disk.journal.used_bytes(), self.disk.journal.total_bytes())
     }
 
-    /// Bytes of the blocks that stay in the journal after their checkpoint.
-    pub fn parked_bytes(&self) -> u64 {
-        (self.disk.parked.count() * BLOCK_BYTES) as u64
-    }
-
     /// Number of batches that this store's journals have made durable. Of two copies of a store, the one with more is
     /// newer.
     pub fn journal_batches(&self) -> u64 {
@@ -759,12 +748,6 @@ impl Store {
                 let is_urgent = self.requests_wait();
                 let continued = self.writeback.on_slice_timer(parts!(self, io), is_urgent);
                 self.check(continued);
-            }
-            IDLE_TIMER => {
-                self.idle.on_timer(self.chunks.backlog.generation);
-                if !self.writeback.is_running() {
-                    self.send_parked_home_if_idle(io);
-                }
             }
             THROTTLE_TIMER => {
                 self.throttle.on_timer();
@@ -979,9 +962,8 @@ impl Store {
         if findings.needs_leak_scan() {
             self.leak_scan.start(parts!(self, io), &mut self.writeback);
         }
-        match is_behind {
-            true => self.start_checkpoint(io),
-            false => self.send_parked_home_if_idle(io),
+        if is_behind {
+            self.start_checkpoint(io);
         }
     }
 
@@ -1401,7 +1383,7 @@ impl Store {
 
     /// Whether the journal or the overlay is filling up, or the backlog is long enough for a checkpoint.
     fn is_pressed(&self) -> bool {
-        let (used, total) = self.disk.journal_fill();
+        let (used, total) = self.journal_fill();
         used > total / 2
             || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
             || self.writes.stalled() > 0
@@ -1442,18 +1424,7 @@ impl Store {
         // The log makes its file grow, whereas a map page has the space for its next version.
         let logs_deltas = self.level.has(Feature::DeltaLog) && !self.admission.is_disk_tight(space, chunks);
         let torn = self.phase.findings().map_or_else(Vec::new, |findings| findings.torn.clone());
-        let keeps_parked = logs_deltas
-            && self.level.has(Feature::ParkedBlocks)
-            && !self.phase.findings().is_some_and(|findings| findings.must_drain);
-        let may_park = keeps_parked && self.is_flash();
-        let limits = parked::Limits::of(&self.disk.config, &self.disk.journal);
-        self.disk.parking = limits.filter(|_| may_park || !self.disk.parked.is_empty());
-        // A large record may need more of the ring than the parked blocks leave.
-        let sends_early = self.writes.stalled() > 0 || self.idle.lasts(self.chunks.backlog.generation);
         Options {
-            keeps_parked,
-            parking: limits.filter(|_| may_park),
-            early_homes: if sends_early { self.writeback.budget(&self.disk) as usize } else { 0 },
             takes_all: self.needs_all_trimmed() || !logs_deltas && !torn.is_empty(),
             must_flush: torn,
             logs_deltas,
@@ -1543,18 +1514,6 @@ impl Store {
             if was_periodic {
                 self.writeback.mark_periodic();
             }
-        } else if !self.writeback.is_running() {
-            self.send_parked_home_if_idle(io);
-        }
-    }
-
-    fn send_parked_home_if_idle(&mut self, io: &mut dyn Io) {
-        if self.disk.parked.is_empty() {
-            return;
-        }
-        match self.idle.lasts(self.chunks.backlog.generation) {
-            true => self.start_checkpoint(io),
-            false => self.idle.watch(io, self.chunks.backlog.generation),
         }
     }
 }

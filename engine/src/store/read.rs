@@ -1,4 +1,4 @@
-//! Reads: from the overlay first, then the parked blocks, the read cache and the data file. Holes are returned as zeros.
+//! Reads: from the overlay first, then the read cache, then the data file. Holes are returned as zeros.
 //!
 //! Invariants:
 //! - every block that is returned matches its checksum;
@@ -198,7 +198,7 @@ impl Reads {
             clone,
         });
         let mut runs = Runs::new();
-        read.locate(disk, chunk, blocks.clone(), &mut runs);
+        read.locate(chunk, blocks.clone(), &mut runs);
         let is_plain = want == Want::Data && !is_of_clone && disk.cache.is_none();
         match runs[..] {
             [run] if is_plain && run.count as usize == blocks.len() => {
@@ -375,12 +375,12 @@ impl Read {
     /// Notes the checksum of each block, takes those that are in memory, and lists what the disks must return, with
     /// neighbours joined. It lists nothing if the read fails.
     #[inline]
-    fn locate(&mut self, disk: &Disk, chunk: &Chunk, blocks: Range<u32>, runs: &mut Runs) {
+    fn locate(&mut self, chunk: &Chunk, blocks: Range<u32>, runs: &mut Runs) {
         if blocks.len() > self.crcs.inline_size() {
             self.crcs.grow(blocks.len());
         }
         for block in blocks {
-            let (crc, location) = location_of(disk, chunk, block);
+            let (crc, location) = location_of(chunk, block);
             self.crcs.push(crc);
             match location {
                 _ if crc == BlockCrc::GONE && self.want == Want::Data => {
@@ -439,7 +439,7 @@ impl Read {
         // Meanwhile, a checkpoint may have written these blocks to `data`, and the journal may have reused their space.
         let mut runs = Runs::new();
         for block in run.first..run.first + run.count {
-            match location_of(disk, &chunks[self.chunk], block).1 {
+            match location_of(&chunks[self.chunk], block).1 {
                 Location::Disk(run) => join(&mut runs, run),
                 Location::Hole => {}
                 Location::Memory(_) | Location::Lost => {
@@ -570,7 +570,7 @@ fn read_run(io: &mut dyn Io, disk: &mut Disk, key: ReadKey, run: Run) {
 
 /// The checksum of a block whose map page is in memory, and where its data is.
 #[inline(always)]
-fn location_of<'a>(disk: &Disk, chunk: &'a Chunk, block: u32) -> (BlockCrc, Location<'a>) {
+fn location_of(chunk: &Chunk, block: u32) -> (BlockCrc, Location<'_>) {
     let on_disk = |file, offset| Location::Disk(Run { first: block, count: 1, file, offset });
     if let Some(newer) = chunk.waiting(block) {
         return match &newer.held {
@@ -580,10 +580,7 @@ fn location_of<'a>(disk: &Disk, chunk: &'a Chunk, block: u32) -> (BlockCrc, Loca
     }
     match (chunk.stored_crc(block), chunk.place(block / EXTENT_BLOCKS)) {
         (BlockCrc::HOLE, _) => (BlockCrc::HOLE, Location::Hole),
-        (crc, Some(place)) => {
-            let (file, offset) = disk.locate(place.offset(block));
-            (crc, on_disk(file, offset))
-        }
+        (crc, Some(place)) => (crc, on_disk(File::Data, place.offset(block))),
         (crc, None) => (crc, Location::Lost),
     }
 }

@@ -9,7 +9,6 @@ mod flips;
 mod map_copy;
 mod moves;
 mod pace;
-mod parked;
 mod passes;
 mod pending;
 mod relatives;
@@ -105,10 +104,6 @@ impl Bench {
             .append(&mut self.io, &record.encode(), Buf::empty(), check, 0, urgency)
             .unwrap();
         self.io.complete_next().unwrap().1.unwrap();
-    }
-
-    fn on_flash() -> Bench {
-        Bench::open(TestIo::new(1), &StoreConfig { is_flash: Some(true), journal_bytes: 1 << 20, ..config() })
     }
 
     fn with_cache() -> Bench {

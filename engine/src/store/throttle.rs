@@ -61,14 +61,13 @@ impl Pressure {
 
     fn with_backlog(disk: &Disk, backlog: &Backlog, meter: &Meter) -> Option<Pressure> {
         let behind = meter.time_for(backlog);
-        let config = &disk.config;
-        let (used_bytes, total_bytes) = disk.journal_fill();
-        let of_journal = within(FILL, used_bytes as f64 / total_bytes as f64);
+        let Disk { journal, config, .. } = disk;
+        let of_journal = within(FILL, journal.used_bytes() as f64 / journal.total_bytes() as f64);
         let level = within(BACKLOG_SECONDS, behind.as_secs_f64())
             .max(of_journal)
             .max(within(FILL, backlog.blocks as f64 / max_waiting_blocks(config) as f64))
             .max(within(FILL, f64::from(backlog.map_pages) / f64::from(max_awaited_pages(config))));
-        let journal_blocks = (used_bytes / BLOCK_BYTES as u64).max(1) as u32;
+        let journal_blocks = (journal.used_bytes() / BLOCK_BYTES as u64).max(1) as u32;
         (level > 0.0).then(|| Pressure {
             factor: (level / (1.0 - level)).min(MAX_FACTOR),
             request_time: meter.request_time(),

@@ -8,7 +8,7 @@
 //! - memory changes only when a write is durable, all at once;
 //! - the journal is not trimmed beyond the first record of a write that has not taken effect.
 
-use super::chunks::overlay::{Backlog, Held, InJournal, NewBlock, max_blocks_in_memory};
+use super::chunks::overlay::{Backlog, Held, NewBlock, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunk, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
@@ -522,9 +522,8 @@ impl Write {
             let Some(piece) = pieces.next_small() else { break };
             for block in piece.clone() {
                 let nth = block - self.blocks.start;
-                let in_journal = InJournal::at(*payload_at, (block - piece.start) as usize);
                 let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
-                    Held::Journal(in_journal.offset())
+                    Held::Journal(*payload_at).block((block - piece.start) as usize)
                 } else if is_large {
                     // A slice would keep the whole large write in memory.
                     Held::Memory(Buf::from_slice(&data.bytes_of(nth..nth + 1)))
@@ -533,7 +532,7 @@ impl Write {
                 };
                 let needs_extent = chunk.own_extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
                 let crc = data.crcs[nth as usize];
-                chunk.put_overlay(block, NewBlock { held, in_journal, crc, position, needs_extent }, backlog);
+                chunk.put_overlay(block, NewBlock { held, crc, position, needs_extent }, backlog);
             }
         }
         replaced

@@ -119,12 +119,6 @@ pub enum Sabotage {
     CopyCountsNothing,
     /// The place of a map page is given out again while copies of the page still read their contents there.
     ReuseSourcePages,
-    /// The journal reuses the space of blocks that only it has.
-    OverwriteParkedBlocks,
-    /// A start forgets the blocks that only the journal has.
-    ForgetParkedBlocks,
-    /// A block that is written to `data` is still read from the journal after a restart.
-    KeepParkedBlocks,
     /// Small writes go at full speed until the journal is full.
     NeverThrottle,
     /// The writes of all files wait in one queue while write-back is behind.

@@ -9,8 +9,7 @@
 //! - positions grow forever, and a position modulo the ring's length is the place in the ring. Every batch names its
 //!   journal, its sequence, its position and the checksum of the batch before it, so a batch of an earlier lap, of
 //!   another journal or in a wrong place is never mistaken for the next one;
-//! - space is only reused after a superblock on stable storage says that replay starts behind it, and the owner
-//!   does not retain it;
+//! - space is only reused after a superblock on stable storage says that replay starts behind it;
 //! - every superblock is written to both places, one after the other, so one lost write never brings back an older one;
 //! - replay ends at the first incomplete batch. If a later batch or the superblock says that this one was durable,
 //!   acknowledged data is corrupt: that is an error, never a silent end.
@@ -149,8 +148,6 @@ pub struct Journal {
     /// Start of replay: as requested, and as on stable storage.
     trim: u64,
     trim_on_disk: u64,
-    /// The owner reads payloads from here on, although they may be trimmed.
-    retained: u64,
     superblock_generation: u64,
     superblock_in_flight: Option<SuperblockWrite>,
     /// Both superblocks as last written; empty until then.
@@ -228,7 +225,6 @@ impl Journal {
             flushed: 0,
             trim: 0,
             trim_on_disk: 0,
-            retained: u64::MAX,
             superblock_generation: 0,
             superblock_in_flight: None,
             superblocks: Default::default(),
@@ -254,37 +250,9 @@ impl Journal {
         self.file
     }
 
-    /// Bytes that are not trimmed yet, including records that wait to be written.
+    /// Bytes that can't be reused yet, including records that wait to be written.
     pub fn used_bytes(&self) -> u64 {
         self.next.position - self.trim_on_disk + self.pending_bytes
-    }
-
-    /// Bytes that can't be reused yet: the used ones, and those that are retained.
-    #[inline]
-    pub fn occupied_bytes(&self) -> u64 {
-        self.next.position - self.trim_on_disk.min(self.retained) + self.pending_bytes
-    }
-
-    /// Keeps the ring from reusing its space from this position on, also when that is trimmed. `None` ends this. Nothing on
-    /// disk says so: after a start, the owner repeats it before it appends.
-    pub fn retain_from(&mut self, position: Option<Position>) {
-        self.retained = position.filter(|_| !on(Sabotage::OverwriteParkedBlocks)).map_or(u64::MAX, |at| at.0);
-        assert!(
-            self.next.position.saturating_sub(self.retained) <= self.ring_bytes,
-            "retained space is reused"
-        );
-    }
-
-    /// The position of the bytes that are at this offset of the ring's file now.
-    pub fn position_at(&self, offset: u64) -> Position {
-        let ring = self.ring_bytes;
-        let behind_end = (self.next.position + ring - 1 - (offset - RING_START)) % ring + 1;
-        Position(self.next.position - behind_end)
-    }
-
-    /// The reverse of [`Journal::position_at`].
-    pub fn offset_of(&self, position: Position) -> u64 {
-        RING_START + position.0 % self.ring_bytes
     }
 
     pub fn total_bytes(&self) -> u64 {
@@ -315,7 +283,14 @@ impl Journal {
         assert!(meta.len() <= MAX_META_BYTES, "journal metadata of {} bytes", meta.len());
         // Upper bound: one header block for each record.
         let bytes = (payload.len().next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES) as u64;
-        if self.occupied_bytes() + bytes + self.headroom(bytes, urgency) > self.ring_bytes {
+        let reserve = match urgency {
+            Urgency::Usual => self.ring_bytes / 8,
+            Urgency::Urgent => self.ring_bytes / 32,
+            Urgency::Unblocks => self.ring_bytes / 128,
+        };
+        // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
+        let most_skipped = MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes);
+        if self.used_bytes() + bytes + most_skipped + reserve > self.ring_bytes {
             return Err(Full);
         }
         self.pending_bytes += bytes;
@@ -326,23 +301,6 @@ impl Journal {
         self.pending.push_in_place(Record { descriptor_bytes, payload: whole_blocks(payload), token });
         self.pump(io);
         Ok(())
-    }
-
-    /// What must stay free behind a record of so many bytes.
-    #[inline]
-    fn headroom(&self, bytes: u64, urgency: Urgency) -> u64 {
-        let reserve = match urgency {
-            Urgency::Usual => self.ring_bytes / 8,
-            Urgency::Urgent => self.ring_bytes / 32,
-            Urgency::Unblocks => self.ring_bytes / 128,
-        };
-        // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
-        reserve + MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes)
-    }
-
-    /// The part of the ring that small records of the usual urgency may occupy.
-    pub fn usable_bytes(&self) -> u64 {
-        self.ring_bytes - self.headroom(0, Urgency::Usual)
     }
 
     /// Starts a batch with the records of all events that the driver handles together. An owner that calls this must do
@@ -597,7 +555,7 @@ impl Journal {
             self.next.position += self.ring_bytes - in_ring;
         }
         assert!(
-            self.next.position + bytes - self.trim_on_disk.min(self.retained) <= self.ring_bytes,
+            self.next.position + bytes - self.trim_on_disk <= self.ring_bytes,
             "journal overwrites itself"
         );
         let header = BatchHeader {

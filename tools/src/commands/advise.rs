@@ -6,7 +6,6 @@ use crate::tables::{human, table};
 use crate::{Context, Outcome};
 use shards::device::Device;
 use std::fs;
-use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -15,10 +14,6 @@ pub(super) const USED_PERCENT: u64 = 80;
 /// A larger journal gains nothing: each small write in it takes some memory, even if only the journal has its bytes,
 /// and a chunk server must not take more than 1 GB besides its map pages (store/chunks/overlay.rs).
 const LARGEST_JOURNAL_BYTES: u64 = 4 << 30;
-/// A server on flash parks often overwritten blocks in its journal (store/parked), which then takes this part of the disk.
-const PARKING_SHARE: u64 = 512;
-/// A smaller journal has no room for parked blocks, and a larger one has more than the server's memory can list.
-const PARKING_JOURNAL_BYTES: RangeInclusive<u64> = 1 << 30..=8 << 30;
 const LEAST_JOURNAL_BYTES: u64 = 64 << 20;
 /// Smaller read caches gain too little.
 const LEAST_CACHE_BYTES: u64 = 1 << 30;
@@ -27,16 +22,10 @@ const MOST_CACHED_PERCENT: u64 = 20;
 
 /// Warns if the requested journals are larger than a chunk server can use.
 pub fn warn_of_large_journals(asked_bytes: Option<u64>) {
-    if asked_bytes.is_some_and(|bytes| bytes > *PARKING_JOURNAL_BYTES.end()) {
-        let most = human(*PARKING_JOURNAL_BYTES.end());
+    if asked_bytes.is_some_and(|bytes| bytes > LARGEST_JOURNAL_BYTES) {
+        let most = human(LARGEST_JOURNAL_BYTES);
         eprintln!("pstorage: --journal-size: more than {most} for all shards together brings no benefit");
     }
-}
-
-/// The journals of a server that has them on its own flash disk, with so many bytes free. `None`: the default.
-pub(super) fn journals_on_flash(free_bytes: u64, shards: u16) -> Option<u64> {
-    let bytes = megabytes(free_bytes / PARKING_SHARE).min(*PARKING_JOURNAL_BYTES.end());
-    (PARKING_JOURNAL_BYTES.contains(&bytes) && bytes > make::default_journals_bytes(shards)).then_some(bytes)
 }
 
 /// What a chunk server's disk is like.
@@ -288,14 +277,6 @@ mod tests {
         assert_eq!(one_by_one(4), [(4, at_once.cache_bytes / GB); 4]);
         let unplanned = one_by_one(0);
         assert!(unplanned[0].1 > 700 && unplanned[1..] == [(4, 0); 3], "{unplanned:?}");
-    }
-
-    #[test]
-    fn a_large_flash_disk_gets_a_journal_that_parks_blocks() {
-        let sizes = [(100, 2), (1024, 2), (3584, 8), (15_000, 8), (1024, 64)];
-        let journals =
-            sizes.map(|(disk, shards)| journals_on_flash(disk * GB, shards).map(|bytes| bytes / GB));
-        assert_eq!(journals, [None, Some(2), Some(7), Some(8), None]);
     }
 
     #[test]

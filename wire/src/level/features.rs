@@ -86,7 +86,6 @@ features! {
     L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
-    L9 ParkedBlocks "leaving blocks in the journal of an SSD";
     L9 SharedMapPages "sharing map pages between a fork and its original";
 }
 

@@ -38,26 +38,9 @@ impl Held {
     }
 }
 
-/// The number of a block in the journal's file.
-#[derive(Clone, Copy)]
-pub struct InJournal(u32);
-
-impl InJournal {
-    /// Of the `nth` block of the payload at this offset.
-    #[inline]
-    pub fn at(payload_at: u64, nth: usize) -> InJournal {
-        InJournal((payload_at / BLOCK_BYTES as u64) as u32 + nth as u32)
-    }
-
-    pub fn offset(self) -> u64 {
-        u64::from(self.0) * BLOCK_BYTES as u64
-    }
-}
-
 /// A block of a small write whose record is durable.
 pub struct NewBlock {
     pub held: Held,
-    pub in_journal: InJournal,
     pub crc: BlockCrc,
     pub position: Position,
     pub needs_extent: bool,
@@ -65,7 +48,6 @@ pub struct NewBlock {
 
 pub struct OverlayBlock {
     pub held: Held,
-    pub in_journal: InJournal,
     pub crc: BlockCrc,
     /// Of the first record of its write.
     pub position: Position,
@@ -274,7 +256,7 @@ impl Removed {
 impl Backlog {
     fn add(
         &mut self,
-        NewBlock { held, in_journal, crc, position, needs_extent }: NewBlock,
+        NewBlock { held, crc, position, needs_extent }: NewBlock,
         is_apart: bool,
     ) -> OverlayBlock {
         self.blocks += 1;
@@ -282,7 +264,7 @@ impl Backlog {
         self.in_memory += usize::from(matches!(held, Held::Memory(_)));
         self.extents += usize::from(needs_extent);
         self.generation += 1;
-        OverlayBlock { held, in_journal, crc, position, generation: self.generation, needs_extent, is_apart }
+        OverlayBlock { held, crc, position, generation: self.generation, needs_extent, is_apart }
     }
 
     pub fn remove(&mut self, block: OverlayBlock) {
@@ -342,7 +324,7 @@ mod tests {
                 let (held, crc, position) = (Held::Journal(0), BlockCrc(1), Position(step));
                 let older = overlay.insert(
                     number,
-                    NewBlock { held, in_journal: InJournal(0), crc, position, needs_extent: false },
+                    NewBlock { held, crc, position, needs_extent: false },
                     &mut backlog,
                 );
                 (model.insert(number, backlog.generation), older.map(|older| older.generation))

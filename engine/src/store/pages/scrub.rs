@@ -8,7 +8,7 @@
 //! the delta log is compacted.
 //!
 //! The rest of the journal needs no check: a checkpoint trims its records within seconds, and a start can do without
-//! unreadable blocks behind them. Parked blocks are verified with their chunks.
+//! unreadable blocks behind them.
 
 use super::checksums::{MAX_PARTS, Part};
 use super::deltas::Shape;

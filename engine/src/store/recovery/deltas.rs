@@ -6,7 +6,6 @@ use crate::store::pages::deltas::format::{self, BlockId, GROUP_BYTES, Record};
 use crate::store::pages::deltas::{DeltaLog, TablePage};
 use crate::store::pages::root::Root;
 use crate::store::pages::{CheckpointId, IndexEntry, PageKind};
-use crate::store::parked::Change;
 use crate::store::{Parts, StoreError};
 use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf, BufMut};
@@ -37,9 +36,6 @@ pub struct DeltaLoader {
     /// If that one is unreadable as a whole: its bytes, and the offset of the single block that is being read.
     salvaged: Option<(BufMut, usize)>,
     pub logged: LoggedTables,
-    /// The records of parked blocks, and the checkpoint from which they count.
-    parked: Vec<Logged<Vec<Change>>>,
-    parked_since: Option<CheckpointId>,
 }
 
 impl DeltaLoader {
@@ -77,18 +73,6 @@ impl DeltaLoader {
         Ok(self.read(parts, 0, GROUP_BYTES))
     }
 
-    /// The root has vouched for the log: lets the journal retain the parked blocks.
-    pub fn load_parked(&mut self, parts: &mut Parts) -> Result<(), StoreError> {
-        let mut records = std::mem::take(&mut self.parked);
-        let Some(since) = self.parked_since else { return Ok(()) };
-        records.retain(|record| record.checkpoint >= since);
-        records.iter().for_each(|record| parts.chunks.deltas.parked_in(record.half, &record.value));
-        let changes = records.into_iter().flat_map(|record| record.value);
-        let loaded = parts.disk.parked.load(since, changes, &mut parts.disk.journal);
-        loaded
-            .map_err(|found| parts.disk.corrupt(PageKind::Deltas, 0, "the position of a parked block", found))
-    }
-
     fn salvage(&mut self, parts: &mut Parts, group: BufMut, at: usize) -> bool {
         self.salvaged = Some((group, at));
         self.read(parts, at, BLOCK_BYTES)
@@ -114,8 +98,6 @@ impl DeltaLoader {
                         words.into_iter().map(|(at, value)| (at, Logged { value, checkpoint, half }));
                     self.logged.words.entry((kind, page)).or_default().extend(logged);
                 }
-                Record::Parked(value) => self.parked.push(Logged { value, checkpoint, half }),
-                Record::ParkedSince(since) => self.parked_since = Some(since),
                 Record::Words { .. } | Record::Flushed { .. } => unreachable!("the log keeps these"),
             }
         }

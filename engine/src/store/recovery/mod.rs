@@ -163,11 +163,7 @@ impl Recovery {
                 return self.replay.on_checked(parts, &mut self.findings, check, result);
             }
         };
-        if !has_crcs {
-            return Ok(false);
-        }
-        self.deltas.load_parked(parts)?;
-        self.replay.start(parts, &mut self.findings)
+        Ok(has_crcs && self.replay.start(parts, &mut self.findings)?)
     }
 
     /// The delta log is loaded. Returns whether the CRCs of the map pages are too.

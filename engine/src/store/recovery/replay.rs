@@ -16,7 +16,7 @@
 //! counts are exact for them.
 
 use super::{Findings, READS_AT_ONCE, RecoveryOp};
-use crate::store::chunks::overlay::{Held, InJournal, NewBlock};
+use crate::store::chunks::overlay::{Held, NewBlock};
 use crate::store::chunks::{Awaited, Chunks, blocks_of};
 use crate::store::disk::{File, Op};
 use crate::store::pages::cache::{PageId, Stored, Waiter};
@@ -51,8 +51,7 @@ type References = SortedMap<u32, u32>;
 /// Its methods return whether the replay is complete.
 #[derive(Default)]
 pub struct Replay {
-    /// With their payloads, and the offsets of these in the journal.
-    records: Vec<(Record, (Held, u64), Position)>,
+    records: Vec<(Record, Held, Position)>,
     /// Total size of the payloads that are in memory.
     held_bytes: u64,
     to_load: Vec<PageId>,
@@ -76,7 +75,7 @@ impl Replay {
         self.held_bytes += if fits { payload.len() as u64 } else { 0 };
         // Copy it: a slice would keep the whole MiB that was read with it in memory.
         let held = if fits { Held::Memory(Buf::from_slice(&payload)) } else { Held::Journal(payload_at) };
-        self.records.push((record, (held, payload_at), position));
+        self.records.push((record, held, position));
         Ok(())
     }
 
@@ -316,9 +315,9 @@ fn add_clone(
 }
 
 fn apply_record(
-    Parts { chunks, space, disk, .. }: &mut Parts,
+    Parts { chunks, space, .. }: &mut Parts,
     record: Record,
-    (payload, payload_at): (Held, u64),
+    payload: Held,
     position: Position,
     is_accepted: impl Fn(u32) -> bool,
     torn: &mut Torn,
@@ -336,9 +335,7 @@ fn apply_record(
     match record.kind {
         Kind::Write { crcs } => {
             for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
-                let in_journal = InJournal::at(payload_at, number);
-                let newer =
-                    NewBlock { held: payload.block(number), in_journal, crc, position, needs_extent: true };
+                let newer = NewBlock { held: payload.block(number), crc, position, needs_extent: true };
                 chunk.put_overlay(block, newer, backlog);
                 // A checkpoint may have put it into the map page, so that a later discard found the extent empty.
                 let nth = block / EXTENT_BLOCKS;
@@ -351,8 +348,6 @@ fn apply_record(
             for (number, (crcs, extent)) in (0..).zip(crcs.chunks(EXTENT_BLOCKS as usize).zip(places)) {
                 let nth = record.blocks.start / EXTENT_BLOCKS + number;
                 if is_accepted(number) {
-                    // The extent may have had another owner in the checkpoint.
-                    disk.parked.forget_extent(extent);
                     chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
                     torn.remove(&(record.chunk, nth));
                 } else {
@@ -457,7 +452,6 @@ fn update_references(parts: &mut Parts, findings: &Findings, before: &References
                 parts.space.extents.unrefer(extent);
                 parts.space.extents.release(extent);
                 parts.space.bases.counts.forget(extent);
-                parts.disk.parked.forget_extent(extent);
             }
             parts.space.check_orphan(extent);
         }

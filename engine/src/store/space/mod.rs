@@ -181,7 +181,6 @@ impl Space {
         if let Some(cache) = &mut disk.cache {
             cache.forget_unit(extent);
         }
-        disk.parked.forget_extent(extent);
         self.bases.forget(extent);
         self.extents.unrefer(extent);
         Ok(true)

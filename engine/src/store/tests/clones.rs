@@ -197,19 +197,6 @@ fn random_work_with_crashes_and_a_cache_returns_nothing_stale() {
     assert!(stats.iter().filter(|s| s.hits > 0).count() > stats.len() / 4, "the cache was hardly used");
 }
 
-#[test]
-fn random_work_with_crashes_and_parked_blocks_keeps_every_acknowledged_block() {
-    let parked = on_all_cores(seeds(), |seed| {
-        let mut work = Work { is_dense: true, ..Work::new(seed, Bench::on_flash()) };
-        work.b.config.is_flash = Some(seed % 5 != 0);
-        match seed % 3 {
-            0 => writeback::with_budget(1 + seed % 8, || work.run()),
-            _ => work.run(),
-        }
-    });
-    assert!(parked.iter().filter(|(.., parked)| *parked > 0).count() > parked.len() / 2, "{parked:?}");
-}
-
 /// Number of random runs. To run more by hand: STORE_SEEDS=5000 cargo test -p engine --lib random_work
 fn seeds() -> u64 {
     std::env::var("STORE_SEEDS").map_or(150, |n| n.parse().expect("STORE_SEEDS is a number"))
@@ -235,8 +222,6 @@ struct Work {
     /// Offers in flight by ticket: the chunk that may take the extents, and their contents.
     sharing: SortedMap<u64, (u64, Content)>,
     clones_made: u64,
-    /// Overwrites a few blocks often.
-    is_dense: bool,
 }
 
 impl Work {
@@ -253,18 +238,16 @@ impl Work {
             cloning: SortedMap::new(),
             sharing: SortedMap::new(),
             clones_made: 0,
-            is_dense: false,
         }
     }
 
-    fn run_with(seed: u64, open: fn() -> Bench) -> (u64, CacheStat, usize) {
+    fn run_with(seed: u64, open: fn() -> Bench) -> (u64, CacheStat) {
         at_level_of(seed, || Work::new(seed, open()).run())
     }
 
-    /// Returns how many clones were made, what the cache did, and the most blocks that a crash has found parked.
-    fn run(mut self) -> (u64, CacheStat, usize) {
+    /// Returns how many clones were made, and what the cache did.
+    fn run(mut self) -> (u64, CacheStat) {
         let (seed, mut totals) = (self.seed, CacheStat::default());
-        let mut most_parked = 0;
         for life in 0..4 {
             self.b.io.preallocated = Some(Vec::new());
             // Every other store of release 0.8 is upgraded while it works.
@@ -273,7 +256,7 @@ impl Work {
                 self.b.store.set_level(FeatureLevel::NEWEST);
             }
             self.b.store.start_reading_back();
-            for _ in 0..self.random.below(if self.is_dense { 600 } else { 150 }) {
+            for _ in 0..self.random.below(150) {
                 self.b.store.read_back(&mut self.b.io);
                 self.do_something();
                 self.acknowledge();
@@ -292,7 +275,6 @@ impl Work {
             totals.damaged += stat.damaged;
             self.b = self.b.crash(seed * 7 + life);
             assert_eq!(self.b.broken, None, "seed {seed}");
-            most_parked = most_parked.max(self.b.store.disk.parked.count());
             // The checks would end the write-back of the replayed journal, which the next life should meet too.
             let works_at_once = life < 3 && self.b.store.writeback.is_behind() && self.random.one_in(2);
             if !works_at_once {
@@ -310,7 +292,7 @@ impl Work {
                 self.check();
             }
         }
-        (self.clones_made, totals, most_parked)
+        (self.clones_made, totals)
     }
 
     fn do_something(&mut self) {
@@ -320,12 +302,6 @@ impl Work {
         let is_quiet = self.under_way.values().all(|(c, ..)| *c != chunk)
             && self.sharing.values().all(|(c, _)| *c != chunk);
         match self.random.below(14) {
-            _ if self.is_dense && self.random.one_in(100) => {
-                self.b.pass(super::super::parked::idle::IDLE_AFTER)
-            }
-            5 | 6 | 12 | 13 if self.is_dense && !self.random.one_in(6) => {
-                (0..8).for_each(|_| _ = self.b.step(true))
-            }
             12 | 13 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => self.lend(chunk),
             0..5 => self.change(chunk),
             5 | 6 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => {
@@ -359,12 +335,7 @@ impl Work {
     fn change(&mut self, chunk: u64) {
         let random = &mut self.random;
         let first = random.below(3) as u32 * (PAGE_BLOCKS - 30) + random.below(60) as u32;
-        let first = if self.is_dense { first % 24 } else { first };
-        let count = if random.one_in(if self.is_dense { 12 } else { 3 }) {
-            1 + random.below(80)
-        } else {
-            1 + random.below(4)
-        };
+        let count = if random.one_in(3) { 1 + random.below(80) } else { 1 + random.below(4) };
         let mut values: Vec<u8> = (0..count).map(|_| 1 + random.below(250) as u8).collect();
         self.sequence += 1;
         let ticket = if random.one_in(6) {

@@ -52,8 +52,6 @@ struct Known {
 struct Counts {
     cuts: u64,
     second_cuts: u64,
-    /// Cuts at which blocks were parked.
-    parked_cuts: u64,
     acked: u64,
     refused: u64,
     deletes: u64,
@@ -65,7 +63,6 @@ impl Counts {
         Counts {
             cuts: self.cuts + other.cuts,
             second_cuts: self.second_cuts + other.second_cuts,
-            parked_cuts: self.parked_cuts + other.parked_cuts,
             acked: self.acked + other.acked,
             refused: self.refused + other.refused,
             deletes: self.deletes + other.deletes,
@@ -112,16 +109,6 @@ fn crash_cuts_in_checkpoints_that_leave_most_records_keep_every_acknowledged_blo
     on_all_cores(runs(), |seed| {
         writeback::with_budget(2 + seed % 7, || Work { is_dense: seed % 2 == 1, ..Work::new(seed + 1) }.run())
     });
-}
-
-#[test]
-fn crash_cuts_while_blocks_are_parked_keep_every_acknowledged_block() {
-    let parked = on_all_cores(runs(), |seed| {
-        let mut work = Work { is_dense: true, ..Work::new(seed + 1) };
-        work.b.store.disk.config.is_flash = Some(true);
-        work.run().parked_cuts
-    });
-    assert!(parked.iter().all(|cuts| *cuts > 50), "{parked:?}");
 }
 
 fn runs() -> u64 {
@@ -441,7 +428,6 @@ impl Work {
     fn cut_if_new(&mut self) {
         if self.cuts && self.b.io.disk().take_changed() {
             self.counts.cuts += 1;
-            self.counts.parked_cuts += u64::from(!self.b.store.disk.parked.is_empty());
             let seed = self.seed << 32 | self.counts.cuts;
             let kind = if self.counts.cuts % 3 == 0 { CrashKind::Process } else { CrashKind::Power };
             let mut disk = self.b.io.crash_copy(kind, seed);

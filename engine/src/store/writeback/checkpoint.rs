@@ -9,8 +9,7 @@ use super::{CheckpointOp, FileWrite, Options, Progress, Scope};
 use crate::handle::ChunkHandle;
 use crate::store::chunks::overlay::max_blocks_in_memory;
 use crate::store::clone::{self, Cloning};
-use crate::store::defrag::Job;
-use crate::store::disk::{Disk, File, Op};
+use crate::store::disk::{File, Op};
 use crate::store::pages::cache::{PageId, Waiter};
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, PageKind};
@@ -36,8 +35,6 @@ pub enum Step {
     Load(VecDeque<PageId>),
     /// Finds the places in `data` for the blocks of these chunks.
     Plan(std::vec::IntoIter<ChunkHandle>, Planner),
-    /// Adds the parked blocks that go home. With the number that may still do so before they are due.
-    SendHome(Planner, usize),
     /// Gives these new extents their space in the file system.
     Preallocate(VecDeque<Range<u32>>, Plan),
     /// Writes these blocks to `data`. Those of pending clones follow in a second such step.
@@ -70,10 +67,6 @@ pub struct Checkpoint {
     /// The map pages that it writes whole, to shorten the delta log, until the encoder has them.
     pub compacted: SortedSet<PageId>,
     pub encoder: Option<Encoder>,
-    /// The parts of the table of parked blocks that it logs again, for the same reason.
-    pub compacted_parts: Vec<u32>,
-    /// How many blocks it parks.
-    pub parked_blocks: usize,
     /// For [`Progress::Committed`], unless an optional move has failed there.
     pub to_look_at: SortedSet<PageId>,
     pub failed: SortedSet<PageId>,
@@ -112,12 +105,13 @@ impl Checkpoint {
                 return Ok(());
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
-                Step::Load(_) => Step::Plan(dirty_chunks(parts), self.planner(parts)),
+                Step::Load(_) => {
+                    Step::Plan(dirty_chunks(parts), Planner::new(parts.chunks, self.options.may_split))
+                }
                 Step::Plan(chunks, planner) => self.plan(parts, slice, chunks, planner)?,
-                Step::SendHome(planner, early) => self.send_home(parts, slice, planner, early)?,
                 Step::Preallocate(_, plan) => Step::Data(plan, Gatherer::default()),
                 Step::Data(plan, _) => {
-                    self.wrote_data |= plan.has_targets();
+                    self.wrote_data |= !plan.is_empty();
                     Step::Apply(plan)
                 }
                 Step::Apply(plan) => self.apply(parts, slice, plan)?,
@@ -188,7 +182,7 @@ impl Checkpoint {
                 write.start(parts);
                 true
             }
-            Step::Plan(..) | Step::SendHome(..) | Step::Apply(_) | Step::Map(..) | Step::Encode(_) => false,
+            Step::Plan(..) | Step::Apply(_) | Step::Map(..) | Step::Encode(_) => false,
             Step::Sync(_) | Step::Commit | Step::Witness => false,
         }
     }
@@ -242,35 +236,8 @@ impl Checkpoint {
                 return Ok(Step::Plan(chunks, planner));
             }
         }
-        planner.add_moves(parts, &self.options.job, &self.scope);
-        Ok(Step::SendHome(planner, self.options.early_homes))
-    }
-
-    fn planner(&self, parts: &mut Parts) -> Planner {
-        Planner::new(parts.chunks, self.options.may_split, self.options.parking)
-    }
-
-    #[cold]
-    fn send_home(
-        &mut self,
-        parts: &mut Parts,
-        slice: &mut Slice,
-        mut planner: Planner,
-        mut early: usize,
-    ) -> Result<Step, StoreError> {
-        let Disk { parked, journal, parking, .. } = &mut *parts.disk;
-        let limits = parking.filter(|_| self.options.keeps_parked);
-        while (early > 0 || parked.is_due(limits, journal))
-            && let Some(blocks) = planner.add_oldest_parked(parked, journal)
-        {
-            early = early.saturating_sub(blocks);
-            slice.spend(blocks.max(Slice::PARKED_GROUP));
-            if slice.has_ended() {
-                return Ok(Step::SendHome(planner, early));
-            }
-        }
-        let plan = planner.finish();
-        self.parked_blocks = plan.parked_blocks();
+        planner.add_job(parts, &self.options.job, &self.scope);
+        let plan = planner.finish(parts.space);
         if !self.pending.is_empty() {
             self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending, &self.scope)?);
         }
@@ -307,15 +274,12 @@ impl Checkpoint {
                 encoder.encode_chunk(parts, chunk);
             }
         })?;
-        if self.options.keeps_parked {
-            parts.disk.parked.log_changes(&mut parts.chunks.deltas);
-        }
         if !is_done {
             return Ok(Step::Apply(plan));
         }
         self.failed.extend(plan.moves.into_failed());
         Ok(match self.reserved.take() {
-            Some(reserved) => Step::Map(0, reserved, self.planner(parts)),
+            Some(reserved) => Step::Map(0, reserved, Planner::new(parts.chunks, self.options.may_split)),
             None => Step::Encode(dirty_chunks(parts)),
         })
     }
@@ -342,8 +306,7 @@ impl Checkpoint {
             let clone = &parts.chunks[id];
             slice.spend(1 + clone.exists.count_ones() as usize + clone.overlay.len());
         }
-        planner.add_moves(parts, &Job::default(), &all);
-        Ok(self.first_step_of(planner.finish()))
+        Ok(self.first_step_of(planner.finish(parts.space)))
     }
 
     /// Only a map page without unsaved changes can be shared.
@@ -366,15 +329,6 @@ impl Checkpoint {
                 slice.spend(1 + (chunk.dirty | chunk.pinned).count_ones() as usize + chunk.overlay.len());
                 self.encoder(parts).encode_chunk(parts, handle);
             }
-            if slice.has_ended() {
-                return Ok(Step::Encode(chunks));
-            }
-        }
-        while let Some(part) = self.compacted_parts.pop() {
-            slice.spend(
-                1 + parts.disk.parked.compact(part, &mut parts.chunks.deltas) / Slice::LOGGED_PER_WORK,
-            );
-            parts.disk.parked.log_changes(&mut parts.chunks.deltas);
             if slice.has_ended() {
                 return Ok(Step::Encode(chunks));
             }
@@ -425,8 +379,7 @@ fn max_in_flight(parts: &Parts) -> u32 {
         let linear = excess * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1);
         linear * linear / u64::from(URGENT_IN_FLIGHT)
     };
-    let (used, total) = parts.disk.journal_fill();
-    let journal = urgency(used.min(total), total);
+    let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
     let memory =
         urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
     (journal.max(memory) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)

@@ -27,15 +27,13 @@ pub struct Gather {
     count: usize,
     file: File,
     offset: u64,
-    /// The blocks belong in `data` already, and move.
-    is_copy: bool,
     attempt: Attempt,
 }
 
 impl Gather {
-    /// The new offset in `data` of its first block, if it copies blocks.
+    /// The new offset in `data` of its first block, if it reads blocks there.
     pub fn copies_to(&self) -> Option<u64> {
-        let copies = self.is_copy && self.attempt != Attempt::Elsewhere;
+        let copies = self.file == File::Data && self.attempt != Attempt::Elsewhere;
         copies.then_some(self.run + (self.first * BLOCK_BYTES) as u64)
     }
 
@@ -45,9 +43,9 @@ impl Gather {
         Gather { first: self.first + number, count: 1, offset, ..*self }
     }
 
-    fn continues_with(&self, block: usize, file: File, offset: u64, is_copy: bool) -> bool {
+    fn continues_with(&self, block: usize, file: File, offset: u64) -> bool {
         let next = self.block(self.count);
-        (next.first, next.file, next.offset, next.is_copy) == (block, file, offset, is_copy)
+        (next.first, next.file, next.offset) == (block, file, offset)
     }
 
     fn start(self, parts: &mut Parts) {
@@ -79,27 +77,18 @@ impl Gatherer {
         let mut write =
             FileWrite { file: File::Data, offset: run, buffers: self.spare.pop().unwrap_or_default() };
         for (first, block) in blocks.enumerate() {
-            let is_copy = !matches!(block, Source::Overlay(_));
             let (file, offset) = match block {
                 Source::Overlay(Held::Memory(bytes)) => {
                     write.buffers.push(bytes);
                     continue;
                 }
                 Source::Overlay(Held::Journal(offset)) => (File::Journal, offset),
-                Source::Copied(offset) | Source::Filled(offset) => parts.disk.locate(offset),
+                Source::Copied(offset) | Source::Filled(offset) => (File::Data, offset),
             };
             write.buffers.push(Buf::empty());
             match reads.last_mut() {
-                Some(last) if last.continues_with(first, file, offset, is_copy) => last.count += 1,
-                _ => reads.push(Gather {
-                    run,
-                    first,
-                    count: 1,
-                    file,
-                    offset,
-                    is_copy,
-                    attempt: Attempt::First,
-                }),
+                Some(last) if last.continues_with(first, file, offset) => last.count += 1,
+                _ => reads.push(Gather { run, first, count: 1, file, offset, attempt: Attempt::First }),
             }
         }
         if reads.is_empty() {

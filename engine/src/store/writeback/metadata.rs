@@ -71,7 +71,6 @@ impl Encoder {
         self.save_table(&mut space.bases.counts, &mut chunks.deltas, logs_words);
         self.save_table(&mut chunks.pool.links, &mut chunks.deltas, logs_words);
         self.save_table(&mut chunks.pool.pairs, &mut chunks.deltas, logs_words);
-        disk.parked.checkpoint_encoded(checkpoint, &mut chunks.deltas, &mut disk.journal);
         scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
         let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
         for run in blocks.chunk_by(|_, (next, _)| next.number % GROUP_BLOCKS != 0) {

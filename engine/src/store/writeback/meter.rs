@@ -67,13 +67,6 @@ impl Meter {
         }
     }
 
-    /// Blocks of the backlog were parked, and have taken none of the disk's time.
-    pub fn requests_saved(&mut self, count: u64) {
-        self.running += count;
-        self.requests += count.min(self.requests);
-        self.request_ns = (self.busy_ns / self.requests).clamp(1, FAULTY_NS);
-    }
-
     pub fn checkpoint_done(&mut self) {
         self.proven = std::mem::take(&mut self.running).max(self.proven / 2);
     }

@@ -22,10 +22,8 @@ use super::defrag::Job;
 use super::disk::{Disk, File, Op};
 use super::pages::cache::PageId;
 use super::pages::checksums::Witness;
-use super::pages::deltas::PARKED;
 use super::pages::root::Root;
 use super::pages::{CheckpointId, PAIR_BYTES, PageKind};
-use super::parked::Limits;
 use super::{
     CHECKPOINT_AFTER, CHECKPOINT_TIMER, CLONE_TIMER, DISK_FULL_TIMER, MAP_CLONES_AFTER, Parts, StoreError,
     bits,
@@ -81,12 +79,6 @@ pub(super) struct Options {
     /// The file system can spare the space of whole extents.
     pub preallocates: bool,
     pub job: Job,
-    /// Parked blocks may stay until they are due. Needs `logs_deltas`.
-    pub keeps_parked: bool,
-    /// Set if further blocks may be parked.
-    pub parking: Option<Limits>,
-    /// So many parked blocks go home before they are due.
-    pub early_homes: usize,
 }
 
 /// What the store must do after an operation of a checkpoint.
@@ -251,8 +243,7 @@ impl Writeback {
             needed.into_iter().all(|id| clone.behind <= scope.cut_of(id))
         };
         let clones = self.clones.extract_if(.., is_covered).collect();
-        let (compacted, compacted_parts) =
-            if options.logs_deltas { self.pages_to_compact(parts) } else { Default::default() };
+        let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
         compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
         let pending = parts.chunks.pending.before(|id| scope.cut_of(id));
         let mut to_load =
@@ -273,8 +264,6 @@ impl Writeback {
             options,
             compacted,
             encoder: None,
-            compacted_parts,
-            parked_blocks: 0,
             failed: SortedSet::new(),
             depth: 0,
             clones,
@@ -307,13 +296,13 @@ impl Writeback {
         Scope::bounded(parts.chunks, applied_before, self.budget(parts.disk), flushes)
     }
 
-    /// Returns the map pages, and the parts of the table of parked blocks. The other pages need only be marked.
-    fn pages_to_compact(&self, parts: &mut Parts) -> (SortedSet<PageId>, Vec<u32>) {
+    /// Returns the map pages. The others need only be marked.
+    fn pages_to_compact(&self, parts: &mut Parts) -> SortedSet<PageId> {
         let (maps, tables) = parts.chunks.deltas.due_pages(&parts.disk.config, self.budget(parts.disk));
-        let (parked, tables): (Vec<_>, Vec<_>) = tables.into_iter().partition(|(kind, _)| *kind == PARKED);
         tables.into_iter().for_each(|(kind, page)| parts.page_set(kind).touch(page));
-        let holder = |pair| parts.chunks.holder_of(pair).expect("only pages that exist have deltas");
-        (maps.into_iter().map(holder).collect(), parked.into_iter().map(|(_, part)| part).collect())
+        maps.into_iter()
+            .map(|pair| parts.chunks.holder_of(pair).expect("only pages that exist have deltas"))
+            .collect()
     }
 
     /// Lets the checkpoint that has just started take its time.
@@ -488,9 +477,7 @@ impl Writeback {
         if !checkpoint.scope.flushed.is_empty() {
             self.flushes_until = parts.io.now().after(CHECKPOINT_TIME);
         }
-        self.meter.requests_saved(checkpoint.parked_blocks as u64);
         self.meter.checkpoint_done();
-        parts.disk.parked.retain(&mut parts.disk.journal);
         parts.chunks.index.checkpoint_committed();
         parts.chunks.pool.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));

@@ -10,20 +10,18 @@ use crate::store::chunks::overlay::Held;
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::defrag::Job;
 use crate::store::pages::Place;
-use crate::store::parked::{Home, Limits, Parked};
 use crate::store::space::Space;
 use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits,
     offset_in_data, sharing,
 };
 use shards::PushInPlace;
-use shards::journal::Journal;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
 use std::collections::VecDeque;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
+use wire::{BLOCK_BYTES, ChunkId};
 
 const MAX_RUN_BLOCKS: usize = 256;
 /// Copies of extents are neighbours, so their runs would all be of full length. Each flush of the journal would then wait
@@ -35,7 +33,7 @@ pub enum Source {
     Overlay(Held),
     /// From this offset in `data`.
     Copied(u64),
-    /// The same, into a partial extent that others may read. Its run has only such blocks of that extent.
+    /// The same, into a partial extent that others may read. Its run has only blocks of that extent.
     Filled(u64),
 }
 
@@ -57,8 +55,6 @@ struct Block {
     generation: u64,
     /// False in a copy-on-write, and for the first block of a new extent, whose write makes `data` reach that extent.
     is_in_place: bool,
-    /// It has no target, and stays in the journal.
-    is_parked: bool,
 }
 
 impl Block {
@@ -109,8 +105,6 @@ pub fn release_unneeded(chunks: &Chunks, space: &mut Space, id: ChunkId, reserve
 pub struct Planner {
     /// Copies on write may leave partial extents.
     may_split: bool,
-    /// Set if blocks may be parked.
-    parking: Option<Limits>,
     plan: Plan,
 }
 
@@ -119,20 +113,18 @@ pub struct Plan {
     /// Sorted by their offsets. The first `started` of them were started or skipped.
     targets: Vec<Target>,
     started: usize,
-    /// Those of `blocks`, then those of `moves` and of parked blocks that go home. `None` once started or skipped.
+    /// Those of `blocks`, then those of `moves`. `None` once started or skipped.
     sources: Vec<Option<Source>>,
     /// Those of a chunk are together, and in order. The first `applied` of them have taken effect.
     blocks: Vec<Block>,
     applied: usize,
     pub moves: Moves,
-    /// The homes among the targets that have parked blocks.
-    leaving: Vec<Home>,
     /// New extents that have no space in the file system yet.
     sparse: Vec<u32>,
 }
 
 impl Planner {
-    pub fn new(chunks: &mut Chunks, may_split: bool, parking: Option<Limits>) -> Planner {
+    pub fn new(chunks: &mut Chunks, may_split: bool) -> Planner {
         chunks.backlog.removed = Default::default();
         let waiting = chunks.backlog.blocks;
         let plan = Plan {
@@ -141,7 +133,7 @@ impl Planner {
             blocks: Vec::with_capacity(waiting),
             ..Plan::default()
         };
-        Planner { may_split, parking, plan }
+        Planner { may_split, plan }
     }
 
     /// Adds the due blocks of a chunk, and allocates missing extents unless they are `reserved`. Blocks that were added
@@ -149,13 +141,12 @@ impl Planner {
     /// are behind the cut.
     pub fn add_chunk(
         &mut self,
-        Parts { chunks, space, disk, .. }: &mut Parts,
+        Parts { chunks, space, .. }: &mut Parts,
         handle: ChunkHandle,
         scope: &Scope,
         reserved: Option<&Reserved>,
     ) -> Result<(), StoreError> {
         let plan = &mut self.plan;
-        let parking = self.parking;
         let id = handle.id;
         let chunk = &chunks[handle];
         let shared = bits(chunk.awaited).filter(|number| chunk.shares_page_of(number * PAGE_EXTENTS));
@@ -187,24 +178,9 @@ impl Planner {
                     (_, None) => plan.allocate(chunk, space, nth, own)?,
                 };
                 last = Some((nth, extent));
-                let offset = offset_in_data(extent, number);
+                plan.add_target(offset_in_data(extent, number), Source::Overlay(newer.held.clone()));
                 let is_in_place = current.is_some_and(|place| place.extent == extent);
-                // Only a block that has been at its home has space there. A replay must not meet its record again.
-                let may_park = || {
-                    is_in_place
-                        && current.is_some_and(|place| place.holder(number) == extent)
-                        && ![chunk.stored_crc(number), newer.crc].contains(&BlockCrc::HOLE)
-                        && chunk.stored_crc(number) != crate::store::LOST
-                        && newer.position < scope.cut
-                };
-                let is_parked =
-                    parking.is_some_and(|limits| disk.parked.is_hot(limits, Home::at(offset)) && may_park());
-                match is_parked {
-                    true => plan.sources.push(None),
-                    false => plan.add_target(&mut disk.parked, offset, Source::Overlay(newer.held.clone())),
-                }
-                let generation = newer.generation;
-                plan.blocks.push(Block { chunk: handle, number, generation, is_in_place, is_parked });
+                plan.blocks.push(Block { chunk: handle, number, generation: newer.generation, is_in_place });
                 Ok(())
             });
         chunk.overlay = overlay;
@@ -214,40 +190,24 @@ impl Planner {
         added
     }
 
-    /// After all chunks: adds the job, and the blocks that all moves copy.
-    pub fn add_moves(&mut self, parts: &mut Parts, job: &Job, scope: &Scope) {
-        let plan = &mut self.plan;
-        let mut moves = std::mem::take(&mut plan.moves);
-        moves.add_job(parts.chunks, parts.space, job, scope.cut);
-        moves.copies().for_each(|(offset, source)| plan.add_target(&mut parts.disk.parked, offset, source));
-        plan.sparse.extend(moves.new_extents().filter(|extent| parts.space.extents.is_hole(*extent)));
-        plan.moves = moves;
+    /// After all chunks.
+    pub fn add_job(&mut self, parts: &mut Parts, job: &Job, scope: &Scope) {
+        self.plan.moves.add_job(parts.chunks, parts.space, job, scope.cut);
     }
 
-    /// After the moves: sends the oldest parked blocks home. Returns their number, or `None` if none is parked.
-    pub fn add_oldest_parked(&mut self, parked: &mut Parked, journal: &Journal) -> Option<usize> {
-        let blocks = parked.take_oldest()?;
-        for &(home, position) in &blocks {
-            self.plan.leaving.push(home);
-            let source = Source::Overlay(Held::Journal(journal.offset_of(position)));
-            self.plan.add_target(parked, home.offset(), source);
-        }
-        Some(blocks.len())
-    }
-
-    pub fn finish(self) -> Plan {
+    pub fn finish(self, space: &Space) -> Plan {
         let mut plan = self.plan;
+        let moves = std::mem::take(&mut plan.moves);
+        moves.copies().for_each(|(offset, source)| plan.add_target(offset, source));
+        plan.sparse.extend(moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
         plan.targets.sort_unstable_by_key(|target| target.offset);
-        plan
+        Plan { moves, ..plan }
     }
 }
 
 impl Plan {
     #[inline]
-    fn add_target(&mut self, parked: &mut Parked, offset: u64, source: Source) {
-        if parked.begin_leaving(Home::at(offset)) {
-            self.leaving.push(Home::at(offset));
-        }
+    fn add_target(&mut self, offset: u64, source: Source) {
         self.targets.push(Target { offset, index: self.sources.len() });
         self.sources.push_in_place(Some(source));
     }
@@ -284,12 +244,8 @@ impl Plan {
             .collect()
     }
 
-    pub fn has_targets(&self) -> bool {
-        !self.targets.is_empty()
-    }
-
-    pub fn parked_blocks(&self) -> usize {
-        self.sources.len() - self.targets.len()
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty() && self.moves.is_empty()
     }
 
     pub fn has_runs(&self) -> bool {
@@ -327,8 +283,7 @@ impl Plan {
         let joins = |&(len, next): &(usize, &Target)| {
             first.offset + (len * BLOCK_BYTES) as u64 == next.offset
                 && len < longest_with(next)
-                && is_filled(first) == is_filled(next)
-                && (next.offset % EXTENT_BYTES != 0 || !is_filled(first))
+                && (next.offset % EXTENT_BYTES != 0 || !is_filled(first) && !is_filled(next))
         };
         let run = self.started..self.started + 1 + (1..).zip(later).take_while(joins).count();
         self.started = run.end;
@@ -365,12 +320,6 @@ impl Plan {
         mut chunk_done: impl FnMut(&mut Parts, ChunkHandle),
     ) -> Result<bool, StoreError> {
         assert!(!self.has_runs(), "blocks leave the overlay before they are written");
-        while !slice.has_ended()
-            && let Some(home) = self.leaving.pop()
-        {
-            slice.spend(1);
-            parts.disk.parked.remove(home);
-        }
         self.moves.take_effect(parts, slice)?;
         // The partial extents of one chunk, each with the blocks that were written to it.
         let mut partial: Vec<(u32, u16)> = Vec::new();
@@ -403,10 +352,6 @@ impl Plan {
                 }
                 page.set_crc(number % PAGE_BLOCKS, waiting.crc);
                 chunk.dirty |= 1 << (number / PAGE_BLOCKS);
-                if written[0].is_parked {
-                    let position = parts.disk.journal.position_at(waiting.in_journal.offset());
-                    parts.disk.parked.park(Home::at(offset_in_data(extent, number)), position);
-                }
                 if let Some(cache) = &mut parts.disk.cache {
                     cache.forget_block(extent, number % EXTENT_BLOCKS);
                 }
@@ -418,7 +363,7 @@ impl Plan {
             }
             chunk_done(parts, handle);
         }
-        Ok(self.leaving.is_empty() && self.moves.is_empty())
+        Ok(self.moves.is_empty())
     }
 }
 

@@ -13,11 +13,6 @@ const MIN_SLICES: usize = 8;
 pub struct Slice(usize);
 
 impl Slice {
-    /// The least work of a group of parked blocks, which is looked at even if all have left.
-    pub const PARKED_GROUP: usize = 32;
-    /// Logging so many parked blocks is one unit of work.
-    pub const LOGGED_PER_WORK: usize = 16;
-
     pub fn new(parts: &Parts) -> Slice {
         match parts.chunks.pool.is_on() {
             true => Slice((max_blocks_in_memory(&parts.disk.config) / MIN_SLICES).clamp(1, MAX_WORK)),

@@ -283,9 +283,6 @@ impl<'a> Planner<'a> {
         let on_ssd =
             |bytes: u64| ssd.filter(|_| bytes > 0).map(|ssd| (ssd.dir().to_path_buf(), bytes)).unzip();
         let (journal_dir, journal_bytes) = on_ssd(proposal.journal_bytes);
-        let is_flash = disk.device.is_rotating() == Some(false);
-        let journal_bytes = journal_bytes
-            .or_else(|| advise::journals_on_flash(disk.space().free_bytes, shards).filter(|_| is_flash));
         let (cache_dir, cache_bytes) = on_ssd(proposal.cache_bytes);
         Ok(NewCs {
             dir: disk.server_dir(),

@@ -3,7 +3,6 @@
 use crate::store::MAX_PAGES;
 use crate::store::pages::map::WORDS;
 use crate::store::pages::{self, BODY_AT, BODY_WORDS, CheckpointId, ENTRY_BYTES, IndexEntry, PageKind};
-use crate::store::parked::{Change, Home};
 use shards::fields::{u32_at, u64_at};
 use shards::journal::Position;
 use shards::{Buf, BufMut};
@@ -59,27 +58,6 @@ pub enum Record {
     Flushed { chunk: ChunkId, before: Position },
     /// Changes of a page of one of the [`TABLES`]. They apply if the page is older than the record. Feature level 9.
     TableWords { kind: PageKind, page: u32, words: Words },
-    /// Blocks that were parked or have left, in this order. Feature level 9.
-    Parked(Vec<Change>),
-    /// The records of parked blocks count from this checkpoint on. Unless the committed checkpoint says so, none does.
-    ParkedSince(CheckpointId),
-}
-
-/// The most changes in one record of parked blocks, and the bytes of each: 36 bits for the home, and 52 for the position.
-const MAX_PARKED_CHANGES: usize = 32;
-pub const PARKED_CHANGE_BYTES: usize = 11;
-
-fn encode_change((home, position): Change) -> [u8; PARKED_CHANGE_BYTES] {
-    let position = position.map_or(0, |position| position.0 / BLOCK_BYTES as u64 + 1);
-    assert!(home.0 >> 36 == 0 && position >> 52 == 0, "{home:?} at block {position} does not fit");
-    let both = u128::from(position) << 36 | u128::from(home.0);
-    *both.to_le_bytes().first_chunk().expect("it has 16 bytes")
-}
-
-fn decode_change(bytes: &[u8]) -> Change {
-    let both = bytes.iter().rev().fold(0, |both, byte| both << 8 | u128::from(*byte));
-    let position = ((both >> 36) as u64).checked_sub(1).map(|block| Position(block * BLOCK_BYTES as u64));
-    (Home(both as u64 % (1 << 36)), position)
 }
 
 /// The files whose words are logged, by their numbers in a record.
@@ -155,12 +133,6 @@ impl Record {
                     words,
                 })
             }
-            5 => {
-                let count = usize::from(take(1)?[0]);
-                let changes = take(count * PARKED_CHANGE_BYTES)?.chunks_exact(PARKED_CHANGE_BYTES);
-                Some(Record::Parked(changes.map(decode_change).collect()))
-            }
-            6 => take(8).map(|b| Record::ParkedSince(CheckpointId(u64_at(b, 0)))),
             _ => None,
         }
     }
@@ -234,30 +206,12 @@ impl Batch {
                 encode_entry(*slot, entry, &mut encoded);
                 self.push_encoded(&encoded);
             }
-            Record::Parked(changes) => self.push_parked(changes),
-            Record::ParkedSince(checkpoint) => {
-                let out = self.reserve(9);
-                out[0] = 6;
-                out[1..].copy_from_slice(&checkpoint.0.to_le_bytes());
-            }
             Record::Flushed { chunk, before } => {
                 let out = self.reserve(17);
                 out[0] = 3;
                 out[1..9].copy_from_slice(&chunk.0.to_le_bytes());
                 out[9..].copy_from_slice(&before.0.to_le_bytes());
             }
-        }
-    }
-
-    pub fn push_parked(&mut self, changes: &[Change]) {
-        for changes in changes.chunks(MAX_PARKED_CHANGES) {
-            let (head, body) = self.reserve(2 + changes.len() * PARKED_CHANGE_BYTES).split_at_mut(2);
-            head.copy_from_slice(&[5, changes.len() as u8]);
-            body.as_chunks_mut()
-                .0
-                .iter_mut()
-                .zip(changes)
-                .for_each(|(out, change)| *out = encode_change(*change));
         }
     }
 
@@ -319,7 +273,7 @@ mod tests {
     use shards::sim::Rng;
     use wire::{Epoch, Sequence, TailEntry};
 
-    fn samples() -> [Record; 6] {
+    fn samples() -> [Record; 4] {
         let (last_sequence, tail) = (Sequence(5), smallvec::smallvec![TailEntry::new(Sequence(5), &(1..3))]);
         let info =
             ChunkInfo { epoch: Epoch(2), last_sequence, complete: last_sequence, tail, ..Default::default() };
@@ -335,8 +289,6 @@ mod tests {
             },
             Record::Flushed { chunk: ChunkId(7), before: Position(0x1000) },
             Record::TableWords { kind: PageKind::Links, page: 258, words: [(1007, 5)][..].into() },
-            Record::Parked(vec![(Home(17), Some(Position(0x2000))), (Home(1 << 35), None)]),
-            Record::ParkedSince(CheckpointId(7)),
         ]
     }
 
@@ -355,10 +307,7 @@ mod tests {
         assert_eq!(b[81..95], [2, 9, 0, 0, 0, 2, 0, 0, 0, 1, 0x81, 0, 0, 5]);
         assert_eq!(b[126..142], [5, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0]);
         assert_eq!(b[142..159], [3, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(b[159..172], [4, 3, 2, 1, 0, 0, 1, 0xef, 3, 5, 0, 0, 0]);
-        assert_eq!(b[172..185], [5, 2, 17, 0, 0, 0, 0x30, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(b[185..196], [0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(b[196..206], [6, 7, 0, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(b[159..173], [4, 3, 2, 1, 0, 0, 1, 0xef, 3, 5, 0, 0, 0, 0]);
         assert_eq!(decode(b).unwrap(), samples());
     }
 
@@ -366,7 +315,7 @@ mod tests {
     fn many_records_fill_several_blocks() {
         let many = || samples().into_iter().cycle().take(600);
         let blocks = blocks_of(many());
-        assert_eq!(blocks.len(), 4);
+        assert_eq!(blocks.len(), 5);
         assert!(blocks.iter().flat_map(|(_, b)| decode(b).unwrap()).eq(many()));
     }
 

@@ -14,9 +14,8 @@ pub mod format;
 mod table;
 
 use super::{CheckpointId, MapPage, PageKind, mark};
-use crate::store::parked::Change;
-use crate::store::{StoreConfig, bits};
-use format::{Batch, BlockId, Entries, GROUP_BLOCKS, PARKED_CHANGE_BYTES, Record, Words};
+use crate::store::StoreConfig;
+use format::{Batch, BlockId, Entries, GROUP_BLOCKS, Record, Words};
 use shards::journal::Position;
 use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf};
@@ -28,9 +27,6 @@ use wire::ChunkId;
 pub const CHANGES_PER_PAGE: u32 = 16;
 /// A map page with more changed words than this is written whole.
 pub const MAX_WORDS: usize = 48;
-
-/// The parts of the table of parked blocks are compacted like the pages of a file, and have no file but this one.
-pub const PARKED: PageKind = PageKind::Deltas;
 
 /// Where the two generations are, as the root stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -89,11 +85,6 @@ impl DeltaLog {
     pub fn shape(&self) -> Shape {
         let half = self.table.half();
         Shape { half, current_blocks: self.current().len() as u32, old_blocks: self.old().len() as u32 }
-    }
-
-    /// So many parked blocks fill half of a generation when they are logged again.
-    pub fn max_parked_blocks(config: &StoreConfig) -> usize {
-        Limits::of(config).blocks * BLOCK_BYTES / 2 / PARKED_CHANGE_BYTES
     }
 
     pub fn sum(&self) -> u64 {
@@ -199,32 +190,6 @@ impl DeltaLog {
         self.batch.push(&Record::TableWords { kind, page, words });
     }
 
-    /// Logs changes of the table of parked blocks.
-    pub fn log_parked(&mut self, changes: &[Change]) {
-        self.parked_in(self.table.half(), changes);
-        self.batch.push_parked(changes);
-    }
-
-    /// These changes are in this half of the log, which is needed until their parts are compacted.
-    pub fn parked_in(&mut self, half: u8, changes: &[Change]) {
-        let mut parts = [0; 2];
-        for (home, _) in changes.iter().filter(|(_, position)| position.is_some()) {
-            parts[(home.part() / u128::BITS) as usize] |= 1 << (home.part() % u128::BITS);
-        }
-        let parts =
-            (0..).zip(parts).flat_map(|(nth, mask)| bits(mask).map(move |bit| nth * u128::BITS + bit));
-        parts.for_each(|part| self.table.add_table_page((PARKED, part), half));
-    }
-
-    pub fn log_parked_since(&mut self, checkpoint: CheckpointId) {
-        self.batch.push(&Record::ParkedSince(checkpoint));
-    }
-
-    /// The records so far of a part of the table of parked blocks are not needed.
-    pub fn forget_parked(&mut self, part: u32) {
-        self.table.forget_table_page((PARKED, part));
-    }
-
     /// The checkpoint has the effects of the chunk's records before this position.
     pub fn log_flushed(&mut self, chunk: ChunkId, before: Position) {
         self.flushed.insert(chunk, before);
@@ -299,7 +264,7 @@ impl DeltaLog {
         DeltaLog { table: Table::new(shape.half), ..DeltaLog::default() }
     }
 
-    /// Adds a block and its records. Returns those among them that are for the tables and the parked blocks.
+    /// Adds a block and its records. Returns those among them that are for the pages of other files than `maps`.
     pub fn load(
         &mut self,
         id: BlockId,
@@ -315,9 +280,8 @@ impl DeltaLog {
                     self.table.add_words(page, version, &words, checkpoint, id.half);
                 }
                 Record::Flushed { chunk, before } if is_last_checkpoint => self.log_flushed(chunk, before),
-                Record::ParkedSince(_) if is_last_checkpoint => others.push(record),
-                Record::Flushed { .. } | Record::ParkedSince(_) => {}
-                Record::Entry { .. } | Record::TableWords { .. } | Record::Parked(_) => others.push(record),
+                Record::Flushed { .. } => {}
+                Record::Entry { .. } | Record::TableWords { .. } => others.push(record),
             }
         }
         others

@@ -1,11 +1,10 @@
-//! Scenarios of the writes that a store saves: map pages that forks share (docs/internals/chunk-store.md), and blocks that
-//! stay in the journal (docs/internals/writeback.md). Repair would hide a fault of either, so no server may report damage.
+//! A scenario of map pages that forks share (docs/internals/chunk-store.md, "The pool of map pages"). Repair would hide a
+//! fault there, so no server may report damage.
 
 use super::cluster::Cluster;
 use super::placement::{cluster_of, create, write};
 use super::plan::Place;
 use client::Call;
-use engine::CsShard;
 use shards::sim::{CrashKind, Rng};
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
@@ -14,7 +13,6 @@ use wire::{BLOCK_BYTES, ClientId, FileId, ROOT};
 const SERVERS: usize = 3;
 /// Those of one chunk.
 const BLOCKS: usize = 256;
-const EXTENT_BLOCKS: usize = 16;
 /// Longer than a server waits with its checkpoint.
 const WRITE_BACK: Duration = Duration::from_millis(2500);
 
@@ -99,12 +97,6 @@ impl Images {
         self.write(nth, first, 1)
     }
 
-    fn parked_bytes(&self) -> u64 {
-        let hosts = self.cluster.cs.iter().flat_map(|cs| &cs.hosts);
-        let stores = hosts.filter_map(|&host| self.cluster.world.node::<CsShard>(host)?.store());
-        stores.map(|store| store.parked_bytes()).sum()
-    }
-
     /// Cuts the power of all chunk servers, and checks what they have afterwards.
     fn restart_and_verify(&mut self) -> Result<(), String> {
         (0..SERVERS).for_each(|n| _ = self.cluster.crash(Place::Cs(n), CrashKind::Power));
@@ -146,37 +138,4 @@ pub fn forks_share_map_pages(seed: u64) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// A few blocks are overwritten until the journal's ring has come round, while others that were parked earlier rest. Some
-/// then leave the journal for a large write or a fork.
-pub fn hot_blocks_are_parked(seed: u64) -> Result<(), String> {
-    const HOT: usize = 2 * EXTENT_BLOCKS;
-    let mut all = Images::new(seed)?;
-    for (first, laps) in [(0, 3), (HOT, 20), (2 * HOT, 3)] {
-        for _ in 0..laps {
-            (first..first + HOT).try_for_each(|block| all.write(0, block, 1))?;
-            all.cluster.run_for(WRITE_BACK / if laps > 3 { 25 } else { 1 })?;
-        }
-    }
-    if all.parked_bytes() == 0 {
-        return Err("no block is parked".into());
-    }
-    // The second write gets the extent that the first has freed.
-    for _ in 0..2 {
-        all.write(0, 2 * HOT, EXTENT_BLOCKS)?;
-        all.cluster.run_for(WRITE_BACK)?;
-    }
-    if seed.is_multiple_of(2) {
-        all.add_clone(0)?;
-        all.write(0, 2 * HOT + EXTENT_BLOCKS, 1)?;
-    }
-    all.cluster.run_for(WRITE_BACK)?;
-    all.restart_and_verify()?;
-    // Idle servers send all parked blocks home.
-    all.cluster.run_for(Duration::from_secs(70))?;
-    if all.parked_bytes() > 0 {
-        return Err("blocks stay parked on idle servers".into());
-    }
-    all.restart_and_verify()
 }
