@@ -176,6 +176,12 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::BACKUP_MAX_AGE => ("TIME", "'health' warns if the last backup is older"),
         property::LAST_BACKUP => ("SECONDS", "Unix time of it; 'backup create' sets this"),
         property::BACKUP_FAULTS => ("LIST", "Damage to its backups; 'backup' sets this"),
+        property::IOPS_LIMIT_PER_GB => ("N", "Operations per second for each GiB of size"),
+        property::BANDWIDTH_LIMIT_PER_GB => ("RATE", "Throughput for each GiB of size"),
+        property::IOPS_BURST_LIMIT => ("N", "Operations per second during a burst"),
+        property::BANDWIDTH_BURST_LIMIT => ("RATE", "Throughput during a burst"),
+        property::TOTAL_IOPS_LIMIT => ("N", "Operations per second of a whole directory"),
+        property::TOTAL_BANDWIDTH_LIMIT => ("RATE", "Throughput of a whole directory"),
         ENCRYPTION_KEY => ("NAME", "Encrypts new files below a directory with this key"),
         _ => return None,
     })
@@ -186,7 +192,7 @@ pub fn attributes() -> String {
     let mut text = String::from("Attributes:\n");
     for name in attribute_names() {
         let (value, meaning) = describe(name).unwrap_or(("VALUE", ""));
-        text += &format!("  {:23}  {meaning}\n", format!("{name}={value}"));
+        text += &format!("  {:27}  {meaning}\n", format!("{name}={value}"));
     }
     let encodings = Encoding::SUPPORTED.map(|encoding| encoding.to_string()).join(", ");
     format!(

@@ -32,6 +32,7 @@ const WHILE_RUNNING: &str = "
     pstorage volume create /NAME.volumes/NAME 1M --parents
     pstorage volume resize /NAME.volumes/NAME 2M
     pstorage volume list
+    pstorage volume usage /NAME.volumes
     pstorage volume announce /NAME.volumes/NAME
     pstorage volume delete /NAME.volumes/NAME
     pstorage key create tenant

@@ -24,16 +24,24 @@ fn ask(link: &mut MdsLink, request: VolumeRequest) -> Result<Option<VolumeReply>
 pub fn list(link: &mut MdsLink, top: FileId) -> Result<Vec<AttachedVolume>> {
     let (mut all, mut from) = (Vec::new(), Some(FileId(0)));
     while let Some(after) = from.take() {
-        match ask(link, VolumeRequest::List { top, after })? {
-            Some(VolumeReply::Attached { volumes, next }) => {
-                all.extend(volumes);
-                from = next;
-            }
-            Some(_) => return Err(Error::UnexpectedReply),
-            None => {}
-        }
+        let (volumes, next) = page(link, top, after)?;
+        all.extend(volumes);
+        from = next;
     }
     Ok(all)
+}
+
+/// Some of those behind the file `after`, and the `after` of the next page.
+pub(crate) fn page(
+    link: &mut MdsLink,
+    top: FileId,
+    after: FileId,
+) -> Result<(Vec<AttachedVolume>, Option<FileId>)> {
+    match ask(link, VolumeRequest::List { top, after })? {
+        Some(VolumeReply::Attached { volumes, next }) => Ok((volumes, next)),
+        Some(_) => Err(Error::UnexpectedReply),
+        None => Ok((Vec::new(), None)),
+    }
 }
 
 /// Has the daemon that serves the file grow it, and tell the guest. False: no daemon has it attached for writing.

@@ -73,6 +73,12 @@ pub enum Error {
     HasSnapshots { path: String },
     #[error("it has no snapshot '{name}'")]
     NoSnapshot { name: String },
+    #[error(
+        "the master can't read all usage records of the hour {}: try again when all metadata servers are up, or ask for \
+         the periods before and after it",
+        crate::operations::usage::hour_text(*.hour)
+    )]
+    DamagedRecords { hour: u32 },
 }
 
 impl Error {
@@ -104,6 +110,7 @@ impl Error {
             InUse { .. } => Some(Status::FileBusy),
             HasSnapshots { .. } => Some(Status::NotPermitted),
             NoSnapshot { .. } => Some(Status::NotFound),
+            DamagedRecords { .. } => Some(Status::NotReady),
         }
     }
 

@@ -3,7 +3,7 @@
 //! | module | subject |
 //! |---|---|
 //! | [`Access`], [`mds_link`] | how this host finds a cluster, and the connection to its master |
-//! | [`operations`], [`attached`], [`properties`] | volumes, clones, snapshots, limits and quotas |
+//! | [`operations`], [`attached`], [`properties`] | volumes, clones, snapshots, limits, quotas and usage records |
 //! | [`mod@health`], [`drives`], [`coding`], [`poll`] | the state of the cluster |
 //! | [`checks`], [`finding`] | the risks that follow from that state |
 //! | [`display`] | the words and colours that terminals and browsers have in common |

@@ -48,12 +48,26 @@ pub fn grid(all: &[Volume], hosts: bool) -> Grid {
     }
 }
 
+/// With the parts of the space, for which `top` has no room. They come last, because scripts count columns.
+pub fn wide_grid(all: &[Volume]) -> Grid {
+    let mut grid = grid(all, true);
+    grid.heads.extend(["OWN", "SHARED", "SNAP_SPACE"]);
+    for (row, volume) in grid.rows.iter_mut().zip(all) {
+        let parts = [volume.own_bytes, volume.shared_bytes, volume.snapshots_bytes];
+        row.cells.extend(parts.map(|bytes| bytes.map_or_else(Cell::unknown, Cell::bytes)));
+    }
+    grid
+}
+
 pub fn totals_line(totals: &Totals) -> String {
     let mut line = format!("{}, {} in use", plural(totals.volumes, "volume"), totals.in_use);
     if totals.unhealthy > 0 {
         line += &format!(", {} not healthy", totals.unhealthy);
     }
     line += &format!(": {} provisioned, {} used", human(totals.provisioned_bytes), human(totals.used_bytes));
+    if let Some(bytes) = totals.snapshots_bytes.filter(|bytes| *bytes > 0) {
+        line += &format!(", {} more in snapshots", human(bytes));
+    }
     if let Some(overcommit) = totals.overcommit {
         line += &format!(", overcommit {overcommit:.2} of {}", human(totals.capacity_bytes));
     }

@@ -1,18 +1,20 @@
 //! The list of volumes, as `volume list`, `top`, the dashboard and the HTTP API show it: what the master knows of each
 //! file, joined with what the daemons report of the attached ones.
 
-use super::{Metadata, resolve, resolve_file};
+use super::{Metadata, by_files, resolve, resolve_file};
 use crate::display::Mood;
 use crate::mds_link::MdsLink;
 use crate::{Error, Result};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use wire::mds_api::{
     AttachedVolume, AttachmentRecord, AttachmentState, MdsReply, MdsRequest, VolumeInfo, VolumePage,
+    VolumeReply, VolumeRequest,
 };
-use wire::usage::{UsageReply, UsageRequest};
-use wire::{FileId, ROOT};
+use wire::space::FileSpace;
+use wire::usage::{MAX_FILES, UsageReply, UsageRequest};
+use wire::{Feature, FileId, ROOT};
 
 /// Requests for one page: a million names.
 const MAX_REQUESTS_PER_PAGE: usize = 50;
@@ -26,6 +28,13 @@ pub struct Volume {
     pub size_bytes: u64,
     /// The space of one replica, as du shows it.
     pub used_bytes: u64,
+    /// The part of used_bytes that it has written since it was cloned, or since its last snapshot. This and the next two are
+    /// null below feature level 9.
+    pub own_bytes: Option<u64>,
+    /// The rest, which a template, a clone or a snapshot has too.
+    pub shared_bytes: Option<u64>,
+    /// What only snapshots keep of it.
+    pub snapshots_bytes: Option<u64>,
     /// The state of its worst chunk.
     #[schemars(extend("enum" = ["healthy", "standby", "degraded", "urgent", "blocked", "offline", "damaged", "unknown"]))]
     pub health: &'static str,
@@ -95,6 +104,7 @@ impl Volume {
         info: VolumeInfo,
         attachments: &[AttachedVolume],
         records: &[AttachmentRecord],
+        space: Option<FileSpace>,
     ) -> Volume {
         let health = info.health();
         let mut hosts = info.hosts;
@@ -114,11 +124,16 @@ impl Volume {
             let reading = load.read_latency_us.saturating_mul(load.per_s.reads);
             reading.saturating_add(load.write_latency_us.saturating_mul(load.per_s.writes)).checked_div(iops)
         });
+        // The space is of a later answer, and its parts must add up to the used bytes.
+        let shared_bytes = space.map(|space| space.shared_bytes().min(info.used_bytes));
         Volume {
             id: info.file.0,
             path: join(top, &info.path),
             size_bytes: info.size_bytes,
             used_bytes: info.used_bytes,
+            own_bytes: shared_bytes.map(|shared| info.used_bytes - shared),
+            shared_bytes,
+            snapshots_bytes: space.map(|space| space.snapshots_bytes),
             health,
             host: hosts.first().cloned(),
             hosts,
@@ -178,6 +193,10 @@ pub struct Totals {
     /// The sum of the sizes of the volumes.
     pub provisioned_bytes: u64,
     pub used_bytes: u64,
+    /// This and the next two are sums over the volumes, and null below feature level 9.
+    pub own_bytes: Option<u64>,
+    pub shared_bytes: Option<u64>,
+    pub snapshots_bytes: Option<u64>,
     /// The nearest quota, or else the data that the cluster holds and can still take.
     pub capacity_bytes: u64,
     pub available_bytes: u64,
@@ -208,19 +227,54 @@ fn ask_all(link: &mut MdsLink, top: FileId) -> Result<Vec<VolumeInfo>> {
     Ok(all)
 }
 
-fn with_attachments(
-    link: &mut MdsLink,
-    path: &str,
-    top: FileId,
-    infos: Vec<VolumeInfo>,
-) -> Result<Vec<Volume>> {
-    let mut attachments: HashMap<FileId, Vec<AttachedVolume>> = HashMap::new();
-    for attached in crate::attached::list(link, top)? {
-        attachments.entry(attached.report.file).or_default().push(attached);
+fn ask_records(link: &mut MdsLink, top: FileId, after: FileId) -> Result<by_files::Page<AttachmentRecord>> {
+    if link.has_answered_below(Feature::RecordedOwners.level()) {
+        return Ok((Vec::new(), None));
     }
-    let recorded = super::volumes::records(link, top, "")?;
-    let records: HashMap<FileId, _> =
-        recorded.into_iter().map(|volume| (volume.file, volume.records)).collect();
+    let MdsReply::Volumes(reply) =
+        link.request(VolumeRequest::Records { top, after, host: String::new() }.into())?
+    else {
+        return Err(Error::UnexpectedReply);
+    };
+    let VolumeReply::Records { volumes, next } = *reply else { return Err(Error::UnexpectedReply) };
+    let rows = volumes.into_iter().flat_map(|volume| std::iter::repeat(volume.file).zip(volume.records));
+    Ok((rows.collect(), next))
+}
+
+/// Whether the cluster of the last answer tells own, shared and snapshots' bytes.
+fn counts_space(link: &MdsLink) -> bool {
+    link.stamp().level.has(Feature::SpaceCounts)
+}
+
+/// Empty below the feature level that counts.
+fn ask_spaces(link: &mut MdsLink, files: &[FileId]) -> Result<HashMap<FileId, FileSpace>> {
+    let mut all = HashMap::new();
+    if !counts_space(link) {
+        return Ok(all);
+    }
+    for files in files.chunks(MAX_FILES) {
+        let request = MdsRequest::Usage(Box::new(UsageRequest::Spaces { files: files.to_vec() }));
+        let MdsReply::Usage(reply) = link.request(request)? else { return Err(Error::UnexpectedReply) };
+        let UsageReply::Spaces(spaces) = *reply else { return Err(Error::UnexpectedReply) };
+        all.extend(files.iter().copied().zip(spaces));
+    }
+    Ok(all)
+}
+
+/// Sorted, and each once.
+fn files_of(infos: &[VolumeInfo]) -> Vec<FileId> {
+    Vec::from_iter(infos.iter().map(|info| info.file).collect::<BTreeSet<_>>())
+}
+
+/// Adds the attachments and the space. The cost follows the number of `infos`.
+fn describe(link: &mut MdsLink, path: &str, top: FileId, infos: Vec<VolumeInfo>) -> Result<Vec<Volume>> {
+    let files = files_of(&infos);
+    let attachments = by_files::rows_of(top, &files, |top, after| {
+        let (page, next) = crate::attached::page(link, top, after)?;
+        Ok((page.into_iter().map(|attached| (attached.report.file, attached)).collect(), next))
+    })?;
+    let records = by_files::rows_of(top, &files, |top, after| ask_records(link, top, after))?;
+    let spaces = ask_spaces(link, &files)?;
     let mut volumes = Vec::new();
     for info in infos {
         // In a directory the master lists every file that is linked outside, volume or not.
@@ -232,7 +286,8 @@ fn with_attachments(
         }
         let attached = attachments.get(&info.file).map_or(&[][..], Vec::as_slice);
         let records = records.get(&info.file).map_or(&[][..], Vec::as_slice);
-        volumes.push(Volume::new(path, info, attached, records));
+        let space = spaces.get(&info.file).copied();
+        volumes.push(Volume::new(path, info, attached, records, space));
     }
     Ok(volumes)
 }
@@ -241,7 +296,7 @@ fn with_attachments(
 pub fn one(link: &mut MdsLink, path: &str) -> Result<Volume> {
     let file = resolve_file(link, path)?.file;
     let infos = ask_all(link, file)?;
-    with_attachments(link, path, file, infos)?.pop().ok_or(Error::UnexpectedReply)
+    describe(link, path, file, infos)?.pop().ok_or(Error::UnexpectedReply)
 }
 
 /// At most `limit` volumes behind the position `after`, and the position of the next page.
@@ -260,21 +315,26 @@ pub fn page(
         infos.extend(page.volumes);
         next = page.next;
     }
-    Ok((with_attachments(link, path, top, infos)?, next))
+    Ok((describe(link, path, top, infos)?, next))
 }
 
 /// All volumes at or below a path.
 pub fn all(link: &mut MdsLink, path: &str) -> Result<Listing> {
     let top = resolve(link, path)?.file;
     let infos = ask_all(link, top).map_err(|error| error.about(path))?;
-    let volumes = with_attachments(link, path, top, infos)?;
+    let volumes = describe(link, path, top, infos)?;
     let (mut totals, mut seen) = (Totals::default(), HashSet::new());
+    [totals.own_bytes, totals.shared_bytes, totals.snapshots_bytes] = [counts_space(link).then_some(0); 3];
+    let add = |sum: Option<u64>, bytes: Option<u64>| Some(sum?.saturating_add(bytes?));
     for volume in volumes.iter().filter(|volume| seen.insert(volume.id)) {
         totals.volumes += 1;
         totals.in_use += u64::from(volume.host.is_some());
         totals.unhealthy += u64::from(volume.mood() != Mood::Plain);
         totals.provisioned_bytes = totals.provisioned_bytes.saturating_add(volume.size_bytes);
         totals.used_bytes = totals.used_bytes.saturating_add(volume.used_bytes);
+        totals.own_bytes = add(totals.own_bytes, volume.own_bytes);
+        totals.shared_bytes = add(totals.shared_bytes, volume.shared_bytes);
+        totals.snapshots_bytes = add(totals.snapshots_bytes, volume.snapshots_bytes);
     }
     let mut is_sole_user = top == ROOT;
     (totals.capacity_bytes, totals.available_bytes) =
@@ -295,6 +355,18 @@ pub fn all(link: &mut MdsLink, path: &str) -> Result<Listing> {
     totals.overcommit = (is_sole_user && totals.capacity_bytes > 0)
         .then(|| totals.provisioned_bytes as f64 / totals.capacity_bytes as f64);
     Ok(Listing { volumes, totals })
+}
+
+/// What only snapshots keep of a file, or of the volumes below a directory. `None` below the feature level that counts.
+pub fn snapshots_bytes(link: &mut MdsLink, path: &str) -> Result<Option<u64>> {
+    let top = resolve(link, path)?.file;
+    if !counts_space(link) {
+        return Ok(None);
+    }
+    let files = files_of(&ask_all(link, top)?);
+    Ok(Some(
+        ask_spaces(link, &files)?.values().map(|space| space.snapshots_bytes).fold(0, u64::saturating_add),
+    ))
 }
 
 /// The path below `top` of a file that has a hard link outside the link's subtree; empty if `top` is that file.

@@ -1,9 +1,11 @@
 //! What the commands and the HTTP API both do to volumes, clones and snapshots. Nothing here prints or asks, or looks at this
 //! host's files. Paths are those inside the cluster, and the master judges every request by the rights of the link.
 
+mod by_files;
 pub mod clones;
 pub mod listing;
 pub mod snapshots;
+pub mod usage;
 pub mod volumes;
 
 use crate::mds_link::MdsLink;

@@ -42,6 +42,14 @@ pub enum InputError {
     TooLarge { name: &'static str, max: u64 },
     #[error(transparent)]
     Property(admin::properties::InvalidChange),
+    #[error(transparent)]
+    Period(#[from] admin::operations::usage::PeriodError),
+    #[error("after is the value of next on the page before")]
+    Position,
+    #[error("format is json or csv")]
+    Format,
+    #[error("CSV has no pages: leave after and limit out")]
+    PagedCsv,
 }
 
 type Result<T> = std::result::Result<T, InputError>;

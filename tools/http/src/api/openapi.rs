@@ -92,6 +92,9 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, replies: &mut Schema
     let responses = &mut operation["responses"];
     let success = if route.method == "GET" { "OK." } else { "Done." };
     responses["200"] = response(text.if_found.unwrap_or(success), &reply);
+    if text.offers_csv {
+        responses["200"]["content"]["text/csv"] = json!({ "schema": { "type": "string" } });
+    }
     if text.if_found.is_some() {
         responses["201"] = response("Created.", &reply);
     }

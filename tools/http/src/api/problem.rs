@@ -22,6 +22,8 @@ pub enum Problem {
     NotFileOrDirectory { path: String },
     #[error("{path} is not a directory")]
     NotDirectory { path: String },
+    #[error("the CSV would have more than {} MiB: ask for a shorter period, or for pages of JSON", .max_bytes >> 20)]
+    CsvTooLarge { max_bytes: usize },
     #[error(transparent)]
     Input(#[from] InputError),
     #[error("too many requests are in progress")]
@@ -85,7 +87,7 @@ impl Problem {
             Problem::NotFileOrDirectory { .. } | Problem::NotDirectory { .. } => (409, Code::Conflict),
             Problem::Input(InputError::NoToken | InputError::Token(_)) => (401, Code::Unauthorized),
             Problem::Input(InputError::NotJson) => (415, Code::InvalidRequest),
-            Problem::Input(_) => (400, Code::InvalidRequest),
+            Problem::Input(_) | Problem::CsvTooLarge { .. } => (400, Code::InvalidRequest),
             Problem::Overloaded | Problem::Unavailable(_) => (503, Code::Unavailable),
             Problem::Refused(error) => match error.status() {
                 Some(Status::NameTooLong) => (400, Code::InvalidRequest),

@@ -3,6 +3,7 @@
 
 use admin::operations::listing::{Totals, Volume};
 use admin::operations::snapshots::Snapshot;
+use admin::operations::usage::Record;
 use schemars::JsonSchema;
 use serde::Serialize;
 use wire::mds_api::{HealthCondition, HealthSeverity};
@@ -10,6 +11,14 @@ use wire::mds_api::{HealthCondition, HealthSeverity};
 #[derive(Serialize, JsonSchema)]
 pub struct VolumePage {
     pub volumes: Vec<Volume>,
+    /// The parameter after for the next page; null on the last. A page before the last can be short or empty.
+    pub next: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct UsageRecordPage {
+    /// By hour, then by path.
+    pub records: Vec<Record>,
     /// The parameter after for the next page; null on the last. A page before the last can be short or empty.
     pub next: Option<String>,
 }

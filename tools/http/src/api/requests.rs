@@ -2,6 +2,7 @@
 
 use super::input::{self, ClusterPath, InputError, Query, SnapshotName};
 use super::route::{Body, Parameters};
+use admin::operations::usage::{Period, Position, Reader};
 use admin::operations::volumes::VolumeSize;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
@@ -12,6 +13,8 @@ use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
 
 const DEFAULT_PAGE: u32 = 100;
 const MAX_PAGE: u32 = 1000;
+const DEFAULT_RECORDS: u32 = 1000;
+const MAX_RECORDS: u32 = 10_000;
 const MAX_OPERATIONS: u64 = 1_000_000_000;
 const MIN_PROPERTY_BYTES: u64 = 4096;
 pub const MAX_PROPERTY_BYTES: u64 = 1 << 60;
@@ -69,6 +72,58 @@ impl Parameters for PageQuery {
             after: query.get("after").unwrap_or_default().into(),
             limit: query.number("limit", 1..=MAX_PAGE)?.unwrap_or(DEFAULT_PAGE),
         })
+    }
+}
+
+#[derive(JsonSchema)]
+pub struct RecordsQuery {
+    /// The root by default. It need not exist any more.
+    #[schemars(default = "root")]
+    path: ClusterPath,
+    /// The first hour: a day in UTC such as 2026-11-01, a time such as 2026-11-01T08:00:00Z, or a time ago such as 30d. By
+    /// default the start of the month.
+    #[schemars(default)]
+    from: String,
+    /// The first hour that is left out, in the same forms. By default the next hour.
+    #[schemars(default)]
+    to: String,
+    #[schemars(default, extend("enum" = ["json", "csv"], "default" = "json"))]
+    format: String,
+    /// The value of next on the page before. Not for CSV.
+    #[schemars(default)]
+    after: String,
+    /// Not for CSV.
+    #[schemars(default, range(min = 1, max = MAX_RECORDS), extend("default" = DEFAULT_RECORDS))]
+    pub limit: u32,
+}
+
+impl Parameters for RecordsQuery {
+    const NAMES: &[&str] = &["path", "from", "to", "format", "after", "limit"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        let [from, to, after] =
+            ["from", "to", "after"].map(|name| query.get(name).unwrap_or_default().to_string());
+        let limit = query.number("limit", 1..=MAX_RECORDS)?;
+        let format = match query.get("format").unwrap_or("json") {
+            "csv" if limit.is_some() || !after.is_empty() => return Err(InputError::PagedCsv),
+            format @ ("json" | "csv") => format.into(),
+            _ => return Err(InputError::Format),
+        };
+        let limit = limit.unwrap_or(DEFAULT_RECORDS);
+        Ok(RecordsQuery { path: query.path_or_root()?, from, to, format, after, limit })
+    }
+}
+
+impl RecordsQuery {
+    pub fn wants_csv(&self) -> bool {
+        self.format == "csv"
+    }
+
+    pub fn reader(&self) -> Result<Reader, InputError> {
+        let [from, to, after] = [&self.from, &self.to, &self.after]
+            .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
+        let after = after.map(|text| Position::parse(text).ok_or(InputError::Position)).transpose()?;
+        Ok(Reader::new(&self.path, Period::parse(from, to)?, after))
     }
 }
 

@@ -55,6 +55,16 @@ impl Body for NoBody {
     }
 }
 
+/// The reply of a route that offers CSV too.
+pub enum JsonOrCsv<R> {
+    Json(R),
+    Csv(String),
+}
+
+fn json_answer(status: u16, reply: impl Serialize) -> Answer {
+    Answer::new(status, "application/json", json!(reply).to_string().into_bytes())
+}
+
 type Handler<Q, B, R> = fn(&mut Call, Q, B) -> Result<R, Problem>;
 
 pub struct Route {
@@ -77,6 +87,7 @@ pub struct Text {
     pub note: Option<&'static str>,
     /// For a creation, the meaning of 200.
     pub if_found: Option<&'static str>,
+    pub offers_csv: bool,
 }
 
 impl Route {
@@ -86,7 +97,24 @@ impl Route {
         path: &'static str,
         handler: Handler<Q, B, R>,
     ) -> Route {
-        Route::with_status(method, path, move |call, query, body| Ok((200, handler(call, query, body)?)))
+        Route::answering::<Q, B, R>(method, path, move |call, query, body| {
+            Ok(json_answer(200, handler(call, query, body)?))
+        })
+    }
+
+    /// A GET that answers in the format that its query names.
+    pub fn table<Q: Parameters, R: Serialize + JsonSchema + 'static>(
+        path: &'static str,
+        handler: Handler<Q, NoBody, JsonOrCsv<R>>,
+    ) -> Route {
+        let mut route = Route::answering::<Q, NoBody, R>("GET", path, move |call, query, body| {
+            Ok(match handler(call, query, body)? {
+                JsonOrCsv::Json(reply) => json_answer(200, reply),
+                JsonOrCsv::Csv(text) => Answer::new(200, "text/csv; charset=utf-8", text.into_bytes()),
+            })
+        });
+        route.text.offers_csv = true;
+        route
     }
 
     /// A POST that answers 201, or 200 if it finds its result.
@@ -95,23 +123,23 @@ impl Route {
         handler: Handler<(), B, Created<R>>,
         if_found: &'static str,
     ) -> Route {
-        let mut route = Route::with_status("POST", path, move |call, (), body| {
+        let mut route = Route::answering::<(), B, R>("POST", path, move |call, (), body| {
             let Created { value, is_new } = handler(call, (), body)?;
-            Ok((if is_new { 201 } else { 200 }, value))
+            Ok(json_answer(if is_new { 201 } else { 200 }, value))
         });
         route.text.if_found = Some(if_found);
         route
     }
 
-    fn with_status<Q: Parameters, B: Body, R: Serialize + JsonSchema>(
+    /// `R` is what the handler answers as JSON.
+    fn answering<Q: Parameters, B: Body, R: JsonSchema>(
         method: &'static str,
         path: &'static str,
-        handler: impl Fn(&mut Call, Q, B) -> Result<(u16, R), Problem> + Send + Sync + 'static,
+        handler: impl Fn(&mut Call, Q, B) -> Result<Answer, Problem> + Send + Sync + 'static,
     ) -> Route {
         let handle = move |call: &mut Call, request: &Request| {
             let query = Q::read(&Query::parse(&request.query, Q::NAMES)?)?;
-            let (status, reply) = handler(call, query, B::read(request)?)?;
-            Ok(Answer::new(status, "application/json", json!(reply).to_string().into_bytes()))
+            handler(call, query, B::read(request)?)
         };
         Route {
             method,

@@ -3,14 +3,15 @@
 use super::call::Call;
 use super::input::ClusterPath;
 use super::problem::Problem;
-use super::replies::{Entry, Health, Limits, Quota, Snapshots, Token, Usage, VolumePage};
+use super::replies::{Entry, Health, Limits, Quota, Snapshots, Token, Usage, UsageRecordPage, VolumePage};
 use super::requests::{
     LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize, NewVolume, PageQuery,
-    PathQuery, SubtreeQuery,
+    PathQuery, RecordsQuery, SubtreeQuery,
 };
-use super::route::{NoBody, Route};
+use super::route::{JsonOrCsv, NoBody, Route};
 use admin::operations::listing::{self, Volume};
 use admin::operations::snapshots::{self, Snapshot};
+use admin::operations::usage::csv;
 use admin::operations::{self, Created, clones, resolve_file, volumes};
 use admin::properties;
 use std::sync::LazyLock;
@@ -20,6 +21,9 @@ use wire::rights::Rights;
 use wire::{ROOT, Status};
 
 type Reply<T> = Result<T, Problem>;
+
+/// A CSV is whole or refused, because a program would not notice that it lacks a page. It is held in memory.
+const MAX_CSV_BYTES: usize = 16 << 20;
 
 pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     vec![
@@ -80,6 +84,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::new("GET", "/usage", get_usage)
             .named("status", "getUsage")
             .summary("Sums up the volumes below a directory"),
+        Route::table("/usage-records", list_usage_records)
+            .named("status", "listUsageRecords")
+            .summary("Lists the space, requests and stalls of each volume in each hour")
+            .note("JSON comes in pages. CSV has the whole period, and is refused above 16 MiB. Needs feature level 9."),
         Route::new("GET", "/health", get_health)
             .named("status", "getHealth")
             .summary("Shows the health of the cluster")
@@ -249,6 +257,22 @@ fn change_quota(call: &mut Call, path: ClusterPath, bytes: Option<u64>) -> Reply
 
 fn get_usage(call: &mut Call, SubtreeQuery { path }: SubtreeQuery, _: NoBody) -> Reply<Usage> {
     Ok(Usage { path: path.to_string(), totals: listing::all(&mut call.link, &path)?.totals })
+}
+
+fn list_usage_records(call: &mut Call, query: RecordsQuery, _: NoBody) -> Reply<JsonOrCsv<UsageRecordPage>> {
+    let mut reader = query.reader()?;
+    if !query.wants_csv() {
+        let (records, next) = reader.page(&mut call.link, query.limit as usize)?;
+        return Ok(JsonOrCsv::Json(UsageRecordPage { records, next: next.map(|next| next.to_string()) }));
+    }
+    let mut text = csv::head() + csv::LINE_END;
+    while let Some(records) = reader.read(&mut call.link)? {
+        text.extend(records.iter().map(|record| csv::line(record) + csv::LINE_END));
+        if text.len() > MAX_CSV_BYTES {
+            return Err(Problem::CsvTooLarge { max_bytes: MAX_CSV_BYTES });
+        }
+    }
+    Ok(JsonOrCsv::Csv(text))
 }
 
 fn get_health(call: &mut Call, _: (), _: NoBody) -> Reply<Health> {

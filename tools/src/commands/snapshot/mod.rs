@@ -4,7 +4,7 @@ mod export;
 mod import;
 pub(super) mod reference;
 
-use crate::operations::snapshots;
+use crate::operations::{listing, snapshots};
 use crate::{Context, Outcome, Paths, confirm, tables};
 use clap::{Args, Subcommand};
 use client::Cluster;
@@ -25,7 +25,7 @@ pub enum Snapshot {
         #[arg(value_name = "SNAPSHOT", value_parser = |s: &str| check_snapshot_name(s).map(|()| s.to_string()))]
         name: Option<String>,
     },
-    /// Lists the snapshots of a file or directory, with the space that each alone holds.
+    /// Lists the snapshots of a file or directory, with the space that each alone holds, and that only snapshots keep.
     ///
     /// Example: pstorage -c pcs1 snapshot list /vms/web1
     List {
@@ -245,9 +245,12 @@ fn list(context: &Context, path: &str, only: Option<&str>, no_space: bool) -> Ou
         facts["exclusive_bytes"] = json!(space);
         listed.push(facts);
     }
-    let facts = json!({ "path": path, "snapshots": listed });
+    let kept = if no_space { None } else { listing::snapshots_bytes(&mut context.link()?, path)? };
+    let facts = json!({ "path": path, "snapshots": listed, "snapshots_bytes": kept });
+    let total =
+        kept.map(|bytes| format!("\nOnly snapshots keep {}.", tables::human(bytes))).unwrap_or_default();
     match all.is_empty() {
         true => context.tell(facts, &format!("{path} has no snapshots.")),
-        false => context.tell_page(facts, &table.to_string()),
+        false => context.tell_page(facts, &format!("{table}{total}")),
     }
 }

@@ -2,6 +2,7 @@
 
 mod attach;
 mod moves;
+mod usage;
 
 pub(super) use moves::forget_attachments;
 
@@ -30,6 +31,10 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume list /vms --sort iops=inv
     List(List),
+    /// Prints the usage records as CSV: each volume's space, requests and stalls in each hour.
+    ///
+    /// Example: pstorage -c pcs1 volume usage /tenants/acme --from 2026-11-01 --to 2026-12-01
+    Usage(usage::Usage),
     /// Has this host's pstorage-volumed serve a volume, until it is detached: also after a reboot.
     ///
     /// Example: pstorage -c pcs1 volume attach /vms/web1.raw --vhost-user /run/web1.sock --xml
@@ -103,9 +108,9 @@ impl Action {
             Action::Create { volume: PathAndSize { paths, path, .. }, .. }
             | Action::Resize(PathAndSize { paths, path, .. })
             | Action::Delete { paths, path, .. } => (paths, vec![path]),
-            Action::List(List { paths, path, .. }) | Action::Attach(attach::Attach { paths, path, .. }) => {
-                (paths, path.iter_mut().collect())
-            }
+            Action::List(List { paths, path, .. })
+            | Action::Usage(usage::Usage { paths, path, .. })
+            | Action::Attach(attach::Attach { paths, path, .. }) => (paths, path.iter_mut().collect()),
             Action::Announce(moves::Announce { paths, path, .. })
             | Action::Detach(attach::Detach { paths, path, .. }) => (paths, vec![path]),
         }
@@ -116,6 +121,7 @@ pub fn volume(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Create { volume, parents } => create(context, &volume, parents),
         Action::List(arguments) => list(context, &arguments),
+        Action::Usage(arguments) => usage::usage(context, &arguments),
         Action::Attach(arguments) => attach::attach(context, &arguments),
         Action::Announce(arguments) => moves::announce(context, &arguments),
         Action::Detach(arguments) => attach::detach(context, &arguments),
@@ -154,7 +160,7 @@ fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, paren
 fn list(context: &Context, arguments: &List) -> Outcome {
     let path = arguments.path.as_deref().unwrap_or("/");
     let order =
-        arguments.sort.as_deref().map(|wish| tables::volumes::grid(&[], true).order(wish)).transpose()?;
+        arguments.sort.as_deref().map(|wish| tables::volumes::wide_grid(&[]).order(wish)).transpose()?;
     let Listing { mut volumes, totals } = listing::all(&mut context.link()?, path)?;
     volumes.retain(|volume| {
         arguments
@@ -163,7 +169,7 @@ fn list(context: &Context, arguments: &List) -> Outcome {
             .is_none_or(|host| volume.hosts.iter().any(|its| its.eq_ignore_ascii_case(host)))
             && (!arguments.unhealthy || volume.mood() != Mood::Plain)
     });
-    let mut grid = tables::volumes::grid(&volumes, true);
+    let mut grid = tables::volumes::wide_grid(&volumes);
     grid.sort(&order.unwrap_or_default());
     if context.json {
         let sorted: Vec<_> = grid.rows.iter().map(|row| &volumes[row.id as usize]).collect();

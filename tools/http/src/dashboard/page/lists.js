@@ -63,6 +63,9 @@ function describe({ el, bytes, count, ms, duration }) {
         { title: 'volume', key: 'path', isText: true },
         { title: 'size', key: 'size_bytes', show: bytes },
         { title: 'used', key: 'used_bytes', show: bytes },
+        { title: 'own', key: 'own_bytes', show: bytes },
+        { title: 'shared', key: 'shared_bytes', show: bytes },
+        { title: 'in snapshots', key: 'snapshots_bytes', show: bytes },
         { title: 'host', key: 'host', isText: true, show: (_, row) => list(row.hosts) },
         { title: 'health', key: 'health', isText: true, show: state },
         { title: 'IOPS', key: 'iops', show: (iops, row) => count(iops) + (row.iops_limit ? ` of ${count(row.iops_limit)}` : '') },
@@ -166,6 +169,7 @@ export function lists(kit) {
       totals.unhealthy > 0 && figure(count(totals.unhealthy), 'not healthy', 'warn'),
       figure(bytes(totals.provisioned_bytes), 'provisioned'),
       figure(bytes(totals.used_bytes), 'used'),
+      totals.snapshots_bytes > 0 && figure(bytes(totals.snapshots_bytes), 'more in snapshots'),
       totals.overcommit != null && figure(totals.overcommit.toFixed(2), `overcommit of ${bytes(totals.capacity_bytes)}`),
     ];
   }
