@@ -337,7 +337,7 @@ pub enum Call {
         directory: FileId,
         done: Done<()>,
     },
-    /// Zeroes a range, durably. `keep_size`: does not grow the file.
+    /// Zeroes a range, durably, and drops the chunks that this empties. `keep_size`: does not grow the file.
     Zero {
         file: FileId,
         offset: u64,

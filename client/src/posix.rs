@@ -19,6 +19,9 @@ pub enum PosixCall {
     Share { from: Handle, to: FileId, offset: u64, len: u64, done: Done<u64> },
     /// Whether a program has the file open for writing through this client. Works at every level.
     IsWritten { file: FileId, done: Done<bool> },
+    /// As [`Call::Zero`](crate::Call::Zero), but the chunks stay, so no quota refuses a later write to them. Works at every
+    /// level.
+    WriteZeroes { file: FileId, offset: u64, len: u64, keep_size: bool, done: Done<()> },
 }
 
 impl PosixCall {
@@ -27,6 +30,7 @@ impl PosixCall {
             PosixCall::Link { done, .. } | PosixCall::SetImmutable { done, .. } => done(Err(why)),
             PosixCall::CreateUnnamed { done, .. } => done(Err(why)),
             PosixCall::Share { done, .. } => done(Err(why)),
+            PosixCall::WriteZeroes { done, .. } => done(Err(why)),
             PosixCall::IsWritten { done, .. } => done(Err(why)),
         }
     }

@@ -395,7 +395,7 @@ impl Volume {
         }
         let handle = self.handle()?;
         request.bytes().filter(|bytes| bytes.end <= self.size()).ok_or(BEYOND_END)?;
-        Ok(Op { handle, request, how: WriteHow::default(), is_device: true })
+        Ok(Op { handle, request, how: WriteHow::default(), is_device: true, keeps_chunks: false })
     }
 
     /// Begins a request from any thread. `done` runs on the control node's thread, or at once, and must not block.
@@ -404,6 +404,18 @@ impl Volume {
             Ok(op) => self.inner.cluster.submit(Call::Lane(LaneCall(ToControl::Perform { op, done }))),
             Err(why) => done(Err(why)),
         }
+    }
+
+    /// As [`Request::Zero`] by [`Volume::submit`], but the chunks stay, so no quota refuses a later write to them.
+    pub fn submit_zeroes(&self, offset: u64, len: u64, done: Done<Outcome>) {
+        match self.zeroes(offset, len) {
+            Ok(op) => self.inner.cluster.submit(Call::Lane(LaneCall(ToControl::Perform { op, done }))),
+            Err(why) => done(Err(why)),
+        }
+    }
+
+    pub(crate) fn zeroes(&self, offset: u64, len: u64) -> Result<Op> {
+        self.op(Request::Zero { offset, len }).map(|op| Op { keeps_chunks: true, ..op })
     }
 
     /// Submits a request and waits for its result.

@@ -72,7 +72,7 @@ impl Running {
     pub fn ask_whether_lost(&self, lost: impl FnOnce() + Send + 'static) {
         if let Some(unit) = self.units.values().next() {
             // It changes nothing, and is not counted as a sync of a program.
-            unit.submit(Medium::Zero { offset_bytes: 0, length_bytes: 0 }, |outcome| {
+            unit.submit(Medium::Zero { offset_bytes: 0, length_bytes: 0 }, false, |outcome| {
                 if outcome == Err(Failure::Lost) {
                     lost();
                 }

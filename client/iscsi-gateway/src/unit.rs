@@ -142,7 +142,7 @@ impl Unit {
     }
 
     /// Sends a request to the medium. `done` runs on another thread or at once, and must not block.
-    pub fn submit(&self, medium: Medium, done: impl FnOnce(Outcome) + Send + 'static) {
+    pub fn submit(&self, medium: Medium, keeps_provision: bool, done: impl FnOnce(Outcome) + Send + 'static) {
         let (iqn, lun) = (self.iqn.clone(), self.lun);
         let failed = move |error: ClientError| {
             tracing::warn!(iqn = &*iqn, lun, %error, "iscsi_medium_failed");
@@ -174,7 +174,14 @@ impl Unit {
             client::Outcome::Data(data) => Answer::Data(data),
             client::Outcome::Found(at) => Answer::Position(at.or(stops)),
         };
-        self.kept.volume().submit(request, Box::new(move |result| done(result.map(answer).map_err(failed))));
+        let done: client::Done<client::Outcome> =
+            Box::new(move |result| done(result.map(answer).map_err(failed)));
+        match request {
+            Request::Zero { offset, len } if keeps_provision => {
+                self.kept.volume().submit_zeroes(offset, len, done)
+            }
+            request => self.kept.volume().submit(request, done),
+        }
     }
 
     /// Closes the files, which frees their leases.

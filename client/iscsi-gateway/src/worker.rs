@@ -807,7 +807,7 @@ impl Worker {
     }
 
     fn step(&mut self, id: u64, link: &mut Link, job: u64, step: Step) {
-        let Some(Work { unit, task, since, .. }) = link.jobs.get(&job) else { return };
+        let Some(Work { unit, task, since, job: running, .. }) = link.jobs.get(&job) else { return };
         match (step, task.filter(|_| !link.dead)) {
             // Nobody waits for it any more: only reservations, which are in effect already, are still stored.
             (Step::Do(medium), None) if !matches!(medium, Medium::Keep(_)) => self.finish(link, job, None),
@@ -816,7 +816,7 @@ impl Worker {
                     session.running.counts.count(&medium);
                 }
                 let place = self.place(id, job);
-                unit.submit(medium, move |outcome| {
+                unit.submit(medium, running.keeps_provision, move |outcome| {
                     let Place { mailbox, link, job } = place;
                     mailbox.post(Message::Answer { link, job, outcome });
                 });

@@ -29,6 +29,7 @@ pub enum Action {
     WriteClosedFiles,
     ForkAhead(FileId),
     ReviewSpares(FileId),
+    CheckDiscards(FileId),
     GiveUpPause {
         file: FileId,
         request: RequestId,

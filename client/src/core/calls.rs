@@ -2,6 +2,7 @@
 
 use super::context::{Context, STOPPING};
 use super::namespace::NewFile;
+use super::requests::change::Emptied;
 use super::requests::{
     attributes, copy, delegate, flock, handover, lanes, lock, maps, metadata, names, open, read, seek,
 };
@@ -74,7 +75,7 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Sync { file, done } => serve(cx, sync::Sync::new(file), done),
         Call::SyncNames { directory, done } => serve(cx, delegate::SyncNames { directory }, done),
         Call::Zero { file, offset, len, keep_size, done } => {
-            serve(cx, write::Discard { file, offset, len, keep_size }, done)
+            serve(cx, write::Discard { file, offset, len, keep_size, chunks: Emptied::Dropped }, done)
         }
         Call::Reserve { file, offset, len, done } => {
             serve(cx, super::requests::change::Change::reserve(file, offset, len), done)
@@ -125,6 +126,7 @@ fn moves_data(call: &Call) -> bool {
         | Call::Write { .. }
         | Call::Append { .. }
         | Call::Zero { .. }
+        | Call::Posix(PosixCall::WriteZeroes { .. })
         | Call::Sync { .. } => true,
         _ => false,
     }
@@ -133,6 +135,9 @@ fn moves_data(call: &Call) -> bool {
 fn route_posix(cx: &mut Context, call: PosixCall) {
     match call {
         PosixCall::IsWritten { file, done } => done(Ok(cx.files.is(file, |f| f.users.has_writers()))),
+        PosixCall::WriteZeroes { file, offset, len, keep_size, done } => {
+            serve(cx, write::Discard { file, offset, len, keep_size, chunks: Emptied::Kept }, done)
+        }
         // Before the first session the level is not known, and the master decides.
         call if cx.session.level() < FeatureLevel::L4 && cx.session.client().is_some() => {
             call.refuse(metadata::lacks_level_4(cx, "this call"));

@@ -5,7 +5,7 @@ use super::calls;
 use super::context::Context;
 use super::requests::{self, Ready, spawn};
 use super::requests::{
-    acquire, cache, delegate, flock, fork, lanes, limits, lock, loss, maps, measure, metadata,
+    acquire, cache, delegate, discards, flock, fork, lanes, limits, lock, loss, maps, metadata,
 };
 use super::requests::{open, quiesce, release, spares, survey, sync, walk, write};
 use super::session::SessionEvent;
@@ -89,6 +89,7 @@ fn act(cx: &mut Context, action: Action) {
         Action::WriteClosedFiles => write::write_closed_files(cx),
         Action::ForkAhead(file) => fork::fork_ahead(cx, file),
         Action::ReviewSpares(file) => spares::review(cx, file),
+        Action::CheckDiscards(file) => discards::timer_fired(cx, file),
         Action::GiveUpPause { file, request } => quiesce::give_up(cx, file, request),
         Action::SettleFlocks(file) => flock::end_telling(cx, file),
         Action::SettleLocks { file, ends_pause } => {
@@ -166,7 +167,11 @@ fn on_note(cx: &mut Context, note: ClientNote) {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);
         }
-        ClientNote::Limits(told) => told.into_iter().for_each(|(file, told)| limits::set(cx, file, told)),
+        ClientNote::Limits(told) => {
+            told.into_iter().for_each(|(file, told)| limits::set(cx, file, told.into()))
+        }
+        ClientNote::AllLimits(told) => told.into_iter().for_each(|(file, told)| limits::set(cx, file, told)),
+        ClientNote::Share { directory, share } => limits::set_share(cx, directory, *share),
         // A request to a server that is switched off would wait for the silence timeout before it asks for another map.
         ClientNote::Evacuated { cs } => {
             cx.files.iter_mut().filter(|(_, f)| f.maps.names_server(cs)).for_each(|(_, f)| f.forget_maps(0));
@@ -197,20 +202,21 @@ pub fn tick(cx: &mut Context) {
         requests::standby::tick,
         lock::tick,
         delegate::tick,
-        measure::tick,
         survey::log_long_waits,
     ];
     for job in jobs {
         run_ready(cx);
         job(cx);
     }
-    cx.files.update_all_records();
+    cx.lanes.follow_files(cx.files);
+    cx.files.end_tick();
     cx.delegations.update_all_records();
 }
 
 fn shut_down(cx: &mut Context) {
     tracing::info!(open_files = cx.files.iter().len(), parts = cx.transfers.parts().len(), "client_stopping");
-    cx.throttles.files().into_iter().for_each(|file| limits::serve(cx, file));
+    cx.throttles.groups().into_iter().for_each(|group| limits::serve(cx, group));
+    limits::account(cx);
     run_ready(cx);
     cx.files.ids(|_| true).into_iter().for_each(|file| open::close_for_all(cx, file));
     run_ready(cx);

@@ -53,13 +53,7 @@ impl Lanes {
     pub fn new_lane(&self, config: &ClientConfig) -> Result<Lane> {
         match self.count() {
             MAX_LANES => Err(ClientError::Invalid("a client has at most 16 lanes")),
-            number => {
-                let mut lane = Lane::new(number, config, self.shared.clone());
-                if self.own.counts_volumes() {
-                    lane.count_volumes();
-                }
-                Ok(lane)
-            }
+            number => Ok(Lane::new(number, config, self.shared.clone())),
         }
     }
 
@@ -111,9 +105,9 @@ impl Lanes {
     /// whoever has seen such a write complete finds the file changed.
     pub fn note_writes(&mut self, files: &mut Files) {
         let mut note = |file: FileId| {
-            if let Some(f) = files.get_mut(file)
-                && let Some(wall_ms) = f.changes.lending().claims().and_then(|claims| claims.take_written())
+            if let Some(wall_ms) = files.get(file).and_then(|f| f.changes.lending().claims()?.take_written())
             {
+                let f = &mut files[file];
                 f.coherence.set_pages(Pages::PassedBy);
                 if !f.lease().is_lost() {
                     f.size.mtime_written((wall_ms as i64).saturating_mul(1_000_000));
@@ -144,13 +138,17 @@ impl Lanes {
         }
     }
 
-    pub fn tick(&mut self, io: &mut dyn Io, files: &Files) {
-        self.own.tick(io);
-        self.lent.retain(|(_, file)| {
-            let Some(f) = files.get(*file) else { return false };
-            let lending = f.changes.lending();
-            assert!(!lending.is_open() || f.may_be_lent(), "lanes were not recalled from file {file}");
-            lending.is_open() || lending.claims().is_some()
-        });
+    /// Forgets the files that lanes no longer have. Only an active file can have been recalled or closed.
+    pub fn follow_files(&mut self, files: &Files) {
+        for file in files.touched() {
+            let is_lent = files.is(file, |f| {
+                let lending = f.changes.lending();
+                assert!(!lending.is_open() || f.may_be_lent(), "lanes were not recalled from file {file}");
+                lending.is_open() || lending.claims().is_some()
+            });
+            if !is_lent {
+                self.lent.remove(&(group_of(file), file));
+            }
+        }
     }
 }

@@ -13,6 +13,8 @@ use wire::mds_api::ChunkMap;
 use wire::{FileId, MAX_IO_BYTES};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Permits that a tick looks at. It only frees memory: each request checks its own permit.
+const REVIEWED_AT_ONCE: usize = 64;
 
 /// The lane's copy of a file's permit. Only this lane touches the reference counts.
 struct Lent {
@@ -22,6 +24,8 @@ struct Lent {
     chunks: ByNumber<u32, LentChunk>,
     /// The count of the file's replaced maps up to which `chunks` lacks them.
     replaced_seen: u64,
+    /// Its part of [`Permits::map_count`].
+    map_count: usize,
 }
 
 impl Lent {
@@ -80,11 +84,15 @@ pub(super) enum Unfit {
 pub(super) struct Permits {
     writer: Writer,
     by_file: Table<FileId, Lent>,
+    /// The maps that the permits had when each was last added or reviewed.
+    map_count: usize,
+    /// The place in `by_file` below which the next review goes on.
+    reviewed_to: usize,
 }
 
 impl Permits {
     pub fn new(lane: usize) -> Permits {
-        Permits { writer: Writer::lane(lane), by_file: Table::default() }
+        Permits { writer: Writer::lane(lane), by_file: Table::default(), map_count: 0, reviewed_to: 0 }
     }
 
     /// Finds the chunk of a request, claims the blocks of a write, and charges the file's limits.
@@ -102,7 +110,7 @@ impl Permits {
         let lent = self.by_file.get_mut(&op.handle.file).filter(|lent| lent.is_valid_for(op.handle));
         let lent = lent.ok_or(Unfit::NoPermit)?;
         lent.follow_replaced();
-        let Lent { terms, size, is_recorded, chunks, replaced_seen } = lent;
+        let Lent { terms, size, is_recorded, chunks, replaced_seen, .. } = lent;
         let index = offset / terms.chunk_bytes;
         let offset_in_chunk = offset % terms.chunk_bytes;
         if offset_in_chunk + len > terms.chunk_bytes || op.how.drops_privileges && terms.has_privileges {
@@ -147,7 +155,7 @@ impl Permits {
 
     pub fn add(&mut self, Permit { terms, size, is_recorded, maps, replaced_seen }: Permit) {
         let file = terms.handle.file;
-        let mut known = self.by_file.remove(&file).filter(|lent| lent.terms.are(&terms));
+        let mut known = self.remove(file).filter(|lent| lent.terms.are(&terms));
         // First, because the permit may bring the successors of replaced maps.
         known.iter_mut().for_each(Lent::follow_replaced);
         let mut chunks = known.map(|lent| lent.chunks).unwrap_or_default();
@@ -157,13 +165,32 @@ impl Permits {
                 LentChunk { map: Arc::new(map), written, slot: ChunkSlot::default(), may_write },
             );
         }
-        self.by_file.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, chunks, replaced_seen });
+        let map_count = chunks.len();
+        self.map_count += map_count;
+        let terms = Arc::new(terms);
+        self.by_file.insert(file, Lent { terms, size, is_recorded, chunks, replaced_seen, map_count });
     }
 
-    /// Drops recalled permits and replaced maps. Returns how many maps are left.
+    fn remove(&mut self, file: FileId) -> Option<Lent> {
+        self.by_file.remove(&file).inspect(|lent| self.map_count -= lent.map_count)
+    }
+
+    /// Drops recalled permits and replaced maps, among the next few permits. Returns how many maps are left.
     pub fn drop_outdated(&mut self) -> usize {
-        self.by_file.retain(|lent| lent.terms.hold());
-        self.by_file.iter_mut().for_each(|(_, lent)| lent.follow_replaced());
-        self.by_file.values().map(|lent| lent.chunks.len()).sum()
+        let count = self.by_file.count();
+        let end = if self.reviewed_to == 0 { count } else { self.reviewed_to.min(count) };
+        self.reviewed_to = end.saturating_sub(REVIEWED_AT_ONCE);
+        // Downwards, because a removal moves the last permit into its place.
+        for place in (self.reviewed_to..end).rev() {
+            let (file, lent) = self.by_file.at_mut(place);
+            if lent.terms.hold() {
+                lent.follow_replaced();
+                self.map_count = self.map_count - lent.map_count + lent.chunks.len();
+                lent.map_count = lent.chunks.len();
+            } else {
+                self.remove(file);
+            }
+        }
+        self.map_count
     }
 }

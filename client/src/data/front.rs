@@ -84,7 +84,15 @@ impl<'a> Queue<'a> {
 
     /// The same on any open file: a write may extend it, and a read at its end is short.
     pub fn submit_to_file(&mut self, handle: Handle, tag: u64, request: Request, how: WriteHow) {
-        self.submit_op(tag, Op { handle, request, how, is_device: false });
+        self.submit_op(tag, Op { handle, request, how, is_device: false, keeps_chunks: false });
+    }
+
+    /// As [`Request::Zero`], but the chunks stay, so no quota refuses a later write to them.
+    pub fn submit_zeroes(&mut self, volume: &Volume, tag: u64, offset: u64, len: u64) {
+        match volume.zeroes(offset, len) {
+            Ok(op) => self.submit_op(tag, op),
+            Err(why) => self.host.lane().refuse(self.port, tag, why),
+        }
     }
 
     /// Whether the lane's permit shows a committed size of at least `end`. If not, a write up to there may extend the file.

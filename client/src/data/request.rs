@@ -26,7 +26,7 @@ pub enum Request {
         data: Buf,
     },
     Flush,
-    /// Discard, and write zeroes: the range reads as zeros, and its whole blocks take no space.
+    /// Discard: the range reads as zeros, its whole blocks take no space, and the chunks that it empties are dropped.
     Zero {
         offset: u64,
         len: u64,
@@ -74,6 +74,8 @@ pub(crate) struct Op {
     pub how: WriteHow,
     /// A read that reaches beyond the end of the file fails, as on a disk. Otherwise it is short.
     pub is_device: bool,
+    /// A [`Request::Zero`] drops no chunk.
+    pub keeps_chunks: bool,
 }
 
 pub(crate) const BEYOND_END: ClientError = ClientError::Invalid("beyond the end of the volume");

@@ -97,6 +97,16 @@ impl<K: Key, V> Table<K, V> {
         &mut self.entries[index].1
     }
 
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// The entry at a place below [`Table::count`].
+    pub fn at_mut(&mut self, place: usize) -> (K, &mut V) {
+        let (key, value) = &mut self.entries[place];
+        (*key, value)
+    }
+
     pub fn insert(&mut self, key: K, value: V) {
         self.remove(&key);
         self.search_or_add(key, || value);
@@ -109,15 +119,6 @@ impl<K: Key, V> Table<K, V> {
             self.indices.insert(*moved, index);
         }
         Some(value)
-    }
-
-    pub fn retain(&mut self, stays: impl Fn(&V) -> bool) {
-        for index in (0..self.entries.len()).rev() {
-            let (key, ref value) = self.entries[index];
-            if !stays(value) {
-                self.remove(&key);
-            }
-        }
     }
 
     pub fn drain(&mut self) -> impl Iterator<Item = (K, V)> {
@@ -157,8 +158,11 @@ mod tests {
             match random >> 28 {
                 0 => assert_eq!(table.drain().collect::<BTreeMap<_, _>>(), std::mem::take(&mut model)),
                 1 => {
-                    table.retain(|value| value % 2 == 0);
-                    model.retain(|_, value| *value % 2 == 0);
+                    assert_eq!(table.count(), model.len());
+                    for place in 0..table.count() {
+                        let (key, value) = table.at_mut(place);
+                        assert_eq!(model[&key], *value);
+                    }
                 }
                 2..5 => assert_eq!(table.remove(&key), model.remove(&key)),
                 5..8 => assert_eq!(table.get_or_insert_with(key, || step), model.entry(key).or_insert(step)),

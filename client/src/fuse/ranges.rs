@@ -38,6 +38,7 @@ pub enum Step {
 
 /// A change of data that is no write.
 pub enum Change {
+    Punch { offset: u64, len: u64 },
     Zero { offset: u64, len: u64, keep_size: bool },
     Reserve { offset: u64, len: u64 },
     Share { from: Handle, offset: u64, len: u64 },
@@ -69,7 +70,7 @@ pub fn allocate(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
         (by(reply.node(), body.u64()?), body.u64()?, body.u64()?, body.u32()? as i32);
     let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
     let change = match mode & !libc::FALLOC_FL_KEEP_SIZE {
-        libc::FALLOC_FL_PUNCH_HOLE => Change::Zero { offset, len, keep_size: true },
+        libc::FALLOC_FL_PUNCH_HOLE => Change::Punch { offset, len },
         libc::FALLOC_FL_ZERO_RANGE => Change::Zero { offset, len, keep_size },
         // Files are thin: there is nothing to reserve within the size.
         0 if keep_size => Change::Reserve { offset: 0, len: 0 },
@@ -119,8 +120,12 @@ impl Change {
     pub fn send(self, fs: &Fs, reply: Reply, handle: Handle) {
         let file = handle.file;
         fs.send(handle.asks(match self {
+            Change::Punch { offset, len } => {
+                Call::Zero { file, offset, len, keep_size: true, done: wait(fs, reply, Step::Allocate) }
+            }
             Change::Zero { offset, len, keep_size } => {
-                Call::Zero { file, offset, len, keep_size, done: wait(fs, reply, Step::Allocate) }
+                let done = wait(fs, reply, Step::Allocate);
+                Call::Posix(PosixCall::WriteZeroes { file, offset, len, keep_size, done })
             }
             Change::Reserve { offset, len } => {
                 Call::Reserve { file, offset, len, done: wait(fs, reply, Step::Allocate) }

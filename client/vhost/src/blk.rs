@@ -67,6 +67,7 @@ pub(crate) enum Request {
     Zero {
         offset: u64,
         len: u64,
+        may_unmap: bool,
     },
     GetId,
     /// A request without data, or a flush: completed writes are durable already.
@@ -184,7 +185,8 @@ impl Disk {
                 }
                 let (offset, len) =
                     (self.offset_of(sector, sectors.into())?, u64::from(sectors) * SECTOR_BYTES);
-                Ok(if len == 0 { Request::Nothing } else { Request::Zero { offset, len } })
+                let may_unmap = kind == T_DISCARD || flags & RANGE_F_UNMAP != 0;
+                Ok(if len == 0 { Request::Nothing } else { Request::Zero { offset, len, may_unmap } })
             }
             T_FLUSH => Ok(Request::Nothing),
             T_GET_ID => Ok(Request::GetId),

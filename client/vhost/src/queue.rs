@@ -25,6 +25,10 @@ pub trait Storage {
     fn read(&mut self, head: u16, offset: u64, len: usize);
     fn write(&mut self, head: u16, offset: u64, data: Buf);
     fn zero(&mut self, head: u16, offset: u64, len: u64);
+    /// Zeroes a range that has to stay allocated.
+    fn write_zeroes(&mut self, head: u16, offset: u64, len: u64) {
+        self.zero(head, offset, len);
+    }
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)>;
 }
 
@@ -189,8 +193,11 @@ impl Queue {
         match request {
             Ok(Request::Transfer(transfer)) => self.submit_part(head, transfer, storage),
             Ok(Request::Zero { .. }) if self.guard.is_tripped() => {}
-            Ok(Request::Zero { offset, len }) => {
-                storage.zero(head, offset, len);
+            Ok(Request::Zero { offset, len, may_unmap }) => {
+                match may_unmap {
+                    true => storage.zero(head, offset, len),
+                    false => storage.write_zeroes(head, offset, len),
+                }
                 slot.state = State::Submitted(None);
                 self.budget.charge(Budget::REQUEST_BYTES);
             }

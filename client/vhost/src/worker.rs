@@ -177,6 +177,10 @@ impl Storage for OnLane<'_, '_> {
         self.lane.submit(self.volume, head.into(), Request::Zero { offset, len });
     }
 
+    fn write_zeroes(&mut self, head: u16, offset: u64, len: u64) {
+        self.lane.submit_zeroes(self.volume, head.into(), offset, len);
+    }
+
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)> {
         let completion = self.lane.completion()?;
         let data = |outcome| if let Outcome::Data(data) = outcome { data } else { Buf::empty() };

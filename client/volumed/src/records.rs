@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::spawn;
 use crate::table::Table;
 use client::Cluster;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
@@ -41,8 +41,9 @@ pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Resul
 
 /// A command that waits until its result is recorded.
 struct Waiter {
-    /// The files that it has attached for writing, or detached.
+    /// The files that it has attached or detached, and those among them that are written.
     files: Vec<FileId>,
+    writable: Vec<FileId>,
     /// Dropped when the records are current.
     _recorded: SyncSender<()>,
 }
@@ -53,7 +54,8 @@ pub(crate) struct Requests(Sender<Waiter>);
 impl Requests {
     pub fn record_now(&self, changed: &[Arc<Disk>]) {
         let (tell, hear) = sync_channel(0);
-        let waiter = Waiter { files: writable_files(changed), _recorded: tell };
+        let files = changed.iter().map(|disk| disk.attachment.file()).collect();
+        let waiter = Waiter { files, writable: writable_files(changed), _recorded: tell };
         let _ = self.0.send(waiter); // The recorder ends only with the process.
         let _ = hear.recv_timeout(RECORD_WITHIN);
     }
@@ -63,12 +65,17 @@ pub(crate) struct Recorder {
     waiters: Receiver<Waiter>,
     known: Records,
     read_at: Option<Instant>,
+    /// When all disks were last compared with `known`.
+    compared_at: Instant,
 }
 
 impl Recorder {
     pub fn new() -> (Recorder, Requests) {
         let (requests, waiters) = channel();
-        (Recorder { waiters, known: Records::new(), read_at: None }, Requests(requests))
+        (
+            Recorder { waiters, known: Records::new(), read_at: None, compared_at: Instant::now() },
+            Requests(requests),
+        )
     }
 
     pub fn start(mut self, table: Arc<Table>, host: Arc<Host>) -> Result {
@@ -76,10 +83,10 @@ impl Recorder {
             loop {
                 let first = self.waiters.recv_timeout(COMPARE_EVERY);
                 let waiters: Vec<_> = first.into_iter().chain(self.waiters.try_iter()).collect();
-                self.read_at = self.read_at.filter(|at| waiters.is_empty() && at.elapsed() < READ_EVERY);
+                self.read_at = self.read_at.filter(|at| at.elapsed() < READ_EVERY);
                 if let Some(cluster) = host.cluster()
                     && let Err(error) = set_exports(&waiters, cluster, &table, &host)
-                        .and_then(|()| self.reconcile(cluster, &table, &host))
+                        .and_then(|()| self.reconcile(&waiters, cluster, &table, &host))
                 {
                     tracing::debug!(%error, "attachments_not_recorded");
                     self.read_at = None;
@@ -88,17 +95,49 @@ impl Recorder {
         })
     }
 
-    fn reconcile(&mut self, cluster: &Cluster, table: &Table, host: &Host) -> Result {
+    fn take_known(&mut self, file: FileId) -> Records {
+        let first_of = |file| (file, String::new(), false);
+        self.known.extract_if(first_of(file)..first_of(FileId(file.0 + 1)), |_, _| true).collect()
+    }
+
+    fn read_again(&mut self, cluster: &Cluster, host: &Host, file: FileId) -> Result {
+        match read(cluster, host, file) {
+            Ok(records) => {
+                self.take_known(file);
+                Ok(self.known.extend(records))
+            }
+            // The file may have been deleted. What is known of it is good enough to remove its records.
+            Err(why) if why.status().is_some() => Ok(()),
+            Err(why) => Err(why.into()),
+        }
+    }
+
+    fn reconcile(&mut self, waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host) -> Result {
         // A daemon that has lost its directory leaves the records, from which an administrator can attach the disks again.
         if !cluster.stamp()?.level.has(Feature::RecordedOwners) || !table.is_authoritative() {
             return Ok(());
         }
-        let disks: Vec<_> = table.disks().into_iter().map(|disk| (disk.take_request(), disk)).collect();
-        if self.read_at.is_none() || disks.iter().any(|(is_requested, _)| *is_requested) {
+        let changed: BTreeSet<FileId> = waiters.iter().flat_map(|waiter| &waiter.files).copied().collect();
+        // A command waits only for its own files, unless all are due.
+        let is_partial =
+            !waiters.is_empty() && self.read_at.is_some() && self.compared_at.elapsed() < COMPARE_EVERY;
+        let disks = if is_partial { table.disks_of(&changed) } else { table.disks() };
+        let disks: Vec<_> = disks.into_iter().map(|disk| (disk.take_request(), disk)).collect();
+        if self.read_at.is_none() {
             self.known = read(cluster, host, ROOT)?;
             self.read_at = Some(Instant::now());
+        } else {
+            let requested = disks.iter().filter(|(is_requested, _)| *is_requested);
+            let requested = requested.map(|(_, disk)| disk.attachment.file()).collect();
+            changed.union(&requested).try_for_each(|file| self.read_again(cluster, host, *file))?;
         }
-        let mut stale = std::mem::take(&mut self.known);
+        let mut stale = match is_partial {
+            true => changed.iter().flat_map(|file| self.take_known(*file)).collect(),
+            false => {
+                self.compared_at = Instant::now();
+                std::mem::take(&mut self.known)
+            }
+        };
         for (is_requested, disk) in disks {
             let file = disk.attachment.file();
             let mut record = disk.record();
@@ -130,9 +169,9 @@ impl Recorder {
 
 /// The master derives the exports from the daemon's reports too, but later: by then either of them may have stopped.
 fn set_exports(waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host) -> Result {
-    for &file in waiters.iter().flat_map(|waiter| &waiter.files) {
+    for &file in waiters.iter().flat_map(|waiter| &waiter.writable) {
         let export = Export { host: host.name.clone(), program: host.daemon.clone(), has_failover: false };
-        let is_started = writable_files(&table.disks()).contains(&file);
+        let is_started = !writable_files(&table.disks_of(&[file].into())).is_empty();
         send(cluster, HostRequest::SetExport { file, export, is_started }.into())?;
     }
     Ok(())

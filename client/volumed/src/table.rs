@@ -13,6 +13,7 @@ use super::store::{Attachment, Endpoint, Options, Store};
 use super::{lock, spawn};
 use crate::error::{Error, Result};
 use client::{Cluster, Volume};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
@@ -76,6 +77,10 @@ impl Table {
 
     pub fn disks(&self) -> Vec<Arc<Disk>> {
         lock(&self.disks).clone()
+    }
+
+    pub fn disks_of(&self, files: &BTreeSet<FileId>) -> Vec<Arc<Disk>> {
+        lock(&self.disks).iter().filter(|disk| files.contains(&disk.attachment.file())).cloned().collect()
     }
 
     /// Whether its disks are all that the daemon is meant to serve.

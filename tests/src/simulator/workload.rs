@@ -4,12 +4,16 @@
 //! Most clones are never written to: whatever happens to the original, a read of it shows what the original held when it was
 //! made, and is noted as a read at that time. Often the original and the clone change places, so that it is the original that
 //! stays as it is. Others become files like their originals ([`Origin`]).
+//!
+//! A discard counts as a write whose value no cell shows. Zeros are put down to the last discard of their cell, and are
+//! only checked not to have been overwritten: the history can't tell which discard a read has seen.
 
 use crate::registers::{CELL_BYTES, History, UNWRITTEN, cell, value_of};
 use client::{Call, ClientCore, ClientError, Done, WriteHow};
 use shards::Timestamp;
 use shards::sim::{HostId, Rng, World};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest};
@@ -24,6 +28,8 @@ const STRANDED_WRITES: Duration = Duration::from_millis(200);
 const STRANDED_DEPTH: u64 = 200;
 /// One in so many times a file is opened only to look at it, whoever writes to it ([`LeaseMode::Look`]).
 const LOOKS: u64 = 10;
+/// In a run with discards, one in so many writes is one.
+const DISCARDS: u64 = 40;
 /// How old data may be that is seen so: about a second.
 const OLDEST_SEEN: Duration = Duration::from_millis(1500);
 /// The same of holes. No chunk server is asked about them: a client that loses the metadata servers goes on with those
@@ -125,6 +131,12 @@ struct Origin {
     end: Timestamp,
 }
 
+struct Discard {
+    file: usize,
+    cells: Range<u32>,
+    start: Timestamp,
+}
+
 /// How often the end of a client is asked for.
 const END_TRIES: u32 = 50;
 /// How often a clone of a file is asked for while its writer settles.
@@ -187,6 +199,12 @@ pub struct Workload {
     opens: Vec<u64>,
     /// Of runs with clones.
     clones: Option<Rng>,
+    /// Of runs with discards.
+    trims: Option<Rng>,
+    /// By their values.
+    discards: BTreeMap<u64, Discard>,
+    /// The discarded cells of originals that were seen in a clone: the clone, the cell and the discard.
+    inherited_zeros: BTreeSet<(usize, u32, u64)>,
     /// Files whose users were killed.
     abandoned: BTreeSet<usize>,
     /// How many of those were taken over without waiting for the end of a lease.
@@ -229,8 +247,12 @@ impl Workload {
         };
         let users = clients.iter().map(user).collect();
         let mut clones = rng.fork();
+        let mut trims = clones.clone().fork();
         Workload {
             users,
+            trims: trims.one_in(3).then_some(trims),
+            discards: BTreeMap::new(),
+            inherited_zeros: BTreeSet::new(),
             frozen: Vec::new(),
             opens: vec![0; files.len()],
             clones: clones.one_in(2).then_some(clones),
@@ -444,6 +466,7 @@ impl Workload {
                 let offset = u64::from(cells.start) * CELL_BYTES as u64;
                 self.say(world, client, Call::Read { file: self.files[file], offset, len, done });
             }
+            _ if self.start_discards(world, client, file) => {}
             _ => {
                 let cells = self.pick_cells(client);
                 self.next_value += 1;
@@ -464,8 +487,46 @@ impl Workload {
         }
     }
 
+    /// Sometimes discards a chunk: at once, in two pieces, or but for its first blocks. It does so more often before a close,
+    /// which drops the chunk if no write has followed.
+    fn start_discards(&mut self, world: &mut World, client: usize, file: usize) -> bool {
+        let one_in = if self.users[client].left < 3 { 3 } else { DISCARDS };
+        let Some(rng) = self.trims.as_mut() else { return false };
+        if !rng.one_in(one_in) {
+            return false;
+        }
+        let first = (rng.below(CHUNKS) * CHUNK_CELLS) as u32;
+        let middle = first + 8 * rng.between(1, 12) as u32;
+        let end = first + CHUNK_CELLS as u32;
+        let bounds: &[u32] = match rng.below(3) {
+            0 => &[first, end],
+            1 => &[first, middle, end],
+            _ => &[middle, end],
+        };
+        bounds.windows(2).for_each(|piece| self.discard(world, client, file, piece[0]..piece[1]));
+        true
+    }
+
+    fn discard(&mut self, world: &mut World, client: usize, file: usize, cells: Range<u32>) {
+        self.next_value += 1;
+        let value = self.next_value;
+        let offset = u64::from(cells.start) * CELL_BYTES as u64;
+        let len = (cells.len() * CELL_BYTES) as u64;
+        self.histories[file].begin_write(value, cells.clone(), world.now());
+        self.discards.insert(value, Discard { file, cells, start: world.now() });
+        let tag = self.tag(client, Op::Write { value, waits: false });
+        let done = self.answers.done(tag, Answer::Unit);
+        self.say(world, client, Call::Zero { file: self.files[file], offset, len, keep_size: true, done });
+    }
+
+    /// The value of the last discard of a cell that had begun at this time.
+    fn last_discard(&self, file: usize, at: u32, time: Timestamp) -> Option<u64> {
+        let covers = |one: &Discard| one.file == file && one.cells.contains(&at) && one.start <= time;
+        self.discards.iter().rev().find(|(_, one)| covers(one)).map(|(value, _)| *value)
+    }
+
     /// Few places, so that operations meet; mostly whole blocks; now and then large or across chunks.
-    fn pick_cells(&mut self, client: usize) -> std::ops::Range<u32> {
+    fn pick_cells(&mut self, client: usize) -> Range<u32> {
         let rng = &mut self.users[client].rng;
         let chunk = rng.below(CHUNKS);
         let (at, count) = match rng.below(20) {
@@ -685,23 +746,32 @@ impl Workload {
 
     /// Notes what a read returned.
     pub fn saw(&mut self, file: usize, first: u32, data: &[u8], start: Timestamp, end: Timestamp) {
-        if let Some(values) = self.values(file, first, data) {
-            self.histories[file].read(first, values, start, end);
+        let Some(values) = self.values(file, first, data, end) else { return };
+        let is_discard = |value: &u64| self.discards.contains_key(value);
+        let mut at = first;
+        for run in values.chunk_by(|one, next| one == next || is_discard(one) == is_discard(next)) {
+            match is_discard(&run[0]) {
+                true => self.histories[file].look(at, run.to_vec(), start, end),
+                false => self.histories[file].read(at, run.to_vec(), start, end),
+            }
+            at += run.len() as u32;
         }
     }
 
     /// The same, of a client that only looks.
     fn looked(&mut self, file: usize, first: u32, data: &[u8], start: Timestamp, end: Timestamp) {
-        let Some(values) = self.values(file, first, data) else { return };
-        let oldest = if values.contains(&UNWRITTEN) { OLDEST_HOLE } else { OLDEST_SEEN };
+        let Some(values) = self.values(file, first, data, end) else { return };
+        let is_zero = |value: &u64| *value == UNWRITTEN || self.discards.contains_key(value);
+        let oldest = if values.iter().any(is_zero) { OLDEST_HOLE } else { OLDEST_SEEN };
         let since = Timestamp(start.0.saturating_sub(oldest.as_nanos() as u64));
         self.histories[file].look(first, values, since, end);
         self.looks += 1;
     }
 
-    fn values(&mut self, file: usize, first: u32, data: &[u8]) -> Option<Vec<u64>> {
+    fn values(&mut self, file: usize, first: u32, data: &[u8], end: Timestamp) -> Option<Vec<u64>> {
         let cells = data.chunks(CELL_BYTES).zip(first..);
-        let values: Result<Vec<u64>, String> = cells.map(|(bytes, at)| self.value(file, bytes, at)).collect();
+        let values: Result<Vec<u64>, String> =
+            cells.map(|(bytes, at)| self.value(file, bytes, at, end)).collect();
         match values {
             Ok(values) => Some(values),
             Err(why) => {
@@ -713,14 +783,21 @@ impl Workload {
 
     /// The value of a cell that was read. What a clone still has of its original counts as unwritten there, and as read
     /// from the original when the clone was made.
-    fn value(&mut self, file: usize, bytes: &[u8], at: u32) -> Result<u64, String> {
-        let own = value_of(bytes, file, at);
+    fn value(&mut self, file: usize, bytes: &[u8], at: u32, read: Timestamp) -> Result<u64, String> {
+        let own = match value_of(bytes, file, at) {
+            Ok(UNWRITTEN) => Ok(self.last_discard(file, at, read).unwrap_or(UNWRITTEN)),
+            own => own,
+        };
         let Some(&Origin { of, start, end }) = self.origins.get(&file) else { return own };
         if matches!(own, Ok(1..)) {
             return own;
         }
-        let value = self.value(of, bytes, at)?;
-        self.histories[of].read(at, vec![value], start, end);
+        let value = self.value(of, bytes, at, end)?;
+        if !self.discards.contains_key(&value) {
+            self.histories[of].read(at, vec![value], start, end);
+        } else if self.inherited_zeros.insert((file, at, value)) {
+            self.histories[of].look(at, vec![value], start, end);
+        }
         Ok(UNWRITTEN)
     }
 

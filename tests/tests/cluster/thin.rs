@@ -1,6 +1,6 @@
 //! Thin images on the mount: the space that they show, their holes, and copies that share their chunks.
 
-use crate::common::{Cluster, pattern, read, run_command, skipped};
+use crate::common::{Cluster, pattern, read, run_command, skipped, wait_until};
 use crate::read_cache::Mount;
 use crate::semantics::{figure, small, small_with_writeback};
 use pstorage_tests::debian::Debian;
@@ -11,9 +11,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
+const COUNTED_WITHIN: Duration = Duration::from_secs(15);
 
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).expect("opened")
@@ -22,6 +23,13 @@ fn open(path: &Path) -> File {
 /// As the cluster knows it now: opening a file drops what the kernel has cached.
 fn used_bytes(path: &Path) -> u64 {
     File::open(path).and_then(|file| file.metadata()).expect("there").blocks() * 512
+}
+
+/// Chunk servers count the space, and the master hears of it later.
+fn await_used_bytes(path: &Path, bytes: u64) {
+    wait_until(&format!("{} uses {bytes} bytes", path.display()), COUNTED_WITHIN, || {
+        used_bytes(path) == bytes
+    });
 }
 
 /// Copies a range to the same offset, as far as the source reaches.
@@ -60,15 +68,36 @@ fn a_thin_image_shows_the_space_of_its_data_on_all_hosts() {
     open(&here).set_len(256 * MIB).expect("grown");
     (0..4)
         .for_each(|chunk| open(&here).write_all_at(&pattern(chunk, 64), chunk * 64 * MIB).expect("written"));
-    assert_eq!(used_bytes(&there), MIB);
+    await_used_bytes(&there, MIB);
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fallocate(open(&there), punch, 0, 128 * MIB).expect("punched");
     c.admin(&["clone", "/image", "/clone"]);
-    assert_eq!([used_bytes(&here), used_bytes(&c.mnt("clone"))], [MIB / 2; 2]);
+    await_used_bytes(&here, MIB / 2);
+    await_used_bytes(&c.mnt("clone"), MIB / 2);
     fallocate(open(&here), punch, 0, 256 * MIB).expect("punched");
-    assert_eq!(used_bytes(&there), 4096);
+    await_used_bytes(&there, 0);
     fs::write(&here, pattern(9, 512)).expect("written");
-    assert_eq!(used_bytes(&there), 2 * MIB);
+    await_used_bytes(&there, 2 * MIB);
+}
+
+#[test]
+fn an_open_image_shows_its_space_and_only_discards_drop_its_chunks() {
+    let c = small("thin-open");
+    let image = open(&c.mnt("image"));
+    let shows = |what: &str, bytes: u64| {
+        wait_until(what, COUNTED_WITHIN, || image.metadata().expect("there").blocks() * 512 == bytes)
+    };
+    let zero =
+        |how, offset, len| fallocate(&image, how | FallocateFlags::KEEP_SIZE, offset, len).expect("zeroed");
+    image.set_len(100 * MIB).expect("grown");
+    for offset in [MIB, 90 * MIB] {
+        image.write_all_at(&pattern(1, 256), offset).and_then(|()| image.sync_data()).expect("written");
+    }
+    shows("the data is counted", 2 * MIB);
+    zero(FallocateFlags::ZERO_RANGE, 0, 100 * MIB);
+    shows("a file with chunks takes a block", 4096);
+    (0..100).for_each(|piece| zero(FallocateFlags::PUNCH_HOLE, piece * MIB, MIB));
+    shows("the chunks are dropped", 0);
 }
 
 #[test]
@@ -116,7 +145,7 @@ fn a_copy_writes_no_data_and_both_files_go_their_own_ways() {
                 .expect("read");
             assert!(wanted == found, "{name} at {offset}");
         }
-        assert!(used_bytes(&other.file(name)) < MIB);
+        wait_until("the copy is counted", COUNTED_WITHIN, || used_bytes(&other.file(name)) < MIB);
     }
     target.write_all_at(b"target", 5).and_then(|()| target.sync_all()).expect("written");
     open(&other.file("dense")).write_all_at(b"source", MIB).expect("written");

@@ -139,6 +139,7 @@ pub enum Command {
     WriteSame {
         blocks: Blocks,
         no_data: bool,
+        unmap: bool,
     },
     CompareAndWrite {
         blocks: Blocks,
@@ -395,7 +396,7 @@ impl Command {
                 if c.has(1, 0x16) {
                     return Err(Sense::INVALID_FIELD);
                 }
-                Command::WriteSame { blocks, no_data: opcode == 0x93 && c.has(1, 1) }
+                Command::WriteSame { blocks, no_data: opcode == 0x93 && c.has(1, 1), unmap: c.has(1, 8) }
             }
             // ANCHOR is not supported.
             0x42 if c.has(1, 1) => return Err(Sense::INVALID_FIELD),

@@ -96,6 +96,8 @@ pub struct Job {
     pub proof: Option<Moment>,
     /// It has changed reservations, so it can't be dropped although it has not started.
     pub has_effect: bool,
+    /// A later write to the range of its [`Medium::Zero`] must not be refused for a quota.
+    pub keeps_provision: bool,
     /// The medium has refused a request for lack of space.
     pub(super) lacks_space: bool,
     /// The command, if it must be begun again.

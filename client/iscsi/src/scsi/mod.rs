@@ -160,6 +160,7 @@ struct Work {
     ops: VecDeque<(Medium, Then)>,
     claim: Option<Claim>,
     is_write: bool,
+    keeps_provision: bool,
     taken_bytes: u64,
     room_bytes: usize,
     undo: Option<Box<Undo>>,
@@ -364,6 +365,7 @@ impl LogicalUnit {
             claims: false,
             proof: None,
             has_effect: false,
+            keeps_provision: work.keeps_provision,
             lacks_space: false,
             unread: None,
             ops: work.ops,
@@ -518,7 +520,7 @@ impl LogicalUnit {
             Command::Verify { blocks, compare } => self.verify(blocks, data, compare),
             Command::CompareAndWrite { blocks } => self.compare_and_write(blocks, &data),
             Command::Unmap { list_bytes } => self.unmap(&data, list_bytes),
-            Command::WriteSame { blocks, no_data } => self.write_same(blocks, no_data, &data),
+            Command::WriteSame { blocks, no_data, unmap } => self.write_same(blocks, no_data, unmap, &data),
             Command::PersistentIn { what, room_bytes } => {
                 let mut told = match what {
                     PersistentIn::Keys => self.reservations.keys(),
@@ -674,7 +676,13 @@ impl LogicalUnit {
         Ok(Outcome::Work(work))
     }
 
-    fn write_same(&self, mut blocks: Blocks, no_data: bool, data: &Buf) -> Result<Outcome, Sense> {
+    fn write_same(
+        &self,
+        mut blocks: Blocks,
+        no_data: bool,
+        unmap: bool,
+        data: &Buf,
+    ) -> Result<Outcome, Sense> {
         if blocks.count == 0 {
             // 0 means up to the end of the unit. Beyond the end, 1 makes `range` refuse it.
             blocks.count = self.blocks().saturating_sub(blocks.lba).max(1);
@@ -689,6 +697,7 @@ impl LogicalUnit {
         let mut work = Work { taken_bytes, claim, is_write: true, ..Work::default() };
         if no_data || base::is_zero(data) {
             // Zeros take no space, whether the initiator asks to unmap or not.
+            work.keeps_provision = !unmap;
             work.ops.push_back((Medium::Zero { offset_bytes, length_bytes }, Then::Next));
             return Ok(Outcome::Work(work));
         }

@@ -51,6 +51,7 @@ pub struct Claim {
     pub first: u32,
     pub count: u32,
     version: u64,
+    returns: u64,
 }
 
 impl Claim {
@@ -118,6 +119,8 @@ impl Slot {
 pub struct Maps {
     slots: BTreeMap<u32, Slot>,
     version: u64,
+    /// How often chunks were given back.
+    returns: u64,
     written: WrittenChunks,
     /// The spare chunks. Their slots say that they are holes.
     spare_maps: BTreeMap<u32, ChunkMap>,
@@ -273,6 +276,23 @@ impl Maps {
         spares.into_iter().map(|(index, map)| (index, map.chunk)).collect()
     }
 
+    /// Takes the chunks among these for which no request is in flight, to give them back. Parts wait in their slots until
+    /// [`Maps::free`].
+    pub fn take_chunks(&mut self, indexes: Range<u32>) -> Vec<(u32, ChunkId)> {
+        let take = |(index, slot): (&u32, &mut Slot)| {
+            let chunk = slot.map().filter(|_| !slot.is_busy())?.chunk;
+            slot.known = Known::Nothing;
+            slot.in_flight = InFlight::Request;
+            Some((*index, chunk))
+        };
+        self.slots.range_mut(indexes).filter_map(take).collect()
+    }
+
+    pub fn forget_returned(&mut self, chunks: &[(u32, ChunkId)]) {
+        self.returns += 1;
+        chunks.iter().for_each(|(index, _)| self.refreshed(*index, None));
+    }
+
     /// How many new chunks a writer has asked for in a row that ends before `index`.
     pub fn run_before(&self, index: u32) -> u32 {
         if self.run.end == index { self.run.len() as u32 } else { 0 }
@@ -280,7 +300,7 @@ impl Maps {
 
     /// For a request that no part waits for. [`Maps::learn_unknown`] takes its answer.
     pub fn peek(&self, first: u32, count: u32) -> Claim {
-        Claim { first, count, version: self.version }
+        Claim { first, count, version: self.version, returns: self.returns }
     }
 
     pub fn is_current(&self, claim: Claim) -> bool {
@@ -307,7 +327,8 @@ impl Maps {
     }
 
     pub fn learn_unknown(&mut self, claim: Claim, maps: &[ChunkMap]) {
-        if !self.is_current(claim) {
+        // Its slots were not busy, so their chunks may have been given back since.
+        if !self.is_current(claim) || claim.returns != self.returns {
             return;
         }
         for index in claim.indexes() {

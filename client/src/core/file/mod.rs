@@ -13,11 +13,12 @@
 //! | [`name`] | whether the MDS knows the name |
 //! | [`flocks`] | locks of programs (flock) |
 //! | [`handover`] | whether its writers stand by while another host has the lease |
-//! | [`usage`] | the space that a thin file takes |
+//! | [`discards`] | chunks that discards may have emptied |
 //! | [`record`], [`table`] | the file in the ledger; all open files |
 
 mod changes;
 mod coherence;
+mod discards;
 mod edges;
 mod flocks;
 mod forks;
@@ -33,7 +34,6 @@ mod record;
 mod size;
 mod spares;
 mod table;
-mod usage;
 mod users;
 mod writeback;
 
@@ -57,6 +57,7 @@ use super::namespace::{LIFE, PRIVILEGES};
 use super::requests::RequestId;
 use crate::data::permit::LentMap;
 use shards::{BLOCK_BYTES, Timestamp};
+use std::ops::Range;
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
 use wire::{FileId, LeaseId};
 
@@ -78,8 +79,11 @@ pub struct File {
     pub name: Name,
     pub flocks: flocks::Flocks<RequestId>,
     pub handover: handover::Handover,
-    pub usage: usage::Usage,
+    pub discards: discards::Discards,
+    /// The last chunk came from another file, and may hold its data behind the end of this one.
+    pub has_foreign_tail: bool,
     pub record: record::FileRecord,
+    entry: table::Entry,
 }
 
 impl File {
@@ -89,6 +93,10 @@ impl File {
 
     pub fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    pub fn write_lease(&self) -> Option<LeaseId> {
+        self.lease.grant().filter(|grant| grant.mode == LeaseMode::Write).map(|grant| grant.id)
     }
 
     pub fn key(&self) -> &FileKey {
@@ -123,6 +131,11 @@ impl File {
 
     pub fn chunk_at(&self, offset: u64) -> u32 {
         u32::try_from(offset / self.chunk_bytes()).unwrap_or(u32::MAX)
+    }
+
+    /// The bytes of a run of chunks.
+    pub fn bytes_of(&self, indexes: &Range<u32>) -> Range<u64> {
+        u64::from(indexes.start) * self.chunk_bytes()..u64::from(indexes.end) * self.chunk_bytes()
     }
 
     pub fn max_bytes(&self) -> u64 {
@@ -172,7 +185,7 @@ impl File {
     pub fn is_quiet(&self) -> bool {
         let is_told = self.name.is_entered() && self.users.openers().is_empty() && !self.changes.is_paused();
         let is_asking = self.lease.is_changing() || self.size.is_committing() || self.maps.spares.is_asking;
-        self.is_written() && is_told && !is_asking
+        self.is_written() && is_told && !is_asking && !self.discards.is_checking()
     }
 
     /// Whether the file would have its name, and at least this size, if this client died now.
@@ -191,13 +204,11 @@ impl File {
         self.lease.excludes_writers() && is_durable && self.users.is_open() && !self.changes.may_shrink()
     }
 
-    pub fn needs_measuring(&self) -> bool {
-        self.lease.is_write() && self.usage.is_outdated(self.size.bytes(), self.size.mtime_ns())
-    }
-
-    /// A change begins at `offset` and may leave a hole before it, or is a hole itself (`u64::MAX`).
-    pub fn note_holes_before(&mut self, offset: u64) {
-        self.usage.note_holes(offset > self.size.bytes());
+    /// Whether time alone can make something due, so that each tick has to look at the file.
+    fn awaits_tick(&self) -> bool {
+        let is_untold = self.size.is_dirty() || self.size.dirty_mtime().is_some();
+        let is_without_lease = self.lease.is_looking() || self.handover.claim().is_some();
+        is_untold || is_without_lease || !self.writeback.is_empty() || !self.users.openers().is_empty()
     }
 
     /// Which `open`s the lease is enough for.
@@ -324,7 +335,6 @@ impl File {
     }
 
     fn take_attr(&mut self, attr: FileAttr, size: u64) {
-        self.usage.note_attr(&attr);
         if size < self.size.bytes() || (attr.mode ^ self.attr.mode) & PRIVILEGES != 0 {
             self.changes.recall_lanes();
         }

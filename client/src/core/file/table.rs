@@ -1,6 +1,9 @@
 //! The files that this client has open, and what it remembers of closed ones.
 //!
-//! Invariant: a file leaves the table only when it is unused, so a request that holds a file can index the table.
+//! Invariants:
+//! - a file leaves the table only when it is unused, so a request that holds a file can index the table;
+//! - a file is *active* if it was lent mutably since the last tick, or [awaits one](File::awaits_tick). A tick visits no
+//!   other.
 
 use super::edges::EdgeBudget;
 use super::{ALL_BLOCKS, File, Pages, record};
@@ -8,7 +11,7 @@ use crate::call::Handle;
 use crate::error::{ClientError, Result};
 use crate::ledger::Ledger;
 use shards::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use wire::mds_api::FileAttr;
@@ -30,9 +33,27 @@ pub struct Seen {
     pub clean_from: Option<u64>,
 }
 
+/// What the table knows of each of its files.
+#[derive(Default)]
+pub(super) struct Entry {
+    is_active: bool,
+    /// Its part of [`Files::map_count`].
+    map_count: usize,
+}
+
+fn activate<'a>(touched: &mut BTreeSet<FileId>, file: FileId, f: &'a mut File) -> &'a mut File {
+    if !std::mem::replace(&mut f.entry.is_active, true) {
+        touched.insert(file);
+    }
+    f
+}
+
 #[derive(Default)]
 pub struct Files {
     open: BTreeMap<FileId, File>,
+    /// The active files, and those that were removed since the last tick.
+    touched: BTreeSet<FileId>,
+    map_count: usize,
     seen: BTreeMap<FileId, Seen>,
     /// Files that have become unused. Their leases are given back in a moment, together.
     lingering: Vec<FileId>,
@@ -58,7 +79,7 @@ impl Index<FileId> for Files {
 impl IndexMut<FileId> for Files {
     #[track_caller]
     fn index_mut(&mut self, file: FileId) -> &mut File {
-        self.open.get_mut(&file).expect("a file stays while it is in use")
+        self.get_mut(file).expect("a file stays while it is in use")
     }
 }
 
@@ -68,7 +89,7 @@ impl Files {
     }
 
     pub fn get_mut(&mut self, file: FileId) -> Option<&mut File> {
-        self.open.get_mut(&file)
+        self.open.get_mut(&file).map(|f| activate(&mut self.touched, file, f))
     }
 
     /// Whether the file is in the table, and this holds for it.
@@ -78,7 +99,7 @@ impl Files {
 
     /// The file, if a request may begin on it.
     pub fn usable(&mut self, file: FileId) -> Result<&mut File> {
-        let f = self.open.get_mut(&file).ok_or(NOT_OPEN)?;
+        let f = self.get_mut(file).ok_or(NOT_OPEN)?;
         f.lease.check_not_lost()?;
         if f.lease.is_releasing() { Err(NOT_OPEN) } else { Ok(f) }
     }
@@ -88,11 +109,42 @@ impl Files {
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (FileId, &mut File)> {
-        self.open.iter_mut().map(|(file, f)| (*file, f))
+        self.open.iter_mut().map(|(file, f)| (*file, activate(&mut self.touched, *file, f)))
     }
 
     pub fn ids(&self, holds: impl Fn(&File) -> bool) -> Vec<FileId> {
         self.iter().filter(|(_, f)| holds(f)).map(|(file, _)| file).collect()
+    }
+
+    /// The active files, and those that were removed since the last tick.
+    pub fn touched(&self) -> impl Iterator<Item = FileId> {
+        self.touched.iter().copied()
+    }
+
+    pub fn active(&self) -> impl Iterator<Item = (FileId, &File)> {
+        self.touched().filter_map(|file| Some((file, self.get(file)?)))
+    }
+
+    /// As [`Files::ids`], for a condition that holds only of files that [await a tick](File::awaits_tick).
+    pub fn active_ids(&self, holds: impl Fn(&File) -> bool) -> Vec<FileId> {
+        self.active().filter(|(_, f)| holds(f)).map(|(file, _)| file).collect()
+    }
+
+    /// Brings the records of the active files up to date, and lets those rest that have nothing due.
+    pub fn end_tick(&mut self) {
+        self.touched.retain(|file| {
+            let Some(f) = self.open.get_mut(file) else { return false };
+            self.ledger.iter().for_each(|ledger| record::update(ledger, *file, f));
+            let map_count = f.maps.indexes().len();
+            self.map_count = self.map_count - f.entry.map_count + map_count;
+            f.entry = Entry { is_active: f.awaits_tick(), map_count };
+            f.entry.is_active
+        });
+    }
+
+    /// Of how many chunks of all files something was known at the last tick.
+    pub fn map_count(&self) -> usize {
+        self.map_count
     }
 
     /// 0 if the file is not open.
@@ -101,12 +153,14 @@ impl Files {
     }
 
     pub fn get_or_insert(&mut self, file: FileId, attr: impl FnOnce() -> FileAttr) -> &mut File {
-        self.open.entry(file).or_insert_with(|| File::new(attr()))
+        activate(&mut self.touched, file, self.open.entry(file).or_insert_with(|| File::new(attr())))
     }
 
     pub fn remove(&mut self, file: FileId) -> File {
         let f = self.open.remove(&file).expect("a file is removed once");
         assert!(f.is_unused(), "file {file} is in use");
+        self.touched.insert(file);
+        self.map_count -= f.entry.map_count;
         self.edge_budget.release(file);
         self.ledger.iter().for_each(|ledger| record::remove(ledger, file, &f));
         f
@@ -222,6 +276,7 @@ impl Files {
     pub fn keep_in(&mut self, ledger: Arc<Ledger>, is_successor: bool) {
         if is_successor {
             self.open = record::restore(&ledger);
+            self.open.iter_mut().for_each(|(file, f)| _ = activate(&mut self.touched, *file, f));
         }
         self.ledger = Some(ledger);
     }

@@ -19,6 +19,7 @@ use crate::ledger::{Kind, Ledger};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{Holding, LockKind, LockRequest, MAX_LOCKS, RangeLock};
@@ -34,6 +35,8 @@ const NOT_AGAIN: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Locks {
+    /// The files that have changed since the last tick, or have something due. A tick visits no other.
+    watched: BTreeSet<FileId>,
     files: SortedMap<FileId, FileLocks>,
     /// Counts the sessions that have ended: answers from an earlier one grant nothing.
     session: u32,
@@ -186,13 +189,28 @@ impl FileLocks {
         answers
     }
 
+    fn awaits_tick(&self) -> bool {
+        self.is_stale || !self.wishes.is_empty() || matches!(self.told, Told::Delegation(_))
+    }
+
     fn is_unused(&self) -> bool {
         let has_callers = !self.wishes.is_empty() || !self.waiting.is_empty();
         self.told == Told::Nothing && self.held.is_empty() && !self.is_busy && !has_callers
     }
 }
 
+/// The key with which a file's locks are changed.
+fn watch<'a>(watched: &mut BTreeSet<FileId>, file: &'a FileId) -> &'a FileId {
+    watched.insert(*file);
+    file
+}
+
 impl Locks {
+    /// The next tick ends what is left of the file's locks.
+    pub fn note_closed(&mut self, file: FileId) {
+        self.watched.extend(self.files.contains_key(&file).then_some(file));
+    }
+
     /// Whether the lock's owner would wait for an owner that waits for it, directly or by way of others on this host.
     pub fn would_deadlock(&self, file: FileId, lock: &RangeLock) -> bool {
         let mut awaited: Vec<u64> = Vec::new();
@@ -224,7 +242,7 @@ impl Locks {
         waits: Option<u64>,
         now: Timestamp,
     ) {
-        let locks = self.files.entry(file).or_default();
+        let locks = self.files.entry(*watch(&mut self.watched, &file)).or_default();
         locks.used = now;
         locks.wishes.push(Wish { request, lock, waits, since: now, not_before: now });
     }
@@ -237,7 +255,9 @@ impl Locks {
         which: Unlock,
         waiter: Option<RequestId>,
     ) -> (Vec<RequestId>, bool) {
-        let Some(locks) = self.files.get_mut(&file) else { return (Vec::new(), false) };
+        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else {
+            return (Vec::new(), false);
+        };
         // The kernel keeps a file open while a call waits, so the program of such a wish was killed.
         let is_dead = |wish: &mut Wish| which == Unlock::All || which == Unlock::Handle(wish.lock.handle);
         let dead = locks.wishes.extract_if(.., is_dead).map(|wish| wish.request).collect();
@@ -277,7 +297,7 @@ impl Locks {
 
     /// The file is to stay in existence while it is open here. True: `waiter` is returned when the MDS knows that.
     pub fn keep(&mut self, file: FileId, waiter: RequestId) -> bool {
-        let locks = self.files.entry(file).or_default();
+        let locks = self.files.entry(*watch(&mut self.watched, &file)).or_default();
         let was_kept = std::mem::replace(&mut locks.is_kept, true);
         let is_known = locks.told != Told::Nothing
             && (was_kept && !locks.is_stale && locks.waiting.is_empty() || !locks.is_busy);
@@ -290,7 +310,7 @@ impl Locks {
 
     /// Ends the wishes that need no request.
     pub fn settle(&mut self, file: FileId, is_sure: bool) -> Vec<(RequestId, Locked)> {
-        let Some(locks) = self.files.get_mut(&file) else { return Vec::new() };
+        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else { return Vec::new() };
         let is_valid = !locks.is_busy && (is_sure || on(Sabotage::TrustOldLockDelegations));
         let answers = locks.settle(if let (Told::Delegation(kind), true) = (locks.told, is_valid) {
             Some(kind)
@@ -303,7 +323,9 @@ impl Locks {
 
     /// The same where locks hold only within this host. Also returns all that wait for the MDS.
     pub fn settle_locally(&mut self, file: FileId) -> (Vec<(RequestId, Locked)>, Vec<RequestId>) {
-        let Some(locks) = self.files.get_mut(&file) else { return Default::default() };
+        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else {
+            return Default::default();
+        };
         let answers = locks.settle(Some(LockKind::Exclusive));
         kept::update(self.ledger.as_deref(), file, locks);
         locks.is_stale = true; // For the time when the level rises.
@@ -315,7 +337,7 @@ impl Locks {
     pub fn next_report(&mut self, file: FileId, has_write_lease: bool, now: Timestamp) -> Option<Report> {
         let may_report =
             |locks: &&mut FileLocks| !locks.is_busy && matches!(locks.claim, Claim::Valid | Claim::Reclaimed);
-        let locks = self.files.get_mut(&file).filter(may_report)?;
+        let locks = self.files.get_mut(watch(&mut self.watched, &file)).filter(may_report)?;
         let may_ask =
             |wish: &&Wish| wish.not_before <= now && locks.held.against(&wish.lock).next().is_none();
         let wish = locks.wishes.iter().find(may_ask).filter(|_| !locks.is_stale).map(|w| (w.request, w.lock));
@@ -354,7 +376,11 @@ impl Locks {
         is_sure: bool,
         (now, timeout): (Timestamp, Duration),
     ) -> Answered {
-        let locks = self.files.get_mut(&file).filter(|locks| locks.is_busy).expect("a report is in flight");
+        let locks = self
+            .files
+            .get_mut(watch(&mut self.watched, &file))
+            .filter(|locks| locks.is_busy)
+            .expect("a report is in flight");
         locks.is_busy = false;
         let mut answered = Answered::default();
         if asked.session != self.session {
@@ -422,18 +448,20 @@ impl Locks {
     }
 
     pub fn end_pause(&mut self, file: FileId) {
-        self.files.get_mut(&file).expect("a file stays while it is busy").is_busy = false;
+        self.files.get_mut(watch(&mut self.watched, &file)).expect("a file stays while it is busy").is_busy =
+            false;
     }
 
     /// Another host asks about the file's locks.
     pub fn recall(&mut self, file: FileId, now: Timestamp) {
-        if let Some(locks) = self.files.get_mut(&file) {
+        if let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) {
             locks.no_delegation_until = now.after(NOT_AGAIN);
             locks.give_back();
         }
     }
 
     pub fn interrupt(&mut self, waits: u64) -> Option<RequestId> {
+        self.watched.extend(self.files.keys());
         self.files.values_mut().find_map(|locks| {
             let at = locks.wishes.iter().position(|wish| wish.waits == Some(waits))?;
             Some(locks.wishes.remove(at).request)
@@ -442,7 +470,7 @@ impl Locks {
 
     /// All requests that wait, for a lock or for the MDS.
     pub fn take_waiters(&mut self, file: FileId) -> Vec<RequestId> {
-        let Some(locks) = self.files.get_mut(&file) else { return Vec::new() };
+        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else { return Vec::new() };
         let wishes = locks.wishes.drain(..).map(|wish| wish.request);
         wishes.chain(locks.waiting.drain(..).map(|(_, waiter)| waiter)).collect()
     }
@@ -453,6 +481,7 @@ impl Locks {
         was_writable_elsewhere: impl Fn(FileId) -> bool,
     ) {
         self.session += 1;
+        self.watched.extend(self.files.keys());
         for (file, locks) in self.files.iter_mut() {
             let was_told = std::mem::take(&mut locks.told) != Told::Nothing;
             locks.is_stale = true;
@@ -475,7 +504,7 @@ impl Locks {
         is_unchanged: bool,
         cluster: Option<ClusterId>,
     ) -> bool {
-        let Some(locks) = self.files.get_mut(&file) else { return true };
+        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else { return true };
         let survive = match locks.claim {
             Claim::Valid | Claim::Reclaimed => return true,
             Claim::Void => false,
@@ -489,7 +518,8 @@ impl Locks {
     /// Gives back what is not used any more. Returns the files of which the MDS has something to hear.
     pub fn tick(&mut self, now: Timestamp, is_open: impl Fn(FileId) -> bool) -> Vec<FileId> {
         let mut due = Vec::new();
-        self.files.retain(|file, locks| {
+        self.watched.retain(|file| {
+            let Some(locks) = self.files.get_mut(file) else { return false };
             let is_open = is_open(*file);
             if !is_open && (std::mem::take(&mut locks.is_kept) || !locks.held.is_empty()) {
                 (locks.held, locks.claim) = (Table::default(), Claim::Valid);
@@ -502,11 +532,12 @@ impl Locks {
             if !locks.is_busy && (locks.is_stale || !locks.wishes.is_empty()) {
                 due.push(*file);
             }
-            let stays = is_open || !locks.is_unused();
-            if let Some(ledger) = self.ledger.as_ref().filter(|_| !stays) {
-                ledger.remove(Kind::RangeLocks, file.0);
+            if is_open || !locks.is_unused() {
+                return !is_open || locks.awaits_tick();
             }
-            stays
+            self.ledger.iter().for_each(|ledger| ledger.remove(Kind::RangeLocks, file.0));
+            self.files.remove(file);
+            false
         });
         due
     }
@@ -515,6 +546,7 @@ impl Locks {
     pub fn keep_in(&mut self, ledger: Arc<Ledger>, is_successor: bool) {
         if is_successor {
             self.files = kept::restore(&ledger);
+            self.watched.extend(self.files.keys());
         }
         self.ledger = Some(ledger);
     }

@@ -341,7 +341,7 @@ pub fn tick(cx: &mut Context) {
         true => f.coherence.looked() > Timestamp(0) && f.is_outdated(now),
         false => now.since(f.coherence.looked()) >= LOOK_AGAIN,
     };
-    for file in cx.files.ids(|f| f.lease().is_looking() && !f.lease().is_releasing() && is_old(f)) {
+    for file in cx.files.active_ids(|f| f.lease().is_looking() && !f.lease().is_releasing() && is_old(f)) {
         look_again(cx, file);
     }
     if cx.session.has_become_unsure(now) {

@@ -2,8 +2,9 @@
 //! the blocks.
 
 use super::{Ended, Kind, Step, Task, done, done_as};
-use super::{cache, edges};
+use super::{cache, discards, edges};
 use crate::core::context::Context;
+use crate::core::file::File;
 use crate::core::transfers::{BLOCK, Job};
 use shards::Buf;
 use shards::BufMut;
@@ -149,14 +150,41 @@ impl Kind for ZeroEdge {
 /// Rewrites the edges, and frees the space of whole blocks. `bytes` shrinks to what is left.
 pub struct ZeroRange {
     pub file: FileId,
-    pub bytes: Range<u64>,
+    bytes: Range<u64>,
+    /// Of a discard: the chunks whose data it covers, and whose blocks are all locked.
+    whole: Option<Range<u32>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ZeroWait {
     Edge,
+    Drop,
     Blocks,
+}
+
+impl ZeroRange {
+    /// All chunks stay.
+    pub fn new(file: FileId, bytes: Range<u64>) -> ZeroRange {
+        ZeroRange { file, bytes, whole: None }
+    }
+
+    /// Drops the `whole` chunks, and later the others if they are empty.
+    pub fn discard(file: FileId, bytes: Range<u64>, whole: Range<u32>) -> ZeroRange {
+        ZeroRange { file, bytes, whole: Some(whole) }
+    }
+
+    /// The bytes of the next step, and their chunks.
+    fn batch(&self, f: &File) -> (Range<u64>, Range<u32>) {
+        let first = f.chunk_at(self.bytes.start);
+        let end = self.bytes.end.min((u64::from(first) + ZEROED_AT_ONCE) * f.chunk_bytes());
+        (self.bytes.start..end, first..f.chunk_at(end - 1).saturating_add(1))
+    }
+
+    fn zero_batch(&self, cx: &mut Context, task: &Task) -> Step<ZeroWait> {
+        let (bytes, _) = self.batch(&cx.files[self.file]);
+        task.transfer(cx, self.file, bytes, Job::Zero, ZeroWait::Blocks)
+    }
 }
 
 impl Kind for ZeroRange {
@@ -173,9 +201,12 @@ impl Kind for ZeroRange {
         } else if !end.is_multiple_of(BLOCK) {
             self.bytes.end = block_start(end);
             task.call(cx, ZeroEdge { file, bytes: self.bytes.end..end }, ZeroWait::Edge)
+        } else if let Some(whole) = &self.whole {
+            let (_, indexes) = self.batch(f);
+            let indexes = indexes.start.max(whole.start)..indexes.end.min(whole.end);
+            task.call(cx, discards::DropChunks::new(file, indexes), ZeroWait::Drop)
         } else {
-            let next = end.min(start + ZEROED_AT_ONCE * f.chunk_bytes());
-            task.transfer(cx, file, start..next, Job::Zero, ZeroWait::Blocks)
+            self.zero_batch(cx, task)
         }
     }
 
@@ -187,13 +218,19 @@ impl Kind for ZeroRange {
         ended: Ended,
     ) -> Step<Self::Wait> {
         ended.status()?;
+        // What was dropped is a hole now, and takes no request to a chunk server.
+        if wait == ZeroWait::Drop {
+            return self.zero_batch(cx, task);
+        }
         if wait == ZeroWait::Blocks {
-            let f = &mut cx.files[self.file];
-            let next = self.bytes.start + ZEROED_AT_ONCE * f.chunk_bytes();
-            if next < self.bytes.end {
-                f.maps.forget_holes(f.chunk_at(self.bytes.start)..=f.chunk_at(next));
+            let (bytes, indexes) = self.batch(&cx.files[self.file]);
+            if self.whole.is_some() {
+                discards::note(cx, self.file, indexes.clone());
             }
-            self.bytes.start = next;
+            if bytes.end < self.bytes.end {
+                cx.files[self.file].maps.forget_holes(indexes.start..=indexes.end - 1);
+            }
+            self.bytes.start = bytes.end;
         }
         self.start(cx, task)
     }
@@ -219,7 +256,7 @@ impl Kind for EnsureZero {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let (file, inner) = (self.file, block_end(self.bytes.start)..block_start(self.bytes.end));
         match inner.is_empty() {
-            true => task.call(cx, ZeroRange { file, bytes: self.bytes.clone() }, EnsureWait::Zeroing),
+            true => task.call(cx, ZeroRange::new(file, self.bytes.clone()), EnsureWait::Zeroing),
             false => task.transfer(cx, file, inner, Job::Find, EnsureWait::Holes),
         }
     }
@@ -240,7 +277,7 @@ impl Kind for EnsureZero {
             EnsureWait::FirstEdge => ended.status().map(|()| (block_start(end)..end, EnsureWait::Zeroing))?,
             EnsureWait::Zeroing => return done_as(ended),
         };
-        task.call(cx, ZeroRange { file: self.file, bytes }, next)
+        task.call(cx, ZeroRange::new(self.file, bytes), next)
     }
 }
 

@@ -11,7 +11,7 @@
 use super::{Ended, Kind, Step, Task, done, waits};
 use super::{blocks, sync, truncate, write};
 use crate::core::context::Context;
-use crate::core::file::Pages;
+use crate::core::file::{File, Pages};
 use crate::core::transfers::BLOCK;
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
@@ -32,6 +32,14 @@ pub enum Durable {
     File,
 }
 
+/// What becomes of a chunk that zeroing leaves without data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Emptied {
+    Dropped,
+    /// So no quota refuses a later write to it.
+    Kept,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Edit {
     Write,
@@ -39,6 +47,7 @@ enum Edit {
     WriteBack,
     Zero {
         keep_size: bool,
+        chunks: Emptied,
     },
     Reserve,
 }
@@ -52,6 +61,8 @@ pub struct Change {
     durable: Durable,
     /// Its lock includes all blocks behind the size.
     locks_tail: bool,
+    /// The end of the bytes that it has locked.
+    locked_to: u64,
     /// When it asked for its lock, and for how long the process had stood still by then.
     asked: (Timestamp, Duration),
 }
@@ -89,6 +100,7 @@ impl Change {
             data: Buf::empty(),
             durable,
             locks_tail: false,
+            locked_to: 0,
             asked: Default::default(),
         }
     }
@@ -102,10 +114,10 @@ impl Change {
         Change { edit: Edit::WriteBack, ..Change::write(file, offset, data, Durable::Data) }
     }
 
-    pub fn zero(file: FileId, offset: u64, len: u64, keep_size: bool) -> Change {
+    pub fn zero(file: FileId, offset: u64, len: u64, keep_size: bool, chunks: Emptied) -> Change {
         Change::new(
             file,
-            Edit::Zero { keep_size },
+            Edit::Zero { keep_size, chunks },
             offset,
             len,
             if keep_size { Durable::Data } else { Durable::Readable },
@@ -128,8 +140,12 @@ impl Change {
         let f = &cx.files[file];
         (self.locks_tail, self.asked) =
             (f.size.grows_over_unclean_tail(end), (cx.io.now(), cx.timers.standstill()));
+        // The last chunk can be dropped only while no write makes the file grow in it.
+        let drops_last =
+            matches!(self.edit, Edit::Zero { chunks: Emptied::Dropped, .. }) && end >= f.size.bytes();
+        self.locked_to = if drops_last { end.next_multiple_of(f.chunk_bytes()) } else { end };
         let blocks = match self.locks_tail {
-            false => self.offset / BLOCK..end.div_ceil(BLOCK),
+            false => self.offset / BLOCK..self.locked_to.div_ceil(BLOCK),
             // The MDS is then told the size: acknowledged writes that have made the file larger must end before.
             true if f.writeback.has_in_flight() && f.size.is_dirty() => 0..u64::MAX,
             true => self.offset.min(f.size.bytes()) / BLOCK..u64::MAX,
@@ -167,15 +183,26 @@ impl Change {
             Edit::Write | Edit::WriteBack => {
                 blocks::write(cx, task, file, offset, std::mem::take(&mut self.data), Wait::Data)
             }
-            Edit::Zero { .. } => {
-                // Behind the end of the file everything is zero already, and the last block may be freed completely.
-                let size = cx.files[file].size.bytes();
-                let to =
-                    if self.end_offset() >= size { size.next_multiple_of(BLOCK) } else { self.end_offset() };
-                task.call(cx, blocks::ZeroRange { file, bytes: offset.min(to)..to }, Wait::Data)
+            Edit::Zero { chunks, .. } => {
+                let zero = self.zero_range(&mut cx.files[file], chunks);
+                task.call(cx, zero, Wait::Data)
             }
             Edit::Reserve => self.finish(cx, task, Ok(())),
         }
+    }
+
+    fn zero_range(&self, f: &mut File, chunks: Emptied) -> blocks::ZeroRange {
+        // Behind the end of the file everything is zero already, and the last block may be freed completely.
+        let reaches_end = self.end_offset() >= f.size.bytes();
+        let to = if reaches_end { f.size.bytes().next_multiple_of(BLOCK) } else { self.end_offset() };
+        let bytes = self.offset.min(to)..to;
+        if chunks == Emptied::Kept {
+            f.discards.forget(f.chunk_at(bytes.start)..f.chunk_at(to.next_multiple_of(f.chunk_bytes())));
+            return blocks::ZeroRange::new(self.file, bytes);
+        }
+        let first = f.chunk_at(self.offset.next_multiple_of(f.chunk_bytes()));
+        let end = f.chunk_at(if reaches_end { self.locked_to } else { to });
+        blocks::ZeroRange::discard(self.file, bytes, first..end)
     }
 
     /// The data is durable, or the change has failed.
@@ -215,7 +242,7 @@ impl Change {
             }
             // The next lease would commit the size, whatever other hosts have done meanwhile.
             _ if f.lease().is_lost() => {}
-            (Edit::Zero { keep_size: true }, Ok(())) => f.size.mtime_written(wall_ns),
+            (Edit::Zero { keep_size: true, .. }, Ok(())) => f.size.mtime_written(wall_ns),
             (_, Ok(())) => f.size.written(end, now, wall_ns),
             // Some of the data may have been written behind the end.
             (Edit::Write, Err(_)) if end > f.size.bytes() => f.size.set_tail_clean(false),
@@ -268,10 +295,9 @@ impl Kind for Change {
                     f.size.growth().begin(task.id().0, self.offset);
                 }
             }
-            Edit::Zero { keep_size } => {
+            Edit::Zero { keep_size, .. } => {
                 write::write_gathered(cx, file);
                 let f = cx.files.usable(file)?;
-                f.note_holes_before(u64::MAX);
                 self.len = if keep_size { end.min(f.size.bytes()) } else { end }.saturating_sub(self.offset);
                 if self.len == 0 {
                     return done(());
@@ -279,9 +305,7 @@ impl Kind for Change {
             }
             Edit::Reserve => {
                 write::write_gathered(cx, file);
-                let f = cx.files.usable(file)?;
-                f.note_holes_before(end);
-                let size = f.size.bytes();
+                let size = cx.files.usable(file)?.size.bytes();
                 if end == 0 {
                     return done(());
                 }

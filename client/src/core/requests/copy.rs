@@ -254,8 +254,7 @@ impl Kind for ShareChunks {
                 let (Range { start, end }, now, wall_ns) = (self.bytes.clone(), cx.io.now(), cx.wall_ns());
                 let f = cx.files.usable(self.to)?;
                 f.size.written(end, now, wall_ns);
-                f.usage.set_foreign_tail(f.usage.has_foreign_tail() || end >= self.size);
-                f.usage.note_holes(start > self.size);
+                f.has_foreign_tail |= end >= self.size;
                 done(end - start)
             }
         }
@@ -264,6 +263,11 @@ impl Kind for ShareChunks {
     fn end(&mut self, cx: &mut Context, _: &mut Task, result: &mut Result<Value>) {
         cx.cache.change_ended(self.to, self.cache_change, result.is_ok());
     }
+}
+
+/// Whether [`TrimTail`] has something to do.
+pub fn owes_trimming(cx: &Context, file: FileId) -> bool {
+    !cx.is_stopping && cx.files.is(file, |f| f.has_foreign_tail)
 }
 
 /// Frees what the last shared chunk holds behind the end of the file: a copy of a header must not keep 64 MiB of its source
@@ -284,8 +288,7 @@ impl Kind for TrimTail {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let f = cx.files.usable(self.file)?;
-        let is_due = f.usage.has_foreign_tail() && !f.size.is_tail_clean();
-        f.usage.set_foreign_tail(false);
+        let is_due = std::mem::take(&mut f.has_foreign_tail) && !f.size.is_tail_clean();
         // The file may have been handed over since the copy, or lost and opened again by a reader.
         if !is_due || !f.handover.allows(Need::Change) || change::check(cx, self.file, 0).is_err() {
             return done(());

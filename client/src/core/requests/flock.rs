@@ -1,5 +1,6 @@
 //! Locks on whole files (`file/flocks.rs` decides), and leases that are weakened for other hosts.
 
+use super::discards;
 use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, spawn, waits, waits_if};
 use super::{Answer, lock, metadata, open, release, sync, walk};
 use crate::call::Flocked;
@@ -234,6 +235,8 @@ impl Kind for StopWriting {
             f.users.set_downgrading(false);
             return done(());
         };
+        discards::finish(cx, file, discards::BEFORE_RELEASE);
+        let f = &mut cx.files[file];
         if wait == StopWait::Size || !f.is_quiet() || f.flocks.is_telling() {
             return self.start(cx, task);
         }

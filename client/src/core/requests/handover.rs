@@ -5,7 +5,7 @@
 
 use super::standby::{OpenBeside, StandsBy};
 use super::{ASK_AGAIN, Answer, Ended, Kind, Step, Task, Value, done, serve, spawn, waits};
-use super::{acquire, flock, loss, metadata, open, release, write};
+use super::{acquire, discards, flock, loss, metadata, open, release, write};
 use crate::call::{Call, Flocked, HandoverCall, LockCall, Locked, Yields};
 use crate::core::calls;
 use crate::core::context::Context;
@@ -61,6 +61,7 @@ fn need_of(call: &Call) -> Option<(FileId, Need)> {
         | Call::Append { file, .. }
         | Call::Zero { file, .. }
         | Call::Reserve { file, len: 1.., .. }
+        | Call::Posix(PosixCall::WriteZeroes { file, .. })
         | Call::Posix(PosixCall::Share { to: file, .. }) => Some((*file, Need::Change)),
         Call::SetAttr { file, change, .. } => change.size_bytes.map(|_| (*file, Need::Change)),
         Call::Locks(LockCall::Lock { file, lock, .. }) => {
@@ -457,6 +458,7 @@ impl Kind for Offer {
         let file = self.file;
         write::write_gathered(cx, file);
         super::spares::give_back(cx, file);
+        discards::finish(cx, file, discards::BEFORE_HANDOVER);
         let f = &cx.files[file];
         // A write that has failed is for its program to learn, and the other host would not find it.
         if !f.lease().is_write()

@@ -2,7 +2,7 @@
 //! them files.
 
 use super::Payload;
-use super::change::Change;
+use super::change::{Change, Emptied};
 use super::{Answer, limits, metadata, read, release, seek, serve, sync, write};
 use super::{Ended, Kind, Step, Task, Value, done, spawn, waits};
 use crate::call::Handle;
@@ -130,7 +130,7 @@ impl Kind for Perform {
     type Wait = Wait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let (file, Op { handle, request, how, is_device }) =
+        let (file, Op { handle, request, how, is_device, keeps_chunks }) =
             (self.file, self.op.take().expect("it starts once"));
         if self.ticket.is_some() {
             cx.volumes.forwarded(task.id());
@@ -152,10 +152,11 @@ impl Kind for Perform {
             }
             // With this a gateway asks whether it still has the file, which is no load.
             LaneRequest::Zero { offset, len: 0 } => {
-                task.call(cx, Change::zero(file, offset, 0, true), Wait::Change)
+                task.call(cx, Change::zero(file, offset, 0, true, Emptied::Kept), Wait::Change)
             }
             LaneRequest::Zero { offset, len } => {
-                task.call(cx, write::Discard { file, offset, len, keep_size: true }, Wait::Change)
+                let chunks = if keeps_chunks { Emptied::Kept } else { Emptied::Dropped };
+                task.call(cx, write::Discard { file, offset, len, keep_size: true, chunks }, Wait::Change)
             }
             LaneRequest::Seek { within, what } => {
                 task.call(cx, seek::Seek { file, within, what }, Wait::Seek)
@@ -282,7 +283,7 @@ impl Kind for Retry {
 pub fn tick(cx: &mut Context) {
     let now = cx.io.now();
     cx.lanes.follow_session(cx.io, cx.session, cx.config);
-    cx.lanes.tick(cx.io, cx.files);
+    cx.lanes.own().tick(cx.io);
     if let Some(client) = cx.session.client()
         && let Some(servers) = cx.lanes.unreachable_due(now)
     {
@@ -291,7 +292,7 @@ pub fn tick(cx: &mut Context) {
     cx.counters.add_lane(&cx.lanes.own().take_stats());
     if cx.lanes.is_count_due(now) {
         limits::report_loads(cx);
-        cx.lanes.own().chunks_of_control = cx.files.iter().map(|(_, f)| f.maps.indexes().len()).sum();
+        cx.lanes.own().chunks_of_control = cx.files.map_count();
         cx.lanes.ask_for_counts(None, now);
     }
 }

@@ -49,6 +49,10 @@ pub fn lose_and_return(cx: &mut Context, file: FileId, why: &str) {
 }
 
 pub fn revoked(cx: &mut Context, leases: &[LeaseId]) {
+    // Each renewal of the session comes here.
+    if leases.is_empty() {
+        return;
+    }
     for file in cx.files.ids(|f| f.lease().id().is_some_and(|lease| leases.contains(&lease))) {
         lose_and_return(cx, file, "it was revoked");
     }

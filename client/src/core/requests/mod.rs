@@ -10,7 +10,7 @@
 //! | [`edges`] | reads ahead of a writer of parts of blocks |
 //! | [`truncate`], [`sync`] | changes of the size; durability |
 //! | [`maps`], [`fork`], [`quiesce`] | chunk maps; forks ahead of a writer; the pause for a clone |
-//! | [`copy`], [`measure`] | copies that share chunks; the space that a thin file takes |
+//! | [`copy`], [`discards`] | copies that share chunks; dropping chunks that discards have emptied |
 //! | [`metadata`], [`attributes`], [`names`], [`walk`], [`delegate`] | requests to the MDS, and the name space |
 //! | [`flock`], [`lock`] | locks of programs |
 //! | [`cache`], [`lanes`], [`limits`] | the read cache; requests of lanes; turns under a limit |
@@ -27,6 +27,7 @@ pub mod cache;
 pub mod change;
 pub mod copy;
 pub mod delegate;
+pub mod discards;
 mod edges;
 pub mod flock;
 pub mod fork;
@@ -37,7 +38,6 @@ pub mod limits;
 pub mod lock;
 pub mod loss;
 pub mod maps;
-pub mod measure;
 pub mod metadata;
 pub mod names;
 pub mod open;
@@ -134,6 +134,10 @@ kinds! {
     delegate::Delegate "delegate" directory,
     delegate::Enter "enter-names" directory,
     delegate::SyncNames "sync-directory" directory,
+    discards::CheckChunks "check-discarded-chunks" file,
+    discards::DropChunks "drop-chunks" file,
+    discards::DropIfEmpty "drop-chunk-if-empty" file,
+    discards::FindData "find-data-in-chunk" file,
     edges::ReadEdges "read-partial-blocks-ahead" file,
     flock::ConfirmSession "confirm-session" file,
     flock::Flock "flock" file,
@@ -166,8 +170,6 @@ kinds! {
     maps::ListChunks "list-chunks" file,
     maps::MakeRoom "make-room" file,
     maps::Refresh "refresh-map" file,
-    measure::Account "account-space" file,
-    measure::Measure "measure-space" file,
     metadata::AwaitSession "connect",
     metadata::Metadata "metadata",
     metadata::ReturnLate "return-late-lease",

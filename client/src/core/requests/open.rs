@@ -4,7 +4,7 @@
 //! while, so that the last `close` comes even if its programs overlap.
 
 use super::{Ended, Kind, RequestId, Step, Task, done, done_as, spawn, waits};
-use super::{acquire, flock, handover, lock, measure, release, sync, write};
+use super::{acquire, copy, discards, flock, handover, lock, release, sync, write};
 use crate::call::OpenFile;
 use crate::core::context::Context;
 use crate::core::file::{NOT_OPEN, Opener, Pages, has_no_data, unknown_attr};
@@ -172,7 +172,7 @@ pub struct Close {
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum CloseWait {
-    Accounting,
+    Trimming,
     Release,
     Sync,
 }
@@ -211,6 +211,7 @@ impl Close {
         }
         f.changes.recall_lanes();
         f.users.add_closer(task.id());
+        f.discards.end_check_by(cx.io.now().after(discards::BEFORE_RELEASE));
         lock::unlock_all(cx, file);
         release::when_unused(cx, file);
         waits(CloseWait::Release)
@@ -221,8 +222,8 @@ impl Kind for Close {
     type Wait = CloseWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if self.is_by_program && self.mode == LeaseMode::Write && measure::is_owed(cx, self.file) {
-            return task.call(cx, measure::Account { file: self.file }, CloseWait::Accounting);
+        if self.is_by_program && self.mode == LeaseMode::Write && copy::owes_trimming(cx, self.file) {
+            return task.call(cx, copy::TrimTail { file: self.file }, CloseWait::Trimming);
         }
         self.close(cx, task)
     }
@@ -235,7 +236,7 @@ impl Kind for Close {
         ended: Ended,
     ) -> Step<Self::Wait> {
         match wait {
-            CloseWait::Accounting => self.close(cx, task),
+            CloseWait::Trimming => self.close(cx, task),
             CloseWait::Release => match ended.result::<bool>()? {
                 REOPENED => task.call(cx, sync::Sync::new(self.file), CloseWait::Sync),
                 _ => done(()),
@@ -250,6 +251,7 @@ pub fn close_for_all(cx: &mut Context, file: FileId) {
     write::write_gathered(cx, file);
     let f = &mut cx.files[file];
     f.users.remove_all();
+    f.discards.end_check_by(cx.io.now().after(discards::BEFORE_RELEASE));
     f.changes.recall_lanes();
     release::when_unused(cx, file);
 }

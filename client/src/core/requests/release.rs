@@ -4,7 +4,7 @@
 //! opened again. If it is closed again within that moment, the lease is given back at once: a program that keeps opening a
 //! file must not keep other hosts from it.
 
-use super::{Answer, delegate, metadata, open, spares};
+use super::{Answer, delegate, discards, metadata, open, spares};
 use super::{Ended, Kind, Step, Task, done, spawn};
 use crate::core::actions::Action;
 use crate::core::context::Context;
@@ -30,7 +30,9 @@ pub fn when_unused(cx: &mut Context, file: FileId) {
 }
 
 pub fn if_unused(cx: &mut Context, file: FileId) {
-    if cx.files.is(file, |f| f.is_unused()) && spares::give_back(cx, file) {
+    if cx.files.is(file, |f| f.is_unused())
+        && (spares::give_back(cx, file) || discards::finish(cx, file, discards::BEFORE_RELEASE))
+    {
         return;
     }
     let is_lingering = cx.files.lingering().contains(&file);
@@ -135,6 +137,8 @@ pub fn released(cx: &mut Context, file: FileId, lease: LeaseId, result: Result<(
 /// The client has no more to do with a file.
 fn forget(cx: &mut Context, file: FileId, closed: Result<()>) {
     let mut f = cx.files.remove(file);
+    cx.locks.note_closed(file);
+    cx.volumes.accounts.closed(file, f.size.bytes(), cx.io.now());
     open::answer_closers(cx, f.users.take_closers(), closed);
     // These hold no file: fills of the read cache, reads ahead, and locks of killed programs.
     transfers::run_all(cx, f.maps.take_all_waiting());

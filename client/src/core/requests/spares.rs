@@ -16,10 +16,6 @@ use wire::{ChunkId, Feature, FileId, LeaseId};
 /// The holes ahead are looked up in aligned groups of this many chunks, so that one answer serves several windows.
 const LOOK_AHEAD: u32 = 64;
 
-fn write_lease(f: &File) -> Option<LeaseId> {
-    f.lease().grant().filter(|grant| grant.mode == LeaseMode::Write).map(|grant| grant.id)
-}
-
 fn window(f: &File) -> Range<u32> {
     f.maps.spares.window(f.chunk_at(f.size.bytes()))
 }
@@ -73,7 +69,7 @@ impl Kind for AllocateSpares {
         let f = &mut cx.files[file];
         let may_ask = wait == Wait::Holes && !f.changes.is_paused() && !f.size.may_be_cut();
         let window = window(f);
-        if let Some(lease) = write_lease(f).filter(|_| may_ask)
+        if let Some(lease) = f.write_lease().filter(|_| may_ask)
             && let Some(claim) = f.maps.claim_spares(window)
         {
             self.claim = claim;
@@ -112,7 +108,7 @@ pub fn review(cx: &mut Context, file: FileId) {
 /// Begins to give back all spares of a file, and holds the file meanwhile. Returns false if there is nothing to do.
 pub fn give_back(cx: &mut Context, file: FileId) -> bool {
     let with_spares = cx.files.get(file).filter(|f| f.maps.spare_count() > 0);
-    let Some(lease) = with_spares.and_then(write_lease) else { return false };
+    let Some(lease) = with_spares.and_then(File::write_lease) else { return false };
     spawn(cx, ReturnSpares { file, lease, chunks: Vec::new() });
     true
 }
@@ -135,15 +131,19 @@ impl Kind for ReturnSpares {
     }
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        let f = &mut cx.files[self.file];
-        let may_write = !f.lease().is_lost() && f.lease().mode().is_none_or(|mode| mode == LeaseMode::Write);
-        if !ended.is_ok() && may_write {
-            // The request may yet delete the chunks, as a truncation would.
-            f.size.truncation_in_doubt(cx.io.now());
-            f.forget_maps(0);
-        }
-        self.chunks.iter().for_each(|(index, _)| f.maps.refreshed(*index, None));
-        self.chunks.iter().for_each(|(index, _)| maps::run_parts(cx, self.file, *index));
-        done(())
+        done(returned(cx, self.file, &self.chunks, ended.is_ok()))
     }
+}
+
+/// A request that gives chunks back has ended. The parts that have waited for them ask the MDS what is there now.
+pub fn returned(cx: &mut Context, file: FileId, chunks: &[(u32, ChunkId)], is_done: bool) {
+    let f = &mut cx.files[file];
+    let may_write = !f.lease().is_lost() && f.lease().mode().is_none_or(|mode| mode == LeaseMode::Write);
+    if !is_done && may_write {
+        // The request may yet delete the chunks, as a truncation would.
+        f.size.truncation_in_doubt(cx.io.now());
+        f.forget_maps(0);
+    }
+    f.maps.forget_returned(chunks);
+    chunks.iter().for_each(|(index, _)| maps::run_parts(cx, file, *index));
 }

@@ -211,7 +211,7 @@ pub fn tick(cx: &mut Context) {
         return;
     }
     let now = cx.io.now();
-    for file in cx.files.ids(|f| f.handover.is_review_due(now)) {
+    for file in cx.files.active_ids(|f| f.handover.is_review_due(now)) {
         let claim = cx.files[file].handover.begin_review();
         spawn(cx, Review { file, claim });
     }

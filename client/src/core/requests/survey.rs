@@ -120,7 +120,7 @@ pub fn log_long_waits(cx: &mut Context) {
             (call.began(), format!("{request}: {}", session.master().map_or_else(|| session.tried(), delays)))
         });
         let opener =
-            files.iter().filter_map(|(file, f)| Some((f.users.openers().first()?.since, file))).min();
+            files.active().filter_map(|(file, f)| Some((f.users.openers().first()?.since, file))).min();
         let lease = opener
             .map(|(since, file)| (since, format!("the lease of file {file}, which another host may hold")));
         [data, metadata, lease].into_iter().flatten().collect()

@@ -4,7 +4,7 @@
 //! still on its way.
 
 use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, done_as, resumes, spawn, waits, waits_if};
-use super::{Answer, delegate, loss, measure, release, write};
+use super::{Answer, copy, delegate, loss, release, write};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::error::{ClientError, Result};
@@ -105,7 +105,7 @@ pub struct Flush {
 #[strum(serialize_all = "kebab-case")]
 pub enum FlushWait {
     Sync,
-    Accounting,
+    Trimming,
 }
 
 impl Kind for Flush {
@@ -137,9 +137,13 @@ impl Kind for Flush {
         wait: Self::Wait,
         ended: Ended,
     ) -> Step<Self::Wait> {
+        // A tail that could not be trimmed fails no call: it is cleaned before the file grows.
+        if wait == FlushWait::Trimming {
+            return done(());
+        }
         ended.status()?;
-        if wait == FlushWait::Sync && measure::is_owed(cx, self.file) {
-            return task.call(cx, measure::Account { file: self.file }, FlushWait::Accounting);
+        if copy::owes_trimming(cx, self.file) {
+            return task.call(cx, copy::TrimTail { file: self.file }, FlushWait::Trimming);
         }
         done(())
     }
@@ -312,7 +316,8 @@ pub fn tick(cx: &mut Context) {
     let now = cx.io.now();
     let all_are_due = cx.files.are_all_mtimes_due(now);
     let mut due = Vec::new();
-    for (file, f) in cx.files.iter_mut() {
+    for file in cx.files.active_ids(|f| f.size.is_dirty() || f.size.dirty_mtime().is_some()) {
+        let f = &mut cx.files[file];
         let is_busy = f.size.is_committing() || f.lease().is_releasing() || f.changes.are_awaited();
         if !is_busy && f.name.is_entered() && f.lease().excludes_writers() {
             let tells_mtime = f.size.take_mtime_due(all_are_due, now);

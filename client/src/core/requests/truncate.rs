@@ -49,7 +49,6 @@ impl Truncate {
         cx.files.check_handle(Handle { file, losses: self.losses })?;
         write::write_gathered(cx, file);
         change::check(cx, file, new)?;
-        cx.files[file].note_holes_before(new);
         task.hold_to_change(cx, file)?;
         self.locked_at = cx.io.now();
         // From the first block, because the size may change while this waits, and truncation is rare.
@@ -136,7 +135,7 @@ impl Cut {
     }
 
     fn zero(&mut self, cx: &mut Context, task: &Task, wait: CutWait) -> Step<CutWait> {
-        task.call(cx, blocks::ZeroRange { file: self.file, bytes: std::mem::take(&mut self.unclean) }, wait)
+        task.call(cx, blocks::ZeroRange::new(self.file, std::mem::take(&mut self.unclean)), wait)
     }
 
     fn set_size(&self, cx: &mut Context, task: &Task) -> Step<CutWait> {

@@ -1,6 +1,6 @@
 //! The writes and discards of programs, up to the [`Change`] that carries them out; and write-back.
 
-use super::change::{self, Change, Durable};
+use super::change::{self, Change, Durable, Emptied};
 use super::{Ended, Kind, Step, Task, Value, done, resumes, spawn};
 use super::{attributes, limits, release};
 use crate::call::{Handle, WriteHow};
@@ -55,7 +55,6 @@ impl Write {
         let (file, offset, data) = (self.file, self.offset, std::mem::take(&mut self.data));
         let is_buffered = self.how.may_wait && !self.how.sync;
         if let Some(f) = cx.files.get_mut(file) {
-            f.note_holes_before(offset);
             if !self.how.may_wait {
                 f.coherence.set_pages(crate::core::file::Pages::PassedBy);
             } else if is_buffered {
@@ -129,6 +128,7 @@ pub struct Discard {
     pub offset: u64,
     pub len: u64,
     pub keep_size: bool,
+    pub chunks: Emptied,
 }
 
 impl Kind for Discard {
@@ -136,7 +136,11 @@ impl Kind for Discard {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         cx.throttles.loads().count(self.file, true, 0);
-        task.call(cx, Change::zero(self.file, self.offset, self.len, self.keep_size), Wait::Change)
+        task.call(
+            cx,
+            Change::zero(self.file, self.offset, self.len, self.keep_size, self.chunks),
+            Wait::Change,
+        )
     }
 
     fn resume(
@@ -201,5 +205,5 @@ pub fn write_closed_files(cx: &mut Context) {
 /// Writes what has waited long enough.
 pub fn tick(cx: &mut Context) {
     let now = cx.io.now();
-    cx.files.ids(|f| f.writeback.is_due(now)).into_iter().for_each(|file| write_gathered(cx, file));
+    cx.files.active_ids(|f| f.writeback.is_due(now)).into_iter().for_each(|file| write_gathered(cx, file));
 }

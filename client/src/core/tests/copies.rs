@@ -11,7 +11,7 @@ const SOURCE: FileId = FileId(6);
 fn the_tail_of_a_copy_is_trimmed_only_by_the_owner_of_the_write_lease() {
     let trims_after = |happens: fn(&mut Rig)| {
         let mut rig = Rig::with_open_file(Write, opened(1));
-        rig.file().usage.set_foreign_tail(true);
+        rig.file().has_foreign_tail = true;
         happens(&mut rig);
         rig.set_size(4096, false);
         rig.request::<()>(TrimTail { file: FILE });

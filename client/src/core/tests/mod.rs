@@ -1,6 +1,7 @@
 //! What the control node does when the metadata service and the chunk servers answer, refuse or are silent.
 
 mod copies;
+mod discards;
 mod edges;
 mod lanes;
 mod leases;
