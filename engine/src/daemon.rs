@@ -110,11 +110,14 @@ fn run(args: &Args) -> Result<(), String> {
     let disk_time = DiskTime::default();
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
     let heartbeats = HeartbeatBoard::of(control.shards);
+    let is_flash = is_flash(&args.dir);
     let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
     let mut mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
-        let config = CsShardConfig { budget: budget.clone(), heartbeats: heartbeats.clone(), ..config };
+        let store = StoreConfig { is_flash, ..config.store };
+        let config =
+            CsShardConfig { budget: budget.clone(), heartbeats: heartbeats.clone(), store, ..config };
         let core = pinned.as_ref().map(|cores| cores[usize::from(shard)]);
         let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
         ring.short_events = true;
@@ -240,7 +243,7 @@ fn shard_config(
         tier: control.tier,
         flags: control.flags(),
         accepts_loss: args.accept_loss,
-        store: StoreConfig { is_flash: is_flash(&args.dir), ..control.store_config(shard) },
+        store: control.store_config(shard),
         budget: None,
         heartbeats: None,
         slow_after: Duration::from_millis(args.slow_ms),

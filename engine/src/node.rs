@@ -11,6 +11,7 @@
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of files and clients that compete |
 //! | `coding` | the way through the layer of erasure coding |
+//! | `counts` | the reports of the space that chunks take |
 //! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
@@ -23,6 +24,7 @@
 
 mod access;
 mod coding;
+mod counts;
 mod disk_watch;
 mod drives;
 mod fairness;
@@ -313,6 +315,7 @@ pub struct CsShard {
     ledger: ledger::LedgerFile,
     archive: ArchiveFiles,
     drives: drives::DriveReport,
+    count_reports: counts::CountReports,
     store: Option<Store>,
     replication: Replication,
     coding: Coding,
@@ -364,6 +367,7 @@ impl CsShard {
             ledger: ledger::LedgerFile::default(),
             archive: ArchiveFiles::new(&config.store.dir),
             drives: drives::DriveReport::default(),
+            count_reports: counts::CountReports::default(),
             rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
             progress: progress::Progress::new(&config),
             config,
@@ -966,6 +970,7 @@ impl CsShard {
             self.scrub_on(io);
             self.report(io);
             self.report_deleted(io);
+            self.report_counts(io);
             self.send_inventory(io);
             self.ledger.tick(io);
         }

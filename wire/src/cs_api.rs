@@ -103,6 +103,8 @@ pub enum CsRequest {
     Overdue { own_disk: bool, requests: Vec<crate::progress::OverdueRequest> },
     /// Level 8. The answer to [`CsCommand::Probe`]. Not answered.
     Probed(Box<crate::progress::ProbeReport>),
+    /// Level 9. Answered by [`CsReply::Count`].
+    Counts(Box<crate::space::CountReport>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -313,6 +315,8 @@ pub enum CsReply {
         sets: Vec<ChunkSet>,
         withheld: Vec<ChunkId>,
     },
+    /// Level 9.
+    Count(Box<crate::space::CountOrder>),
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes
@@ -401,6 +405,8 @@ pub enum CsCommand {
         /// So many copies go to the receiver's disk, and divide that share.
         copies: u16,
     },
+    /// Level 9. The master has queries for this shard, which it gets in the answer to a [`CsRequest::Counts`].
+    ReportCounts,
 }
 
 /// All that some log entries mean for one shard's forks and new chunks.

@@ -137,6 +137,8 @@ pub enum Kind {
     PeersDown = 88,
     /// Any server to a metadata server: its wall clock ([`crate::identity::clock_report`]). Level 7.
     Clock = 96,
+    /// Between metadata servers: the offset of a part of the usage records. Without a payload, it asks for that part.
+    UsagePart = 97,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -38,6 +38,7 @@ pub mod recovery;
 pub mod relay;
 pub mod rights;
 pub mod schedule;
+pub mod space;
 pub mod status;
 pub mod token;
 pub mod trace;

@@ -823,6 +823,13 @@ pub enum ClientNote {
         file: FileId,
         lease: LeaseId,
     },
+    /// Level 9. In place of `Limits`, for the files that have more than those.
+    AllLimits(Vec<(FileId, crate::usage::AllLimits)>),
+    /// Level 9. This client's new share of a directory's limits.
+    Share {
+        directory: FileId,
+        share: Box<crate::usage::Throughput>,
+    },
 }
 
 /// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has

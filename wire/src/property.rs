@@ -14,6 +14,18 @@ pub const BANDWIDTH_LIMIT: &str = "bandwidth-limit";
 pub const IOPS_BURST: &str = "iops-burst";
 /// Bytes that an idle file saves up.
 pub const BANDWIDTH_BURST: &str = "bandwidth-burst";
+/// Like [`IOPS_LIMIT`], for each GiB of a file's size. The lower of the two holds. Level 9.
+pub const IOPS_LIMIT_PER_GB: &str = "iops-limit-per-gb";
+/// The same for [`BANDWIDTH_LIMIT`]. Level 9.
+pub const BANDWIDTH_LIMIT_PER_GB: &str = "bandwidth-limit-per-gb";
+/// Operations per second of a file that spends its burst. 0: unlimited. Level 9.
+pub const IOPS_BURST_LIMIT: &str = "iops-burst-limit";
+/// Bytes per second of a file that spends its burst. 0: unlimited. Level 9.
+pub const BANDWIDTH_BURST_LIMIT: &str = "bandwidth-burst-limit";
+/// Reads, writes and discards per second of all files below a directory together. Level 9.
+pub const TOTAL_IOPS_LIMIT: &str = "total-iops-limit";
+/// Bytes per second of all files below a directory together. Level 9.
+pub const TOTAL_BANDWIDTH_LIMIT: &str = "total-bandwidth-limit";
 /// Bytes of all files below a directory.
 pub const QUOTA: &str = "quota";
 /// Not a property: what a directory with a quota uses, in the answer to [`PropertyRequest::Get`].
@@ -72,6 +84,20 @@ pub const KNOWN: &[Known] = &[
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_MAX_AGE, parse_seconds, show_seconds) },
     Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_number, str::to_string) },
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_FAULTS, parse_faults, str::to_string) },
+    limit(IOPS_LIMIT_PER_GB, parse_iops, str::to_string),
+    limit(BANDWIDTH_LIMIT_PER_GB, parse_bandwidth, show_bytes),
+    limit(IOPS_BURST_LIMIT, parse_iops, str::to_string),
+    limit(BANDWIDTH_BURST_LIMIT, parse_bandwidth, show_bytes),
+    Known {
+        directories_only: true,
+        is_inherited: false,
+        ..limit(TOTAL_IOPS_LIMIT, parse_iops, str::to_string)
+    },
+    Known {
+        directories_only: true,
+        is_inherited: false,
+        ..limit(TOTAL_BANDWIDTH_LIMIT, parse_bandwidth, show_bytes)
+    },
 ];
 
 /// The feature level that added each property. The length makes a missing row a compile error.
@@ -87,6 +113,12 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (BACKUP_MAX_AGE, FeatureLevel::L7),
     (LAST_BACKUP, FeatureLevel::L7),
     (BACKUP_FAULTS, FeatureLevel::L8),
+    (IOPS_LIMIT_PER_GB, FeatureLevel::L9),
+    (BANDWIDTH_LIMIT_PER_GB, FeatureLevel::L9),
+    (IOPS_BURST_LIMIT, FeatureLevel::L9),
+    (BANDWIDTH_BURST_LIMIT, FeatureLevel::L9),
+    (TOTAL_IOPS_LIMIT, FeatureLevel::L9),
+    (TOTAL_BANDWIDTH_LIMIT, FeatureLevel::L9),
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -117,7 +149,7 @@ impl Known {
     /// `off` must also hold below a directory that has a value, so it is 0 where [`NONE`] would inherit that.
     fn without_synonyms<'a>(&self, typed: &'a str) -> &'a str {
         let is_off = input::boolean(typed) == Ok(false) && input::number(typed).is_err();
-        let is_limit = matches!(self.name, IOPS_LIMIT | BANDWIDTH_LIMIT | QUOTA);
+        let is_limit = self.restrains && !matches!(self.name, IOPS_BURST | BANDWIDTH_BURST);
         match is_off || is_limit && input::keyword(typed) == "unlimited" {
             true if self.is_inherited && self.name != ENCODING => "0",
             true => NONE,

@@ -3,6 +3,8 @@
 use crate::{ClientId, FileId};
 use rkyv::{Archive, Deserialize, Serialize};
 
+pub mod records;
+
 /// Most files in one report or note.
 pub const MAX_FILES: usize = 1024;
 
@@ -23,6 +25,29 @@ pub struct Rate {
     pub burst: u64,
 }
 
+/// [`Limits`], and those of feature level 9 ([`crate::mds_api::ClientNote::AllLimits`]).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct AllLimits {
+    pub own: Limits,
+    /// How fast the file may spend its burst.
+    pub ceiling: Throughput,
+    /// This client's shares of the limits of the directories above the file, the outermost first.
+    pub shares: Vec<(FileId, Throughput)>,
+}
+
+impl From<Limits> for AllLimits {
+    fn from(own: Limits) -> AllLimits {
+        AllLimits { own, ..AllLimits::default() }
+    }
+}
+
+/// Per second. As a limit, 0 is unlimited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct Throughput {
+    pub operations: u64,
+    pub bytes: u64,
+}
+
 /// What a client has done with a file. Discards count as writes without bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
 pub struct FileCounts {
@@ -33,6 +58,13 @@ pub struct FileCounts {
 }
 
 impl FileCounts {
+    pub fn add(&mut self, other: &FileCounts) {
+        self.reads = self.reads.saturating_add(other.reads);
+        self.writes = self.writes.saturating_add(other.writes);
+        self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
+        self.write_bytes = self.write_bytes.saturating_add(other.write_bytes);
+    }
+
     /// For ranking: 64 KiB weigh as much as an operation.
     pub fn weight(&self) -> u64 {
         let bytes = self.read_bytes.saturating_add(self.write_bytes);
@@ -48,6 +80,13 @@ pub enum UsageRequest {
     BusiestFiles,
     /// Answered by [`UsageReply::Quota`] if one holds for the file, otherwise as StatFs.
     Space { file: FileId },
+    // Level 9.
+    /// What a client has done with its volumes since its last such request, for the usage records. Answered by Done.
+    Account { client: ClientId, files: Vec<(FileId, records::Activity)> },
+    /// Answered by [`UsageReply::Records`].
+    Records(Box<records::RecordQuery>),
+    /// Answered by [`UsageReply::Spaces`], for at most [`MAX_FILES`] files.
+    Spaces { files: Vec<FileId> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -55,7 +94,15 @@ pub enum UsageReply {
     /// The busiest first.
     BusiestFiles(Vec<BusyFile>),
     /// Of the nearest quota. Quotas above it and the cluster's free space may leave less available than it does.
-    Quota { quota_bytes: u64, used_bytes: u64, available_bytes: u64 },
+    Quota {
+        quota_bytes: u64,
+        used_bytes: u64,
+        available_bytes: u64,
+    },
+    // Level 9.
+    Records(Box<records::RecordPage>),
+    /// In the order of the request. A file that is gone, or that the asker may not see, has none.
+    Spaces(Vec<crate::space::FileSpace>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

@@ -19,12 +19,14 @@
 //! | [`throttle`] | limits and quotas of files |
 //! | [`appends`] | appends that a successor of this process must repeat |
 //! | [`counters`], [`traces`] | statistics; tracing, and the log of slow requests |
+//! | [`accounts`] | what the usage records have yet to get |
 //! | [`volumes`] | the counters of each volume, and what has delayed its requests |
 //!
 //! Invariants:
 //! - every `Call` completes exactly once;
 //! - when an event has been handled, nothing is ready: each request in the table waits for a later event.
 
+mod accounts;
 mod actions;
 mod appends;
 mod cache;
@@ -163,7 +165,6 @@ impl ClientCore {
     /// Counts the requests of front ends for each file. Call it before a lane is added.
     pub fn on_volume_counts(mut self, notify: OnVolumeCounts) -> Self {
         self.volumes.turn_on(notify);
-        self.lanes.own().count_volumes();
         self
     }
 

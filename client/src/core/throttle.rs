@@ -2,21 +2,23 @@
 //!
 //! A read waits for its turn before it begins. A change begins at once, and its *answer* waits: no queue holds data that
 //! a truncation, a clone or the next program could overtake. Both wait in one queue for each file, which lanes don't
-//! overtake ([`Meter`]).
+//! overtake ([`Meter`]). The files below a directory with limits take turns, so a deep queue does not hold up a short one.
 
 use super::requests::RequestId;
-use crate::data::meter::{Loads, Meter};
+use crate::data::meter::{Limit, Loads, Meter};
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::usage::{FileCounts, Limits, MAX_FILES};
+use wire::usage::{AllLimits, FileCounts, MAX_FILES, Rate, Throughput};
 use wire::{FileId, Status};
 
 /// Files in a report, besides those with limits.
 const BUSIEST_FILES: usize = 32;
+/// The limits of so few files are reviewed every second.
+const FEW_FILES: usize = 32;
 /// Limits come before the answer that opens their file.
 const KEEP_UNOPENED: Duration = Duration::from_secs(5);
 
@@ -24,6 +26,12 @@ const KEEP_UNOPENED: Duration = Duration::from_secs(5);
 pub struct Throttles {
     /// Also of closed files until their buckets are full: opening a file again brings no new burst.
     files: ByNumber<FileId, Throttle>,
+    /// By directory.
+    shares: ByNumber<FileId, Arc<Limit>>,
+    /// By [`Throttle::group`].
+    turns: ByNumber<FileId, Turns>,
+    /// How many files were left when the unused ones were last dropped.
+    kept: usize,
     loads: Loads,
     reported_at: Timestamp,
 }
@@ -31,13 +39,31 @@ pub struct Throttles {
 #[derive(Default)]
 struct Throttle {
     meter: Option<Arc<Meter>>,
+    /// What the meter was made for: the file's rates, the ceiling, and its directories.
+    terms: ([Rate; 2], Throughput, Vec<FileId>),
     max_size: Option<u64>,
     told_at: Timestamp,
     /// Each request with its bytes, and since when it waits.
     queue: VecDeque<(u64, RequestId, Timestamp)>,
-    /// When the earliest timer for the queue fires.
+}
+
+impl Throttle {
+    /// With whom the file takes turns: its outermost directory with limits, or else nobody.
+    fn group(&self, file: FileId) -> FileId {
+        self.terms.2.first().copied().unwrap_or(file)
+    }
+}
+
+#[derive(Default)]
+struct Turns {
+    /// The files of a group that have requests waiting, the next first.
+    files: VecDeque<FileId>,
+    /// When the earliest timer for them fires.
     wakes_at: Option<Timestamp>,
 }
+
+/// A request whose turn has come, its file, and the beginning of its wait.
+pub type Served = (RequestId, FileId, Timestamp);
 
 impl Throttles {
     pub fn meter(&self, file: FileId) -> Option<&Arc<Meter>> {
@@ -52,56 +78,104 @@ impl Throttles {
         }
     }
 
-    /// Takes over limits from the master. Returns whether the file's rates have changed.
-    pub fn set_limits(&mut self, file: FileId, limits: Limits, now: Timestamp) -> bool {
-        if limits == Limits::default() && !self.files.contains_key(&file) {
+    /// The group of a file or directory, by which it is served.
+    pub fn group(&self, file: FileId) -> FileId {
+        self.files.get(&file).map_or(file, |throttle| throttle.group(file))
+    }
+
+    /// Takes over limits from the master. Returns whether the file has another meter now.
+    pub fn set_limits(&mut self, file: FileId, limits: AllLimits, now: Timestamp) -> bool {
+        if limits == AllLimits::default() && !self.files.contains_key(&file) {
             return false;
         }
-        let throttle = self.files.entry(file).or_default();
-        (throttle.max_size, throttle.told_at) = (limits.max_size, now);
-        let rates = Some((limits.operations, limits.bytes)).filter(|(a, b)| a.per_s > 0 || b.per_s > 0);
-        let has_changed = rates != throttle.meter.as_ref().map(|meter| meter.rates());
-        if has_changed {
-            throttle.meter = rates.map(|(operations, bytes)| Arc::new(Meter::new(operations, bytes)));
+        let AllLimits { own, ceiling, shares } = limits;
+        for &(directory, rates) in &shares {
+            let share = self.shares.entry(directory).or_insert_with(|| Arc::new(Limit::without_burst(rates)));
+            share.set_rates(rates, now);
         }
-        has_changed
+        let throttle = self.files.entry(file).or_default();
+        (throttle.max_size, throttle.told_at) = (own.max_size, now);
+        let terms =
+            ([own.operations, own.bytes], ceiling, shares.iter().map(|(directory, _)| *directory).collect());
+        if terms == throttle.terms {
+            return false;
+        }
+        if let Some(turns) = self.turns.get_mut(&throttle.group(file)) {
+            turns.files.retain(|other| *other != file);
+        }
+        throttle.terms = terms;
+        let ceiling = (ceiling != Throughput::default()).then(|| Arc::new(Limit::without_burst(ceiling)));
+        let others = shares.iter().map(|(directory, _)| self.shares[directory].clone()).chain(ceiling);
+        let is_limited = own.operations.per_s > 0 || own.bytes.per_s > 0 || !shares.is_empty();
+        throttle.meter =
+            is_limited.then(|| Arc::new(Meter::new(own.operations, own.bytes, others.collect())));
+        if !throttle.queue.is_empty() {
+            self.turns.entry(throttle.group(file)).or_default().files.push_back(file);
+        }
+        true
+    }
+
+    pub fn set_share(&mut self, directory: FileId, rates: Throughput, now: Timestamp) {
+        self.shares.get(&directory).into_iter().for_each(|share| share.set_rates(rates, now));
     }
 
     pub fn loads(&mut self) -> &mut Loads {
         &mut self.loads
     }
 
-    pub fn files(&self) -> Vec<FileId> {
-        let mut files: Vec<FileId> = self.files.keys().copied().collect();
-        files.sort_unstable();
-        files
+    /// The groups in which requests wait.
+    pub fn groups(&self) -> Vec<FileId> {
+        let mut groups: Vec<FileId> = self.turns.keys().copied().collect();
+        groups.sort_unstable();
+        groups
     }
 
     /// Queues a request for a file that has a meter. True: it is the first, so [`Throttles::serve`] must follow.
     pub fn enqueue(&mut self, file: FileId, bytes: u64, request: RequestId, now: Timestamp) -> bool {
-        let queue = &mut self.files.get_mut(&file).expect("the file has a meter").queue;
-        queue.push_back((bytes, request, now));
-        queue.len() == 1
+        let throttle = self.files.get_mut(&file).expect("the file has a meter");
+        throttle.queue.push_back((bytes, request, now));
+        let turns = self.turns.entry(throttle.group(file)).or_default();
+        let is_first = throttle.queue.len() == 1;
+        if is_first && !turns.files.contains(&file) {
+            turns.files.push_back(file);
+        }
+        is_first
     }
 
-    /// Returns the requests whose turn has come with the beginnings of their waits, and the time for a new timer if one is needed.
+    /// Returns the requests of a group whose turn has come, and the time for a new timer if one is needed.
     pub fn serve(
         &mut self,
-        file: FileId,
+        group: FileId,
         ignores_limits: bool,
         now: Timestamp,
-    ) -> (Vec<(RequestId, Timestamp)>, Option<Timestamp>) {
-        let Some(Throttle { meter, queue, wakes_at, .. }) = self.files.get_mut(&file) else {
-            return Default::default();
-        };
-        let meter = meter.as_ref().filter(|_| !ignores_limits);
-        let count =
-            queue.iter().take_while(|(bytes, ..)| meter.is_none_or(|meter| meter.take(now, *bytes))).count();
-        let served = queue.drain(..count).map(|(_, request, since)| (request, since)).collect();
-        meter.inspect(|meter| meter.set_queue(!queue.is_empty()));
-        let next = meter.map(|meter| meter.ready_at());
-        let next = next.filter(|at| !queue.is_empty() && wakes_at.is_none_or(|set| *at < set));
-        *wakes_at = next.or(*wakes_at);
+    ) -> (Vec<Served>, Option<Timestamp>) {
+        let Some(turns) = self.turns.get_mut(&group) else { return Default::default() };
+        let mut served = Vec::new();
+        let mut next = None;
+        // The files before this one have to wait, and keep their places.
+        let mut at = 0;
+        while let Some(&file) = turns.files.get(at) {
+            let Throttle { meter, queue, .. } =
+                self.files.get_mut(&file).expect("a file with a turn is kept");
+            let meter = meter.as_ref().filter(|_| !ignores_limits);
+            let waits =
+                |meter: &&Arc<Meter>| queue.front().is_some_and(|(bytes, ..)| !meter.take(now, *bytes));
+            if let Some(meter) = meter.filter(waits) {
+                next = next.into_iter().chain([meter.ready_at()]).min();
+                at += 1;
+            } else {
+                served.extend(queue.pop_front().map(|(_, request, since)| (request, file, since)));
+                turns.files.remove(at);
+                turns.files.extend((!queue.is_empty()).then_some(file));
+            }
+            meter.inspect(|meter| meter.set_queue(!queue.is_empty()));
+        }
+        self.shares.get(&group).inspect(|share| share.set_queue(!turns.files.is_empty()));
+        let next = next.filter(|at| turns.wakes_at.is_none_or(|set| *at < set));
+        turns.wakes_at = next.or(turns.wakes_at);
+        if turns.files.is_empty() {
+            self.turns.remove(&group);
+        }
         (served, next)
     }
 
@@ -113,10 +187,27 @@ impl Throttles {
         removed
     }
 
-    pub fn timer_fired(&mut self, file: FileId, at: Timestamp) {
-        if let Some(throttle) = self.files.get_mut(&file) {
-            throttle.wakes_at.take_if(|set| *set == at);
+    pub fn timer_fired(&mut self, group: FileId, at: Timestamp) {
+        if let Some(turns) = self.turns.get_mut(&group) {
+            turns.wakes_at.take_if(|set| *set == at);
         }
+    }
+
+    /// Forgets the limits of closed files. It visits all files, and so waits until their number has doubled.
+    fn drop_unused(&mut self, now: Timestamp, is_open: impl Fn(FileId) -> bool) {
+        if self.kept > FEW_FILES && self.files.len() < 2 * self.kept {
+            return;
+        }
+        self.files.retain(|file, throttle| {
+            let is_spent = throttle.meter.as_ref().is_some_and(|meter| !meter.is_full(now));
+            let limits = throttle.meter.is_some() || throttle.max_size.is_some();
+            let may_be_used = is_open(*file) || now.since(throttle.told_at) < KEEP_UNOPENED;
+            let has_turn =
+                self.turns.get(&throttle.group(*file)).is_some_and(|turns| turns.files.contains(file));
+            is_spent || has_turn || limits && may_be_used
+        });
+        self.shares.retain(|_, share| Arc::strong_count(share) > 1 || !share.is_full(now));
+        self.kept = self.files.len();
     }
 
     /// The milliseconds since the last report, and the busiest of `files` together with those that have limits.
@@ -126,12 +217,7 @@ impl Throttles {
         now: Timestamp,
         is_open: impl Fn(FileId) -> bool,
     ) -> (u32, Vec<(FileId, FileCounts)>) {
-        self.files.retain(|file, throttle| {
-            let is_spent = throttle.meter.as_ref().is_some_and(|meter| !meter.is_full(now));
-            let limits = throttle.meter.is_some() || throttle.max_size.is_some();
-            let may_be_used = is_open(*file) || now.since(throttle.told_at) < KEEP_UNOPENED;
-            is_spent || !throttle.queue.is_empty() || limits && may_be_used
-        });
+        self.drop_unused(now, is_open);
         let interval_ms = now.since(std::mem::replace(&mut self.reported_at, now)).as_millis() as u32;
         files.sort_unstable_by_key(|(file, counts)| (std::cmp::Reverse(counts.weight()), *file));
         let mut seen = 0..;

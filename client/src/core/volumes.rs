@@ -1,5 +1,5 @@
-//! The counters of volumes from all lanes, and what has delayed the requests that lanes have forwarded. A client keeps
-//! them only if its program has asked for them ([`crate::ClientCore::on_volume_counts`]).
+//! The counters of volumes from all lanes, and what has delayed the requests that lanes have forwarded. They feed the usage
+//! records, and the program if it has asked for them ([`crate::ClientCore::on_volume_counts`]).
 
 use super::requests::RequestId;
 use crate::data::VolumeCounts;
@@ -9,12 +9,16 @@ use std::time::Duration;
 use wire::FileId;
 use wire::mds_api::DelayCause;
 
+/// No request that began its wait before a file's last one ended waits this much longer.
+const FORGET_THROTTLED: Duration = Duration::from_secs(600);
+
 /// Called on the client's thread every second, with the time since the last call and the volumes that were used in it.
 pub type OnVolumeCounts = Box<dyn FnMut(Duration, Vec<(FileId, VolumeCounts)>) + Send>;
 
 #[derive(Default)]
 pub struct Volumes {
     notify: Option<OnVolumeCounts>,
+    pub accounts: super::accounts::Accounts,
     counts: ByNumber<FileId, VolumeCounts>,
     /// Until when each file's waits for its limits are counted.
     throttled_until: ByNumber<FileId, Timestamp>,
@@ -33,14 +37,13 @@ impl Volumes {
         self.notify = Some(notify);
     }
 
-    pub fn is_on(&self) -> bool {
-        self.notify.is_some()
+    pub fn forwarded(&mut self, request: RequestId) {
+        self.forwarded.insert(request, Delays::default());
     }
 
-    pub fn forwarded(&mut self, request: RequestId) {
-        if self.is_on() {
-            self.forwarded.insert(request, Delays::default());
-        }
+    /// Whether a lane has forwarded any request that is in progress.
+    pub fn has_forwarded(&self) -> bool {
+        !self.forwarded.is_empty()
     }
 
     /// A step of a request has waited. It counts if a lane has forwarded the request.
@@ -60,9 +63,6 @@ impl Volumes {
 
     /// What a forwarded request has spent most of its time on.
     pub fn ended(&mut self, request: RequestId, took: Duration) -> Option<DelayCause> {
-        if !self.is_on() {
-            return None;
-        }
         let Delays { total, longest } = self.forwarded.remove(&request)?;
         let longest = longest.filter(|(time, _)| *time >= took.saturating_sub(total));
         Some(longest.map_or(DelayCause::OtherRequests, |(_, cause)| cause))
@@ -72,9 +72,18 @@ impl Volumes {
         counts.iter().for_each(|(file, more)| self.counts.entry(*file).or_default().add(more));
     }
 
+    pub fn account_stalls(&mut self) {
+        for (file, counts) in &self.counts {
+            counts.slowest.inspect(|request| self.accounts.add_slowest(*file, request));
+        }
+    }
+
     pub fn report(&mut self, now: Timestamp, is_limited: impl Fn(FileId) -> bool) {
-        let Some(notify) = &mut self.notify else { return };
-        self.throttled_until.retain(|file, _| is_limited(*file));
-        notify(now.since(std::mem::replace(&mut self.reported_at, now)), self.counts.drain().collect());
+        self.throttled_until.retain(|file, until| is_limited(*file) && now.since(*until) < FORGET_THROTTLED);
+        let interval = now.since(std::mem::replace(&mut self.reported_at, now));
+        match &mut self.notify {
+            Some(notify) => notify(interval, self.counts.drain().collect()),
+            None => self.counts.clear(),
+        }
     }
 }

@@ -361,14 +361,6 @@ impl Lane {
 
     // Counters, each since the control node last took it.
 
-    pub(crate) fn count_volumes(&mut self) {
-        self.meter.count_volumes();
-    }
-
-    pub(crate) fn counts_volumes(&self) -> bool {
-        self.meter.counts_volumes()
-    }
-
     pub(crate) fn take_volume_counts(&mut self) -> Vec<(FileId, VolumeCounts)> {
         self.meter.take_volumes()
     }

@@ -26,10 +26,7 @@ pub struct VolumeCounts {
 
 impl VolumeCounts {
     pub fn add(&mut self, other: &VolumeCounts) {
-        self.requests.reads += other.requests.reads;
-        self.requests.writes += other.requests.writes;
-        self.requests.read_bytes += other.requests.read_bytes;
-        self.requests.write_bytes += other.requests.write_bytes;
+        self.requests.add(&other.requests);
         self.errors += other.errors;
         self.read_times.add(&other.read_times);
         self.write_times.add(&other.write_times);
@@ -89,19 +86,10 @@ pub(super) struct VolumeMeter {
     recent: Table<FileId, VolumeCounts>,
     stats: Stats,
     loads: Loads,
-    /// `None` if nobody takes them.
-    volumes: Option<ByNumber<FileId, VolumeCounts>>,
+    volumes: ByNumber<FileId, VolumeCounts>,
 }
 
 impl VolumeMeter {
-    pub fn count_volumes(&mut self) {
-        self.volumes = Some(ByNumber::default());
-    }
-
-    pub fn counts_volumes(&self) -> bool {
-        self.volumes.is_some()
-    }
-
     /// A request that the lane has begun has ended.
     #[inline(always)]
     pub fn served(
@@ -119,9 +107,7 @@ impl VolumeMeter {
 
     /// A forwarded request has ended. The control node has it in its own statistics and loads.
     pub fn forwarded(&mut self, io: &dyn Io, request: Submitted, cause: DelayCause, is_ok: bool) {
-        if let Some(volumes) = &mut self.volumes {
-            volumes.entry(request.file).or_default().count(io, request, io.now(), cause, is_ok);
-        }
+        self.volumes.entry(request.file).or_default().count(io, request, io.now(), cause, is_ok);
     }
 
     pub fn flushed(&mut self) {
@@ -139,9 +125,7 @@ impl VolumeMeter {
             stats.write_times.add(&counts.write_times);
             stats.longest_us = stats.longest_us.max(counts.slowest.map_or(0, |slowest| slowest.took_us));
             self.loads.add([(file, counts.requests)]);
-            if let Some(volumes) = &mut self.volumes {
-                volumes.entry(file).or_default().add(&counts);
-            }
+            self.volumes.entry(file).or_default().add(&counts);
         }
     }
 
@@ -157,6 +141,6 @@ impl VolumeMeter {
 
     pub fn take_volumes(&mut self) -> Vec<(FileId, VolumeCounts)> {
         self.sum_up();
-        self.volumes.as_mut().map_or_else(Vec::new, |volumes| volumes.drain().collect())
+        self.volumes.drain().collect()
     }
 }

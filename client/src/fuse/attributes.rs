@@ -151,7 +151,7 @@ fn logical_space(reply: &MdsReply) -> Option<([u64; 3], u64)> {
             UsageReply::Quota { quota_bytes, used_bytes, available_bytes } => {
                 Some(([quota_bytes, quota_bytes.saturating_sub(used_bytes), available_bytes], 0))
             }
-            UsageReply::BusiestFiles(_) => None,
+            UsageReply::BusiestFiles(_) | UsageReply::Records(_) | UsageReply::Spaces(_) => None,
         },
         _ => None,
     }

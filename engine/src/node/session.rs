@@ -280,6 +280,7 @@ impl CsShard {
                 }
                 Ok(CsCommand::Probe(probe)) => self.probe(io, &probe),
                 Ok(CsCommand::ReportAll) => self.report_anew(),
+                Ok(CsCommand::ReportCounts) => self.count_reports.note_wanted(),
                 Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
                 Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),
                 Ok(CsCommand::TakeInventory { first_lease }) => {
@@ -401,6 +402,7 @@ impl CsShard {
                     Some(CsRequest::Suspect { chunks, .. } | CsRequest::Damaged { chunks, .. }) => {
                         self.replication.complaint_refused(&chunks);
                     }
+                    Some(CsRequest::Counts(report)) => self.count_reports.refused(report, io.now()),
                     Some(request) => tracing::debug!(?request, "refused"),
                     None => {}
                 }
@@ -452,6 +454,11 @@ impl CsShard {
             }
             CsReply::Vouched { round, shards } => {
                 self.rounds.iter().for_each(|rounds| rounds.answered(round, &shards))
+            }
+            CsReply::Count(order) => {
+                if self.session.pending.remove(&id).is_some() {
+                    self.counts_stored(*order, io.now());
+                }
             }
             CsReply::Permits { permits } => self.permits_told(io, id, permits),
             CsReply::Sets { sets } => self.sets_told(io, id, sets, &[]),

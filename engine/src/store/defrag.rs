@@ -33,7 +33,8 @@ const MIN_BREAKS: usize = 6;
 /// Requests for relocating a page, and the most pages in one job.
 const PAGE_REQUESTS: u64 = 64;
 const MAX_RELOCATED_PAGES: u64 = 16;
-/// Relocations must not keep a disk busy for ever. They may write so many blocks for each that a request has written, and in each idle tick.
+/// Relocations must not keep a disk busy for ever. They may write so many blocks for each that a request has written, and
+/// in each idle tick.
 const CREDIT_PER_BLOCK: u64 = 2;
 const CREDIT_PER_TICK: u64 = 160;
 /// Pages beyond these are found again later.

@@ -36,6 +36,7 @@
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints, and the measured speed of the disk |
 //! | `defrag` | the map pages whose extents are to be merged or put in order |
+//! | `census` | the counts of extents that the master has asked for |
 //! | `throttle` | small writes that wait while write-back is behind |
 //! | `recovery` | opening after a stop or a crash |
 //!
@@ -43,6 +44,7 @@
 //! way at `submit`, and `dispatch` brings it back.
 
 mod api;
+mod census;
 mod chunks;
 mod clone;
 mod defrag;
@@ -197,6 +199,7 @@ pub struct Store {
     defrag: Defrag,
     gate: Gate,
     leak_scan: LeakScan,
+    census: census::Census,
     scrub: MetadataScrub,
     migration: Migration,
     copy_fill: CopyFill,
@@ -236,6 +239,7 @@ impl Store {
             defrag: Defrag::default(),
             gate: Gate::Open,
             leak_scan: LeakScan::default(),
+            census: census::Census::new(),
             scrub: MetadataScrub::default(),
             migration: Migration::new(),
             copy_fill: CopyFill::default(),
@@ -427,6 +431,10 @@ impl Store {
     /// Records a chunk's epoch durably, creating an empty chunk if needed. Never lowers the epoch.
     pub fn set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
         self.writes.order.withdraw(chunk);
+        // This server may lead the chunk from now on, and the last primary may not have reported all its changes.
+        if self.chunks.get(chunk).is_some_and(|chunk| !chunk.is_counted) {
+            self.chunks.changes.note_chunk(chunk);
+        }
         self.stamp(io, ticket, chunk, Stamp { epoch, ..Stamp::default() });
     }
 
@@ -586,6 +594,24 @@ impl Store {
         }
     }
 
+    /// Goes on with the counts that the master has asked for. Returns whether there is something to report, and whether
+    /// all is counted.
+    pub fn count_extents(&mut self, io: &mut dyn Io) -> (bool, bool) {
+        let may_read = self.is_flash() || !self.disk.has_reads() && !self.is_pressed();
+        self.census.step(parts!(self, io), may_read);
+        (self.census.has_news(&self.chunks), self.census.is_idle())
+    }
+
+    /// `None` until [`Store::counts_stored`] has followed the last report.
+    pub fn take_count_report(&mut self) -> Option<wire::space::CountReport> {
+        self.census.take_report(&mut self.chunks)
+    }
+
+    /// The master has answered the last report, and asks for these counts.
+    pub fn counts_stored(&mut self, queries: Vec<wire::space::CountQuery>) {
+        self.census.answered(&mut self.chunks, queries);
+    }
+
     // ---- the journal, the cache and the metadata scrub ----
 
     /// Used and total bytes of the journal.
@@ -639,6 +665,9 @@ impl Store {
         self.level = level;
         if level.has(Feature::SharedMapPages) {
             self.chunks.pool.switch_on();
+        }
+        if level.has(Feature::SpaceCounts) {
+            self.chunks.changes.switch_on();
         }
         if let Some(cache) = &mut self.disk.cache {
             cache.set_level(level);
@@ -1361,6 +1390,13 @@ impl Store {
                 }
                 Waiter::LeakScan => self.leak_scan.page_done(parts!(self, io), &mut self.writeback, failed),
                 Waiter::Migration => self.migration.page_done(),
+                Waiter::Census => {
+                    self.census.page_done(parts!(self, io), failed.is_some());
+                    // A hard disk gets one such read for each tick of the node.
+                    if self.is_flash() {
+                        self.census.step(parts!(self, io), true);
+                    }
+                }
             }
         }
         Ok(())

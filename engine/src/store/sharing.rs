@@ -59,7 +59,7 @@ pub(super) fn adopt(chunks: &mut Chunks, handle: ChunkHandle, number: u32) {
     // A page that must be written whole has forgotten its version.
     let version = (page.written.0 as u32).max(1);
     let crc = chunk.map_crcs.get(number);
-    pool.adopt(map_number(chunk.slot, number), place, crc, version, page.extent_count());
+    pool.adopt(map_number(chunk.slot, number), place, crc, version, page.extent_counts());
     chunk.in_slot &= !(1 << number);
     let index_page = chunk.slot / INDEX_ENTRIES;
     chunks.index.pages.touch(index_page);
@@ -92,6 +92,7 @@ pub(super) fn share_all(chunks: &mut Chunks, cache: &mut PageCache, from: ChunkI
         chunks.held(fork).pages.insert(number, page);
         cache.list((to, number));
     }
+    chunks.changes.note_chunk(to);
     let (chunk, _) = chunks.change(fork);
     (chunk.exists, chunk.partial, chunk.index_dirty) = (exists, partial, true);
 }

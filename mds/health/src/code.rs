@@ -128,6 +128,8 @@ codes! {
         "see 'pstorage backup list', and check the bucket's lifecycle rules; make a new backup, then prune the damaged ones";
     DataBackupIncomplete "DATA_BACKUP_INCOMPLETE" Warning
         "'pstorage backup list' names the files; repair, accept or remove them, and make a new backup";
+    SchedulesLate "SCHEDULES_LATE" Warning
+        "give the schedules longer periods or fewer rules, or the metadata servers faster disks";
     SnapshotFailed "SNAPSHOT_FAILED" Warning
         "remove the cause: the master tries again every minute, and keeps the older snapshots meanwhile";
     MirrorLagging "MIRROR_LAGGING" Warning

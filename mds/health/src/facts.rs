@@ -93,6 +93,8 @@ pub struct Facts {
     pub mds_nodes: Vec<(MdsId, String)>,
     /// The time until the first inactive chunk server that holds data, and is not in maintenance, counts as offline.
     pub rebuild_in: Option<Duration>,
+    /// If the scheduled snapshots are late: how many are due, and for how long the first one has been.
+    pub late_schedules: Option<(usize, Duration)>,
     /// Paths whose last scheduled snapshot has failed, each with the reason if that may be shown.
     pub failed_snapshots: Vec<(String, Option<String>)>,
 }

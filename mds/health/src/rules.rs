@@ -375,6 +375,11 @@ impl Rules<'_> {
     }
 
     fn snapshots(&mut self) {
+        let late = self
+            .facts
+            .late_schedules
+            .map(|(due, waited)| format!("{due} due, the first for {} s", waited.as_secs()));
+        self.raise_for(Code::SchedulesLate, "the scheduled snapshots are late: ", late.into_iter().collect());
         let failed =
             self.facts.failed_snapshots.iter().map(|(path, why)| {
                 why.as_ref().map_or_else(|| path.clone(), |why| format!("{path} ({why})"))

@@ -239,7 +239,7 @@ impl Caller {
     }
 
     fn sees_chunk(&self, state: &State, chunk: ChunkId) -> bool {
-        state.chunks().files_of(chunk).into_iter().any(|file| self.sees(state, file))
+        state.chunks().each_file_of(chunk).any(|file| self.sees(state, file))
     }
 }
 

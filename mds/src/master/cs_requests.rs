@@ -49,6 +49,7 @@ impl Master {
             CsRequest::Overdue { own_disk, requests } => {
                 self.progress.shard_reports((cs, shard), own_disk, &requests, self.registry.servers(cx))
             }
+            CsRequest::Counts(report) => self.space.on_report(asker, cs, *report, &self.registry, cx),
             CsRequest::Probed(report) => self.progress.probed(asker.conn, *report),
             CsRequest::Suspect { chunks, cs: suspects, reason }
                 if is_about_path(&reason)

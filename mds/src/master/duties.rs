@@ -29,6 +29,11 @@ impl Master {
         self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
+        self.schedules.tick(cx);
+        self.follow_schedules(cx);
+        self.limits.tick(&self.sessions, cx);
+        self.space.tick(&self.registry, cx);
+        self.usage.tick(cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.recovery.tick(&self.registry, cx);
         self.archive.tick(self.topology.pool(), &self.registry, cx);
@@ -72,10 +77,6 @@ impl Master {
             self.early_expiry.step(self.topology.pool(), &self.repair, cx);
         }
         super::volume_list::advance_census(self, cx);
-        // A snapshot of a file that the recovery has yet to judge would lack its mark.
-        if super::recovery::may_serve(cx).is_ok() {
-            self.follow_schedules(cx);
-        }
         super::salvage::reclaim(&self.registry, cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
@@ -136,7 +137,7 @@ impl Master {
             match action {
                 Action::Propose(change) => {
                     if let SetAction::AddLearner { cs } = change.action {
-                        self.health.loops.copy_begins(change.chunk, cs, cx.now());
+                        self.health.loops.copy_proposed(change.chunk, cs);
                     }
                     self.sets.push(change);
                 }

@@ -74,8 +74,11 @@ struct Attempt {
     is_by_tenant: bool,
     /// `None` for a schedule, and after the asker has disconnected.
     asker: Option<(Asker, MdsRequest)>,
+    began: Timestamp,
     until: Timestamp,
     phase: Phase,
+    /// It waits only for the snapshot that is being created, and need not wait for a tick after that.
+    is_next: bool,
     round: Duration,
     /// Files whose holders were not ready when the last round ended.
     laggards: Vec<FileId>,
@@ -117,6 +120,11 @@ pub(super) fn writer_is_away(client: ClientId, state: &State) -> Refusal {
     let host = state.leases().host_of(client).unwrap_or("a host");
     let detail = format!("a writer on {host} (client {client}) does not answer");
     Refusal { status: Status::HolderAway, detail }
+}
+
+fn has_writers(new: &NewSnapshot, state: &State) -> bool {
+    let leases = queries::leases_within(state.namespace(), state.leases(), state.snapshots(), new.source);
+    leases.iter().any(|(_, lease)| lease.mode == LeaseMode::Write)
 }
 
 /// The form of a rollback that takes as many entries as its tree needs.
@@ -170,8 +178,10 @@ impl Attempt {
             goal,
             is_by_tenant,
             asker,
+            began: now,
             until,
             phase,
+            is_next: false,
             round,
             laggards: Vec::new(),
             readers: Vec::new(),
@@ -207,7 +217,12 @@ impl Attempt {
                 if state.snapshots().of(new.owner).iter().any(|taken| taken.id == new.id) {
                     return true;
                 }
+                self.is_next = state.snapshots().being_created().is_some();
                 self.call_off(sessions, cx);
+            }
+            Phase::Preparing if self.is_next && !state.snapshots().is_walking_tree() => {
+                self.is_next = false;
+                return self.prepare(sessions, cx);
             }
             Phase::Preparing if occasion == Occasion::Entry => return false,
             Phase::Preparing => return self.prepare(sessions, cx),
@@ -311,6 +326,10 @@ impl Attempt {
         let index = match &self.goal {
             Goal::Snapshot(new) if self.is_by_tenant => {
                 propose(FrozenOp::BeginForTenant(Box::new(new.clone())), cx)
+            }
+            // A stopped guest's snapshot takes one entry, so that those of a night need not wait for each other.
+            Goal::Snapshot(new) if new.every_s != 0 && !has_writers(new, cx.state) => {
+                propose(FrozenOp::Create(new.clone()), cx)
             }
             Goal::Snapshot(new) if cx.state.level() >= FeatureLevel::L5 => {
                 propose(FrozenOp::Begin(new.clone()), cx)
@@ -454,6 +473,14 @@ impl Freezes {
         self.attempts.iter().any(|attempt| {
             queries::is_live_within(state.namespace(), state.snapshots(), directory, attempt.goal.top())
         }) || queries::has_view(state, directory)
+    }
+
+    /// The number of attempts, and of those among them that wait for a writer without pausing anybody.
+    pub fn in_progress(&self, now: Timestamp) -> (usize, usize) {
+        let is_slow = |attempt: &&Attempt| {
+            matches!(attempt.phase, Phase::Preparing) && now.since(attempt.began) > LONGEST_ROUND
+        };
+        (self.attempts.len(), self.attempts.iter().filter(is_slow).count())
     }
 
     /// The files and directories that attempts are about.

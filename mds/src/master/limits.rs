@@ -5,18 +5,23 @@
 //! lost with a connection, so each report of a client is answered with one too.
 
 use super::sessions::Sessions;
+use super::shares::Shares;
 use super::tree_sizes::TreeSizes;
 use crate::server::{Asker, Context};
 use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree, queries};
 use shards::numbers::ByNumber;
+use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{
     ClientNote, FsStat, MAX_SHARED_CHUNKS, MdsReply, MdsRequest, MirrorRequest, PosixChange, SnapshotRequest,
     TrashRequest,
 };
-use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT, TRASH};
-use wire::usage::{BusyFile, FileCounts, Limits, MAX_FILES, Rate, UsageReply};
+use wire::property::{
+    BANDWIDTH_BURST, BANDWIDTH_BURST_LIMIT, BANDWIDTH_LIMIT, BANDWIDTH_LIMIT_PER_GB, IOPS_BURST,
+    IOPS_BURST_LIMIT, IOPS_LIMIT, IOPS_LIMIT_PER_GB, TOTAL_BANDWIDTH_LIMIT, TOTAL_IOPS_LIMIT, TRASH,
+};
+use wire::usage::{AllLimits, BusyFile, FileCounts, Limits, MAX_FILES, Rate, Throughput, UsageReply};
 use wire::{BLOCK_BYTES, ClientId, FileId, Frame, Kind, Status};
 
 /// A client reports every second, unless it is idle.
@@ -28,9 +33,10 @@ pub struct LimitWatch {
     /// What proposals will add to a file or directory once they are applied, with their log indexes.
     promised: Vec<(u64, Growth)>,
     /// Files that were told a largest size. They hear at once when a quota gets space back.
-    bounded: ByNumber<FileId, ConnId>,
+    bounded: ByNumber<FileId, (ClientId, ConnId)>,
     releases: u64,
     sizes: TreeSizes,
+    shares: Shares,
     /// A client may remember a limit that no property holds any more.
     has_changed: bool,
     /// Counts per second.
@@ -46,7 +52,19 @@ pub struct Growth {
 /// Whether a limit or quota holds for what is created in a directory.
 pub fn restrains(state: &State, directory: FileId) -> bool {
     let is_set = |name| state.namespace().property_number(directory, name).is_some_and(|limit| limit > 0);
-    is_set(IOPS_LIMIT) || is_set(BANDWIDTH_LIMIT) || has_quota(state, directory)
+    let limits = [
+        IOPS_LIMIT,
+        BANDWIDTH_LIMIT,
+        IOPS_LIMIT_PER_GB,
+        BANDWIDTH_LIMIT_PER_GB,
+        TOTAL_IOPS_LIMIT,
+        TOTAL_BANDWIDTH_LIMIT,
+    ];
+    limits.into_iter().any(is_set) || has_quota(state, directory)
+}
+
+fn has_open(state: &State, client: ClientId, file: FileId) -> bool {
+    state.namespace().leases_of_file(file).iter().any(|lease| lease.client == client)
 }
 
 pub fn has_quota(state: &State, file: FileId) -> bool {
@@ -137,17 +155,57 @@ impl LimitWatch {
     }
 
     pub fn limits_of(&self, file: FileId, state: &State) -> Limits {
-        let rate = |limit, burst| match state.namespace().property_number(file, limit).unwrap_or(0) {
-            0 => Rate::default(),
-            per_s => Rate { per_s, burst: state.namespace().property_number(file, burst).unwrap_or(0) },
-        };
-        let footprint = queries::footprint(state.namespace(), file);
-        let max_size = self.room(file, state).map(|room| footprint.bytes().saturating_add(room));
-        Limits {
-            operations: rate(IOPS_LIMIT, IOPS_BURST),
-            bytes: rate(BANDWIDTH_LIMIT, BANDWIDTH_BURST),
-            max_size: max_size.filter(|max_size| *max_size < footprint.chunks_bytes),
+        self.all_limits_of(file, state).own
+    }
+
+    /// In place of a client's shares, the result has the whole limits of the directories.
+    fn all_limits_of(&self, file: FileId, state: &State) -> AllLimits {
+        const INHERITED: [&str; 8] = [
+            IOPS_LIMIT,
+            IOPS_LIMIT_PER_GB,
+            IOPS_BURST,
+            IOPS_BURST_LIMIT,
+            BANDWIDTH_LIMIT,
+            BANDWIDTH_LIMIT_PER_GB,
+            BANDWIDTH_BURST,
+            BANDWIDTH_BURST_LIMIT,
+        ];
+        let mut values = [None; INHERITED.len()];
+        let mut shares = Vec::new();
+        for at in state.namespace().upwards(file) {
+            let mut total = Throughput::default();
+            for (name, value) in state.namespace().properties().of(at) {
+                let number = || value.parse::<u64>().unwrap_or(0);
+                match (name, INHERITED.iter().position(|known| *known == name)) {
+                    (_, Some(nth)) => _ = values[nth].get_or_insert_with(number),
+                    (TOTAL_IOPS_LIMIT, _) => total.operations = number(),
+                    (TOTAL_BANDWIDTH_LIMIT, _) => total.bytes = number(),
+                    _ => {}
+                }
+            }
+            shares.extend((total != Throughput::default()).then_some((at, total)));
         }
+        shares.reverse();
+        let footprint = queries::footprint(state.namespace(), file);
+        let gib = footprint.size_bytes.div_ceil(1 << 30).max(1);
+        let values = values.map(|value| value.unwrap_or(0));
+        let [(operations, most_operations), (bytes, most_bytes)] = [0, 4].map(|first| {
+            let [fixed, per_gb, burst, ceiling] = std::array::from_fn(|nth| values[first + nth]);
+            match [fixed, per_gb.saturating_mul(gib)].into_iter().filter(|limit| *limit > 0).min() {
+                // A ceiling holds for the burst, and never lowers the limit.
+                Some(per_s) => {
+                    (Rate { per_s, burst }, if ceiling > 0 && burst > 0 { ceiling.max(per_s) } else { 0 })
+                }
+                None => Default::default(),
+            }
+        });
+        let max_size = self.room(file, state).map(|room| footprint.bytes().saturating_add(room));
+        let own = Limits {
+            operations,
+            bytes,
+            max_size: max_size.filter(|max_size| *max_size < footprint.chunks_bytes),
+        };
+        AllLimits { own, ceiling: Throughput { operations: most_operations, bytes: most_bytes }, shares }
     }
 
     /// Refuses an operation that would exceed a quota. Otherwise returns what it adds below one.
@@ -293,7 +351,10 @@ impl LimitWatch {
                 Effect::LimitsChanged { below } => {
                     self.has_changed = true;
                     for (client, files) in queries::leased_below(state, *below) {
-                        sessions.conn_of(client).into_iter().for_each(|conn| self.tell(conn, &files, cx));
+                        sessions
+                            .conn_of(client)
+                            .into_iter()
+                            .for_each(|conn| self.tell((client, conn), &files, cx));
                     }
                 }
                 Effect::SessionEnded { client } => drop(self.reports.remove(client)),
@@ -304,9 +365,9 @@ impl LimitWatch {
             let mut files: Vec<FileId> = self.bounded.keys().copied().collect();
             files.sort_unstable();
             for file in files {
-                let conn =
+                let to =
                     self.bounded.remove(&file).filter(|_| !state.namespace().leases_of_file(file).is_empty());
-                conn.into_iter().for_each(|conn| self.tell(conn, &[file], cx));
+                to.into_iter().for_each(|to| self.tell(to, &[file], cx));
             }
         }
         let file = match &outcome.reply {
@@ -316,35 +377,66 @@ impl LimitWatch {
             Reply::Maps(views) => views.first().map(|view| view.file).filter(|file| has_quota(state, *file)),
             _ => None,
         };
-        asker.zip(file).into_iter().for_each(|(asker, file)| self.tell(asker.conn, &[file], cx));
+        if let Some((asker, file)) = asker.zip(file) {
+            let mut holders = state.namespace().leases_of_file(file).iter().map(|lease| lease.client);
+            let client = holders.find(|client| sessions.conn_of(*client) == Some(asker.conn));
+            self.tell((client.unwrap_or_default(), asker.conn), &[file], cx);
+        }
+        self.tell_shares(sessions, cx);
+    }
+
+    pub fn tick(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
+        self.shares.tick(&|client, file| has_open(cx.state, client, file), cx.now());
+        self.tell_shares(sessions, cx);
+    }
+
+    /// Tells the clients whose shares have changed for the sake of another.
+    pub fn tell_shares(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
+        for (client, directory, share) in self.shares.take_news() {
+            sessions.tell(client, &ClientNote::Share { directory, share: Box::new(share) }, cx);
+        }
     }
 
     /// Sends the limits of these files, unless the cluster has none.
-    pub fn tell(&mut self, conn: ConnId, files: &[FileId], cx: &mut Context<'_>) {
+    pub fn tell(&mut self, to: (ClientId, ConnId), files: &[FileId], cx: &mut Context<'_>) {
         let state = cx.state;
         if !self.has_changed && state.namespace().properties().is_empty() {
             return;
         }
         for files in files.chunks(MAX_FILES) {
-            self.send(conn, files, cx);
+            self.send(to, files.iter().map(|file| (*file, self.all_limits_of(*file, state))).collect(), cx);
         }
     }
 
-    fn send(&mut self, conn: ConnId, files: &[FileId], cx: &mut Context<'_>) {
+    fn send(
+        &mut self,
+        (client, conn): (ClientId, ConnId),
+        files: Vec<(FileId, AllLimits)>,
+        cx: &mut Context<'_>,
+    ) {
         let state = cx.state;
-        let mut told = Vec::with_capacity(files.len());
-        for &file in files {
-            let limits = self.limits_of(file, state);
-            match limits.max_size {
+        let (mut plain, mut others) = (Vec::new(), Vec::new());
+        for (file, mut limits) in files {
+            match limits.own.max_size {
                 Some(_) if !state.namespace().leases_of_file(file).is_empty() => {
-                    self.bounded.insert(file, conn)
+                    self.bounded.insert(file, (client, conn))
                 }
                 _ => self.bounded.remove(&file),
             };
-            told.push((file, limits));
+            for share in &mut limits.shares {
+                let has_open = |client, file| has_open(state, client, file);
+                share.1 = self.shares.share_of(*share, (client, file), &has_open, cx.now());
+            }
+            match limits == limits.own.into() {
+                true => plain.push((file, limits.own)),
+                false => others.push((file, limits)),
+            }
         }
-        let head = cx.net.unasked(Kind::ClientNote);
-        cx.net.send(conn, &Frame::new(head, &wire::encode!(&ClientNote::Limits(told)), Buf::empty()), cx.io);
+        let plain = (!plain.is_empty()).then_some(ClientNote::Limits(plain));
+        for note in plain.into_iter().chain((!others.is_empty()).then_some(ClientNote::AllLimits(others))) {
+            let head = cx.net.unasked(Kind::ClientNote);
+            cx.net.send(conn, &Frame::new(head, &wire::encode!(&note), Buf::empty()), cx.io);
+        }
     }
 
     pub fn reported(
@@ -353,6 +445,7 @@ impl LimitWatch {
         client: ClientId,
         interval_ms: u32,
         mut files: Vec<(FileId, FileCounts)>,
+        is_new_master: bool,
         cx: &mut Context<'_>,
     ) {
         let (state, sender) = (cx.state, cx.net.sender(asker.conn));
@@ -362,8 +455,23 @@ impl LimitWatch {
         for (_, FileCounts { reads, writes, read_bytes, write_bytes }) in &mut files {
             [reads, writes, read_bytes, write_bytes].into_iter().for_each(per_s);
         }
+        let mut limits: Vec<_> =
+            files.iter().map(|(file, _)| (*file, self.all_limits_of(*file, state))).collect();
+        let mut used = SortedMap::<FileId, (FileId, Throughput)>::new();
+        for ((file, counts), (_, limits)) in files.iter().zip(&limits) {
+            for (directory, _) in &limits.shares {
+                let (_, sum) = used.entry(*directory).or_insert((*file, Throughput::default()));
+                sum.operations = sum.operations.saturating_add(counts.reads).saturating_add(counts.writes);
+                sum.bytes = sum.bytes.saturating_add(counts.read_bytes).saturating_add(counts.write_bytes);
+            }
+        }
+        used.into_iter().for_each(|(directory, (file, sum))| {
+            self.shares.note_use(directory, (client, file), sum, cx.now())
+        });
+        // The last shares hold until all busy clients have reported.
+        limits.retain(|(_, limits)| !is_new_master || limits.shares.is_empty());
         // Whatever this master knows of: the last limit may have been removed under another one.
-        self.send(asker.conn, &files.iter().map(|(file, _)| *file).collect::<Vec<_>>(), cx);
+        self.send((client, asker.conn), limits, cx);
         if state.leases().session_exists(client) {
             files.truncate(BUSIEST_FILES);
             self.reports.insert(client, (cx.now(), files));

@@ -63,6 +63,8 @@ pub(crate) mod schedules;
 pub mod servers;
 pub mod sessions;
 pub mod sets;
+mod shares;
+mod space;
 pub mod tenants;
 mod topology;
 pub mod trash;
@@ -70,6 +72,7 @@ mod tree_sizes;
 mod truncations;
 mod turns;
 pub mod upgrade;
+pub mod usage;
 pub mod volume_list;
 pub(crate) mod volumes;
 mod waiting;
@@ -138,6 +141,8 @@ pub struct Master {
     quorum: Quorum,
     license: LicenseWatch,
     limits: limits::LimitWatch,
+    space: space::SpaceWatch,
+    usage: usage::UsageWatch,
     volumes: volumes::Volumes,
     counting: Counting,
     volume_census: crate::report::volumes::VolumeCensus,
@@ -168,6 +173,11 @@ impl Master {
     /// The entries behind this one must stay in memory for the archive.
     pub fn needs_log_behind(&self, now: Timestamp) -> Option<u64> {
         self.archive.needs_log_behind(now)
+    }
+
+    /// The queries of usage records for which the server has to read its file.
+    pub fn take_usage_reads(&mut self) -> Vec<(Asker, crate::state::usage::Part, usage::Selection)> {
+        self.usage.take_reads()
     }
 
     /// The cluster as administrators see it.
@@ -226,6 +236,7 @@ impl Master {
         }
         self.forks.redirect(cx);
         self.freezes.redirect(cx);
+        self.space.redirect(cx);
         self.waiting.redirect(cx);
     }
 
@@ -283,6 +294,7 @@ impl Master {
         self.waiting.disconnected(conn);
         self.forks.disconnected(conn);
         self.freezes.disconnected(conn);
+        self.space.disconnected(conn);
         self.fence_requests.disconnected(conn);
         if let Peer::CsShard { cs, .. } = peer {
             self.archive.disconnected(cs, conn, cx.now());

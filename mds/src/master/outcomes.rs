@@ -56,6 +56,8 @@ impl Master {
         }
         let asker = if let Waiter::Client(asker) = &waiter { Some(*asker) } else { None };
         self.limits.applied(index, asker, &outcome, &self.sessions, cx);
+        self.space.applied(&outcome.changes, &self.registry, cx);
+        self.schedules.note_changes(&outcome.changes.schedules);
         match (waiter, outcome.reply, &outcome.effects[..]) {
             (Waiter::Client(writer), Reply::Maps(mut views), [Effect::ForkBegun { to }])
                 if views.len() == 1 =>
@@ -98,6 +100,7 @@ impl Master {
             self.retry(parked, cx);
         }
         self.advance_freezes(super::freezes::Occasion::Entry, cx);
+        self.follow_schedules(cx);
     }
 
     fn answer(&mut self, waiter: Waiter, reply: Reply, cx: &mut Context<'_>) {
@@ -144,6 +147,7 @@ impl Master {
         self.tell_moved_leads(&own, cx);
         for (chunk, outcome) in own {
             tracing::debug!(chunk = chunk.0, ?outcome, "repair_change");
+            self.health.loops.change_done(chunk, outcome, cx.now());
             self.repair.change_done(chunk, cx.state);
         }
         for group in groups {

@@ -99,6 +99,11 @@ impl Master {
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
             MdsRequest::Usage(usage) => match **usage {
+                UsageRequest::Spaces { ref files } => super::usage::spaces(read.asker, files, cx),
+                UsageRequest::Records(ref query) => match self.usage.query(read.asker, query, cx.state) {
+                    Some(reply) => reply,
+                    None => return,
+                },
                 UsageRequest::Space { .. } if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
                     return self.await_reports(read.asker, request, read.deadline, cx);
                 }
@@ -106,7 +111,9 @@ impl Master {
                     self.limits.space(file, self.registry.servers(cx).fs_stat(), cx.state)
                 }
                 UsageRequest::BusiestFiles => self.limits.busiest_files(cx),
-                UsageRequest::Report { .. } => unreachable!("a report is answered at once"),
+                UsageRequest::Report { .. } | UsageRequest::Account { .. } => {
+                    unreachable!("a report is no query")
+                }
             },
             MdsRequest::ClusterStat | MdsRequest::ListServices => {
                 self.health.policies.advance(cx.state);

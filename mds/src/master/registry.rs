@@ -496,6 +496,10 @@ impl CsRegistry {
         self.by_conn.keys().copied()
     }
 
+    pub fn server_count(&self) -> usize {
+        self.servers.len()
+    }
+
     pub fn conns_of(&self, cs: CsId) -> Vec<ConnId> {
         self.servers.get(&cs).map_or_else(Vec::new, |s| s.shards.values().map(|s| s.conn).collect())
     }

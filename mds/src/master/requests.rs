@@ -167,8 +167,11 @@ impl Master {
             MdsRequest::Owner(request) => self.on_owner_request(asker, *request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
-                    self.limits.reported(asker, client, interval_ms, files, cx)
+                    let is_new = cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER;
+                    self.limits.reported(asker, client, interval_ms, files, is_new, cx);
+                    self.limits.tell_shares(&self.sessions, cx);
                 }
+                UsageRequest::Account { client, files } => super::usage::account(asker, client, files, cx),
                 _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
             },
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
@@ -176,7 +179,7 @@ impl Master {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };
                 if self.looks_without_lease(client, file, cx) {
                     self.sessions.heard(client, asker.conn, cx.now());
-                    self.limits.tell(asker.conn, &[file], cx);
+                    self.limits.tell((client, asker.conn), &[file], cx);
                     return self.read(asker, Request::Mds(open), deadline, cx);
                 }
                 self.on_mds_request(asker, open, deadline, cx);

@@ -121,8 +121,7 @@ impl EarlyExpiry {
             let freed = queries::chunks_of(state, file, 0).take(LOOKS_PER_STEP).find_map(|view| {
                 looks += state.chunks().weight_of(view.chunk);
                 let cs = shortage.full_server_of(&view)?;
-                let is_only_trash =
-                    state.chunks().files_of(view.chunk).iter().all(|file| trash.contains(*file));
+                let is_only_trash = state.chunks().each_file_of(view.chunk).all(|file| trash.contains(file));
                 is_only_trash.then_some((cs, view.chunk))
             });
             if freed.is_some() {

@@ -35,5 +35,5 @@ pub(super) fn advance_census(master: &mut Master, cx: &Context<'_>) {
 fn take_page(master: &mut Master, cx: &Context<'_>) {
     let query = VolumeQuery::of_cluster(master.volume_census.position().unwrap_or_default());
     let page = page(&master.report(cx), &master.limits, &query).expect("the root is a directory");
-    master.volume_census.add(page);
+    master.volume_census.add(page, cx.state);
 }

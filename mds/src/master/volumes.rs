@@ -29,6 +29,7 @@ pub struct Volumes {
 
 struct Daemon {
     reported_at: Timestamp,
+    /// Sorted by their files.
     volumes: Vec<VolumeReport>,
     resizes: BTreeMap<FileId, VolumeResize>,
 }
@@ -88,6 +89,7 @@ impl Volumes {
             cut(&mut volume.address);
             volume.refused_resize.iter_mut().for_each(|(_, why)| cut(why));
         }
+        volumes.sort_by_key(|volume| volume.file);
         let last =
             self.daemons.insert(client, Daemon { reported_at: now, volumes, resizes: BTreeMap::new() });
         last.map_or_else(Vec::new, |last| last.resizes.into_values().collect())
@@ -97,18 +99,54 @@ impl Volumes {
         self.quarantined.iter().flat_map(|(client, (_, files))| files.iter().map(|file| (*client, *file)))
     }
 
-    fn all(&self) -> impl Iterator<Item = (ClientId, &VolumeReport)> {
-        self.daemons.iter().flat_map(|(client, daemon)| daemon.volumes.iter().map(|volume| (*client, volume)))
+    /// For each daemon, its reports from this file on.
+    fn reports_from(
+        &self,
+        first: FileId,
+    ) -> impl Iterator<Item = impl Iterator<Item = (ClientId, &VolumeReport)>> {
+        self.daemons.iter().map(move |(client, Daemon { volumes, .. })| {
+            let rest = &volumes[volumes.partition_point(|volume| volume.file < first)..];
+            rest.iter().map(|volume| (*client, volume))
+        })
+    }
+
+    fn reports_of(&self, file: FileId) -> impl Iterator<Item = (ClientId, &VolumeReport)> {
+        self.reports_from(file)
+            .flat_map(move |reports| reports.take_while(move |(_, volume)| volume.file == file))
+    }
+
+    /// The reports of the files behind `after` that may lie below `top`, in order, and perhaps not all of them.
+    fn next_reports(
+        &self,
+        top: FileId,
+        after: FileId,
+        state: &State,
+    ) -> (Vec<(ClientId, &VolumeReport)>, Option<FileId>) {
+        if let Some(files) = queries::few_volumes_below(state, top, VOLUMES_PER_PAGE) {
+            let files = files.into_iter().filter(|file| *file > after);
+            return (files.flat_map(|file| self.reports_of(file)).collect(), None);
+        }
+        let mut rest: Vec<_> =
+            self.reports_from(FileId(after.0.saturating_add(1))).map(Iterator::peekable).collect();
+        let mut found = Vec::new();
+        while let Some(file) = rest.iter_mut().filter_map(|reports| Some(reports.peek()?.1.file)).min() {
+            if found.len() >= VOLUMES_PER_PAGE {
+                let last = found.last().map(|(_, volume): &(ClientId, &VolumeReport)| volume.file);
+                return (found, last);
+            }
+            for reports in &mut rest {
+                found.extend(std::iter::from_fn(|| reports.next_if(|(_, volume)| volume.file == file)));
+            }
+        }
+        (found, None)
     }
 
     fn list(&self, top: FileId, after: FileId, state: &State) -> Result<VolumeReply, Refusal> {
         let scope = queries::VolumeScope::new(state, top)?;
-        let mut found: Vec<_> =
-            self.all().filter(|(_, volume)| volume.file > after && scope.has(volume.file)).collect();
+        let (mut found, next) = self.next_reports(top, after, state);
+        found.retain(|(_, volume)| scope.has(volume.file));
         found.sort_by_key(|(_, volume)| (volume.file, !volume.is_in_use));
-        let next = found.get(VOLUMES_PER_PAGE).map(|_| found[VOLUMES_PER_PAGE - 1].1.file);
         // A page has all attachments of its last file, unless that is a template on hundreds of hosts.
-        found.retain(|(_, volume)| next.is_none_or(|last| volume.file <= last));
         found.truncate(2 * VOLUMES_PER_PAGE);
         let describe = |(client, report): (ClientId, &VolumeReport)| {
             let path = scope.path_of(report.file);
@@ -126,7 +164,7 @@ impl Volumes {
         let size_bytes = state.attr(resize.file)?.size_bytes;
         let has_lease =
             |client| state.namespace().leases_of_file(resize.file).iter().any(|lease| lease.client == client);
-        let writers = self.all().filter(|(_, volume)| volume.file == resize.file && !volume.is_read_only);
+        let writers = self.reports_of(resize.file).filter(|(_, volume)| !volume.is_read_only);
         let Some((client, volume)) = writers.max_by_key(|(client, _)| has_lease(*client)) else {
             return Ok(VolumeReply::NotAttached);
         };

@@ -126,6 +126,11 @@ impl MdsNode {
 impl Node for MdsNode {
     type Message = FiguresRequest;
 
+    fn doing_since(&self, since: shards::Timestamp) -> Option<&'static str> {
+        let Stage::Running(server) = &self.stage else { return Some("start") };
+        server.doing_since(since)
+    }
+
     fn handle(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) {
         if let Stage::New(config) = &self.stage {
             assert!(matches!(event, Event::Start), "the first event of a node is Start");

@@ -209,7 +209,7 @@ impl Report<'_, '_> {
         while budget > 0
             && let Some(view) = views.next()
         {
-            let sharers = if view.is_shared { state.chunks().files_of(view.chunk).len() as u64 } else { 0 };
+            let sharers = if view.is_shared { state.chunks().file_count(view.chunk) as u64 } else { 0 };
             budget = budget.saturating_sub(1 + sharers / SHARERS_PER_CHUNK);
             next.push(view);
         }

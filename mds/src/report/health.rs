@@ -127,6 +127,7 @@ impl Report<'_, '_> {
                 .collect(),
             mds_nodes: self.mds_nodes(),
             rebuild_in: self.rebuild_in(stat),
+            late_schedules: self.schedules.lateness(cx.state, cx.wall_ms() / 1000),
             failed_snapshots: self.with_paths(shows_paths, failed_snapshots),
         }
     }

@@ -40,7 +40,12 @@ impl<'a> ProtectionCheck<'a> {
             return None;
         }
         let mut checked: Vec<(ReplicaPolicy, u8)> = Vec::new();
-        for file in state.chunks().files_of(view.chunk) {
+        // The parity that a file asks for depends on more than its policy.
+        let files = match base {
+            Some(_) => state.chunks().files_of(view.chunk),
+            None => state.chunks().sample_of_files(view.chunk).collect(),
+        };
+        for file in files {
             let policy = queries::placement_policy(state.namespace(), state.snapshots(), file);
             let min_parity = base.map_or(0, |_| {
                 *self.min_parity.entry(file).or_insert_with(|| queries::min_parity_of(state, file))

@@ -8,18 +8,19 @@ use crate::master::limits::LimitWatch;
 use crate::state::{NameWalk, Refusal, queries};
 use ::metrics::Figures;
 use shards::sorted::SortedSet;
+use std::sync::Arc;
 use wire::mds_api::{ChunkState, FileAttr, FileKind, VolumeInfo, VolumeMirror, VolumePage, is_volume};
 use wire::{FileId, ROOT, Status};
 
-/// The work for one page, in names and chunks: about 10 ms.
-const WORK_PER_PAGE: usize = 20_000;
-const WORK_PER_VOLUME: usize = 4;
+/// The work for one page: about 10 ms. A chunk that the page has met already counts 1.
+const WORK_PER_PAGE: usize = 320_000;
+const WORK_PER_NAME: usize = 16;
+const WORK_PER_CHUNK: usize = 16;
+const WORK_PER_VOLUME: usize = 128;
 /// A volume is not split between pages. The state of a larger one is not known unless these show a problem.
 const MAX_CHUNKS_PER_VOLUME: usize = 100_000;
 /// So that a page fits into a frame, whatever the names.
 const MAX_TEXT_BYTES: usize = 1 << 20;
-/// Further volumes only count towards the totals, or they would swamp Prometheus.
-const MAX_VOLUMES_IN_METRICS: usize = 10_000;
 
 /// What [`wire::mds_api::MdsRequest::ListVolumes`] asks for.
 pub struct VolumeQuery<'a> {
@@ -40,7 +41,8 @@ pub fn page(report: &Report, limits: &LimitWatch, query: &VolumeQuery) -> Result
     let state = report.cx.state;
     let top = state.attr(query.top)?;
     report.with_surroundings(|around| {
-        let mut lister = Lister { report, limits, around, root: query.root, work: 0 };
+        let mut lister =
+            Lister { report, limits, around, root: query.root, work: 0, shared: Default::default() };
         match top.kind {
             FileKind::File => {
                 Ok(VolumePage { volumes: vec![lister.describe(&top, String::new())], next: None })
@@ -60,6 +62,8 @@ struct Lister<'a, 'r, 'c, 's> {
     around: &'a Surroundings<'s>,
     root: FileId,
     work: usize,
+    /// The state of the shared chunks that this page has met, and whether they have lost blocks.
+    shared: shards::numbers::ByNumber<wire::ChunkId, (ChunkState, bool)>,
 }
 
 impl Lister<'_, '_, '_, '_> {
@@ -68,7 +72,7 @@ impl Lister<'_, '_, '_, '_> {
         let mut walk = NameWalk::new(state, query.top, query.after);
         let (mut volumes, mut text_bytes) = (Vec::<VolumeInfo>::new(), 0);
         while let Some(file) = walk.next() {
-            self.work += 1;
+            self.work += WORK_PER_NAME;
             let is_listed = |attr: &FileAttr| {
                 let has_xattr = |name: &str| state.namespace().has_xattr(file, name);
                 attr.kind == FileKind::File
@@ -145,9 +149,15 @@ impl Lister<'_, '_, '_, '_> {
             return (None, false);
         }
         let (mut worst, mut is_lossy) = (ChunkState::Healthy, false);
-        for view in state.chunks_of(file, 0).take(MAX_CHUNKS_PER_VOLUME) {
-            let condition = Condition::of(&view, self.around);
-            (worst, is_lossy) = (worse(worst, condition.state), is_lossy || condition.lossy);
+        for chunk in state.namespace().chunk_ids_of(file).take(MAX_CHUNKS_PER_VOLUME) {
+            let (chunk_state, lacks_blocks) = self.shared.get(&chunk).copied().unwrap_or_else(|| {
+                let view = state.chunk(chunk).expect("a file's chunks exist");
+                let condition = Condition::of(&view, self.around);
+                self.shared.extend(view.is_shared.then_some((chunk, (condition.state, condition.lossy))));
+                self.work += WORK_PER_CHUNK - 1;
+                (condition.state, condition.lossy)
+            });
+            (worst, is_lossy) = (worse(worst, chunk_state), is_lossy || lacks_blocks);
             self.work += 1;
         }
         let is_known = worst != ChunkState::Healthy || chunks <= MAX_CHUNKS_PER_VOLUME as u64;
@@ -172,7 +182,7 @@ impl Lister<'_, '_, '_, '_> {
 /// slow ticks if a page is not enough.
 #[derive(Default)]
 pub struct VolumeCensus {
-    complete: Option<Tally>,
+    complete: Option<Arc<Tally>>,
     /// With its position.
     unfinished: Option<(Tally, String)>,
 }
@@ -183,7 +193,8 @@ struct Tally {
     files: SortedSet<FileId>,
     size_bytes: u64,
     used_bytes: u64,
-    first: Vec<VolumeInfo>,
+    snapshots_bytes: u64,
+    volumes: Vec<(VolumeInfo, wire::space::FileSpace)>,
 }
 
 impl VolumeCensus {
@@ -192,34 +203,52 @@ impl VolumeCensus {
         self.unfinished.as_ref().map(|(_, after)| after.as_str())
     }
 
-    pub fn add(&mut self, page: VolumePage) {
+    pub fn add(&mut self, page: VolumePage, state: &crate::state::State) {
         let mut tally = self.unfinished.take().unwrap_or_default().0;
         for volume in page.volumes {
             if tally.files.insert(volume.file) {
                 tally.size_bytes = tally.size_bytes.saturating_add(volume.size_bytes);
                 tally.used_bytes = tally.used_bytes.saturating_add(volume.used_bytes);
-                if tally.first.len() < MAX_VOLUMES_IN_METRICS {
-                    tally.first.push(volume);
-                }
+                let space = state.namespace().space_of(volume.file);
+                tally.snapshots_bytes = tally.snapshots_bytes.saturating_add(space.snapshots_bytes);
+                tally.volumes.push((volume, space));
             }
         }
         match page.next {
             Some(after) => self.unfinished = Some((tally, after)),
-            None => self.complete = Some(tally),
+            None => self.complete = Some(Arc::new(tally)),
         }
     }
 
+    /// The rows of 20,000 volumes take long to write, so the thread that answers the scrape does that.
     pub fn metrics(&self, f: &mut Figures) {
-        let Some(tally) = &self.complete else { return };
-        f.gauge("cluster_volumes", "Volumes", &[], tally.files.len() as u64);
-        f.gauge("cluster_provisioned_bytes", "Sum of the sizes of all volumes", &[], tally.size_bytes);
-        f.gauge("cluster_volumes_used_bytes", "Space that all volumes use", &[], tally.used_bytes);
-        for volume in &tally.first {
+        if let Some(tally) = self.complete.clone() {
+            f.add_later(move |f| tally.metrics(f));
+        }
+    }
+}
+
+impl Tally {
+    fn metrics(&self, f: &mut Figures) {
+        let help = "Space that only the snapshots of all volumes keep";
+        f.gauge("cluster_volumes_snapshots_bytes", help, &[], self.snapshots_bytes);
+        f.gauge("cluster_volumes", "Volumes", &[], self.files.len() as u64);
+        f.gauge("cluster_provisioned_bytes", "Sum of the sizes of all volumes", &[], self.size_bytes);
+        f.gauge("cluster_volumes_used_bytes", "Space that all volumes use", &[], self.used_bytes);
+        for (volume, space) in &self.volumes {
             // Two names must not become one label, or Prometheus refuses the whole scrape.
             let path = format!("/{}", volume.path.replace('\\', r"\\"));
             let labels = [("path", path.as_str())];
             f.gauge("cluster_volume_size_bytes", "Size of a volume", &labels, volume.size_bytes);
             f.gauge("cluster_volume_used_bytes", "Space that a volume uses", &labels, volume.used_bytes);
+            f.gauge(
+                "cluster_volume_own_bytes",
+                "Space that a volume does not share",
+                &labels,
+                space.own_bytes,
+            );
+            let help = "Space that only the snapshots of a volume keep";
+            f.gauge("cluster_volume_snapshots_bytes", help, &labels, space.snapshots_bytes);
             let snapshots = u64::from(volume.snapshots) + u64::from(volume.directory_snapshots);
             f.gauge("cluster_volume_snapshots", "Snapshots that hold a volume", &labels, snapshots);
             let (health, hosts) = (volume.health(), volume.hosts.join(","));

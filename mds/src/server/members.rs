@@ -5,6 +5,7 @@
 //! servers it can reach have stopped sending to it.
 
 use super::Server;
+use super::usage_file::Output;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
 use crate::state::State;
@@ -99,5 +100,19 @@ impl Server {
         let reached = others.iter().filter(|id| self.net.line(MdsId(**id)).is_some()).count();
         let majority = (voters.len() / 2 + 1).min(others.len());
         reached >= majority && now.since(self.peer_heard.max(self.net.line_lost_at())) > NOT_NEEDED_AFTER
+    }
+
+    pub(super) fn send_usage(&mut self, output: Option<Output>, io: &mut dyn Io) {
+        match output {
+            None => {}
+            Some(Output::Reply(asker, reply)) => self.lend(io).1.reply(asker, &reply),
+            Some(Output::ToPeer(to, offset, bytes)) => {
+                let frame = Frame::new(Head::new(Kind::UsagePart, 0), &wire::encode!(&offset), bytes);
+                let others = self.state.cluster().mds_list().map(|(id, _)| id).filter(|id| *id != self.me);
+                for id in others.filter(|id| to.is_none_or(|to| to == *id)) {
+                    self.net.line(id).into_iter().for_each(|conn| self.net.send(conn, &frame, io));
+                }
+            }
+        }
     }
 }

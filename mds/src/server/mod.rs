@@ -16,6 +16,7 @@ mod requests;
 mod times;
 mod upgrade;
 mod usage;
+mod usage_file;
 
 pub use clocks::MAX_SKEW_MS;
 pub use context::{Asker, Context};
@@ -74,6 +75,7 @@ pub struct Server {
     proposals: Proposals,
     times: Times,
     usage: Usage,
+    usage_file: usage_file::UsageFile,
     started_at: Timestamp,
     /// When another metadata server last sent a raft message or a ping.
     peer_heard: Timestamp,
@@ -131,6 +133,7 @@ impl Server {
             proposals: Proposals::default(),
             times,
             usage: Usage::default(),
+            usage_file: usage_file::UsageFile::open(io),
             started_at: io.now(),
             peer_heard: io.now(),
             ticked_at: io.now(),
@@ -233,6 +236,10 @@ impl Server {
             }
             Event::Disk { op: fence::SUPERSEDED_OP, .. } => return Err(fence::last_words(self.me)),
             Event::Disk { op: CONTROL_OP, result } => self.recorder.ended(result.map(drop), io.now()),
+            Event::Disk { op, result } if op.0 >> 56 == usage_file::USAGE_OP >> 56 => {
+                let output = self.usage_file.on_disk(op, result, &self.state);
+                self.send_usage(output, io);
+            }
             Event::Disk { op, result } if op.0 >> 56 == TRANSFER_OP >> 56 => {
                 if let Some(broken) = self.outbox.on_disk(op, result, io) {
                     self.wants_newer = true; // This one can't be read.
@@ -256,6 +263,10 @@ impl Server {
             Event::Message(done) => done(self.figures(io)),
         }
         self.pump(io)
+    }
+
+    pub fn doing_since(&self, since: Timestamp) -> Option<&'static str> {
+        self.times.last.filter(|(_, at)| *at >= since).map(|(request, _)| request)
     }
 
     fn tick(&mut self, io: &mut dyn Io) {
@@ -298,6 +309,8 @@ impl Server {
         }
         self.inbox.sweep(io.now());
         self.report_peers_down(io);
+        let output = self.usage_file.tick(&self.state, io);
+        self.send_usage(output, io);
         self.update_mds_list();
         self.report_clock(io);
     }
@@ -378,6 +391,10 @@ impl Server {
             self.check_role(io);
             if let (Some(master), mut cx) = self.lend(io) {
                 master.launch(&mut cx);
+                for (asker, part, selection) in master.take_usage_reads() {
+                    let output = self.usage_file.query(asker, part, selection, &self.state, io);
+                    self.send_usage(output, io);
+                }
             }
             let Some(batch) = self.consensus.next_batch() else { break };
             self.carry_out(batch, io)?;
@@ -670,6 +687,8 @@ impl Server {
                     master.peers_down(mds, down, &cx);
                 }
             }),
+            (Kind::UsagePart, Peer::Mds { mds, .. }) => wire::decode!(u64, &frame.meta)
+                .map(|offset| self.usage_file.on_peer(mds, offset, frame.payload.clone(), &self.state, io)),
             (Kind::Clock, Peer::Mds { mds, .. }) => Ok(self.on_clock(conn, ClockOwner::Mds(mds), &frame, io)),
             (Kind::Clock, Peer::CsShard { cs, .. }) => {
                 Ok(self.on_clock(conn, ClockOwner::Cs(cs), &frame, io))

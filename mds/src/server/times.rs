@@ -13,6 +13,8 @@ pub struct Times {
     /// Requests not answered yet: their kind, and since when they wait.
     under_way: SortedMap<(ConnId, u64), (&'static str, Timestamp)>,
     slow_log: SlowLog,
+    /// The kind of the last request, and when it came.
+    pub last: Option<(&'static str, Timestamp)>,
     /// Times of answered requests, by kind.
     pub took: SortedMap<&'static str, Histogram>,
     /// Requests taken as master since the start of the process.
@@ -26,6 +28,7 @@ impl Times {
             slow_over,
             under_way: SortedMap::new(),
             slow_log: SlowLog::default(),
+            last: None,
             took: SortedMap::new(),
             of_clients: 0,
             of_cs: 0,
@@ -33,6 +36,7 @@ impl Times {
     }
 
     pub fn begins(&mut self, conn: ConnId, head: &Head, request: &MdsRequest, now: Timestamp) {
+        self.last = Some((request.into(), now));
         self.under_way.insert((conn, head.request), (request.into(), now));
     }
 

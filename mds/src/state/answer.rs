@@ -11,6 +11,16 @@ pub struct Outcome {
     /// For the master only. After a fail-over they can be derived from the state again (pending deletions, revoked
     /// leases, learners), so a lost effect does no harm.
     pub effects: Vec<Effect>,
+    pub changes: Changes,
+}
+
+/// Where the master has to look again after a command. They are hints, and may name more than has changed.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct Changes {
+    /// Files whose schedule or list of snapshots has changed.
+    pub schedules: Vec<FileId>,
+    /// Files whose space may have changed, each with the index of a chunk or [`super::ALL_INDEXES`].
+    pub space: Vec<(FileId, u32)>,
 }
 
 /// An answer; maps still lack addresses, which only the master knows.

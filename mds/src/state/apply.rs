@@ -10,12 +10,15 @@ use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
 use crate::state::ops::{Committed, NewFile, Rebirth, nanoseconds, parse_attribute};
 use crate::state::{ops, queries};
+use wire::FileId;
 use wire::mds_api::MdsReply;
 use wire::{ClientId, ClusterId, FeatureLevel, MdsId};
 
 /// Deferred sharers that are entered after each command, for which a writer may wait, and at each tick.
 const SHARERS_PER_COMMAND: u64 = 256;
 const SHARERS_PER_TICK: u64 = 16_384;
+/// While many files have deferred sharers, a command enters about as many as a step of a snapshot can add.
+const EXTRA_ROUNDS: usize = 9;
 
 impl State {
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
@@ -31,13 +34,31 @@ impl State {
         };
         self.recoveries.set_waiting_chunks(self.chunks.waiting_count());
         self.chunks.enter_sharers(SHARERS_PER_COMMAND);
+        for _ in 0..EXTRA_ROUNDS {
+            if self.chunks.has_long_backlog() {
+                self.chunks.enter_sharers(SHARERS_PER_COMMAND);
+            }
+        }
+        self.sort_sharers();
         self.quotas.update(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
-        Outcome { reply, effects }
+        let mut schedules = self.namespace.properties_mut().take_schedule_changes();
+        schedules.append(&mut self.snapshots.take_changed());
+        let mut space = self.chunks.take_changed();
+        let has_grown = |file: &FileId| {
+            self.namespace.stored_space(*file).is_none() && queries::space::is_counted(self, *file)
+        };
+        space.extend(resized_by(command).filter(has_grown).map(|file| (file, super::ALL_INDEXES)));
+        Outcome { reply, effects, changes: super::Changes { schedules, space } }
+    }
+
+    fn sort_sharers(&mut self) {
+        self.chunks.sort_sharers(|file| self.snapshots.policy_of(&self.namespace, file));
     }
 
     /// Works off some of what large commands have left. Every server calls it at each tick; it changes no answer of the log.
     pub fn advance_backlogs(&mut self) {
         self.chunks.enter_sharers(SHARERS_PER_TICK);
+        self.sort_sharers();
         self.quotas.advance(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
     }
 
@@ -117,7 +138,7 @@ impl State {
         op: &Op,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Refusal> {
-        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, usages, .. } = self;
         let now = nanoseconds(now_ms);
         leases.check_not_fenced(client)?;
         ops::check_allowed(namespace, leases, client, op)?;
@@ -222,6 +243,12 @@ impl State {
                 namespace, chunks, leases, snapshots, cluster, client, *file, *lease, returned, effects,
             ),
 
+            Op::Account(files) => {
+                for &(file, figures) in files {
+                    ops::record(namespace, snapshots, usages, now_ms, file, Some(figures));
+                }
+                Ok(MdsReply::Done)
+            }
             Op::SetProperty(set) => ops::set_property(namespace, set, effects),
             Op::SetPolicy { file, name, value, recursive } => ops::set_policy(
                 namespace,
@@ -261,9 +288,10 @@ impl State {
     }
 
     fn internal(&mut self, now: u64, op: &Internal, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
-        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, usages, .. } = self;
         match op {
             Internal::Noop => {}
+            Internal::Space(op) => ops::space_op(namespace, chunks, snapshots, usages, now, op),
             Internal::ChangeSets { changes } => {
                 let outcomes = changes
                     .iter()
@@ -350,4 +378,16 @@ impl State {
         }
         Ok(Reply::Wire(MdsReply::Done))
     }
+}
+
+/// The files that a command may make large enough to be counted, although they get no chunk.
+fn resized_by(command: &Command) -> impl Iterator<Item = FileId> {
+    let (one, released) = match command {
+        Command::Client { op: Op::SetAttr { file, .. } | Op::Extend { file, .. }, .. } => {
+            (Some(*file), &[][..])
+        }
+        Command::Client { op: Op::Release { leases }, .. } => (None, &leases[..]),
+        _ => (None, &[][..]),
+    };
+    one.into_iter().chain(released.iter().map(|lease| lease.file))
 }

@@ -231,6 +231,9 @@ pub enum Op {
         file: FileId,
         change: Box<wire::mds_api::AttachmentChange>,
     },
+    // Level 9.
+    /// What the client has done with these volumes.
+    Account(Vec<(FileId, super::usage::Figures)>),
 }
 
 /// Servers for one new chunk.
@@ -374,6 +377,8 @@ pub enum Internal {
 
     // Level 8.
     Fence(Box<super::FenceOp>),
+    // Level 9.
+    Space(Box<super::SpaceOp>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

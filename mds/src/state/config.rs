@@ -3,6 +3,7 @@
 use wire::FeatureLevel;
 use wire::mds_api::Setting;
 
+pub const USAGE_KEEP_DAYS: &str = "mds.usage.keep_days";
 pub const LEASE_TIMEOUT_MS: &str = "mds.lease.timeout";
 pub const OFFLINE_TIMEOUT_MS: &str = "mds.wd.offline_tout";
 pub const SLOW_TIMEOUT_MS: &str = "mds.wd.slow_tout";
@@ -196,6 +197,15 @@ pub(super) const KEYS: &[Key] = &[
         unit: "percent",
         meaning: "A rebuild gets this share of the time of a disk that clients use: twice as much for a last replica, \
         half for a move.",
+    },
+    Key {
+        name: USAGE_KEEP_DAYS,
+        level: FeatureLevel::L9,
+        default: 100,
+        least: 1,
+        most: 3650,
+        unit: "days",
+        meaning: "Usage records are kept for this long.",
     },
     Key {
         name: TRASH_YIELDS,

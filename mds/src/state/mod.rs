@@ -4,7 +4,7 @@
 //! Invariants:
 //! - nothing here reads a clock or draws a random number; both come inside commands;
 //! - everything that is iterated has the same order on every server;
-//! - a table is private to one of six parts, and no part knows [`State`];
+//! - a table is private to one of seven parts, and no part knows [`State`];
 //! - a copy of a part costs next to nothing, whatever its size: snapshots are written from a copy while the state goes on.
 //!
 //! | part | owns |
@@ -15,6 +15,7 @@
 //! | `snapshots` | snapshots of files and directories, and the one that is being created or rolled back to |
 //! | `cluster` | servers, settings, nodes and the event log |
 //! | `recovery` | backups of the metadata, and an open recovery |
+//! | `usage` | the usage records of the last hours, and the list of older ones |
 //!
 //! | around them | job |
 //! |---|---|
@@ -40,15 +41,16 @@ mod quotas;
 mod recovery;
 mod snapshots;
 mod table;
+pub mod usage;
 mod verify;
 
 #[cfg(test)]
 pub mod tests;
 
-pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
+pub use answer::{Changes, ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::{
-    AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Sealed, Stage, Totals,
-    Usage, chunks_behind,
+    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Sealed,
+    Stage, StoredCount, Totals, Usage, chunks_behind,
 };
 pub use cluster::{
     Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, ServerId, no_such_mds,
@@ -56,11 +58,11 @@ pub use cluster::{
 pub use command::{COMMAND_VERSION, Command, CommandError, Internal, Op, Placement, SetAction, SetChange};
 pub use format::{ReadError, StateReader, StateWriter};
 pub use leases::{Fence, Fences, Leases, Obstacle};
-pub use namespace::{DEFAULT_POLICY, Footprint, LeaseRecord, MARK_XATTR, Namespace};
+pub use namespace::{DEFAULT_POLICY, Footprint, LeaseRecord, MARK_XATTR, Namespace, StoredSpace};
 pub use ops::{
     ChunkStep, CodingOp, FenceOp, Finding, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, Rebirth,
-    RecoveryStep, Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, TenantOp,
-    TrashOp,
+    RecoveryStep, Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, SpaceOp,
+    TenantOp, TrashOp,
 };
 pub use queries::{AncestorView, NameWalk, RepairStep, Wish, changed_by, set_export};
 pub use quotas::{Quota, Quotas, Tree, TreeSize};
@@ -83,6 +85,7 @@ pub struct State {
     snapshots: Snapshots,
     cluster: Cluster,
     recoveries: Recoveries,
+    usages: usage::Usages,
     quotas: Quotas,
 }
 
@@ -147,6 +150,10 @@ impl State {
 
     pub fn recoveries(&self) -> &Recoveries {
         &self.recoveries
+    }
+
+    pub fn usages(&self) -> &usage::Usages {
+        &self.usages
     }
 
     pub fn quotas(&self) -> &Quotas {

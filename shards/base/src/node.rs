@@ -174,6 +174,11 @@ pub enum Event<M> {
 pub trait Node {
     type Message: Send + 'static;
     fn handle(&mut self, event: Event<Self::Message>, io: &mut dyn Io);
+    /// The kind of message that the node has last worked on since this time, for the log of a long turn.
+    fn doing_since(&self, _: Timestamp) -> Option<&'static str> {
+        None
+    }
+
     /// The node, for other event loops on its thread that call it between events.
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
         None

@@ -119,6 +119,14 @@ pub enum Sabotage {
     CopyCountsNothing,
     /// The place of a map page is given out again while copies of the page still read their contents there.
     ReuseSourcePages,
+    /// A chunk server that starts does not report the chunks whose counts the master lacks.
+    StartForgetsChanges,
+    /// The master goes on with the count of a fork although its original has been deleted.
+    CountIgnoresOriginal,
+    /// Each client gets the whole limit of a directory.
+    SharesAreWhole,
+    /// A metadata server does not fetch the usage records that it has missed.
+    UsageStaysMissing,
     /// Small writes go at full speed until the journal is full.
     NeverThrottle,
     /// The writes of all files wait in one queue while write-back is behind.
@@ -285,6 +293,8 @@ pub enum Sabotage {
     KeeperForgetsGeneration,
     /// A mount hands a file over although a guest has its write lock.
     TakeFromPausedGuest,
+    /// A client takes each chunk that a discard has touched for empty.
+    DropChunkWithData,
 }
 
 impl Sabotage {

@@ -19,3 +19,4 @@ pub mod supervisor;
 pub mod tap;
 pub mod testing;
 pub mod text;
+pub mod turns;

@@ -17,7 +17,16 @@ const PREFIX: &str = "pstorage";
 
 /// Metrics in the order in which they were first added.
 #[derive(Debug, Default)]
-pub struct Figures(Vec<Metric>);
+pub struct Figures(Vec<Metric>, Vec<Later>);
+
+/// Adds metrics when the text is written.
+struct Later(Box<dyn FnOnce(&mut Figures) + Send + Sync>);
+
+impl fmt::Debug for Later {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Later")
+    }
+}
 
 #[derive(Debug)]
 struct Metric {
@@ -116,8 +125,23 @@ impl Figures {
         }
     }
 
+    /// Leaves many series to the thread that answers the scrape, so that they cost an event loop nothing.
+    pub fn add_later(&mut self, add: impl FnOnce(&mut Figures) + Send + Sync + 'static) {
+        self.1.push(Later(Box::new(add)));
+    }
+
+    /// Adds what holds for each program: the longest turn of its event loops.
+    pub(crate) fn with_turns(mut self) -> Figures {
+        for (thread, longest) in host::turns::longest() {
+            let help = "Longest turn of an event loop in the last minute or two";
+            self.seconds("longest_turn_seconds", help, &[("thread", &thread)], longest);
+        }
+        self
+    }
+
     /// The text for Prometheus. `labels` are added to every line.
-    pub(crate) fn text(self, labels: &Labels) -> Result<String, fmt::Error> {
+    pub(crate) fn text(mut self, labels: &Labels) -> Result<String, fmt::Error> {
+        std::mem::take(&mut self.1).into_iter().for_each(|Later(add)| add(&mut self));
         let labels = labels.iter().map(|(name, value)| ((*name).into(), escaped(value).into()));
         let mut registry = Registry::with_prefix_and_labels(PREFIX, labels);
         registry.register_collector(Box::new(self));

@@ -48,7 +48,7 @@ impl Shop {
     fn text(&self) -> Told {
         let mut told = self.told.lock().expect("no panic under this lock");
         if told.as_ref().is_none_or(|(since, _)| since.elapsed() >= KEPT) {
-            let text = (self.source)(TIMEOUT).map(|figures| figures.text(&self.labels));
+            let text = (self.source)(TIMEOUT).map(|figures| figures.with_turns().text(&self.labels));
             *told = Some((Instant::now(), text));
         }
         told.as_ref().and_then(|(_, text)| text.clone())

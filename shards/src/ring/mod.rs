@@ -26,6 +26,7 @@ mod receive;
 mod scheduling;
 mod send;
 mod traffic;
+mod turns;
 mod world;
 mod zero_copy;
 
@@ -177,6 +178,9 @@ where
     Ok(RunningShard { name, mailbox, thread })
 }
 
+/// A loop that ends waits so long for the kernel to cancel its operations.
+const CANCEL_WITHIN: Duration = Duration::from_millis(100);
+
 fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) -> Result<(), RunError> {
     let mut ring = build_ring().map_err(explain_no_ring)?;
     // If this fails, nothing can be registered, and operations use file descriptors.
@@ -193,7 +197,8 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
     world.started_ns = shared.started_ns;
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
     let (ring, resting) = (Queues::of(&mut ring), guest::Resting::default());
-    Loop { config, ring, node, world, guests, resting, shared, ended_at: None, spare_posts }.run()
+    let turns = turns::Turns::new(&config.name);
+    Loop { turns, config, ring, node, world, guests, resting, shared, ended_at: None, spare_posts }.run()
 }
 
 /// Registers memory with the ring. If the kernel refuses, it pins the pages of every single transfer.
@@ -248,6 +253,7 @@ struct Loop<'ring, N: Node> {
     guests: Vec<Box<dyn Tenant>>,
     resting: guest::Resting,
     shared: Arc<Shared<N::Message>>,
+    turns: turns::Turns,
     ended_at: Option<Instant>,
     /// Empty; reused to avoid allocations.
     spare_posts: VecDeque<Post<N::Message>>,
@@ -271,8 +277,6 @@ const MOST_GATHERED: usize = 8;
 const READS_PER_PASS: usize = 20;
 /// Maximum number of passes over pending events in one turn.
 const MOST_PASSES: usize = 8;
-/// A turn that takes longer delays everybody who uses the shard.
-const STALL: Duration = Duration::from_millis(100);
 
 impl<N: Node> Loop<'_, N> {
     fn run(mut self) -> Result<(), RunError> {
@@ -280,14 +284,15 @@ impl<N: Node> Loop<'_, N> {
         self.deliver(Event::Start);
         loop {
             let began = self.world.look_at_clock();
-            self.fire_timers(began);
+            let timers_ended = self.fire_timers(began);
             self.turn();
             self.shared.turned(!self.world.listeners.is_empty());
             let ended = self.world.look_at_clock();
             crate::splice::end_turn(ended);
-            if ended > began.after(STALL) {
+            if let Some((cpu_ms, half)) = self.turns.ended(began, timers_ended, ended) {
                 let took_ms = ended.since(began).as_millis() as u64;
-                tracing::warn!(node = %self.config.name, took_ms, "shard stalled");
+                let doing = self.node.doing_since(began).filter(|_| half == "messages").unwrap_or(half);
+                tracing::warn!(node = %self.config.name, took_ms, cpu_ms, doing, "long_turn");
             }
             if self.world.stop.is_some() {
                 let since = *self.ended_at.get_or_insert_with(Instant::now);
@@ -310,11 +315,14 @@ impl<N: Node> Loop<'_, N> {
     }
 
     /// A timer that becomes due during the turn has to wait: frames come first, or a slow node would do nothing else.
-    fn fire_timers(&mut self, now: Timestamp) {
+    /// Returns when the last one has ended.
+    fn fire_timers(&mut self, now: Timestamp) -> Timestamp {
+        let mut ended = now;
         while let Some(id) = self.world.due_timer(now) {
             self.deliver(Event::Timer { id });
-            self.world.clock.set(None);
+            ended = self.world.look_at_clock();
         }
+        ended
     }
 
     /// Hands pending events to the node. Messages that arrive as a consequence (such as the next request of a
@@ -471,8 +479,15 @@ impl<N: Node> Loop<'_, N> {
 impl<N: Node> Drop for Loop<'_, N> {
     fn drop(&mut self) {
         // The kernel may still write to the buffers of operations in flight, and read those of zero-copy sends. So they
-        // are deliberately leaked instead of freed; closing the ring cancels the operations.
-        std::mem::forget(std::mem::take(&mut self.world.operations));
+        // are deliberately leaked, unless they end when they are cancelled: a program may start many loops in its life.
+        let _ = self
+            .ring
+            .submitter
+            .register_sync_cancel(Some(CANCEL_WITHIN.into()), io_uring::types::CancelBuilder::any());
+        let _ = self.ring.submitter.submit_and_wait(0);
+        let operations = &mut self.world.operations;
+        self.ring.reap(|done| operations.end(done.user_data(), done.flags()));
+        std::mem::take(operations).leak();
         if !self.world.disk_ops.is_empty() {
             std::mem::forget(std::mem::take(&mut self.world.disk_ops));
         }

@@ -80,6 +80,18 @@ pub(super) struct Operations {
 }
 
 impl Operations {
+    /// Frees an operation of a loop that ends, if this was its last completion.
+    pub fn end(&mut self, user_data: u64, flags: u32) {
+        if !io_uring::cqueue::more(flags) {
+            self.take(user_data);
+        }
+    }
+
+    /// Frees the table, but not what the kernel may still use.
+    pub fn leak(self) {
+        self.slots.into_iter().flatten().for_each(std::mem::forget);
+    }
+
     #[inline]
     pub fn insert(&mut self, operation: Operation) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {

@@ -17,6 +17,13 @@ fuzz_target!(|bytes: &[u8]| {
     block[8..12].copy_from_slice(&crc.to_le_bytes());
     let _ = engine::archive::newest_head(&block);
 
+    // As the rows of a part of the usage records, likewise.
+    let mut part = [&b"PSUSAGE1"[..], &[0; 16], &(bytes.len() as u64).to_le_bytes(), bytes].concat();
+    let crc = wire::crc(&part[12..]);
+    part[8..12].copy_from_slice(&crc.to_le_bytes());
+    let listed = mds::state::usage::Part { hour: 0, offset: 0, len: part.len() as u32, last: Default::default() };
+    let _ = mds::state::usage::part::decode(&listed, &part);
+
     // The envelope is the only record that is parsed before it is authenticated.
     let Some((head, rest)) = bytes.split_at_checked(128) else { return };
     let Ok(head) = wire::decode!(GenerationHead, head) else { return };

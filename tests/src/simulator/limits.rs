@@ -147,3 +147,67 @@ pub fn limits_are_held(seed: u64) -> Result<(), String> {
         _ => Ok(()),
     }
 }
+
+/// Two hosts read files of one directory. Returns how many reads of each have ended.
+fn load_both(
+    stage: &mut Stage,
+    files: [FileId; 2],
+    depths: [usize; 2],
+    time: Duration,
+) -> Result<[u64; 2], String> {
+    let (tell, hear) = channel();
+    let hosts = [stage.cluster.clients[0], stage.cluster.admin];
+    let until = stage.cluster.world.now().after(time);
+    let mut running = [0; 2];
+    let mut ended = [0; 2];
+    while stage.cluster.world.now() < until {
+        for host in [0, 1] {
+            for _ in running[host]..depths[host] {
+                let tell = tell.clone();
+                let done = Box::new(move |read: client::Result<Buf>| _ = tell.send((host, read.map(drop))));
+                let read = Call::Read { file: files[host], offset: 0, len: 4096, done };
+                stage.cluster.world.message::<ClientCore>(hosts[host], read);
+            }
+        }
+        running = depths;
+        stage.cluster.step()?;
+        while let Ok((host, result)) = hear.try_recv() {
+            result.map_err(|why| why.to_string())?;
+            running[host] -= 1;
+            ended[host] += 1;
+        }
+    }
+    Ok(ended)
+}
+
+/// Two hosts together get a directory's limit within a tenth: in equal parts, when one is idle, and without a master.
+pub fn limits_are_shared(seed: u64) -> Result<(), String> {
+    let mut stage = Stage::new(seed)?;
+    stage.set(stage.directory, wire::property::TOTAL_IOPS_LIMIT, "400")?;
+    stage.open()?;
+    let (parent, name) = (stage.directory, "other".to_string());
+    let create = |done| Call::Create {
+        parent,
+        name,
+        mode: 0o600,
+        uid: 0,
+        gid: 0,
+        exclusive: true,
+        may_wait: false,
+        done,
+    };
+    let files = [stage.file, stage.cluster.admin("create", create)?.attr.file];
+    super::placement::write(&mut stage.cluster, files[1], 0, 4096, 1)?;
+    let expect = |stage: &mut Stage, what: &str, depths, per_s: [u64; 2], settles: Duration| {
+        load_both(stage, files, depths, settles)?;
+        let ended = load_both(stage, files, depths, 2 * SECOND)?;
+        let is_right =
+            ended.iter().zip(per_s).all(|(ended, per_s)| ended.abs_diff(2 * per_s) * 10 <= 2 * per_s);
+        is_right.then_some(()).ok_or(format!("{what}: {ended:?} reads in two seconds, not {per_s:?} in each"))
+    };
+    expect(&mut stage, "the first alone", [8, 0], [400, 0], 4 * SECOND)?;
+    expect(&mut stage, "the second alone", [0, 8], [0, 400], 5 * SECOND)?;
+    expect(&mut stage, "both", [32, 4], [200, 200], 4 * SECOND)?;
+    (0..stage.cluster.mds.len()).for_each(|n| _ = stage.cluster.crash(Place::Mds(n), CrashKind::Process));
+    expect(&mut stage, "without a master", [32, 4], [200, 200], SECOND / 2)
+}

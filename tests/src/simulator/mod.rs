@@ -57,6 +57,7 @@ mod sharers;
 mod shrink;
 mod small_files;
 mod snapshots;
+mod space;
 mod stage;
 mod stale_copies;
 mod steady;

@@ -55,6 +55,10 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (CopyLacksDeltas, Quick, Scenario(super::shared_pages::forks_share_map_pages), 1),
     (CopyCountsNothing, Quick, Scenario(super::shared_pages::forks_share_map_pages), 1),
     (ReuseSourcePages, Quick, Scenario(super::shared_pages::forks_share_map_pages), 1),
+    (StartForgetsChanges, Quick, Scenario(super::space::space_equals_the_model), 3),
+    (CountIgnoresOriginal, Quick, Scenario(super::space::space_equals_the_model), 3),
+    (SharesAreWhole, Quick, Scenario(super::limits::limits_are_shared), 1),
+    (UsageStaysMissing, Quick, Scenario(super::space::usage_counts_once), 1),
     (NeverThrottle, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (ThrottleAllAlike, Quick, Scenario(super::hard_disks::guest_floods_hard_disks), 1),
     (ExcuseFailingDisk, Quick, Scenario(super::hard_disks::flooded_disk_fails), 1),
@@ -179,6 +183,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustAnyFragment, Quick, Coding, 3),
     (SecondaryReturnsHoles, Quick, Coding, 1),
     (ReadBaseAfterWrite, Quick, Coding, 5),
+    (DropChunkWithData, Quick, Usual, 1),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {

@@ -37,6 +37,21 @@ pub(super) fn create(cluster: &mut Cluster, name: &str) -> Result<FileId, String
     Ok(cluster.admin("create", create)?.attr.file)
 }
 
+impl Cluster {
+    /// Clones a file into the root, once its writer has paused, and opens the clone for writing.
+    pub(super) fn open_clone(&mut self, file: FileId, name: &str) -> Result<FileId, String> {
+        let clone = MdsRequest::Clone { client: ClientId::default(), file, parent: ROOT, name: name.into() };
+        for _ in 0..1000 {
+            if let Ok(MdsReply::Attr(attr)) = self.ask(clone.clone()) {
+                self.admin("open", |done| Call::Open { file: attr.file, mode: LeaseMode::Write, done })?;
+                return Ok(attr.file);
+            }
+            self.run_for(Duration::from_millis(5))?;
+        }
+        Err("the writer does not pause for the clone".into())
+    }
+}
+
 pub(super) fn write(
     cluster: &mut Cluster,
     file: FileId,

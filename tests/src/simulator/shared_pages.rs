@@ -7,8 +7,8 @@ use super::plan::Place;
 use client::Call;
 use shards::sim::{CrashKind, Rng};
 use std::time::Duration;
-use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
-use wire::{BLOCK_BYTES, ClientId, FileId, ROOT};
+use wire::mds_api::LeaseMode;
+use wire::{BLOCK_BYTES, FileId, ROOT};
 
 const SERVERS: usize = 3;
 /// Those of one chunk.
@@ -59,24 +59,9 @@ impl Images {
 
     fn add_clone(&mut self, of: usize) -> Result<(), String> {
         let name = self.next_name();
-        let original = &self.images[of];
-        let clone = MdsRequest::Clone {
-            client: ClientId::default(),
-            file: original.file,
-            parent: ROOT,
-            name: name.clone(),
-        };
-        let blocks = original.blocks.clone();
-        for _ in 0..1000 {
-            if let Ok(MdsReply::Attr(attr)) = self.cluster.ask(clone.clone()) {
-                let file = attr.file;
-                self.images.push(Image { name, file, blocks });
-                self.cluster.admin("open", |done| Call::Open { file, mode: LeaseMode::Write, done })?;
-                return Ok(());
-            }
-            self.cluster.run_for(Duration::from_millis(5))?;
-        }
-        Err("the writer does not pause for the clone".into())
+        let file = self.cluster.open_clone(self.images[of].file, &name)?;
+        self.images.push(Image { name, file, blocks: self.images[of].blocks.clone() });
+        Ok(())
     }
 
     fn remove(&mut self, nth: usize) -> Result<(), String> {

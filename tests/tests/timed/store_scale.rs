@@ -5,13 +5,23 @@ use std::process::Command;
 
 #[test]
 fn a_hundred_thousand_chunks_start_soon_and_within_a_gigabyte() {
+    check(&["--chunks", "100000", "--chunk-size", "16M", "--in-slots"]);
+}
+
+#[test]
+fn as_much_data_in_pooled_map_pages_starts_soon_and_within_a_gigabyte() {
+    check(&["--chunks", "25000", "--chunk-size", "64M"]);
+}
+
+fn check(chunks: &[&str]) {
     let _alone = crate::alone();
     // On a disk: the system's temporary directory may lie in memory.
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("store-scale-{}", std::process::id()));
     let ended = Command::new(crate::common::programs().join("pcs-lab"))
         .arg("store-scale")
         .arg(&dir)
-        .args(["--chunks", "100000", "--capacity", "16T", "--most-s", "10", "--most-memory", "512M"])
+        .args(chunks)
+        .args(["--capacity", "16T", "--most-s", "10", "--most-memory", "512M"])
         .output()
         .expect("store-scale runs");
     let text =

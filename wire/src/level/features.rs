@@ -87,6 +87,8 @@ features! {
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
     L9 SharedMapPages "sharing map pages between a fork and its original";
+    L9 SpaceCounts "counting the space of files on the chunk servers";
+    L9 UsageRecords "keeping usage records";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

@@ -33,6 +33,7 @@ impl Kind {
             PutFragment => 6,
             Clock => 8,
             CommitNotes => 9,
+            UsagePart => 10,
         }
     }
 }
@@ -89,6 +90,7 @@ crate::variant_levels! {
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
         L8: LeadsMoved, HostFenced, Outdated, HandOverToTarget, Suspended;
+        L9: AllLimits, Share;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -97,12 +99,14 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
         L8: ForksMade, FenceKnown, Overdue, Probed;
+        L9: Counts;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
         L3: Permits;
         L5: Base;
         L7: Vouched, PartialSets;
+        L9: Count;
     }
     CsCommand {
         L1: Repair, Delete, Revoke, Fork, Expelled, SilenceTimeout;
@@ -111,6 +115,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
         L8: Ancestors, NewChunks, RevokeFenced, Probe, CopyShare;
+        L9: ReportCounts;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -179,8 +184,8 @@ crate::variant_levels! {
     SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; L7: Lineage; }
     Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }
     TrashRequest { L4: Totals, List, Restore, Purge; }
-    UsageReply { L4: BusiestFiles, Quota; }
-    UsageRequest { L4: Report, BusiestFiles, Space; }
+    UsageReply { L4: BusiestFiles, Quota; L9: Records, Spaces; }
+    UsageRequest { L4: Report, BusiestFiles, Space; L9: Account, Records, Spaces; }
     VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
     VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; }
     VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; }

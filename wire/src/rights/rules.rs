@@ -35,7 +35,7 @@ impl Kind {
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp | Share | PutFragment => Roles::CS,
-            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
+            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart => Roles::MDS,
             Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
@@ -148,7 +148,9 @@ impl MdsRequest {
             }
             R::Usage(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
-                UsageRequest::Report { client, .. } => Demand::of(CLIENT).by(client),
+                UsageRequest::Report { client, .. } | UsageRequest::Account { client, .. } => Demand::of(CLIENT).by(client),
+                UsageRequest::Spaces { .. } => Demand::of(CLIENT),
+                UsageRequest::Records(query) => Demand::reads(&mut query.top),
                 UsageRequest::Space { file } => Demand::reads(file),
                 UsageRequest::BusiestFiles => Demand::of(ADMIN),
             },

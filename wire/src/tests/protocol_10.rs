@@ -1,13 +1,50 @@
 //! Golden samples of what protocol 10 (feature level 9) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
+use crate::cs_api::{CsCommand, CsReply, CsRequest};
+use crate::mds_api::ClientNote;
+use crate::space::{ChunkCount, CountOrder, CountQuery, CountReport, Counted, FileSpace};
+use crate::usage::records::{Activity, RecordKey, RecordPage, RecordQuery, UsageRecord};
+use crate::usage::{AllLimits, FileCounts, Limits, Rate, Throughput, UsageReply, UsageRequest};
 use crate::*;
 
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
-    let lists: Vec<Vec<Sample>> = vec![
-        // One list for each enum.
-        vec![sample("ClusterStamp at level 9", stamp)],
-    ];
-    lists.concat()
+    let query = CountQuery { chunk: ChunkId(3), original: Some(ChunkId(2)), shared: Some(ChunkId(1)) };
+    let counts = vec![Counted { query, count: ChunkCount { held: 4, written: 5, released: 6 } }];
+    let report = CountReport { counts, changed: vec![ChunkId(7)], room: 8 };
+    let order = CountOrder { queries: vec![query], has_more: true, pause_ms: 9 };
+    let share = Throughput { operations: 10, bytes: 11 };
+    let own = Limits {
+        operations: Rate { per_s: 1, burst: 2 },
+        bytes: Rate { per_s: 3, burst: 4 },
+        max_size: Some(5),
+    };
+    let limits =
+        AllLimits { own, ceiling: Throughput { operations: 6, bytes: 7 }, shares: vec![(FileId(8), share)] };
+    let requests = FileCounts { reads: 1, writes: 2, read_bytes: 3, write_bytes: 4 };
+    let activity = Activity { requests, stalled_ms: [5, 6, 7, 8, 9, 10, 11, 12] };
+    let key = RecordKey { hour: 13, path: "/a".into(), file: FileId(14) };
+    let record =
+        UsageRecord { key: key.clone(), size_bytes: 15, used_bytes: 16, snapshots_bytes: 17, activity };
+    let page =
+        RecordPage { records: vec![record], next: Some(key.clone()), open_hour: 18, damaged_hour: Some(19) };
+    let records = RecordQuery { top: FileId(20), path: "/b".into(), after: key, end_hour: 21 };
+    let space = FileSpace { used_bytes: 1, own_bytes: 2, snapshots_bytes: 3 };
+    vec![
+        sample("ClusterStamp at level 9", stamp),
+        sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
+        sample("CsReply::Count", CsReply::Count(Box::new(order))),
+        sample("CsCommand::ReportCounts", CsCommand::ReportCounts),
+        sample("ClientNote::AllLimits", ClientNote::AllLimits(vec![(FileId(9), limits)])),
+        sample("ClientNote::Share", ClientNote::Share { directory: FileId(9), share: Box::new(share) }),
+        sample(
+            "UsageRequest::Account",
+            UsageRequest::Account { client: ClientId(1), files: vec![(FileId(2), activity)] },
+        ),
+        sample("UsageRequest::Records", UsageRequest::Records(Box::new(records))),
+        sample("UsageRequest::Spaces", UsageRequest::Spaces { files: vec![FileId(1)] }),
+        sample("UsageReply::Records", UsageReply::Records(Box::new(page))),
+        sample("UsageReply::Spaces", UsageReply::Spaces(vec![space])),
+    ]
 }

@@ -1,6 +1,7 @@
 //! What a kind of request to the MDS means for repeating it, and for giving it up.
 
 use crate::error::ClientError;
+use wire::usage::UsageRequest;
 use wire::mds_api::{LockRequest, MdsReply, MdsRequest, NameChange, VolumeRequest};
 use wire::{ClientId, FileId};
 
@@ -83,6 +84,10 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Locks(request) => Some(request.client()),
         R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
+        R::Usage(request) => match &mut **request {
+            UsageRequest::Account { client, .. } => Some(client),
+            _ => None,
+        },
         R::Volumes(request) => match &mut **request {
             VolumeRequest::Report { client, .. }
             | VolumeRequest::Quarantined { client, .. }
@@ -103,6 +108,7 @@ pub fn is_once_only(request: &MdsRequest) -> bool {
     match request {
         R::Create { .. } | R::Unlink { .. } | R::Rename { .. } => true,
         R::SetXattr { .. } | R::RemoveXattr { .. } => true,
+        R::Usage(request) => matches!(**request, UsageRequest::Account { .. }),
         R::Posix(posix) => posix.change.is_about_names(),
         _ => false,
     }

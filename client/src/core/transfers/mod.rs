@@ -398,7 +398,7 @@ pub fn end(cx: &mut Context, id: u64, result: Result<Buf>) {
         f.changes.write_in_doubt(part.index, now);
     }
     let Some(finished) = finished else { return };
-    if cx.volumes.is_on() {
+    if cx.volumes.has_forwarded() {
         // The parts of a transfer begin together, so the last one has held it up.
         cx.volumes.delayed(
             cx.requests.root_of(finished.waiter),

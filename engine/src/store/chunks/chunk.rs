@@ -47,6 +47,8 @@ pub struct Chunk {
     pub cold_pages: u32,
     /// A fork has got its pages since the start.
     pub was_forked: bool,
+    /// The master has a count of its extents, and none of them has got another place since.
+    pub is_counted: bool,
 
     pub overlay: Overlay,
     /// Of the pages in `in_slot`.

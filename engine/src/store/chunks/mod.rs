@@ -6,6 +6,7 @@
 //! - a chunk on which a request holds a lock is removed only by that request;
 //! - `backlog` is the sum over the overlays of all chunks.
 
+mod changes;
 mod chunk;
 mod index;
 mod loaded;
@@ -15,6 +16,7 @@ mod pending;
 mod table;
 
 use crate::handle::ChunkHandle;
+use changes::Changes;
 pub use chunk::{Awaited, Chunk, blocks_of, merged_to};
 use index::Index;
 use overlay::Backlog;
@@ -44,6 +46,7 @@ pub struct Chunks {
     pub deltas: DeltaLog,
     pub pool: Pool,
     pub backlog: Backlog,
+    pub changes: Changes,
     /// The highest id of all chunks deleted here.
     pub highest_deleted: ChunkId,
 }
@@ -159,7 +162,7 @@ impl Chunks {
 
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
     pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
-        let IndexEntry { chunk: id, info, pages: exists, places, has_partial_extents } = entry;
+        let IndexEntry { chunk: id, info, pages: exists, places, has_partial_extents, is_counted } = entry;
         if let Some(other) = self.get(id) {
             return Err(other.slot);
         }
@@ -182,6 +185,7 @@ impl Chunks {
             slot,
             born: true,
             is_indexed: true,
+            is_counted,
             info,
             merged_entries,
             exists,
@@ -270,6 +274,7 @@ impl Chunks {
             pages: chunk.in_slot,
             places: chunk.places,
             has_partial_extents,
+            is_counted: chunk.is_counted,
         })
     }
 
@@ -277,6 +282,7 @@ impl Chunks {
     pub fn delete(&mut self, id: ChunkId) -> Chunk {
         self.highest_deleted = self.highest_deleted.max(id);
         self.torn.retain(|(of, _)| *of != id);
+        self.changes.forget(id);
         let mut chunk = self.table.remove(id).unwrap_or_else(|| gone(id));
         std::mem::take(&mut chunk.overlay).into_blocks().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
@@ -303,6 +309,14 @@ impl Chunks {
                 let slot = chunk.slot;
                 self.table.mark_dirty(slot);
             }
+        }
+    }
+
+    /// The master has the count of a chunk. The index says so from the next checkpoint on, which this does not cause.
+    pub fn note_counted(&mut self, id: ChunkId) {
+        if self.get(id).is_some_and(|chunk| !chunk.is_counted) {
+            let (chunk, _) = self.change(id);
+            (chunk.is_counted, chunk.index_dirty) = (true, true);
         }
     }
 

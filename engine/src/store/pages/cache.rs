@@ -37,6 +37,7 @@ pub enum Waiter {
     Recovery,
     LeakScan,
     Migration,
+    Census,
 }
 
 /// What a request needs a page for.
@@ -136,11 +137,13 @@ pub struct PageCache {
 impl PageCache {
     pub fn read(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, waiter: Waiter) {
         let is_scrub = matches!(waiter, Waiter::Request { need: Need::Scrub, .. });
+        let is_census = matches!(waiter, Waiter::Census);
         let waiters = self.waiters.entry(page).or_default();
         waiters.push(waiter);
         if waiters.len() == 1 {
-            self.misses += u64::from(!is_scrub && Stored::of(chunks, page).offset.is_some());
-            begin(io, disk, chunks, page, is_scrub);
+            let stored = Stored::of(chunks, page);
+            self.misses += u64::from(!is_scrub && !is_census && stored.offset.is_some());
+            begin(io, disk, page, stored, is_scrub);
         }
     }
 
@@ -168,9 +171,10 @@ impl PageCache {
         if !chunks.get(page.0).is_some_and(|chunk| chunk.is_on_disk_only(page.1)) {
             return Ok(Some(Loaded::Done)); // The chunk was deleted meanwhile, and perhaps created again.
         }
-        if stored != Stored::of(chunks, page) {
+        let present = Stored::of(chunks, page);
+        if stored != present {
             // A checkpoint has written the page for another sharer.
-            begin(io, disk, chunks, page, false);
+            begin(io, disk, page, present, false);
             return Ok(None);
         }
         let unread = match stored.offset {
@@ -178,7 +182,7 @@ impl PageCache {
             Some(offset) => chunks.pool.being_written(offset).map(|bytes| MapPage::decode(bytes)),
         };
         if let Some(source) = unread {
-            let loaded = self.insert(chunks, space, page, source).map(|()| Loaded::Done);
+            let loaded = self.insert(chunks, space, page, stored, source).map(|()| Loaded::Done);
             return Ok(Some(loaded.unwrap_or_else(|found| lost(disk, page, stored, found))));
         }
         let next = match source {
@@ -274,7 +278,7 @@ impl PageCache {
         if has_crc && crc != stored.crc && !on(Sabotage::TrustOldMapPages) {
             return Err("an older version of it: the disk has lost a write");
         }
-        self.insert(chunks, space, (id, number), MapPage::decode(bytes))?;
+        self.insert(chunks, space, (id, number), stored, MapPage::decode(bytes))?;
         if has_crc {
             return Ok(Loaded::Done);
         }
@@ -291,9 +295,9 @@ impl PageCache {
         chunks: &mut Chunks,
         space: &Space,
         (id, number): PageId,
+        stored: Stored,
         mut page: MapPage,
     ) -> Result<(), &'static str> {
-        let stored = Stored::of(chunks, (id, number));
         page.written = stored.version.map_or(page.written, |version| CheckpointId(version.into()));
         chunks.deltas.apply(stored.pair, &mut page);
         if !page.extents().all(|extent| space.extents.is_referenced(extent)) {
@@ -401,8 +405,7 @@ fn lost(disk: &Disk, (id, number): PageId, stored: Stored, found: &str) -> Loade
     Loaded::Lost(disk.corrupt(PageKind::Map, stored.offset_to_read(), expected, found))
 }
 
-fn begin(io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, is_scrub: bool) {
-    let stored = Stored::of(chunks, page);
+fn begin(io: &mut dyn Io, disk: &mut Disk, page: PageId, stored: Stored, is_scrub: bool) {
     // Without a CRC, nothing would tell an old version in the copy.
     let has_copy = disk.map_copy.is_some() && (stored.crc != PageCrc::UNKNOWN || stored.offset.is_none());
     let source =

@@ -69,6 +69,15 @@ impl Place {
     }
 }
 
+/// What is known of a pooled page without reading it.
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+pub struct ExtentCounts {
+    /// The number of [`MapPage::extents`].
+    pub references: u16,
+    /// The extents of the chunk that have a place.
+    pub placed: u16,
+}
+
 /// The fields are in this order so that those which each request needs are neighbours.
 #[derive(Clone)]
 #[repr(C, align(64))]
@@ -178,12 +187,12 @@ impl MapPage {
         self.places().flat_map(|(_, place)| place.extents())
     }
 
-    /// The number of [`MapPage::extents`].
     #[inline]
-    pub fn extent_count(&self) -> u32 {
+    pub fn extent_counts(&self) -> ExtentCounts {
         let bases =
-            |words: &[u32; 2 * EXTENTS]| words[..EXTENTS].iter().map(|word| u32::from(*word != 0)).sum();
-        u32::from(self.placed) + self.bases.as_deref().map_or(0, bases)
+            |words: &[u32; 2 * EXTENTS]| words[..EXTENTS].iter().map(|word| u16::from(*word != 0)).sum();
+        let placed = u16::from(self.placed);
+        ExtentCounts { references: placed + self.bases.as_deref().map_or(0, bases), placed }
     }
 
     pub fn has_partial_extents(&self) -> bool {

@@ -25,7 +25,7 @@ use super::chunks::merged_to;
 use super::{ChunkInfo, MAX_PAGES};
 use checksums::{MAX_PARTS, PageCrc, PartCrcs};
 pub(crate) use map::LOST;
-pub use map::{Base, MapPage, Place};
+pub use map::{Base, ExtentCounts, MapPage, Place};
 pub use set::{PageSet, WordTable};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::{Buf, BufMut};
@@ -119,8 +119,9 @@ pub const PAIRS_AT_ONCE: u64 = checksums::GROUP;
 pub const INDEX_ENTRIES: u32 = 31;
 const ENTRY_BYTES: usize = 128;
 const PLACES_AT: usize = 56 + 16 * STORED_TAIL;
-/// A bit in the byte that has the length of an entry's tail.
+/// Bits in the byte that has the length of an entry's tail.
 const HAS_PARTIAL_EXTENTS: u8 = 0x80;
+const IS_COUNTED: u8 = 0x40;
 const TORN_AT: usize = PLACES_AT + 16;
 /// Maximum number of tail entries of a chunk to store on disk. Further ones are merged into larger ranges.
 pub const STORED_TAIL: usize = 3;
@@ -258,6 +259,8 @@ pub struct IndexEntry {
     pub places: u128,
     /// False only if none of its map pages has a partial extent.
     pub has_partial_extents: bool,
+    /// The master has the count of its extents (census.rs).
+    pub is_counted: bool,
 }
 
 /// Encodes page `number` of `index`. Entries are `None` for slots without a chunk.
@@ -293,7 +296,9 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     b[0..8].copy_from_slice(&entry.chunk.0.to_le_bytes());
     b[8..12].copy_from_slice(&info.epoch.0.to_le_bytes());
     b[12] = 1;
-    b[13] = tail.len() as u8 | if entry.has_partial_extents { HAS_PARTIAL_EXTENTS } else { 0 };
+    b[13] = tail.len() as u8
+        | if entry.has_partial_extents { HAS_PARTIAL_EXTENTS } else { 0 }
+        | if entry.is_counted { IS_COUNTED } else { 0 };
     if info.version() < info.last_sequence {
         let above_watermark = u16::try_from(info.version().0 - info.committed.0 + 1).unwrap_or(u16::MAX);
         b[14..16].copy_from_slice(&above_watermark.to_le_bytes());
@@ -314,7 +319,7 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
 
 /// Where the tail is in the bytes of an entry.
 fn tail_of_entry(b: &[u8]) -> std::ops::Range<usize> {
-    56..56 + 16 * usize::from(b[13] & !HAS_PARTIAL_EXTENTS).min(STORED_TAIL)
+    56..56 + 16 * usize::from(b[13] & !(HAS_PARTIAL_EXTENTS | IS_COUNTED)).min(STORED_TAIL)
 }
 
 /// `None` if the slot is not in use.
@@ -342,6 +347,7 @@ fn get_entry(b: &[u8]) -> Option<IndexEntry> {
         pages: u128_at(b, 40),
         places: u128_at(b, PLACES_AT),
         has_partial_extents: b[13] & HAS_PARTIAL_EXTENTS != 0,
+        is_counted: b[13] & IS_COUNTED != 0,
     })
 }
 
@@ -394,6 +400,7 @@ mod tests {
             pages: 1 << 127 | 1,
             places: 1 << 126,
             has_partial_extents: false,
+            is_counted: false,
         };
         let bytes = encode_index(0, CheckpointId(1), &[None, Some(entry.clone())], &[]);
         assert_eq!(&bytes[..8], b"PSINDEX3");

@@ -168,6 +168,7 @@ fn load_index(
         let (id, slot) = (entry.chunk, number as u32 * INDEX_ENTRIES + at);
         if let Some(newer) = logged.remove(&slot).filter(|logged| logged.checkpoint > written.checkpoint) {
             (entry.info, entry.has_partial_extents) = (newer.value.info, newer.value.has_partial_extents);
+            entry.is_counted = newer.value.is_counted;
             halves[usize::from(newer.half)] = true;
         }
         let is_beyond =

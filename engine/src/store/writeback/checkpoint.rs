@@ -324,10 +324,14 @@ impl Checkpoint {
         slice: &mut Slice,
         mut chunks: std::vec::IntoIter<ChunkHandle>,
     ) -> Result<Step, StoreError> {
-        while let Some(handle) = chunks.next().filter(|_| parts.chunks.pool.is_on()) {
+        if !parts.chunks.pool.is_on() {
+            return self.encode_rest(parts);
+        }
+        while let Some(handle) = chunks.next() {
             if let Some(chunk) = parts.chunks.get(handle) {
                 slice.spend(1 + (chunk.dirty | chunk.pinned).count_ones() as usize + chunk.overlay.len());
                 self.encoder(parts).encode_chunk(parts, handle);
+                slice.spend(parts.chunks.pool.take_moved_links());
             }
             if slice.has_ended() {
                 return Ok(Step::Encode(chunks));

@@ -141,6 +141,11 @@ impl Encoder {
         let is_pooled = pool.is_on() && !has_bit(chunk.in_slot, number);
         chunk.index_dirty = true;
         chunk.note_partial_extents(number);
+        if chunk.pages.get(number).is_some_and(|page| page.is_remapped()) {
+            chunk.is_counted = false;
+            parts.chunks.changes.note_remapped(id, number);
+        }
+        let chunk = parts.chunks.held(handle);
         let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
         if page.is_empty() {
             chunk.drop_page(number);
@@ -169,7 +174,7 @@ impl Encoder {
         let is_damaged = found.is_some() && page.written == CheckpointId(0);
         let (pair, stored) = found.unwrap_or_else(|| (pool.create(in_slot), Entry::default()));
         let version = if stored.version == 0 { self.checkpoint.0 as u32 } else { stored.version };
-        let extents = page.extent_count();
+        let extents = page.extent_counts();
         page.written = CheckpointId(version.into());
         let is_filled = page.change_count() > MAX_WORDS;
         let is_logged = may_log

@@ -1,7 +1,7 @@
 //! Repair that goes round in circles: it copies the same chunk to the same server again and again, because the copy
 //! fails, or the replica is dropped soon after.
 
-use crate::state::State;
+use crate::state::{SetOutcome, State};
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
@@ -16,12 +16,18 @@ const WHOLE_FOR: Duration = Duration::from_secs(60);
 /// Otherwise after this time, which is longer than the longest pause between two tries.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// How many copies have begun, and when the last one did.
+/// How many copies have begun, and when the last one did; and the targets of those that are only proposed.
 #[derive(Default)]
-pub struct Loops(SortedMap<(ChunkId, CsId), (u32, Timestamp)>);
+pub struct Loops(SortedMap<(ChunkId, CsId), (u32, Timestamp)>, SortedMap<ChunkId, CsId>);
 
 impl Loops {
-    pub fn copy_begins(&mut self, chunk: ChunkId, to: CsId, now: Timestamp) {
+    pub fn copy_proposed(&mut self, chunk: ChunkId, to: CsId) {
+        self.1.insert(chunk, to);
+    }
+
+    /// A refused change is no copy: repair repeats it many times a second while the target has yet to delete an old replica.
+    pub fn change_done(&mut self, chunk: ChunkId, outcome: SetOutcome, now: Timestamp) {
+        let Some(to) = self.1.remove(&chunk).filter(|_| outcome == SetOutcome::Changed) else { return };
         let has_space = self.0.len() < MAX_WATCHED;
         match self.0.get_mut(&(chunk, to)) {
             Some(copies) => *copies = (copies.0 + 1, now),
@@ -46,5 +52,22 @@ impl Loops {
     pub fn found(&self) -> Vec<(ChunkId, CsId, u32)> {
         let loops = self.0.iter().filter(|(_, (copies, _))| *copies >= LOOP_FROM);
         loops.map(|((chunk, to), (copies, _))| (*chunk, *to, *copies)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_copies_that_have_begun_make_a_loop() {
+        let mut loops = Loops::default();
+        for (outcome, found) in [(SetOutcome::DeletePending, 0), (SetOutcome::Changed, 1)] {
+            for _ in 0..LOOP_FROM {
+                loops.copy_proposed(ChunkId(1), CsId(2));
+                loops.change_done(ChunkId(1), outcome, Timestamp(0));
+            }
+            assert_eq!(loops.found().len(), found, "{outcome:?}");
+        }
     }
 }

@@ -26,7 +26,7 @@ impl DaemonExports {
         }
     }
 
-    /// Reads all exports once, if any daemon has reported a change.
+    /// Records the exports of the daemons that have reported a change.
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         let state = cx.state;
         self.reported.retain(|client, _| state.leases().session_exists(*client));
@@ -34,18 +34,15 @@ impl DaemonExports {
         if changed.is_empty() {
             return;
         }
-        let mut recorded = BTreeMap::<Name, BTreeSet<FileId>>::new();
-        for (file, export) in queries::all_exports(state) {
-            recorded.entry((export.host, export.program)).or_default().insert(file);
-        }
         // Of two sessions with one name, the later one is the daemon's.
         let sessions =
             state.leases().clients().into_iter().filter(|info| self.reported.contains_key(&info.client));
         let daemons: BTreeMap<Name, ClientId> =
             sessions.map(|info| ((info.host, info.mount_point), info.client)).collect();
         for (name, client) in daemons.into_iter().filter(|(_, client)| changed.contains(client)) {
-            let (has, wants) = (recorded.remove(&name).unwrap_or_default(), &self.reported[&client]);
             let export = Export { host: name.0, program: name.1, has_failover: false };
+            let has: BTreeSet<FileId> = queries::exported_by(state, &export).into_iter().collect();
+            let wants = &self.reported[&client];
             let started: Vec<FileId> =
                 wants.difference(&has).copied().filter(|file| has_room(*file, state)).collect();
             let stopped: Vec<FileId> = has.difference(wants).copied().collect();

@@ -77,13 +77,20 @@ impl Ancestry {
         })
     }
 
+    /// The nearest ancestor that is not deleted.
+    pub fn original_of(&self, chunk: ChunkId) -> Option<ChunkId> {
+        let original = |chunk: &ChunkId| self.descents.get(chunk).map(|descent| descent.original);
+        std::iter::successors(original(&chunk), original)
+            .find(|ancestor| !self.retired.contains_key(ancestor))
+    }
+
     /// The forks of a chunk, their forks, and so on.
     pub fn descendants_of(&self, chunk: ChunkId) -> impl Iterator<Item = ChunkId> {
         let mut rest: Vec<ChunkId> = self.forks_of(chunk).collect();
         std::iter::from_fn(move || rest.pop().inspect(|next| rest.extend(self.forks_of(*next))))
     }
 
-    pub(super) fn forks_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
+    pub(in crate::state) fn forks_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
         self.forks.range((original, ChunkId(0))..=(original, ChunkId(u64::MAX))).map(|(_, fork)| *fork)
     }
 

@@ -10,6 +10,7 @@
 mod ancestry;
 mod bases;
 mod coded;
+mod counts;
 mod deletions;
 mod families;
 mod forks;
@@ -25,6 +26,7 @@ pub(super) use ancestry::{AncestryRows, Descent, IdleFile, Retired};
 pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Sealed, Stage, Usage};
 pub(super) use coded::CodedRows;
 pub use coded::Totals;
+pub use counts::StoredCount;
 pub(super) use families::Member;
 pub(super) use forks::Fork;
 pub(super) use record::{ChunkRecord, MOST_CS, Replicas};
@@ -48,9 +50,12 @@ use shards::sabotage::{Sabotage, on};
 use sharers::Sharers;
 use std::cmp::Reverse;
 use wire::cs_api::ChunkReport;
+use wire::mds_api::ReplicaPolicy;
 use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, FileId, Role, Sequence};
 
 const SHARERS_PER_LOOK: usize = 8;
+/// In place of an index: all chunks of a file.
+pub const ALL_INDEXES: u32 = u32::MAX;
 
 /// A new file. It is stored in log entries.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -88,6 +93,9 @@ pub struct Chunks {
     ancestry: Ancestry,
     forks: Forks,
     coded: Coded,
+    counts: Table<ChunkId, StoredCount>,
+    /// The chunks, each as a file and an index in it, that have come, gone, or changed their files or their count.
+    changed: Vec<(FileId, u32)>,
     /// Derived. While a recovery is open: the first id that was given after it.
     kept_below: Option<ChunkId>,
 }
@@ -219,7 +227,72 @@ impl Chunks {
 
     /// A look at this chunk costs as much as one at so many that are not shared: its policy is made of those of all its files.
     pub fn weight_of(&self, chunk: ChunkId) -> usize {
-        1 + self.sharers(chunk).count() / SHARERS_PER_LOOK
+        1 + (self.file_count(chunk) - 1) / SHARERS_PER_LOOK
+    }
+
+    /// The number of [`Chunks::files_of`], for a chunk that exists.
+    pub fn file_count(&self, chunk: ChunkId) -> usize {
+        1 + self.sharers.count_of(chunk, &self.records)
+    }
+
+    /// The chunk's own file, and in order the first of the others with each policy. There may be more, but not thousands.
+    pub fn sample_of_files(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> {
+        let own = self.records.get(chunk).map(|record| record.file);
+        own.into_iter().chain(self.sharers.sample_of(chunk, &self.records))
+    }
+
+    /// Like [`Chunks::files_of`], for a caller that needs only the first few.
+    pub fn each_file_of(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> {
+        self.records.get(chunk).map(|record| record.file).into_iter().chain(self.sharers(chunk))
+    }
+
+    /// The policy for the data of these files may change, or they are gone.
+    pub(in crate::state) fn forget_policies(&mut self, files: impl IntoIterator<Item = FileId>) {
+        files.into_iter().for_each(|file| self.sharers.forget_policy(file));
+    }
+
+    /// After each command.
+    pub(in crate::state) fn sort_sharers(&mut self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>) {
+        self.sharers.sort(policy_of);
+    }
+
+    pub(in crate::state) fn has_long_backlog(&self) -> bool {
+        self.sharers.is_backlog_long()
+    }
+
+    pub fn count_of(&self, chunk: ChunkId) -> Option<StoredCount> {
+        self.counts.get(chunk).copied()
+    }
+
+    pub(in crate::state) fn set_count(&mut self, chunk: ChunkId, count: StoredCount) {
+        if self.contains(chunk) {
+            self.counts.insert(chunk, count);
+        }
+    }
+
+    /// Notes a change of the space that a chunk counts for.
+    pub(in crate::state) fn note_changed(&mut self, chunk: ChunkId) {
+        self.changed.extend(self.records.get(chunk).map(|record| (record.file, record.index)));
+    }
+
+    /// A file may have lost a snapshot.
+    pub(in crate::state) fn note_disk_changed(&mut self, file: Option<FileId>) {
+        self.changed.extend(file.map(|file| (file, ALL_INDEXES)));
+    }
+
+    pub(in crate::state) fn take_changed(&mut self) -> Vec<(FileId, u32)> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The index that a chunk has in all its files.
+    pub fn index_of(&self, chunk: ChunkId) -> Option<u32> {
+        self.records.get(chunk).map(|record| record.index)
+    }
+
+    /// The servers whose replicas are in sync, the primary first.
+    pub fn in_sync(&self, chunk: ChunkId) -> impl Iterator<Item = CsId> {
+        let replicas = self.records.get(chunk).into_iter().flat_map(|record| record.replicas.iter());
+        replicas.filter(|(_, role)| *role == Role::InSync).map(|(cs, _)| cs)
     }
 
     /// The first of these chunks, until their weights reach the budget.
@@ -338,6 +411,7 @@ impl Chunks {
     pub(in crate::state) fn insert(&mut self, chunk: ChunkId, record: ChunkRecord) {
         self.index.update(chunk, self.records.get(chunk).map(|old| &old.replicas), Some(&record.replicas));
         self.records.insert(chunk, record);
+        self.note_changed(chunk);
     }
 
     pub(in crate::state) fn set_replicas(&mut self, chunk: ChunkId, epoch: Epoch, replicas: Replicas) {
@@ -359,6 +433,12 @@ impl Chunks {
         for file in self.sharers(chunk).collect::<Vec<FileId>>() {
             self.sharers.remove((chunk, file), &self.records);
         }
+        self.note_changed(chunk);
+        // The forks of a template's chunk share less from now on.
+        for fork in self.ancestry.forks_of(chunk).collect::<Vec<ChunkId>>() {
+            self.note_changed(fork);
+        }
+        self.counts.remove(chunk);
         self.end_ancestor(chunk);
         let ChunkRecord { replicas, .. } = self.records.remove(chunk)?;
         if !on(Sabotage::DeletedChunkStaysIndexed) {
@@ -408,6 +488,9 @@ impl Chunks {
         let lost: Vec<(u32, u32)> = self.losses.of(from).collect();
         self.losses.replace(to, &lost);
         self.coded.inherit_base(from, to);
+        if let Some(count) = self.count_of(from) {
+            self.counts.insert(to, count.of_fork(from));
+        }
         if level.has(Feature::ChunkFamilies) {
             self.families.add(from, to);
         }
@@ -418,7 +501,11 @@ impl Chunks {
 
     /// A file has gained chunks of other files.
     pub(in crate::state) fn share_with(&mut self, file: FileId, chunks: impl IntoIterator<Item = ChunkId>) {
-        self.add_sharers(chunks.into_iter().map(|chunk| (chunk, file)));
+        for chunk in chunks {
+            self.note_changed(chunk);
+            self.changed.extend(self.index_of(chunk).map(|index| (file, index)));
+            self.add_sharers([(chunk, file)]);
+        }
     }
 
     fn add_sharers(&mut self, rows: impl IntoIterator<Item = (ChunkId, FileId)>) {
@@ -430,9 +517,10 @@ impl Chunks {
 
     /// A new file has these chunks of another one.
     pub(in crate::state) fn share_with_copy(&mut self, source: FileId, copy: FileId, chunks: &Runs) {
+        self.changed.extend([(source, ALL_INDEXES), (copy, ALL_INDEXES)]);
         // A recovery gives chunks other files and places, by which deferred rows are found.
         if self.kept_below.is_some() || !self.sharers.defer(source, copy, chunks) {
-            self.share_with(copy, chunks.chunks());
+            self.add_sharers(chunks.chunks().map(|chunk| (chunk, copy)));
         }
     }
 
@@ -448,6 +536,8 @@ impl Chunks {
         let Some(own) = self.records.get(chunk).map(|record| record.file) else { return false };
         self.sharers.remove((chunk, if own == file { heir } else { file }), &self.records);
         self.records.get_mut(chunk).expect("seen above").file = if own == file { heir } else { own };
+        self.changed.extend(self.index_of(chunk).map(|index| (file, index)));
+        self.note_changed(chunk);
         true
     }
 
@@ -457,6 +547,7 @@ impl Chunks {
         record.file = files[0];
         record.index = index;
         self.sharers.extend(files[1..].iter().map(|file| (chunk, *file)));
+        self.changed.extend(files.iter().map(|file| (*file, index)));
     }
 
     pub(in crate::state) fn abandon(&mut self, chunk: ChunkId, record: AbandonedChunk) {
@@ -492,6 +583,7 @@ impl Chunks {
         self.deletions.retain(|id| !self.records.contains(id) && self.coded.base_with(id).is_none());
         self.coded = Coded::default();
         self.forks = Forks::default();
+        self.counts = Table::default(); // The copy may lack counts that the chunk servers take for stored.
         self.ancestry = Ancestry::default(); // The copy does not know which originals were written since.
         self.history.forget_epochs();
         self.abandoned.clear(); // The survey finds them, and knows their epochs.

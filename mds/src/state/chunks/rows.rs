@@ -34,6 +34,9 @@ pub(in crate::state) fn load(chunks: &mut Chunks, block: Block) {
         Block::FamiliesFrom(chunk) => chunks.families.set_listed_from(chunk),
         Block::Forks(rows) => rows.into_iter().for_each(|(to, fork)| chunks.forks.insert(to, fork)),
         Block::Ancestry(rows) => chunks.ancestry.load(*rows),
+        Block::Counts(rows) => {
+            rows.into_iter().for_each(|(chunk, count)| _ = chunks.counts.insert(chunk, count))
+        }
         Block::Coded(rows) => chunks.coded.load(*rows),
         _ => unreachable!("the block is of another part"),
     }
@@ -58,6 +61,8 @@ pub(in crate::state) fn write(
         ancestry,
         forks,
         coded,
+        counts,
+        changed: _,
         kept_below: _,
     } = chunks;
     counters.next_chunk = *next_chunk;
@@ -66,6 +71,7 @@ pub(in crate::state) fn write(
         Order::Abandoned,
         of_map(abandoned.clone(), ROWS, |chunk, record| (*chunk, record.clone()), Block::Abandoned),
     );
+    sections.add(Order::Space, of_table(counts.clone(), |_| 0, Block::Counts));
     history.write(sections);
     losses.write(sections);
     deletions.write(sections);

@@ -4,6 +4,9 @@
 //! are *deferred*: its list of chunks stands for them until later commands and ticks have entered them. Each server does
 //! that at its own pace.
 //!
+//! The policy of a chunk is made of those of all its files, of which a template's chunk has thousands. So such a *crowd* is
+//! also a bitmap, whose intersections with the files of each policy say which policies occur.
+//!
 //! Invariants:
 //! - no answer depends on whether a row is deferred;
 //! - the source of a deferred row has that chunk too, so the row is found from the chunk's other files. Before a file
@@ -13,13 +16,20 @@ use super::record::ChunkRecord;
 use crate::state::format::{Block, Layout, Order, ROWS, Sections, of_set};
 use crate::state::namespace::Runs;
 use crate::state::table::Table;
+use crate::state::verify::{Report, require};
 use base::cow::{CowMap, CowSet};
+use roaring::RoaringTreemap;
+use std::sync::Arc;
+use wire::mds_api::ReplicaPolicy;
 use wire::{ChunkId, FileId};
 
 /// A file with no more chunks gets its rows at once.
 const FEW_CHUNKS: u64 = 16;
 /// So many deferred files are searched one by one, as a template's chunk may have thousands of sources.
 const FEW_FILES: usize = 16;
+
+/// A chunk with so many rows has a *crowd*, until half of them are left.
+const CROWD: usize = 64;
 
 type Row = (ChunkId, FileId);
 
@@ -34,6 +44,12 @@ pub(in crate::state) struct Sharers {
     entered: CowSet<Row>,
     /// How many rows are deferred.
     deferred: u64,
+    /// Derived: the rows of the chunks that have many, as those of a template do.
+    crowds: CowMap<ChunkId, Arc<RoaringTreemap>>,
+    /// Derived: the files that are or were in a crowd, by the policy that holds for their data.
+    by_policy: Vec<(ReplicaPolicy, Arc<RoaringTreemap>)>,
+    /// Those that [`Sharers::sort`] has yet to enter there.
+    unsorted: CowSet<FileId>,
 }
 
 impl Sharers {
@@ -62,12 +78,14 @@ impl Sharers {
 
     /// In the order of their ids.
     pub fn of(&self, chunk: ChunkId, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
-        let (mut sorted, mut rows) = (self.deferred_of(chunk, chunks), self.rows_of(chunk));
-        if !sorted.is_empty() {
-            sorted.extend(rows.by_ref());
-            sorted.sort_unstable();
-        }
-        sorted.into_iter().chain(rows)
+        let mut deferred = self.deferred_of(chunk, chunks);
+        deferred.sort_unstable();
+        let mut deferred = deferred.into_iter().peekable();
+        let mut rows = self.rows_of(chunk).peekable();
+        std::iter::from_fn(move || match (deferred.peek(), rows.peek()) {
+            (Some(first), Some(other)) if first < other => deferred.next(),
+            _ => rows.next().or_else(|| deferred.next()),
+        })
     }
 
     pub fn has_any(&self, chunk: ChunkId, chunks: &Records) -> bool {
@@ -87,7 +105,7 @@ impl Sharers {
         let sharer = |(&(_, copy), runs): (&(FileId, FileId), &Runs)| {
             (runs.get(record.index) == Some(chunk) && !self.entered.contains(&(chunk, copy))).then_some(copy)
         };
-        if self.backlog.len() <= FEW_FILES {
+        if self.backlog.len() <= FEW_FILES || self.crowds.contains_key(&chunk) {
             return self.backlog.iter().filter_map(sharer).collect();
         }
         let copies_of =
@@ -102,7 +120,102 @@ impl Sharers {
     }
 
     pub fn extend(&mut self, rows: impl IntoIterator<Item = Row>) {
-        self.rows.extend(rows);
+        rows.into_iter().for_each(|row| self.insert(row));
+    }
+
+    fn insert(&mut self, (chunk, file): Row) {
+        self.rows.insert((chunk, file));
+        if let Some(crowd) = self.crowds.get_mut(&chunk) {
+            Arc::make_mut(crowd).insert(file.0);
+            self.note_member(file);
+        } else if self.rows_of(chunk).nth(CROWD - 1).is_some() {
+            let crowd: RoaringTreemap = self.rows_of(chunk).map(|file| file.0).collect();
+            crowd.iter().for_each(|file| self.note_member(FileId(file)));
+            self.crowds.insert(chunk, Arc::new(crowd));
+        }
+    }
+
+    fn note_member(&mut self, file: FileId) {
+        if !self.unsorted.contains(&file) && self.by_policy.iter().all(|(_, files)| !files.contains(file.0)) {
+            self.unsorted.insert(file);
+        }
+    }
+
+    /// The policy of a file may change, or the file is gone.
+    pub fn forget_policy(&mut self, file: FileId) {
+        for (_, files) in self.by_policy.iter_mut().filter(|(_, files)| files.contains(file.0)) {
+            Arc::make_mut(files).remove(file.0);
+            self.unsorted.insert(file);
+        }
+    }
+
+    /// Enters the policies that are not known. That of a file which is gone is `None`.
+    pub fn sort(&mut self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>) {
+        if self.unsorted.is_empty() {
+            return;
+        }
+        for file in std::mem::take(&mut self.unsorted).iter() {
+            let Some(policy) = policy_of(*file) else { continue };
+            let at = self.by_policy.iter().position(|(known, _)| *known == policy).unwrap_or_else(|| {
+                self.by_policy.push((policy, Arc::default()));
+                self.by_policy.len() - 1
+            });
+            Arc::make_mut(&mut self.by_policy[at].1).insert(file.0);
+        }
+        self.by_policy.retain(|(_, files)| !files.is_empty());
+    }
+
+    /// Some of [`Sharers::of`] in the same order, among them the first one with each policy. Those of a crowd are few.
+    pub fn sample_of(&self, chunk: ChunkId, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
+        let crowd = self.crowds.get(&chunk).filter(|crowd| self.unsorted.len() < crowd.len() as usize);
+        let sample = crowd.map(|crowd| {
+            let mut sample = self.deferred_of(chunk, chunks);
+            sample.extend(self.unsorted.iter().filter(|file| crowd.contains(file.0)));
+            sample.extend(self.by_policy.iter().filter_map(|(_, files)| first_in_both(crowd, files)));
+            sample.sort_unstable();
+            sample
+        });
+        let all = sample.is_none().then(|| self.of(chunk, chunks));
+        sample.into_iter().flatten().chain(all.into_iter().flatten())
+    }
+
+    /// How many files [`Sharers::of`] returns.
+    pub fn count_of(&self, chunk: ChunkId, chunks: &Records) -> usize {
+        let rows =
+            self.crowds.get(&chunk).map_or_else(|| self.rows_of(chunk).count(), |crowd| crowd.len() as usize);
+        rows + self.deferred_of(chunk, chunks).len()
+    }
+
+    pub fn verify_crowds(&self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>, report: &mut Report) {
+        for (chunk, crowd) in &self.crowds {
+            let is_sorted = |file| {
+                self.unsorted.contains(&FileId(file))
+                    || self.by_policy.iter().any(|(_, files)| files.contains(file))
+            };
+            let is_right =
+                crowd.iter().eq(self.rows_of(*chunk).map(|file| file.0)) && crowd.iter().all(is_sorted);
+            require!(
+                report,
+                is_right,
+                "the index of a chunk's many sharers follows from their rows",
+                "chunk {chunk}"
+            );
+        }
+        for (policy, files) in &self.by_policy {
+            for file in files.iter().map(FileId) {
+                require!(
+                    report,
+                    policy_of(file) == Some(*policy),
+                    "a sharer is listed by its policy",
+                    "file {file}"
+                );
+            }
+        }
+    }
+
+    /// More files than this have deferred rows, which makes each look at a chunk dearer.
+    pub fn is_backlog_long(&self) -> bool {
+        self.backlog.len() > FEW_FILES
     }
 
     /// A new file has these chunks of `source`. Returns false if they are few, and left to the caller.
@@ -118,11 +231,17 @@ impl Sharers {
     /// It has to precede a change of the chunk's record, which names the first source.
     pub fn remove(&mut self, (chunk, file): Row, chunks: &Records) {
         for copy in self.deferred_of(chunk, chunks) {
-            self.rows.insert((chunk, copy));
+            self.insert((chunk, copy));
             self.entered.insert((chunk, copy));
             self.deferred -= 1;
         }
         self.rows.remove(&(chunk, file));
+        if let Some(crowd) = self.crowds.get_mut(&chunk) {
+            Arc::make_mut(crowd).remove(file.0);
+            if crowd.len() < CROWD as u64 / 2 {
+                self.crowds.remove(&chunk);
+            }
+        }
     }
 
     /// Takes deferred rows out, for the caller to store. `None` if there is no backlog.
@@ -154,4 +273,10 @@ impl Sharers {
         sections.add(Order::Sharers, of_set(copy.rows.clone(), Block::Sharers));
         sections.add(Order::Sharers, Box::new(move || copy.take_deferred(ROWS as u64).map(Block::Sharers)));
     }
+}
+
+/// Usually the first file of the crowd is one, or the two have none in common.
+fn first_in_both(crowd: &RoaringTreemap, files: &RoaringTreemap) -> Option<FileId> {
+    let first = crowd.min().filter(|first| files.contains(*first));
+    first.or_else(|| if crowd.is_disjoint(files) { None } else { (crowd & files).min() }).map(FileId)
 }

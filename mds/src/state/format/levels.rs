@@ -4,6 +4,7 @@
 //! record must be written only for state that an entry of its level has created.
 
 use super::Block;
+use crate::state::SpaceOp;
 use crate::state::chunks::{AncestryRows, CodedRows, Replicas, Stage};
 use crate::state::cluster::ServerId;
 use crate::state::command::{Command, Internal, Op, SetAction, SetChange};
@@ -15,6 +16,7 @@ use crate::state::ops::{
     SalvageOp, TenantOp, TrashOp,
 };
 use crate::state::snapshots::{FrozenRows, MergePhase, MergeRows};
+use crate::state::usage::UsageRows;
 use wire::FeatureLevel;
 use wire::level::Leveled;
 
@@ -42,6 +44,7 @@ wire::variant_levels! {
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
         L7: Owner(inner), Tenant(inner), Admin(inner), Rewrap;
         L8: ReturnChunks, Attachment;
+        L9: Account;
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,
@@ -52,7 +55,9 @@ wire::variant_levels! {
         L5: Coding(inner);
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
         L8: Fence(inner);
+        L9: Space(inner);
     }
+    SpaceOp { L9: Counts, Sums, Record, Close, Expire; }
     FenceOp { L8: Begin, Complete, End; }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; }
@@ -82,6 +87,7 @@ wire::variant_levels! {
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
+        L9: Counts, Spaces, Usage(inner);
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }
@@ -96,6 +102,7 @@ wire::variant_levels! {
     FrozenRows { L4: Origins, Taken, Copies, Work; }
     MergeRows { L7: Cursor, Kept, Restored, Stack; }
     MergePhase { L7: Pairing, Removing, Adding; }
+    UsageRows { L9: Head, Open, Parts, Bytes; }
     AncestryRows { L8: Descents, Writable, Retired; }
     CodedRows { L5: Bases, Links, Outgrown; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }

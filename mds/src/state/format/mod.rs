@@ -90,6 +90,10 @@ pub(in crate::state) enum Block {
     Migrations(Vec<(FileId, Migration)>),
     Suspensions(Vec<(FileId, Suspension)>),
     Successors(Vec<(FileId, FileId)>),
+    // Level 9.
+    Counts(Vec<(ChunkId, super::StoredCount)>),
+    Spaces(Vec<(FileId, super::StoredSpace)>),
+    Usage(Box<super::usage::UsageRows>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -68,13 +68,14 @@ pub(in crate::state) fn state_from_head(counters: &Counters, small: Small) -> St
         cluster: cluster::from_head(counters, small),
         recoveries: Recoveries::default(),
         quotas: Quotas::default(),
+        usages: Default::default(),
     }
 }
 
 /// Hands a block to the part whose rows it has.
 pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<(), ReadError> {
     use Block as B;
-    let State { namespace, chunks, leases, snapshots, cluster, recoveries, quotas, .. } = state;
+    let State { namespace, chunks, leases, snapshots, cluster, recoveries, quotas, usages, .. } = state;
     match block {
         B::Head(_) => return Err(ReadError::SecondHead),
         B::Inodes(_)
@@ -83,6 +84,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Flags(_)
         | B::Properties(_)
         | B::Trash(_)
+        | B::Spaces(_)
         | B::Reclaiming(_) => namespace::load(namespace, block),
         B::Chunks(_)
         | B::InSyncUntil(_)
@@ -96,6 +98,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::FamiliesFrom(_)
         | B::Forks(_)
         | B::Ancestry(_)
+        | B::Counts(_)
         | B::Coded(_) => chunks::load(chunks, block),
         B::Sessions(_)
         | B::Fences(_)
@@ -114,6 +117,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
             cluster::load(cluster, block)
         }
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),
+        B::Usage(rows) => usages.load(*rows),
         B::End { inodes, chunks: records } => {
             let found = (namespace.file_count(), chunks.count());
             if found != (inodes, records) {
@@ -122,6 +126,8 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
             chunks::load(chunks, block);
             namespace.set_level(cluster.level());
             chunks.keep_below(recoveries.first_new_chunk());
+            chunks.sort_sharers(|file| snapshots.policy_of(namespace, file));
+            drop(namespace.properties_mut().take_schedule_changes());
             quotas.open_accounts(namespace, chunks, leases, snapshots);
         }
     }

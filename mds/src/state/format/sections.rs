@@ -58,6 +58,8 @@ pub(in crate::state) enum Order {
     Inodes,
     Chunks,
     Maintenance,
+    Space,
+    Usage,
     End,
 }
 

@@ -20,6 +20,7 @@ impl StateWriter {
         snapshots::write(state.snapshots(), &mut sections);
         cluster::write(state.cluster(), &mut counters, &mut small, &mut sections);
         recovery::write(state.recoveries(), &mut sections);
+        state.usages().write(&mut sections);
         sections.add(Order::Head, once(Block::Head(Box::new((counters, small)))));
         sections.add(
             Order::End,

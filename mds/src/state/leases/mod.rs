@@ -172,6 +172,11 @@ impl Leases {
         self.sessions.iter().flat_map(|(client, session)| session.files.iter().map(|file| (*client, *file)))
     }
 
+    /// The number of [`Leases::leased`].
+    pub(in crate::state) fn leased_count(&self) -> usize {
+        self.sessions.values().map(|session| session.files.len()).sum()
+    }
+
     pub(in crate::state) fn remembered_answer(&self, client: ClientId, request: u64) -> Option<&Answer> {
         self.sessions.get(&client)?.answers.get(&request)
     }

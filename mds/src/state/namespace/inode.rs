@@ -213,13 +213,31 @@ impl Footprint {
         Footprint { size_bytes: *size_bytes, chunks_bytes: chunks.len() * u64::from(inode.chunk_bytes) }
     }
 
-    /// As `du` shows it for a file whose holes were not measured: a client reports those.
+    /// As `du` shows it for a file whose chunks are not counted yet.
     pub fn bytes(self) -> u64 {
         self.size_bytes.min(self.chunks_bytes).next_multiple_of(BLOCK_BYTES as u64)
     }
 }
 
-/// The space that a file's data takes. Never 0 if it has a chunk: GNU tar does not read a file without blocks, and a
+/// The sums of the counts of a file's chunks, as [`wire::space::FileSpace`] describes them. It is stored in log entries.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct StoredSpace {
+    pub used_bytes: u64,
+    pub own_bytes: u64,
+    pub snapshots_bytes: u64,
+    /// How many of the file's chunks are in these sums.
+    pub chunks: u64,
+}
+
+impl StoredSpace {
+    /// A chunk that is not counted yet is taken for full. The result is never 0 for a file with a chunk, as in [`used_bytes`].
+    pub(super) fn allocated_bytes(&self, attr: &FileAttr, chunks: u64) -> u64 {
+        let uncounted = chunks.saturating_sub(self.chunks) * u64::from(attr.chunk_bytes);
+        self.used_bytes.saturating_add(uncounted).max(BLOCK_BYTES as u64).min(attr.allocated_bytes)
+    }
+}
+
+/// The space that a file's data takes, by the fraction that a client below feature level 9 has measured. Never 0 if it has a chunk: GNU tar does not read a file without blocks, and a
 /// client takes it for one without data.
 pub(super) fn used_bytes(attr: &FileAttr, chunks: &Runs, fill: u32) -> u64 {
     let (block, chunk_bytes) = (BLOCK_BYTES as u64, u64::from(attr.chunk_bytes));

@@ -12,6 +12,7 @@ pub(super) mod acl;
 mod inode;
 mod links;
 mod marks;
+mod name_index;
 mod properties;
 mod rows;
 mod runs;
@@ -19,7 +20,7 @@ mod trash;
 mod verify;
 
 pub(super) use inode::{Body, FILL_XATTR, Inode};
-pub use inode::{Footprint, LeaseRecord};
+pub use inode::{Footprint, LeaseRecord, StoredSpace};
 pub(super) use links::Links;
 pub use marks::MARK_XATTR;
 pub(super) use properties::{Properties, Saved};
@@ -37,6 +38,7 @@ use shards::sabotage::{Sabotage, on};
 use smol_str::SmolStr;
 use std::ops::Bound::{Excluded, Unbounded};
 use wire::mds_api::{FailureDomain, FileAttr, FileKind, ReplicaPolicy, mode_bits};
+use wire::space::FileSpace;
 use wire::{Feature, FeatureLevel, FileId, LeaseId, ROOT, Status};
 
 /// Replication of a new cluster, as the administrator's guide describes it.
@@ -53,6 +55,9 @@ pub struct Namespace {
     next_file: u64,
     /// The entries of directories.
     names: CowMap<(FileId, SmolStr), FileId>,
+    name_index: name_index::NameIndex,
+    /// What the chunk servers have counted, summed by the master.
+    spaces: CowMap<FileId, StoredSpace>,
     links: Links,
     /// Flags of `chattr`. They are in a table of their own, so clones don't inherit them.
     flags: CowMap<FileId, u8>,
@@ -135,7 +140,9 @@ impl Namespace {
                 if inode.xattr(wire::encryption::KEY_XATTR).is_some() {
                     attr.mode |= mode_bits::ENCRYPTED;
                 }
-                if let Some(&fill) = inode.xattr(FILL_XATTR).and_then(|bytes| bytes.first_chunk()) {
+                if let Some(space) = self.spaces.get(&file) {
+                    attr.allocated_bytes = space.allocated_bytes(&attr, chunks.len());
+                } else if let Some(&fill) = inode.xattr(FILL_XATTR).and_then(|bytes| bytes.first_chunk()) {
                     attr.allocated_bytes = used_bytes(&attr, chunks, u32::from_le_bytes(fill));
                 }
             }
@@ -180,6 +187,10 @@ impl Namespace {
 
     pub fn has_xattr(&self, file: FileId, name: &str) -> bool {
         self.get(file).is_some_and(|inode| inode.xattr(name).is_some())
+    }
+
+    pub fn chunk_ids_of(&self, file: FileId) -> impl Iterator<Item = wire::ChunkId> {
+        self.runs_of(file).into_iter().flat_map(Runs::chunks)
     }
 
     pub fn chunk_count_of(&self, file: FileId) -> u64 {
@@ -329,8 +340,7 @@ impl Namespace {
             if !self.inodes.contains(parent) {
                 return format!("file {file} (unlinked)");
             }
-            let entry =
-                || self.entries(parent, "").find(|(_, child)| *child == at).map(|(name, _)| name.to_string());
+            let entry = || self.name_in(parent, at).map(String::from);
             let name = self.label_of_root(at).or_else(entry).unwrap_or("?".into());
             bytes += name.len() + 1;
             let shown = if wire::name::is_escaped(&name) { name.replace('\0', "\\x") } else { name };
@@ -339,6 +349,76 @@ impl Namespace {
         }
         names.reverse();
         format!("/{}", names.join("/"))
+    }
+
+    /// The first name that a file has in a directory.
+    pub(in crate::state) fn name_in(&self, directory: FileId, file: FileId) -> Option<SmolStr> {
+        let is_indexed =
+            self.directory(directory).is_ok_and(|count| name_index::INDEXED_ENTRIES.contains(&count));
+        let hint = (is_indexed && !self.is_linked(file))
+            .then(|| self.name_index.name_of(directory, file, || self.entries(directory, "")))
+            .flatten()
+            .filter(|name| self.names.get(&(directory, name.clone())) == Some(&file));
+        hint.or_else(|| {
+            self.entries(directory, "").find(|(_, child)| *child == file).map(|(name, _)| name.clone())
+        })
+    }
+
+    /// `top` and all that has a name below it, in the order of ids. `None` if those are more than `most`: a caller that
+    /// can also go through a list of so many then does that.
+    pub fn files_within(&self, top: FileId, most: usize) -> Option<Vec<FileId>> {
+        let mut found = vec![top];
+        let mut next = 0;
+        while let Some(&at) = found.get(next) {
+            if let Some(&Inode { body: Body::Directory { entries, .. }, .. }) = self.inodes.get(at) {
+                if found.len() + entries as usize > most {
+                    return None;
+                }
+                found.extend(self.entries(at, "").map(|(_, file)| file));
+            }
+            next += 1;
+        }
+        found.sort_unstable();
+        found.dedup();
+        Some(found)
+    }
+
+    /// `None` until the file's chunks are counted. Small files never are.
+    pub fn stored_space(&self, file: FileId) -> Option<StoredSpace> {
+        self.spaces.get(&file).copied()
+    }
+
+    /// Whether a client below feature level 9 has measured the file.
+    pub fn was_measured(&self, file: FileId) -> bool {
+        self.has_xattr(file, FILL_XATTR)
+    }
+
+    /// The inodes from this one on, each with its size if it is a regular file, and else with 0.
+    pub fn sizes_from(&self, first: FileId) -> impl Iterator<Item = (FileId, u64)> {
+        self.inodes.range(first).map(|(file, inode)| (file, Footprint::of(inode).size_bytes))
+    }
+
+    pub(in crate::state) fn set_space(&mut self, file: FileId, space: Option<StoredSpace>) {
+        match space.filter(|_| self.runs_of(file).is_some()) {
+            Some(space) => self.spaces.insert(file, space),
+            None => self.spaces.remove(&file),
+        };
+    }
+
+    /// A new file has the chunks of another one, and shares all of them.
+    pub(in crate::state) fn copy_space(&mut self, from: FileId, to: FileId) {
+        let shared = |space| StoredSpace { own_bytes: 0, snapshots_bytes: 0, ..space };
+        self.set_space(to, self.stored_space(from).map(shared));
+    }
+
+    /// What `du` shows of a file, and how that is divided.
+    pub fn space_of(&self, file: FileId) -> FileSpace {
+        let used_bytes = self.attr(file).map_or(0, |attr| attr.allocated_bytes);
+        let Some(stored) = self.stored_space(file) else {
+            return FileSpace { used_bytes, own_bytes: used_bytes, snapshots_bytes: 0 };
+        };
+        let own_bytes = used_bytes.saturating_sub(stored.used_bytes.saturating_sub(stored.own_bytes));
+        FileSpace { used_bytes, own_bytes, snapshots_bytes: stored.snapshots_bytes }
     }
 
     /// The value of the file, or else of the nearest directory above it that has one; and whose it is.
@@ -386,6 +466,7 @@ impl Namespace {
     pub(in crate::state) fn remove(&mut self, file: FileId) -> Option<Runs> {
         self.properties.remove_all(file);
         self.flags.remove(&file);
+        self.spaces.remove(&file);
         self.reclaiming.remove(&file);
         self.marks.update(file, None);
         match self.inodes.remove(file)?.body {
@@ -440,6 +521,7 @@ impl Namespace {
     ) -> i64 {
         self.set_parent(file, directory);
         self.names.insert((directory, SmolStr::new(name)), file);
+        self.name_index.update(directory, file, Some(name));
         self.count_name(directory, file, 1, now)
     }
 
@@ -457,12 +539,14 @@ impl Namespace {
         }
         self.links.start_counting(file, first);
         self.names.insert((directory, SmolStr::new(name)), file);
+        self.name_index.update(directory, file, Some(name));
         self.count_name(directory, file, 1, now)
     }
 
     /// Returns the directory's former ctime. The file gets another name next, or [`Namespace::note_unlinked`] follows.
     pub(in crate::state) fn remove_name(&mut self, directory: FileId, name: &str, now: i64) -> i64 {
         let file = self.names.remove(&(directory, SmolStr::new(name))).expect("the caller has looked it up");
+        self.name_index.update(directory, file, None);
         self.count_name(directory, file, if on(Sabotage::RemovedNameStaysCounted) { 0 } else { -1 }, now)
     }
 

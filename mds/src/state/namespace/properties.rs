@@ -1,7 +1,7 @@
 //! The table of properties ([`wire::property`]): values by file and name. A file's rows go with its inode.
 
 use crate::state::format::{Block, Order, ROWS, Sections, of_map};
-use base::cow::CowMap;
+use base::cow::{CowMap, CowSet};
 use smol_str::SmolStr;
 use wire::FileId;
 use wire::property::QUOTA;
@@ -33,6 +33,10 @@ impl Saved {
 #[derive(Clone, Default)]
 pub struct Properties {
     rows: CowMap<(FileId, SmolStr), SmolStr>,
+    /// Derived: the keys of `rows`, by name.
+    by_name: CowSet<(SmolStr, FileId)>,
+    /// The files whose schedule was set or removed since the last [`Properties::take_schedule_changes`].
+    schedule_changes: Vec<FileId>,
     /// The directories whose quota was set or removed since the accounts have last looked.
     quota_changes: Vec<FileId>,
 }
@@ -50,10 +54,29 @@ impl Properties {
         self.rows_from(file, "").next().is_some_and(|(of, ..)| of == file)
     }
 
-    /// The files that have a value of their own, in order. It reads the whole table.
+    /// The files that have a value of their own, in order.
     pub fn files_with<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (FileId, &'a str)> {
-        let rows = self.rows.iter().filter(move |((_, of), _)| of == name);
-        rows.map(|((file, _), value)| (*file, value.as_str()))
+        self.files_from(name, FileId(0)).map(move |file| (file, self.own(file, name).expect("it is indexed")))
+    }
+
+    /// The same without the values, from this file on.
+    pub fn files_from<'a>(&'a self, name: &'a str, first: FileId) -> impl Iterator<Item = FileId> {
+        let rest = self.by_name.range((SmolStr::new(name), first)..);
+        rest.take_while(move |(of, _)| of == name).map(|(_, file)| *file)
+    }
+
+    /// The names that begin like this and that some file has, in order.
+    pub(in crate::state) fn names_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+        let first_from = |key: (SmolStr, FileId)| self.by_name.get_next(&key).map(|(name, _)| name);
+        let first = first_from((SmolStr::new(prefix), FileId(0)));
+        std::iter::successors(first, move |name| first_from(((*name).clone(), FileId(u64::MAX))))
+            .map(SmolStr::as_str)
+            .take_while(move |name| name.starts_with(prefix))
+    }
+
+    /// The names and values that a file has itself.
+    pub fn of(&self, file: FileId) -> impl Iterator<Item = (&str, &str)> {
+        self.rows_from(file, "").take_while(move |(of, ..)| *of == file).map(|(_, name, value)| (name, value))
     }
 
     /// File, name and value of the rows from this file and name on.
@@ -71,7 +94,14 @@ impl Properties {
         if name == QUOTA {
             self.quota_changes.push(file);
         }
+        if name == wire::schedule::SNAPSHOT_SCHEDULE {
+            self.schedule_changes.push(file);
+        }
         let key = (file, SmolStr::new(name));
+        match value {
+            Some(_) => self.by_name.insert((key.1.clone(), file)),
+            None => self.by_name.remove(&(key.1.clone(), file)),
+        };
         match value {
             Some(value) => self.rows.insert(key, value.into()),
             None => self.rows.remove(&key),
@@ -84,7 +114,12 @@ impl Properties {
         while let Some((key, _)) = self.rows.get_next(&first).filter(|(key, _)| key.0 == file) {
             let key = key.clone();
             self.rows.remove(&key);
+            self.by_name.remove(&(key.1, file));
         }
+    }
+
+    pub(in crate::state) fn take_schedule_changes(&mut self) -> Vec<FileId> {
+        std::mem::take(&mut self.schedule_changes)
     }
 
     pub(in crate::state) fn take_quota_changes(&mut self) -> Vec<FileId> {

@@ -15,6 +15,7 @@ pub(in crate::state) fn load(namespace: &mut Namespace, block: Block) {
             namespace.names.extend(rows.into_iter().map(|(directory, name, file)| ((directory, name), file)))
         }
         Block::Links(rows) => namespace.links.load(rows),
+        Block::Spaces(rows) => namespace.spaces.extend(rows),
         Block::Flags(rows) => namespace.flags.extend(rows),
         Block::Properties(rows) => {
             rows.iter().for_each(|(file, name, value)| namespace.properties.set(*file, name, Some(value)))
@@ -32,6 +33,8 @@ pub(in crate::state) fn write(namespace: &Namespace, counters: &mut Counters, se
         inodes,
         next_file,
         names,
+        name_index: _,
+        spaces,
         links,
         flags,
         properties,
@@ -47,6 +50,7 @@ pub(in crate::state) fn write(namespace: &Namespace, counters: &mut Counters, se
         Order::Names,
         of_map(names, ROWS, |(directory, name), file| (*directory, name.clone(), *file), Block::Names),
     );
+    sections.add(Order::Space, of_map(spaces, ROWS, |file, space| (*file, *space), Block::Spaces));
     sections.add(Order::Flags, of_map(flags, ROWS, |file, flags| (*file, *flags), Block::Flags));
     sections.add(Order::Reclaiming, of_set(reclaiming, Block::Reclaiming));
     links.write(sections);

@@ -106,6 +106,7 @@ fn verify_rows(namespace: &Namespace, report: &mut Report) {
     let mut has_inode = |table: &str, file: FileId| {
         require!(report, namespace.contains(file), ROW_HAS_FILE, "file {file} in {table}");
     };
+    namespace.spaces.keys().for_each(|file| has_inode("the sums of space", *file));
     namespace.flags.keys().for_each(|file| has_inode("the flags", *file));
     namespace.properties.rows_from(FileId(0), "").for_each(|(file, ..)| has_inode("the properties", file));
     namespace.trash.after(FileId(0)).for_each(|(file, _)| has_inode("the trash", *file));

@@ -47,5 +47,6 @@ pub(in crate::state) fn clone_file(
     let id = namespace.create(clone);
     namespace.insert_name(parent, name, id, now);
     chunks.share_with_copy(file, id, &runs);
+    namespace.copy_space(file, id);
     namespace.attr(id)
 }

@@ -152,6 +152,7 @@ fn add_name(
     }
     // An attribute that was set since the file was made applies to it as to all new files.
     if std::mem::replace(&mut inode.policy, policy) != policy {
+        chunks.forget_policies([file]);
         effects.push(Effect::PolicyChanged);
     }
     namespace.insert_name(directory, &new.name, file, now);

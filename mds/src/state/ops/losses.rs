@@ -69,7 +69,7 @@ fn gone_text(
         let start =
             u64::from(view.index) * u64::from(attr.chunk_bytes) + u64::from(first_block) * block_bytes;
         let end = start + u64::from(blocks) * block_bytes;
-        let sharers = match chunks.files_of(chunk).len() {
+        let sharers = match chunks.file_count(chunk) {
             0..=1 => String::new(),
             files => format!("; 'pstorage explain {chunk}' names all {files} files that share them"),
         };

@@ -109,7 +109,7 @@ fn check_keeps_snapshots(namespace: &Namespace, snapshots: &Snapshots, merge: &M
     let top = merge.rollback().file;
     let is_lost =
         |owner: &FileId| merge.kept_as(*owner).is_none() && is_live_within(namespace, snapshots, *owner, top);
-    let Some(owner) = snapshots.owners().find(is_lost) else { return Ok(()) };
+    let Some(owner) = snapshots.owners_near(namespace, top).into_iter().find(is_lost) else { return Ok(()) };
     let why = format!(
         "the rollback would remove {}, which has snapshots of its own: delete these, or move it away",
         path_below(namespace, owner, top)
@@ -192,6 +192,7 @@ fn add_next(
         } else if has_attributes {
             let policy = placement_policy(namespace, snapshots, child);
             namespace.get_mut(file).expect("it was just created").policy = policy;
+            chunks.forget_policies([file]);
         }
     }
     merge.push((file, child));

@@ -280,7 +280,11 @@ fn discard_at_once(
         step_snapshots(namespace, chunks, leases, snapshots, cluster, Stride::Full, now, effects);
     }
     let mut doomed = Vec::new();
-    for owner in snapshots.owners().filter(|owner| is_live_within(namespace, snapshots, *owner, file)) {
+    for owner in snapshots
+        .owners_near(namespace, file)
+        .into_iter()
+        .filter(|owner| is_live_within(namespace, snapshots, *owner, file))
+    {
         doomed.extend(snapshots.of(owner).iter().map(|taken| (owner, taken.id)));
     }
     for (owner, id) in doomed {

@@ -37,6 +37,7 @@ mod servers;
 mod sessions;
 mod sets;
 mod snapshots;
+mod space;
 mod sweep;
 mod tenants;
 mod trash;
@@ -85,6 +86,8 @@ pub(super) use sessions::{adopt, end_session, session_reply};
 pub(super) use sets::change_set;
 pub use snapshots::FrozenOp;
 pub(super) use snapshots::frozen_op;
+pub use space::SpaceOp;
+pub(super) use space::{record, space_op};
 #[cfg(test)]
 pub(super) use tenants::SharedCopy;
 pub use tenants::TenantOp;

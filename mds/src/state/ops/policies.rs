@@ -87,7 +87,10 @@ pub(super) fn set_attribute(
             }
             Attribute::ChunkBytes(_) if holds_chunks => {}
             Attribute::ChunkBytes(bytes) => inode.chunk_bytes = bytes,
-            _ => attribute.change(&mut inode.policy),
+            _ => {
+                attribute.change(&mut inode.policy);
+                chunks.forget_policies(snapshots.frozen_of(at).chain([at]));
+            }
         }
         match &inode.body {
             Body::Directory { .. } if recursive => {

@@ -35,6 +35,8 @@ pub(super) fn drop_if_unused(
         return namespace.set_reclaiming(file, true);
     }
     save_at_deletion(namespace, snapshots, file);
+    chunks.forget_policies(snapshots.frozen_of(file).chain([file]));
+    chunks.note_disk_changed(snapshots.counterpart_of(file));
     snapshots.forget_inode(file);
     if let Some(runs) = namespace.remove(file) {
         let all: Vec<ChunkId> = runs.chunks().collect();

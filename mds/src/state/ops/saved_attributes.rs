@@ -103,7 +103,7 @@ pub(super) fn restore_attributes(
     let only_tightens = is_by_tenant && !is_deleted;
     let has_properties = [file, frozen, former].iter().any(|of| namespace.properties().has_any(*of));
     for property in KNOWN.iter().filter(|_| has_properties).map(|known| known.name) {
-        let is_rate = RATES.iter().any(|(limit, burst)| [*limit, *burst].contains(&property));
+        let is_rate = RATES.iter().any(|(limit, burst)| *limit == property || *burst == Some(property));
         if is_rate && only_tightens || !is_new && administrators_property(namespace, file, property).is_some()
         {
             continue;

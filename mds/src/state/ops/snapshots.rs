@@ -208,6 +208,7 @@ fn freeze(
     if let Some(runs) = namespace.runs_of(copy).filter(|_| !on(Sabotage::SnapshotSharesNothing)) {
         chunks.share_with_copy(file, copy, runs);
     }
+    namespace.copy_space(file, copy);
     snapshots.note_frozen(copy, file, snapshots.is_tenants_snapshot(taken.root));
     // Only the root has a parent yet. Its owner can't be removed, so no rollback brings that back.
     if parent == FileId(0) {

@@ -231,7 +231,7 @@ pub(super) fn impose(namespace: &mut Namespace, file: FileId, restraints: Restra
     for (((limit, burst), rate), present) in RATES.into_iter().zip(restraints.rates).zip(present.rates) {
         if is_tighter(rate, present) {
             namespace.properties_mut().set(file, limit, Some(&rate.0.to_string()));
-            if rate.1 != present.1 {
+            if let Some(burst) = burst.filter(|_| rate.1 != present.1) {
                 namespace.properties_mut().set(file, burst, Some(&rate.1.to_string()));
             }
             has_changed = true;

@@ -36,6 +36,17 @@ impl<'a> VolumeScope<'a> {
     }
 }
 
+/// `top` and the files below it with their frozen copies, in order, unless they are more than `most`.
+pub fn few_volumes_below(state: &State, top: FileId, most: usize) -> Option<Vec<FileId>> {
+    let mut files = state.namespace().files_within(top, most)?;
+    let roots: Vec<FileId> = files.iter().flat_map(|file| state.snapshots().roots_of(*file)).collect();
+    for root in roots {
+        files.extend(state.namespace().files_within(root, most.checked_sub(files.len())?)?);
+    }
+    files.sort_unstable();
+    Some(files)
+}
+
 pub(super) fn attachment_query(state: &State, request: &VolumeRequest) -> Result<MdsReply, Refusal> {
     let VolumeRequest::Records { top, after, host } = request else {
         return refuse(Status::BadRequest, "not a query");
@@ -48,7 +59,11 @@ pub(super) fn attachment_query(state: &State, request: &VolumeRequest) -> Result
         Some(_) => (*after, FileId(u64::MAX)),
         None => (FileId(after.0.max(top.0 - 1)), *top),
     };
-    for (file, all) in state.leases().attachments().after(after).take_while(|(file, _)| *file <= last) {
+    let records = state.leases().attachments();
+    let few = few_volumes_below(state, *top, RECORDS_PER_PAGE);
+    let many = few.is_none().then(|| records.after(after)).into_iter().flatten();
+    let few = few.into_iter().flatten().filter(|file| *file > after).map(|file| (file, records.of(file)));
+    for (file, all) in few.chain(many).take_while(|(file, _)| *file <= last) {
         let mut meant =
             all.iter().filter(|record| host.is_empty() || record.host.eq_ignore_ascii_case(host)).peekable();
         if meant.peek().is_none() || !scope.has(file) {

@@ -151,7 +151,7 @@ pub fn is_used_below(state: &State, chunk: ChunkId, top: FileId) -> bool {
     let is_below = |file: FileId| {
         state.namespace().lies_in(state.namespace().trash().anchor_of(file).unwrap_or(file), top)
     };
-    top == wire::ROOT || state.chunks().files_of(chunk).into_iter().any(is_below)
+    top == wire::ROOT || state.chunks().each_file_of(chunk).any(is_below)
 }
 
 /// Whether all chunks that use this chunk's base are of one file and its snapshots.

@@ -30,11 +30,16 @@ pub fn exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
 
 /// Also those of files in the trash, which can come back.
 pub fn all_exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
-    state
-        .namespace()
-        .properties()
-        .rows_from(FileId(0), "")
-        .filter_map(|(file, name, value)| Some((file, parse(name, value)?)))
+    let properties = state.namespace().properties();
+    properties.names_with(PREFIX).flat_map(|name| {
+        properties.files_with(name).filter_map(move |(file, value)| Some((file, parse(name, value)?)))
+    })
+}
+
+/// The files that one program of one host exports, those in the trash too.
+pub fn exported_by(state: &State, export: &Export) -> Vec<FileId> {
+    let name = set_export(FileId(0), export, true).name;
+    state.namespace().properties().files_from(&name, FileId(0)).collect()
 }
 
 pub fn exports_of(state: &State, file: FileId) -> impl Iterator<Item = Export> {

@@ -108,7 +108,11 @@ pub(in crate::state) fn start_of_step(namespace: &Namespace, chunks: &Chunks, fi
     let last: Vec<(u32, ChunkId)> = runs.range(runs.start_of_last(RECLAIM_STEP), u32::MAX).collect();
     let mut work = 0;
     let fits = |(_, chunk): &&(u32, ChunkId)| {
-        work += chunks.coded().deletion_weight(*chunk) as u64;
+        // The forks of a deleted chunk get another original, and a template's chunk has thousands.
+        let is_deleted = namespace.has(wire::Feature::SpaceCounts) && !chunks.is_shared(*chunk);
+        let forks =
+            chunks.ancestry().forks_of(*chunk).take(if is_deleted { RECLAIM_STEP as usize } else { 0 });
+        work += RECLAIM_STEP.min((chunks.coded().deletion_weight(*chunk) + forks.skip(1).count()) as u64);
         work <= RECLAIM_STEP
     };
     let (count, (first, _)) = (1..).zip(last.iter().rev().take_while(fits)).last()?;

@@ -31,20 +31,37 @@ pub fn delegate_of(namespace: &Namespace, directory: FileId) -> Option<(ClientId
 
 /// The delegated directories that are one of these directories, or lie below one.
 pub fn delegated_within(state: &State, directories: &[FileId]) -> Vec<FileId> {
-    let leased = state.leases().leased().map(|(_, file)| file);
-    leased
-        .filter(|file| {
-            delegate_of(state.namespace(), *file).is_some() && is_within(state, *file, directories)
-        })
-        .collect()
+    let near = directories.iter().flat_map(|top| leased_near(state.namespace(), state.leases(), *top));
+    let mut near: Vec<(ClientId, FileId)> = near.collect();
+    near.retain(|(_, file)| {
+        delegate_of(state.namespace(), *file).is_some() && is_within(state, *file, directories)
+    });
+    near.sort_unstable();
+    near.dedup();
+    near.into_iter().map(|(_, file)| file).collect()
+}
+
+/// The holders and files of all leases that may lie at or below `top`, in that order. It goes through the tree or through
+/// the leases, whichever are fewer.
+fn leased_near(namespace: &Namespace, leases: &Leases, top: FileId) -> Vec<(ClientId, FileId)> {
+    let Some(files) = namespace.files_within(top, leases.leased_count()) else {
+        return leases.leased().collect();
+    };
+    let holders = |file| namespace.leases_of_file(file).iter().map(move |lease| (lease.client, file));
+    let mut near: Vec<(ClientId, FileId)> = files.into_iter().flat_map(holders).collect();
+    near.sort_unstable();
+    near.dedup();
+    near
 }
 
 /// The files at or below `top` on which each client has a lease.
 pub fn leased_below(state: &State, top: FileId) -> Vec<(ClientId, Vec<FileId>)> {
-    let below = |client| {
-        state.leases().leased_by(client).filter(|file| state.namespace().lies_in(*file, top)).collect()
-    };
-    state.leases().session_ids().map(|client| (client, below(client))).collect()
+    let namespace = state.namespace();
+    let mut near = leased_near(namespace, state.leases(), top);
+    near.retain(|(_, file)| namespace.lies_in(*file, top));
+    let of_client =
+        |leased: &[(ClientId, FileId)]| (leased[0].0, leased.iter().map(|(_, file)| *file).collect());
+    near.chunk_by(|a, b| a.0 == b.0).map(of_client).collect()
 }
 
 /// The regular files on which a session has a lease.
@@ -63,8 +80,8 @@ pub fn leases_within(
         return namespace.leases_of_file(top).iter().map(|lease| (top, *lease)).collect();
     }
     let mut found = Vec::new();
-    for (client, file) in leases.leased().filter(|(_, file)| is_live_within(namespace, snapshots, *file, top))
-    {
+    let near = leased_near(namespace, leases, top).into_iter();
+    for (client, file) in near.filter(|(_, file)| is_live_within(namespace, snapshots, *file, top)) {
         let own = namespace.leases_of_file(file).iter().filter(|lease| lease.client == client);
         found.extend(own.map(|lease| (file, *lease)));
     }
@@ -91,7 +108,12 @@ pub fn locked_within(
     snapshots: &Snapshots,
     top: FileId,
 ) -> Option<(FileId, ClientId)> {
-    let locked = leases.holdings().iter(None).filter(|(_, holder)| holder.holding.strongest().is_some());
+    let scopes: Vec<Option<FileId>> = match namespace.files_within(top, leases.leased_count()) {
+        Some(files) => files.into_iter().map(Some).collect(),
+        None => vec![None],
+    };
+    let held = scopes.into_iter().flat_map(|only| leases.holdings().iter(only));
+    let locked = held.filter(|(_, holder)| holder.holding.strongest().is_some());
     locked
         .map(|(file, holder)| (file, holder.client))
         .find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
@@ -105,8 +127,11 @@ pub(in crate::state) fn reserved_within(
     top: FileId,
 ) -> Option<(FileId, ClientId)> {
     let keeper = |file| Some((file, leases.reserved_by(file).or_else(|| first_standby(leases, file))?));
-    leases
-        .files_with_generations()
+    let near = namespace.files_within(top, leases.leased_count());
+    let all = near.is_none().then(|| leases.files_with_generations());
+    near.into_iter()
+        .flatten()
+        .chain(all.into_iter().flatten())
         .filter_map(keeper)
         .find(|(file, _)| is_live_within(namespace, snapshots, *file, top))
 }

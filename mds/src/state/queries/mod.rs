@@ -21,18 +21,19 @@ mod repair;
 mod requests;
 mod rights;
 mod snapshots;
+pub mod space;
 mod tenants;
 mod trash;
 mod views;
 
 pub use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
-pub use attachments::VolumeScope;
+pub use attachments::{VolumeScope, few_volumes_below};
 pub(super) use chunks::awaits_whole_replica;
 pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
     list_chunks, missing_chunks,
 };
-pub use exports::{all_exports, exports, exports_of, is_live_file, set_export};
+pub use exports::{all_exports, exported_by, exports, exports_of, is_live_file, set_export};
 pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
 pub use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,

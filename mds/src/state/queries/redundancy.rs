@@ -83,7 +83,8 @@ pub(in crate::state) fn chunk_policy(
     let own = placement_policy(namespace, snapshots, file);
     let own = ReplicaPolicy { normal: own.normal.max(chunks.overlay_replicas(chunk)), ..own };
     let others = chunks
-        .sharers(chunk)
+        .sample_of_files(chunk)
+        .skip(1)
         .map(|file| Redundancy::of_replicas(placement_policy(namespace, snapshots, file)));
     others.fold(Redundancy::of_replicas(own), Redundancy::with).policy
 }
@@ -106,7 +107,10 @@ pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
         .base_link(chunk)
         .and_then(|link| state.chunks().coded().base(link.base))
         .map(|base| base.encoding());
-    let all = state.chunks().files_of(chunk).into_iter().map(of_file).reduce(Redundancy::with);
+    if base.is_none() && state.namespace().properties().files_from(ENCODING, FileId(0)).next().is_none() {
+        return Wish::Unset;
+    }
+    let all = state.chunks().each_file_of(chunk).map(of_file).reduce(Redundancy::with);
     all.map_or(Wish::Unset, |all| all.wish(base))
 }
 

@@ -305,7 +305,7 @@ pub fn unshared_chunks(
             budget -= 1;
             // Clones within the snapshot share a chunk that counts once, for its first file.
             let is_first = state.chunks().get(chunk).is_some_and(|record| record.file == file);
-            if is_first && state.chunks().files_of(chunk).iter().all(is_inside) {
+            if is_first && state.chunks().each_file_of(chunk).all(|file| is_inside(&file)) {
                 found.extend(state.chunk(chunk));
             }
         }

@@ -4,16 +4,22 @@ use crate::state::State;
 use crate::state::namespace::{Namespace, Saved};
 use wire::FileId;
 use wire::mds_api::FileKind;
-use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, ENCODING, IOPS_BURST, IOPS_LIMIT};
+use wire::property::{self, BANDWIDTH_BURST, BANDWIDTH_LIMIT, ENCODING, IOPS_BURST, IOPS_LIMIT};
 
 /// Each limit with its burst.
-pub(in crate::state) const RATES: [(&str, &str); 2] =
-    [(IOPS_LIMIT, IOPS_BURST), (BANDWIDTH_LIMIT, BANDWIDTH_BURST)];
+pub(in crate::state) const RATES: [(&str, Option<&str>); 6] = [
+    (IOPS_LIMIT, Some(IOPS_BURST)),
+    (BANDWIDTH_LIMIT, Some(BANDWIDTH_BURST)),
+    (property::IOPS_LIMIT_PER_GB, Some(IOPS_BURST)),
+    (property::BANDWIDTH_LIMIT_PER_GB, Some(BANDWIDTH_BURST)),
+    (property::IOPS_BURST_LIMIT, None),
+    (property::BANDWIDTH_BURST_LIMIT, None),
+];
 
 /// The properties that pass from one of a tenant's files to another.
 pub(in crate::state) struct Restraints {
     /// Limit and burst, for each of [`RATES`].
-    pub rates: [(u64, u64); 2],
+    pub rates: [(u64, u64); RATES.len()],
     pub own_encoding: Option<String>,
 }
 
@@ -54,7 +60,7 @@ pub(in crate::state) fn restraints_of(namespace: &Namespace, file: FileId) -> Re
     let inherited = |name| namespace.counted_upwards(file).find_map(|at| own_or_saved(namespace, at, name));
     let number = |name| inherited(name).and_then(|value| value.parse().ok()).unwrap_or(0);
     Restraints {
-        rates: RATES.map(|(limit, burst)| (number(limit), number(burst))),
+        rates: RATES.map(|(limit, burst)| (number(limit), burst.map_or(0, number))),
         own_encoding: own_or_saved(namespace, file, ENCODING).map(String::from),
     }
 }
@@ -68,6 +74,15 @@ pub fn attribute_against_move(state: &State, file: FileId, to: FileId) -> Option
     }
     if old != new && own != new {
         return Some("replicas, tier or failure-domain");
+    }
+    let is_left = |at: &FileId| !state.namespace().lies_in(to, *at);
+    for at in state.namespace().counted_upwards(from).filter(is_left) {
+        let totals = [property::TOTAL_IOPS_LIMIT, property::TOTAL_BANDWIDTH_LIMIT];
+        if let Some(name) =
+            totals.into_iter().find(|name| state.namespace().properties().own(at, name).is_some())
+        {
+            return Some(name);
+        }
     }
     let is_inherited = |name: &&str| state.namespace().properties().own(file, name).is_none();
     let rates = restraints_of(state.namespace(), from)

@@ -36,7 +36,18 @@ pub fn has_view(state: &State, directory: FileId) -> bool {
 }
 
 fn owners_shown_in(state: &State, directory: FileId) -> impl Iterator<Item = FileId> {
-    state.snapshots().owners().filter(move |&owner| match state.namespace().is_linked(owner) {
+    let (namespace, snapshots) = (state.namespace(), state.snapshots());
+    let is_small = namespace.is_directory(directory)
+        && namespace.directory(directory).is_ok_and(|entries| (entries as usize) < snapshots.owner_count());
+    let mut owners = Vec::new();
+    if is_small {
+        owners.extend(namespace.entries(directory, "").map(|(_, file)| file).chain([directory]));
+        owners.retain(|file| !snapshots.of(*file).is_empty());
+        owners.sort_unstable();
+        owners.dedup();
+    }
+    let all = (!is_small).then(|| snapshots.owners()).into_iter().flatten();
+    owners.into_iter().chain(all).filter(move |&owner| match state.namespace().is_linked(owner) {
         true => state.namespace().directories_of(owner).any(|above| above == directory),
         false => shown_in(state.namespace(), owner) == directory,
     })

@@ -12,6 +12,10 @@ use wire::property::QUOTA;
 pub(super) struct Accounts {
     accounts: ByNumber<FileId, Account>,
     open: usize,
+    /// Accounts that were closed since the last backlog ended.
+    closed: Vec<FileId>,
+    /// Counts the calls of [`Accounts::settle`].
+    round: u64,
     charges: Table<FileId, Charge>,
     /// Accounts have come, gone or moved, so the totals are wrong.
     are_rearranged: bool,
@@ -40,7 +44,7 @@ impl Accounts {
     pub fn verify(&self, namespace: &Namespace, report: &mut Report) {
         let mut rebuilt = Accounts::default();
         for (directory, _) in namespace.properties().files_with(QUOTA) {
-            rebuilt.set_open(directory, true);
+            rebuilt.set_open(directory, true, namespace);
         }
         for (file, charge) in self.charges.iter() {
             require!(report, namespace.contains(file), ROW_HAS_FILE, "file {file} in the charges");
@@ -67,14 +71,24 @@ impl Accounts {
     }
 
     /// Returns whether that is a change.
-    pub fn set_open(&mut self, directory: FileId, is_open: bool) -> bool {
+    pub fn set_open(&mut self, directory: FileId, is_open: bool, namespace: &Namespace) -> bool {
         if self.total(directory).is_some() == is_open {
             return false;
         }
         self.accounts.entry(directory).or_default().is_open = is_open;
         self.open = if is_open { self.open + 1 } else { self.open - 1 };
-        self.are_rearranged = true;
+        match is_open {
+            // The new total lacks the accounts below it, of which a guest's directory has none.
+            true => self.are_rearranged |= may_have_directories(namespace, directory),
+            false => self.closed.push(directory),
+        }
+        self.releases += 1;
         true
+    }
+
+    /// Whether a charge names the account.
+    pub fn is_named(&self, directory: FileId) -> bool {
+        self.accounts.get(&directory).is_some_and(|account| account.charges > 0)
     }
 
     /// Forgets all charges once the last quota is gone. Returns whether there was anything to forget.
@@ -98,6 +112,11 @@ impl Accounts {
             None => self.charges.remove(file),
         };
         let has_moved = old.map(|old| old.directory) != new.map(|new| new.directory);
+        for (charge, change) in [(old, -1), (new, 1)] {
+            if let Some(account) = charge.and_then(|charge| self.accounts.get_mut(&charge.directory)) {
+                account.charges = account.charges.saturating_add_signed(change);
+            }
+        }
         let [old_sums, new_sums] = [old, new].map(|charge| charge.map(Charge::sums).unwrap_or_default());
         self.releases += u64::from(old_sums.all > if has_moved { 0 } else { new_sums.all });
         for (charge, change) in [(old, old_sums.negated()), (new, new_sums)] {
@@ -109,15 +128,18 @@ impl Accounts {
             }
         }
         // Charges in the backlog may name a closed account, which moves with its directory too.
-        self.are_rearranged |= has_moved && self.accounts.contains_key(&file);
+        // An account that was empty before this command leaves no wrong total behind.
+        let has_bytes = |account: &Account| account.total.all != 0 || account.changed_in == Some(self.round);
+        self.are_rearranged |= has_moved && self.accounts.get(&file).is_some_and(has_bytes);
         has_moved && self.total(file).is_none()
     }
 
     /// Makes the totals right. `is_complete`: there is no backlog.
     pub fn settle(&mut self, is_complete: bool, namespace: &Namespace) {
-        if is_complete && self.accounts.len() > self.open {
-            self.accounts.retain(|_, account| account.is_open);
-            self.are_rearranged = true;
+        while is_complete && let Some(directory) = self.closed.pop() {
+            if self.total(directory).is_none() {
+                self.are_rearranged |= self.accounts.remove(&directory).is_some_and(|gone| gone.own.all != 0);
+            }
         }
         if std::mem::take(&mut self.are_rearranged) {
             self.releases += 1;
@@ -126,11 +148,15 @@ impl Accounts {
             self.accounts.values_mut().for_each(|account| account.total = Sums::default());
             own.into_iter().for_each(|(directory, bytes)| self.add_to_totals(directory, bytes, namespace));
         }
+        self.round += 1;
     }
 
     fn add_to_totals(&mut self, directory: FileId, change: Sums, namespace: &Namespace) {
         for above in namespace.counted_upwards(directory) {
-            self.accounts.entry(above).and_modify(|account| account.total.add(change));
+            if let Some(account) = self.accounts.get_mut(&above) {
+                account.total.add(change);
+                account.changed_in = Some(self.round);
+            }
         }
     }
 
@@ -146,6 +172,15 @@ struct Account {
     is_open: bool,
     own: Sums,
     total: Sums,
+    /// How many charges name it.
+    charges: u64,
+    /// The last round in which `total` has changed.
+    changed_in: Option<u64>,
+}
+
+fn may_have_directories(namespace: &Namespace, directory: FileId) -> bool {
+    namespace.attr(directory).is_ok_and(|attr| attr.links > 2)
+        || namespace.trash().files_removed_from(directory, FileId(0)).next().is_some()
 }
 
 /// Bytes, or a change of them in two's complement.

@@ -87,12 +87,12 @@ impl Quotas {
         directory: FileId,
         has_quota: bool,
     ) {
-        if !self.accounts.set_open(directory, has_quota) {
+        if !self.accounts.set_open(directory, has_quota, namespace) {
             return;
         }
         if has_quota {
             namespace.note_touches(true);
-        } else {
+        } else if self.accounts.is_named(directory) {
             // Files that were removed while open are in no directory.
             self.files.add(leases.leased().map(|(_, file)| file));
             self.files.add(leases.holdings().iter(None).map(|(file, _)| file));

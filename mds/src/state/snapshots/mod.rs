@@ -31,6 +31,7 @@ use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
 use successors::Successors;
+use wire::mds_api::ReplicaPolicy;
 use wire::mds_api::SnapshotRequest;
 use wire::{ClientId, FileId, Status};
 
@@ -117,6 +118,8 @@ pub struct Snapshots {
     copies: CowMap<FileId, FileId>,
     /// Snapshots and staging directories that are to be deleted with all that lies below them, the last one first.
     doomed: Vec<FileId>,
+    /// The owners whose lists have changed since the last [`Snapshots::take_changed`].
+    changed: Vec<FileId>,
 }
 
 impl Snapshots {
@@ -169,6 +172,14 @@ impl Snapshots {
         origin.filter(|origin| namespace.contains(*origin)).unwrap_or(file)
     }
 
+    /// The replicas, failure domain and tier that hold for the data of a file.
+    pub(in crate::state) fn policy_of(&self, namespace: &Namespace, file: FileId) -> Option<ReplicaPolicy> {
+        namespace
+            .get(self.placed_like(namespace, file))
+            .filter(|_| namespace.contains(file))
+            .map(|inode| inode.policy)
+    }
+
     /// The file whose limits pass to a tenant's copy of this one. A frozen file has those of a deleted counterpart itself.
     pub(in crate::state) fn limited_like(&self, namespace: &Namespace, file: FileId) -> FileId {
         self.counterpart_of(file).filter(|counterpart| namespace.contains(*counterpart)).unwrap_or(file)
@@ -205,6 +216,18 @@ impl Snapshots {
     /// The files and directories that have snapshots.
     pub(in crate::state) fn owners(&self) -> impl Iterator<Item = FileId> {
         self.taken.keys().copied()
+    }
+
+    /// Those of them that may lie at or below `top`, in the same order. It takes no longer than a walk of that tree.
+    pub(in crate::state) fn owners_near(&self, namespace: &Namespace, top: FileId) -> Vec<FileId> {
+        match namespace.files_within(top, self.taken.len()) {
+            Some(files) => files.into_iter().filter(|file| self.taken.contains_key(file)).collect(),
+            None => self.owners().collect(),
+        }
+    }
+
+    pub(in crate::state) fn owner_count(&self) -> usize {
+        self.taken.len()
     }
 
     /// The roots of an owner's snapshots, also of the one that is being created.
@@ -248,6 +271,11 @@ impl Snapshots {
             Some(_) => refuse(Status::FileBusy, "a rollback is in progress: try again"),
             None => Ok(()),
         }
+    }
+
+    /// The number of trees that are being deleted.
+    pub fn doomed_count(&self) -> usize {
+        self.doomed.len()
     }
 
     pub(in crate::state) fn is_deleting(&self) -> bool {
@@ -328,6 +356,11 @@ impl Snapshots {
     ) {
         namespace.set_label(taken.root, &taken.name);
         self.taken.entry(new.owner).or_default().push(taken);
+        self.changed.push(new.owner);
+    }
+
+    pub(in crate::state) fn take_changed(&mut self) -> Vec<FileId> {
+        std::mem::take(&mut self.changed)
     }
 
     /// Takes snapshots off an owner's list, to be deleted. Returns whether there were any.
@@ -339,6 +372,7 @@ impl Snapshots {
     ) -> bool {
         let Some(mut all) = self.taken.remove(&owner) else { return false };
         let doomed = self.doomed.len();
+        self.changed.push(owner);
         for Taken { root, .. } in all.extract_if(.., |taken| is_meant(taken)) {
             namespace.detach(root);
             self.doomed.push(root);

@@ -67,7 +67,8 @@ pub(in crate::state) fn write(snapshots: &Snapshots, sections: &mut Sections) {
     fn block(rows: FrozenRows) -> Block {
         Block::Frozen(Box::new(rows))
     }
-    let Snapshots { origins, successors, of_tenants, taken, job, copies, doomed } = snapshots.clone();
+    let Snapshots { origins, successors, of_tenants, taken, job, copies, doomed, changed: _ } =
+        snapshots.clone();
     let pair = |one: &FileId, other: &FileId| (*one, *other);
     sections.add(Order::Frozen, of_map(origins, ROWS, pair, |rows| block(FrozenRows::Origins(rows))));
     sections.add(Order::Frozen, of_map(copies, ROWS, pair, |rows| block(FrozenRows::Copies(rows))));

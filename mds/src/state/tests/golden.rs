@@ -13,16 +13,20 @@ use crate::state::leases::{Answer, SessionRow};
 use crate::state::namespace::Runs;
 use crate::state::recovery::RecoveriesRow;
 use crate::state::snapshots::{Copying, FrozenRows, Merge, Taken, Work};
+use crate::state::usage::{self, Figures, UsageRows};
 use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
 };
 use crate::state::{Fence, FenceOp, SalvageOp};
+use crate::state::{SpaceOp, StoredCount, StoredSpace};
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
 use wire::level::Leveled;
 use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
 use wire::rights::{Rights, Roles};
+use wire::space::{ChunkCount, CountQuery, Counted};
 use wire::token::{TokenDigest, TokenId};
+use wire::usage::records::Activity;
 use wire::{FeatureLevel, Grant, NodeId, Replica, Sequence};
 
 /// Fails unless the values have each of the variants, which must be all of the enum. Returns the name of each value's.
@@ -189,6 +193,7 @@ fn ops() -> Vec<Op> {
     ops.push(Op::Admin(Box::new(Internal::DrainCs { cs: CsId(4), draining: true })));
     ops.push(Op::ReturnChunks { file, lease: LeaseId(5), chunks: vec![(6, ChunkId(7)); 2] });
     ops.extend(super::owners::samples_of_level_8());
+    ops.push(Op::Account(vec![(file, figures())]));
     ops
 }
 
@@ -245,6 +250,11 @@ fn internals() -> Vec<Internal> {
         Internal::Fence(Box::new(FenceOp::Begin { host: "h".into(), by: "b".into() })),
         Internal::Fence(Box::new(FenceOp::Complete { host: "h".into(), number: 2 })),
         Internal::Fence(Box::new(FenceOp::End { host: "h".into(), by: "b".into() })),
+        Internal::Space(Box::new(SpaceOp::Counts(vec![(ChunkId(1), stored_count())]))),
+        Internal::Space(Box::new(SpaceOp::Sums(vec![(FileId(1), Some(STORED_SPACE)), (FileId(2), None)]))),
+        Internal::Space(Box::new(SpaceOp::Record(vec![FileId(3)]))),
+        Internal::Space(Box::new(SpaceOp::Close { hour: 4 })),
+        Internal::Space(Box::new(SpaceOp::Expire { before_hour: 5 })),
         Internal::SetExports {
             export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
             started: vec![FileId(2)],
@@ -348,13 +358,13 @@ fn every_log_entry_has_its_golden_bytes() {
         | Admin
         | Rewrap
         | ReturnChunks
-        | Attachment
+        | Attachment | Account
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
         | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports
-        | Fence));
+        | Fence | Space));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -674,12 +684,45 @@ fn state_at_level_8() -> State {
     state
 }
 
+const STORED_SPACE: StoredSpace = StoredSpace { used_bytes: 2, own_bytes: 3, snapshots_bytes: 4, chunks: 5 };
+
+fn stored_count() -> StoredCount {
+    let query = CountQuery { chunk: ChunkId(1), original: Some(ChunkId(2)), shared: Some(ChunkId(3)) };
+    StoredCount::new(Counted { query, count: ChunkCount { held: 6, written: 5, released: 4 } })
+}
+
+fn figures() -> Figures {
+    let requests = wire::usage::FileCounts { reads: 1, writes: 2, read_bytes: 3, write_bytes: 4 };
+    Figures::of_activity(Activity { requests, stalled_ms: [5, 6, 7, 8, 9, 10, 11, 12] })
+        .with_space([13, 14, 15])
+}
+
+/// Also has the records of level 9.
+fn state_at_level_9() -> State {
+    let mut state = state_at_level_8();
+    raise_level(&mut state, FeatureLevel::L9);
+    load(
+        &mut state,
+        [Block::Counts(vec![(ChunkId(1), stored_count())]), Block::Spaces(vec![(FileId(2), STORED_SPACE)])],
+    );
+    let part = usage::Part { hour: 3, offset: 4096, len: 4096, last: ("/a".into(), FileId(4)) };
+    let rows = [
+        UsageRows::Head { closed_before: 4, end: 8192 },
+        UsageRows::Open(vec![((5, "/b".into(), FileId(6)), figures())]),
+        UsageRows::Parts(vec![part]),
+        UsageRows::Bytes(vec![(4096, vec![7, 8])]),
+    ];
+    covers!(&rows, UsageRows: Head | Open | Parts | Bytes);
+    load(&mut state, rows.map(|rows| Block::Usage(Box::new(rows))));
+    state
+}
+
 #[test]
 #[rustfmt::skip]
 fn every_snapshot_record_has_its_golden_bytes() {
     let states = [
         state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
-        state_at_level_7(), state_at_level_8(),
+        state_at_level_7(), state_at_level_8(), state_at_level_9(),
     ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
@@ -698,6 +741,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
+        | Counts | Spaces | Usage
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

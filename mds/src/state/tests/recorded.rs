@@ -68,7 +68,7 @@ impl Replay {
     fn apply(&mut self, fields: &str) -> Result<(), String> {
         let [index, command, recorded] = split(fields);
         let command = self.command.insert(Command::decode(&bytes(command)).map_err(|why| why.to_string())?);
-        let Outcome { reply, effects } = self.state.apply(parse(index), command);
+        let Outcome { reply, effects, .. } = self.state.apply(parse(index), command);
         compare("the reply or the effects differ", recorded, &format!("{reply:?} {effects:?}"))
     }
 

@@ -19,6 +19,7 @@ pub enum Part {
     Cluster,
     Recovery,
     Quotas,
+    Usage,
 }
 
 impl fmt::Display for Part {

@@ -20,15 +20,18 @@ use wire::{ChunkId, CsId, ShardIndex, shard_of};
 pub struct Args {
     /// An empty directory; the figures need about 1 KiB there for each chunk.
     dir: PathBuf,
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(long, default_value_t = 262_144)]
     chunks: u64,
     /// Data in each chunk.
-    #[arg(long, default_value = "16M", value_parser = |text: &str| parse_size(text, 1))]
+    #[arg(long, default_value = "64M", value_parser = |text: &str| parse_size(text, 1))]
     chunk_size: u64,
     #[arg(long, default_value = "16T", value_parser = |text: &str| parse_size(text, 1))]
     capacity: u64,
     #[arg(long, default_value_t = 2)]
     shards: u16,
+    /// The map pages are in the slots of their chunks, as below feature level 9, and not in the pool.
+    #[arg(long)]
+    in_slots: bool,
     /// Fail if the start takes longer.
     #[arg(long, default_value_t = 10.0)]
     most_s: f64,
@@ -50,6 +53,7 @@ struct Planter {
     config: StoreConfig,
     chunks: Vec<ChunkId>,
     map_pages: u32,
+    level: wire::FeatureLevel,
     store: Option<Store>,
     planted: bool,
 }
@@ -65,6 +69,7 @@ impl Planter {
         }
         if store.is_ready() && !self.planted {
             self.planted = true;
+            store.set_level(self.level);
             for chunk in std::mem::take(&mut self.chunks) {
                 store.plant(chunk, self.map_pages, false);
             }
@@ -175,6 +180,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
                 .filter(|&c| shard_of(c, args.shards) == ShardIndex(shard))
                 .collect(),
             map_pages: args.chunk_size.div_ceil(MAP_PAGE_BYTES) as u32,
+            level: if args.in_slots { wire::FeatureLevel::L1 } else { wire::FeatureLevel::NEWEST },
             store: None,
             planted: false,
         };

@@ -100,12 +100,14 @@ impl Links {
         remaining
     }
 
-    /// Links the whole ring of a page to another pair.
-    pub fn move_ring(&mut self, number: u64, pair: Pair) {
-        for sharer in self.other_sharers(number).chain([number]).collect::<Vec<_>>() {
+    /// Links the whole ring of a page to another pair. Returns the number of its pages.
+    pub fn move_ring(&mut self, number: u64, pair: Pair) -> usize {
+        let ring: Vec<u64> = self.other_sharers(number).chain([number]).collect();
+        for &sharer in &ring {
             self.words.set(sharer, pair.0 + 1);
             self.touch(sharer);
         }
+        ring.len()
     }
 
     fn touch(&mut self, number: u64) {

@@ -19,7 +19,7 @@ mod places;
 mod sparse;
 
 use super::checksums::PageCrc;
-use super::{CheckpointId, map_number};
+use super::{CheckpointId, ExtentCounts, map_number};
 use links::Links;
 use pairs::{Entry, Pairs};
 use places::Places;
@@ -75,6 +75,7 @@ pub struct Pool {
     /// By their offsets: the pages that the running checkpoint writes. A sharer may need one before the disk has it.
     being_written: SortedMap<u64, Buf>,
     shared_extents: u64,
+    moved_links: usize,
 }
 
 impl Pool {
@@ -130,7 +131,7 @@ impl Pool {
     }
 
     /// Takes over a page that is at this place of its own pair, with its deltas.
-    pub fn adopt(&mut self, number: u64, place: u8, crc: PageCrc, version: u32, extents: u32) {
+    pub fn adopt(&mut self, number: u64, place: u8, crc: PageCrc, version: u32, extents: ExtentCounts) {
         let pair = Pair::new(number);
         // The running checkpoint may have written the page. The committed one then has it at the other place.
         self.places.keep_until_commit(pair.block(1 - place));
@@ -168,7 +169,7 @@ impl Pool {
         let (pair, entry) = self.find(from).expect("a page is pooled before it is shared");
         assert_ne!(entry.version, 0, "map page {from} is shared before it is saved");
         self.links.add(to, pair, Some(from));
-        self.shared_extents += u64::from(entry.extents);
+        self.shared_extents += u64::from(entry.extents.references);
     }
 
     /// Removes the link of a page. Returns another sharer, unless it was the last.
@@ -178,7 +179,7 @@ impl Pool {
         match remaining {
             Some(sharer) => {
                 self.places.set_holder(pair, sharer);
-                self.shared_extents -= u64::from(entry.extents);
+                self.shared_extents -= u64::from(entry.extents.references);
             }
             None => self.vacate(pair),
         }
@@ -204,7 +205,7 @@ impl Pool {
         // Deltas that this checkpoint has logged already would name the new version too.
         if is_full || entry.version == checkpoint.0 as u32 {
             let old = std::mem::replace(&mut pair, self.places.take());
-            self.links.move_ring(number, pair);
+            self.moved_links += self.links.move_ring(number, pair);
             self.occupy(pair, number, entry);
             self.vacate(old);
         }
@@ -217,8 +218,13 @@ impl Pool {
         }
     }
 
+    /// How many links [`Pool::target`] has changed since the last call: thousands for one page of a template.
+    pub fn take_moved_links(&mut self) -> usize {
+        std::mem::take(&mut self.moved_links)
+    }
+
     /// A page is written whole to this block of its pair.
-    pub fn written(&mut self, block: Block, crc: PageCrc, checkpoint: CheckpointId, extents: u32) {
+    pub fn written(&mut self, block: Block, crc: PageCrc, checkpoint: CheckpointId, extents: ExtentCounts) {
         self.pairs.get(block.pair()).source.into_iter().for_each(|source| self.places.release(source));
         self.places.add_use(block);
         self.pairs
@@ -265,7 +271,7 @@ impl Pool {
         self.is_on = true;
         self.links.load(map_number(slot, page), pair, sharer);
         match sharer {
-            Some(_) => self.shared_extents += u64::from(entry.extents),
+            Some(_) => self.shared_extents += u64::from(entry.extents.references),
             None => self.occupy(pair, map_number(slot, page), entry),
         }
         Ok(())

@@ -3,7 +3,7 @@
 use super::sparse::Sparse;
 use super::{Block, Pair};
 use crate::store::pages::checksums::PageCrc;
-use crate::store::pages::{BODY_WORDS, PageKind, PageSet, WordTable};
+use crate::store::pages::{BODY_WORDS, ExtentCounts, PageKind, PageSet, WordTable};
 
 const ENTRY_WORDS: usize = 4;
 const PER_PAGE: u32 = (BODY_WORDS / ENTRY_WORDS) as u32;
@@ -17,13 +17,14 @@ pub struct Entry {
     /// The low bits of the checkpoint that has first saved the page, or has last written it whole. Its deltas name that.
     /// 0: no checkpoint has saved it.
     pub version: u32,
-    /// How many references to extents the page holds. A fork counts what it shares without reading the page.
-    pub extents: u32,
+    /// A fork counts what it shares, and the census what a chunk holds, without reading the page.
+    pub extents: ExtentCounts,
 }
 
 impl Entry {
     fn words(self) -> [u32; ENTRY_WORDS] {
-        [self.source.map_or(0, |block| block.0 + 1), self.crc.0, self.version, self.extents]
+        let extents = u32::from(self.extents.placed) << 16 | u32::from(self.extents.references);
+        [self.source.map_or(0, |block| block.0 + 1), self.crc.0, self.version, extents]
     }
 }
 
@@ -38,6 +39,7 @@ impl Pairs {
     #[inline]
     pub fn get(&self, pair: Pair) -> Entry {
         let [source, crc, version, extents] = self.entries.get(pair.0.into());
+        let extents = ExtentCounts { references: extents as u16, placed: (extents >> 16) as u16 };
         Entry { source: source.checked_sub(1).map(Block), crc: PageCrc(crc), version, extents }
     }
 
@@ -84,13 +86,14 @@ mod tests {
 
     #[test]
     fn entries_round_trip_and_are_pinned() {
-        let entry = Entry { source: Some(Block(6)), crc: PageCrc(0xdead_beef), version: 9, extents: 33 };
+        let extents = ExtentCounts { references: 33, placed: 30 };
+        let entry = Entry { source: Some(Block(6)), crc: PageCrc(0xdead_beef), version: 9, extents };
         let mut pairs = Pairs::default();
         pairs.set(Pair(253), entry);
         let saved = set::save_whole(&mut pairs, CheckpointId(9));
         let [(1, _, bytes)] = &saved[..] else { panic!("the second page has the entry") };
         assert_eq!(&bytes[..8], b"PSPAIRS1");
-        assert_eq!(bytes[80..96], [7, 0, 0, 0, 0xef, 0xbe, 0xad, 0xde, 9, 0, 0, 0, 33, 0, 0, 0]);
+        assert_eq!(bytes[80..96], [7, 0, 0, 0, 0xef, 0xbe, 0xad, 0xde, 9, 0, 0, 0, 33, 0, 30, 0]);
         let mut back = Pairs::default();
         back.load(1, &pages::decode_words(bytes));
         assert_eq!([252, 253].map(|pair| back.get(Pair(pair))), [Entry::default(), entry]);

@@ -1,0 +1,235 @@
+//! The master's part in the usage records (docs/internals/usage-records.md): it gives each volume a record in each hour,
+//! closes past hours, lets old ones expire, and answers queries.
+
+use crate::server::Asker;
+use crate::server::{Context, Waiter};
+use crate::state::usage::{Figures, Part};
+use crate::state::{Command, Internal, NameWalk, Op, Refusal, SpaceOp, State, config};
+use shards::Timestamp;
+use std::cmp::Ordering;
+use std::time::Duration;
+use wire::mds_api::{FileKind, MdsReply, is_volume};
+use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordPage, RecordQuery, UsageRecord};
+use wire::usage::{MAX_FILES, UsageReply};
+use wire::{ClientId, Feature, FileId, ROOT};
+
+/// Names that a walk visits at each tick, and the most volumes that it records.
+const NAMES_PER_TICK: usize = 4096;
+const RECORDED_PER_TICK: usize = 512;
+/// A walk is followed by a rest of so many times its duration, unless a new hour begins.
+const REST_FACTOR: u32 = 20;
+const MIN_REST: Duration = Duration::from_secs(5);
+/// An hour stays open so much longer, so that the last report about a deleted volume still finds its path.
+const CLOSE_AFTER_MS: u64 = 120_000;
+/// Open records that one request looks at.
+const OPEN_PER_PAGE: usize = 2048;
+
+#[derive(Default)]
+pub struct UsageWatch {
+    /// The walk in progress: when it began, and the last path that it has visited.
+    walk: Option<(Timestamp, String)>,
+    /// The hour of the last walk, and when the next is due.
+    walked: (u32, Timestamp),
+    /// The log index of the last entry that closes or expires.
+    proposed: u64,
+    /// Queries whose part has to be read from the file.
+    reads: Vec<(Asker, Part, Selection)>,
+}
+
+/// Which records a query means.
+pub struct Selection {
+    /// The path of the asker's root, without a final slash.
+    root: String,
+    /// Likewise. It and the key are absolute.
+    path: String,
+    after: RecordKey,
+    end_hour: u32,
+    /// An older file that is gone was of whoever had the asker's path before.
+    oldest: FileId,
+}
+
+impl UsageWatch {
+    pub fn tick(&mut self, cx: &mut Context<'_>) {
+        if !cx.state.level().has(Feature::UsageRecords) || cx.state.recovery().is_some() {
+            return;
+        }
+        self.record_volumes(cx);
+        let (usages, passed_ms) = (cx.state.usages(), cx.earliest_ms());
+        let keep_hours = cx.state.cluster().config_number(config::USAGE_KEEP_DAYS) * 24;
+        let before_hour = (passed_ms / HOUR_MS).saturating_sub(keep_hours) as u32;
+        let is_past = |hour: &u32| u64::from(*hour + 1) * HOUR_MS + CLOSE_AFTER_MS <= passed_ms;
+        let close = usages.first_open_hour().filter(is_past).map(|hour| SpaceOp::Close { hour });
+        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour);
+        let op = close.or(has_expired.then_some(SpaceOp::Expire { before_hour }));
+        if let Some(op) = op.filter(|_| self.proposed <= cx.state.applied()) {
+            cx.propose_own(Internal::Space(Box::new(op)));
+            self.proposed = cx.consensus.last_index();
+        }
+    }
+
+    fn record_volumes(&mut self, cx: &mut Context<'_>) {
+        let (state, now) = (cx.state, cx.now());
+        let hour = state.usages().hour_at(cx.wall_ms());
+        if self.walk.is_none() && (hour != self.walked.0 || now >= self.walked.1) {
+            self.walk = Some((now, String::new()));
+            self.walked.0 = hour;
+        }
+        let Some((began, after)) = self.walk.take() else { return };
+        let mut walk = NameWalk::new(state, ROOT, &after);
+        let mut due = Vec::new();
+        let mut left = cx.pace.scale(NAMES_PER_TICK);
+        while let Some(file) = walk.next() {
+            let has_xattr = |name: &str| state.namespace().has_xattr(file, name);
+            due.extend(state.attr(file).ok().filter(|attr| attr.kind == FileKind::File).and_then(|attr| {
+                let is_recorded = || state.usages().recorded_size(file, hour) >= Some(attr.size_bytes);
+                (is_volume(walk.name(), attr.size_bytes, has_xattr) && !is_recorded()).then_some(file)
+            }));
+            left -= 1;
+            if left == 0 || due.len() == RECORDED_PER_TICK {
+                self.walk = Some((began, walk.path()));
+                break;
+            }
+        }
+        self.walked.1 = now.after(MIN_REST.max(now.since(began) * REST_FACTOR));
+        if !due.is_empty() {
+            cx.propose_own(Internal::Space(Box::new(SpaceOp::Record(due))));
+        }
+    }
+
+    /// `None`: the answer follows when the server has read a part.
+    pub fn query(&mut self, asker: Asker, query: &RecordQuery, state: &State) -> Option<MdsReply> {
+        let selection = match Selection::new(query, state) {
+            Ok(selection) => selection,
+            Err(refusal) => return Some(refusal.into()),
+        };
+        let usages = state.usages();
+        let Some(part) = usages.part_after(&selection.after).filter(|part| part.hour < selection.end_hour)
+        else {
+            return Some(selection.page(usages.open_after(&selection.after), OPEN_PER_PAGE, false, state));
+        };
+        // The first part of an hour that can have the path.
+        let part = usages.part_after(&selection.first_in(part.hour)).unwrap_or(part);
+        let Some(bytes) = usages.bytes_of(part) else {
+            self.reads.push((asker, part.clone(), selection));
+            return None;
+        };
+        Some(selection.page_of_part(part, Some(bytes), state))
+    }
+
+    pub fn take_reads(&mut self) -> Vec<(Asker, Part, Selection)> {
+        std::mem::take(&mut self.reads)
+    }
+}
+
+impl Selection {
+    fn new(query: &RecordQuery, state: &State) -> Result<Selection, Refusal> {
+        state.attr(query.top)?;
+        let root = state.namespace().unmasked_path_of(query.top).trim_end_matches('/').to_string();
+        let names = query.path.split('/').filter(|name| !name.is_empty());
+        let path = names.fold(root.clone(), |path, name| format!("{path}/{name}"));
+        let after = RecordKey { path: format!("{root}{}", query.after.path), ..query.after.clone() };
+        let mut selection = Selection { root, path, after, end_hour: query.end_hour, oldest: query.top };
+        selection.after = selection.first_in(selection.after.hour);
+        Ok(selection)
+    }
+
+    /// The key behind which the records that are meant begin in this hour.
+    fn first_in(&self, hour: u32) -> RecordKey {
+        RecordKey { hour, path: self.path.clone(), file: FileId(0) }.max(self.after.clone())
+    }
+
+    /// `bytes`: `None` if they can't be read.
+    pub fn page_of_part(&self, part: &Part, bytes: Option<&[u8]>, state: &State) -> MdsReply {
+        if let Some(records) = bytes.and_then(|bytes| crate::state::usage::part::decode(part, bytes)) {
+            return self.page(
+                records.into_iter().filter(|record| record.key > self.after),
+                usize::MAX,
+                true,
+                state,
+            );
+        }
+        let next = self.next(RecordKey { hour: part.hour, path: part.last.0.clone(), file: part.last.1 });
+        let damaged_hour = Some(part.hour).filter(|hour| *hour < self.end_hour);
+        reply(RecordPage {
+            records: Vec::new(),
+            next,
+            open_hour: state.usages().closed_before(),
+            damaged_hour,
+        })
+    }
+
+    fn page(
+        &self,
+        records: impl Iterator<Item = UsageRecord>,
+        most: usize,
+        has_more: bool,
+        state: &State,
+    ) -> MdsReply {
+        let mut page = RecordPage { open_hour: state.usages().closed_before(), ..RecordPage::default() };
+        let mut last = None;
+        let mut is_complete = !has_more;
+        for (seen, mut record) in records.enumerate() {
+            let key = last.insert(record.key.clone());
+            let position = self.position(&key.path);
+            let is_meant = position == Ordering::Equal && key.hour < self.end_hour;
+            if is_meant && (key.file > self.oldest || !state.namespace().was_deleted(key.file)) {
+                record.key.path.drain(..self.root.len());
+                page.records.push(record);
+            }
+            if seen + 1 == most || position == Ordering::Greater || key.hour >= self.end_hour {
+                is_complete = false;
+                break;
+            }
+        }
+        page.next = last.filter(|_| !is_complete).and_then(|last| self.next(last));
+        reply(page)
+    }
+
+    /// `Equal` if a path is meant, and `Greater` if it is behind all that are.
+    fn position(&self, path: &str) -> Ordering {
+        match path.strip_prefix(&self.path) {
+            Some(rest) => rest.bytes().next().map_or(Ordering::Equal, |first| first.cmp(&b'/')),
+            None => path.cmp(&self.path),
+        }
+    }
+
+    /// The `after` of the request that goes on behind this absolute key.
+    fn next(&self, last: RecordKey) -> Option<RecordKey> {
+        let next = match self.position(&last.path) {
+            Ordering::Equal => RecordKey { path: last.path[self.root.len()..].into(), ..last },
+            Ordering::Less if last.path < self.path => RecordKey { hour: last.hour, ..RecordKey::default() },
+            // Such as `/a.raw` behind `/a`. It is not the asker's, and must not be named.
+            Ordering::Less => RecordKey {
+                hour: last.hour,
+                path: format!("{}/", &self.path[self.root.len()..]),
+                file: FileId(0),
+            },
+            Ordering::Greater => RecordKey { hour: last.hour + 1, ..RecordKey::default() },
+        };
+        (next.hour < self.end_hour).then_some(next)
+    }
+}
+
+fn reply(page: RecordPage) -> MdsReply {
+    MdsReply::Usage(Box::new(UsageReply::Records(Box::new(page))))
+}
+
+/// Proposes what a client has done with the volumes that it may see. Its session makes a repetition count once.
+pub fn account(asker: Asker, client: ClientId, files: Vec<(FileId, Activity)>, cx: &mut Context<'_>) {
+    let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+    let is_seen = |file: FileId| {
+        sender.sees(state, file) || state.namespace().was_deleted(file) && sender.subtree().is_none()
+    };
+    let seen = files.into_iter().take(MAX_FILES).filter(|(file, _)| is_seen(*file));
+    let op = Op::Account(seen.map(|(file, activity)| (file, Figures::of_activity(activity))).collect());
+    let command = Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
+    cx.propose_for(&command, Waiter::Client(asker));
+}
+
+pub fn spaces(asker: Asker, files: &[FileId], cx: &Context<'_>) -> MdsReply {
+    let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+    let space = |file: &FileId| {
+        if sender.sees(state, *file) { state.namespace().space_of(*file) } else { Default::default() }
+    };
+    MdsReply::Usage(Box::new(UsageReply::Spaces(files.iter().take(MAX_FILES).map(space).collect())))
+}
