@@ -10,3 +10,4 @@ pub mod processes;
 pub mod real;
 pub mod registers;
 pub mod simulator;
+pub mod valgrind;

@@ -1,4 +1,5 @@
-//! Many chunk servers without stores, and one client, as one node. They say to the master what real ones do when idle.
+//! Many chunk servers without stores, and one client, as one node. They say to the master what real ones do when idle,
+//! and confirm its forks, deletions and counts. The program `growth` has this file too.
 
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Event, Io, Node, TimerId};
@@ -6,17 +7,19 @@ use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 use wire::auth::Credentials;
-use wire::cs_api::{CsReply, CsRequest, ShardHeartbeat, Space};
+use wire::cs_api::{CsCommand, CsReply, CsRequest, ShardHeartbeat, Space};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClusterStamp, CsId, Frame, Head, Kind, ShardIndex, decode, encode};
+use wire::space::{ChunkCount, CountReport, Counted, MAX_COUNTS};
+use wire::{ChunkId, ClusterStamp, CsId, Frame, Head, Kind, Sequence, ShardIndex, decode, encode};
 
 pub const CLUSTER: &str = "scale";
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
-const SERVERS_OF_HOST: u32 = 12;
 const HOSTS_OF_RACK: u32 = 10;
 const SPACE: Space = Space { total_bytes: 1 << 40, free_bytes: 1 << 40, shared_bytes: 0, chunks: 0 };
+
+const COUNT: ChunkCount = ChunkCount { held: 8, written: 1, released: 1 };
 
 pub enum Order {
     Ask(Box<MdsRequest>),
@@ -35,10 +38,53 @@ struct Shard {
     server: usize,
     heartbeat: ShardHeartbeat,
     is_vouched: bool,
+    counts: Counts,
+}
+
+/// What a shard has to report of its chunks.
+#[derive(Default)]
+struct Counts {
+    counted: Vec<Counted>,
+    changed: Vec<ChunkId>,
+    is_wanted: bool,
+    is_under_way: bool,
+}
+
+impl Counts {
+    fn take_report(&mut self) -> Option<CsRequest> {
+        if self.is_under_way || !self.is_wanted && self.counted.is_empty() && self.changed.is_empty() {
+            return None;
+        }
+        (self.is_wanted, self.is_under_way) = (false, true);
+        let changed = self.changed.drain(..self.changed.len().min(MAX_COUNTS)).collect();
+        let report =
+            CountReport { counts: std::mem::take(&mut self.counted), changed, room: MAX_COUNTS as u32 };
+        Some(CsRequest::Counts(Box::new(report)))
+    }
+}
+
+impl Shard {
+    fn obey(&mut self, command: CsCommand, io: &mut dyn Io) {
+        let forks = match command {
+            CsCommand::Fork { to, .. } => vec![to],
+            CsCommand::NewChunks(new) => new.forks.into_iter().map(|(_, to)| to).collect(),
+            CsCommand::Delete { chunks } => {
+                return tell(io, self.dialer.conn(), &CsRequest::Deleted { chunks });
+            }
+            CsCommand::ReportCounts => return self.counts.is_wanted = true,
+            _ => return,
+        };
+        if !forks.is_empty() {
+            let made = forks.iter().map(|to| (*to, Some(Sequence::default()))).collect();
+            tell(io, self.dialer.conn(), &CsRequest::ForksMade(made));
+            self.counts.changed.extend(forks);
+        }
+    }
 }
 
 pub struct Fleet {
     master: SocketAddr,
+    servers_of_host: u32,
     shards_each: u16,
     /// Otherwise each shard sends its own.
     shares_heartbeats: bool,
@@ -53,12 +99,14 @@ pub struct Fleet {
 impl Fleet {
     pub fn new(
         master: SocketAddr,
+        servers_of_host: u32,
         shards_each: u16,
         shares_heartbeats: bool,
         answers: Sender<Answer>,
     ) -> Fleet {
         Fleet {
             master,
+            servers_of_host,
             shards_each,
             shares_heartbeats: shares_heartbeats && shards_each > 1,
             client: None,
@@ -81,7 +129,10 @@ impl Fleet {
             let dialer = self.dial(io, Peer::CsShard { cs, shard, generation: 1 });
             let heartbeat = ShardHeartbeat { shard, session: 1, space: SPACE, ..ShardHeartbeat::default() };
             conns.push(dialer.conn());
-            self.shards.insert(dialer.conn(), Shard { dialer, server, heartbeat, is_vouched: false });
+            self.shards.insert(
+                dialer.conn(),
+                Shard { dialer, server, heartbeat, is_vouched: false, counts: Counts::default() },
+            );
         }
         self.servers.push((cs, conns));
     }
@@ -107,12 +158,16 @@ impl Fleet {
         let (cs, conns) = &self.servers[shard.server];
         let frame = match shard.dialer.on_frame(io, frame, &Rules::default()) {
             Dialed::Open(_) => {
-                return Ok(tell(io, conn, &registration(*cs, shard.heartbeat.shard, self.shards_each)));
+                let host = cs.0 / self.servers_of_host;
+                return Ok(tell(io, conn, &registration(*cs, host, shard.heartbeat.shard, self.shards_each)));
             }
             Dialed::Failed(failed) => return Err(failed.reason),
             Dialed::Frame(frame) if frame.head.kind == Kind::CsReply => frame,
             Dialed::Frame(command) => {
                 shard.heartbeat.last_command = command.head.request;
+                if command.head.kind == Kind::CsCommand {
+                    shard.obey(decode!(CsCommand, &command.meta)?, io);
+                }
                 return Ok(());
             }
             Dialed::Nothing | Dialed::Proved => return Ok(()),
@@ -139,6 +194,12 @@ impl Fleet {
                     let shard = self.shards.get_mut(conn).expect("of this server");
                     shard.is_vouched = shards.contains(&shard.heartbeat.shard);
                 }
+            }
+            CsReply::Count(order) => {
+                shard.counts.counted =
+                    order.queries.iter().map(|&query| Counted { query, count: COUNT }).collect();
+                shard.counts.is_wanted |= order.has_more;
+                shard.counts.is_under_way = false;
             }
             CsReply::Failed { detail, .. } => return Err(detail),
             _ => {}
@@ -176,7 +237,12 @@ impl Fleet {
             }
             Event::Timer { id } => {
                 io.set_timer(io.now().after(HEARTBEAT_EVERY), id);
-                self.send_heartbeats(io, &self.servers[id.0 as usize].1);
+                let conns = &self.servers[id.0 as usize].1;
+                self.send_heartbeats(io, conns);
+                for conn in conns {
+                    let report = self.shards.get_mut(conn).and_then(|shard| shard.counts.take_report());
+                    report.iter().for_each(|report| tell(io, *conn, report));
+                }
             }
             Event::Closed { why, .. } => return Err(format!("a connection to the master has ended: {why}")),
             Event::Shutdown => io.stop(Ok(())),
@@ -196,8 +262,14 @@ impl Node for Fleet {
     }
 }
 
+/// Heartbeats have the number 0, by which a count can leave them out.
 fn tell(io: &mut dyn Io, conn: ConnId, request: &CsRequest) {
-    io.send(conn, Frame::new(Head::new(Kind::CsRequest, 0), &encode!(request), Buf::empty()).into_raw());
+    let is_heartbeat = matches!(request, CsRequest::Heartbeat { .. } | CsRequest::ServerHeartbeat { .. });
+    io.send(
+        conn,
+        Frame::new(Head::new(Kind::CsRequest, u64::from(!is_heartbeat)), &encode!(request), Buf::empty())
+            .into_raw(),
+    );
 }
 
 fn own_heartbeat(shard: &Shard) -> CsRequest {
@@ -205,8 +277,7 @@ fn own_heartbeat(shard: &Shard) -> CsRequest {
 }
 
 /// Nobody connects to the address.
-fn registration(cs: CsId, shard: ShardIndex, shards: u16) -> CsRequest {
-    let host = cs.0 / SERVERS_OF_HOST;
+fn registration(cs: CsId, host: u32, shard: ShardIndex, shards: u16) -> CsRequest {
     CsRequest::Register {
         cs,
         shard,

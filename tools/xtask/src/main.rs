@@ -19,6 +19,7 @@ Usage: cargo xtask COMMAND
   steady-test      the same tests ten times, beside a busy loop: steady-test [--runs N] [FILTER...]
   counts           instructions and cache misses of the release programs, against their budgets:
                    counts [--programs DIR] [--keep DIR] [--only daemon|servers]
+  growth           what operations cost with N and 10 N guests: growth [--small] [--keep DIR] [FILTER...]
   upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
   host-test        three hosts with systemd, the package and guests, through boots, an upgrade and Pacemaker: host-test [--programs DIR]
   kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
@@ -64,6 +65,7 @@ fn main() -> ExitCode {
         "test" => test::all(args),
         "steady-test" => test::steady::test(args),
         "counts" => counts::counts(args),
+        "growth" => test::Suite::build().and_then(|suite| run(suite.program("growth").args(args))),
         "upgrade-test" => upgrade::upgrade_test(args),
         "host-test" => script_test(command, "tests/hosts.sh", args),
         "kubernetes-test" => script_test(command, "tests/kubernetes.sh", args),

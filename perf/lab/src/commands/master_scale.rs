@@ -16,6 +16,7 @@ use wire::auth::Credentials;
 use wire::mds_api::{CsStatus, FileKind, MdsReply, MdsRequest};
 use wire::{ClusterStamp, MdsId, ROOT};
 
+const SERVERS_OF_HOST: u32 = 12;
 /// Servers that start at once.
 const BATCH: u32 = 25;
 /// After the last server has started: the master's grace time ends, and it logs that they are active.
@@ -190,7 +191,8 @@ pub fn main(args: Args) -> Result<(), String> {
     match args.what {
         What::Idle { master, pid, seconds } => {
             let config = RingConfig::new("fleet", "/", wire::framing);
-            let fleet = ring::spawn(config, move || Fleet::new(master, shards, shares, answers));
+            let fleet =
+                ring::spawn(config, move || Fleet::new(master, SERVERS_OF_HOST, shards, shares, answers));
             let fleet = fleet.map_err(|error| format!("starting a thread: {error}"))?;
             let percent = idle(&mut Real(fleet.mailbox(), answered), args.servers, &pid, seconds);
             fleet.shutdown();
@@ -208,7 +210,7 @@ pub fn main(args: Args) -> Result<(), String> {
             let [mds, fleet] = hosts.map(|(name, ip)| world.add_host(name, ip));
             world.start(mds, Counted { master, client: None, is_counting: false });
             world.run_for(SETTLE);
-            world.start(fleet, Fleet::new(peer.addr, shards, shares, answers));
+            world.start(fleet, Fleet::new(peer.addr, SERVERS_OF_HOST, shards, shares, answers));
             place(&mut Simulated(world, fleet, answered), mds, args.servers, chunks)
         }
     }

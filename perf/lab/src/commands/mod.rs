@@ -1,6 +1,7 @@
 //! The measurements, one subcommand each.
 
 mod guard;
+mod guests;
 mod hosting;
 mod master_scale;
 mod mds_state;
@@ -11,6 +12,7 @@ mod store_scale;
 #[command(name = "pcs-lab", version)]
 pub enum Command {
     Guard(guard::Args),
+    Guests(guests::Args),
     Hosting(hosting::Args),
     MasterScale(master_scale::Args),
     MdsState(mds_state::Args),
@@ -21,6 +23,7 @@ impl Command {
     pub fn run(self) -> Result<(), Box<dyn std::error::Error>> {
         match self {
             Command::Guard(args) => guard::main(args)?,
+            Command::Guests(args) => guests::main(args)?,
             Command::Hosting(args) => hosting::main(args)?,
             Command::MasterScale(args) => master_scale::main(args)?,
             Command::MdsState(args) => mds_state::main(args)?,

@@ -1,13 +1,11 @@
 //! Runs programs under callgrind, and reads its counts.
 
-use pstorage_tests::conda;
 use pstorage_tests::processes::run_command;
+use pstorage_tests::valgrind;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Under Debian 12's valgrind 3.19, a client hangs in its ring.
-const PACKAGE: &str = "valgrind=3.27";
 /// Bytes, ways and line of each simulated cache. By default they would be those of the machine.
 const CACHES: [&str; 3] = ["--I1=32768,8,64", "--D1=32768,8,64", "--LL=1048576,16,64"];
 
@@ -51,11 +49,7 @@ pub struct Callgrind {
 
 impl Callgrind {
     pub fn install(dir: &Path) -> Result<Callgrind, String> {
-        // Not beside the other programs, which may be those of an installed release.
-        let own = std::env::current_exe().expect("this program is a file");
-        let bin = conda::install_below(own.parent().expect("a file is in a directory"), PACKAGE)
-            .map_err(|why| format!("installing {PACKAGE} with micromamba: {why}"))?;
-        Ok(Callgrind { bin, dir: dir.into() })
+        Ok(Callgrind { bin: valgrind::install()?, dir: dir.into() })
     }
 
     fn tool(&self, name: &str) -> Command {

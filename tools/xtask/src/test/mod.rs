@@ -28,11 +28,12 @@ const UNIT_NICENESS: &str = "2";
 const BACKGROUND_NICENESS: &str = "9";
 /// The longest test, which therefore starts first. It limits no stalls, so it runs beside the cluster tests.
 const GUIDE: &str = "guide::";
+const SMALL_GROWTH: &str = "growth --small";
 /// The tests of the simulator that `quick` leaves out: each takes more than ten seconds of CPU time.
 const LONG_SIMULATIONS: [&str; 3] = ["the_seeds_hold", "mutants::", "harsh_seeds_hold"];
 /// `--workspace` gives every build the same features, so that none of them compiles a dependency again.
-const UNIT_TESTS: [&str; 8] =
-    ["test", "--no-run", "--workspace", "--lib", "--bin", "pcs-lab", "--bin", "xtask"];
+const UNIT_TESTS: [&str; 10] =
+    ["test", "--no-run", "--workspace", "--lib", "--bin", "growth", "--bin", "pcs-lab", "--bin", "xtask"];
 
 /// All tests whose names contain one of `filters`; all if there is none.
 pub fn all(filters: &[String]) -> Outcome {
@@ -66,6 +67,10 @@ fn run_short_tests(suite: &Suite, filters: &[String], tally: &Tally) -> Outcome<
         scope.spawn(|| {
             tally.run(Job::new("simulator", niced(&simulator.whole(filters), BACKGROUND_NICENESS)))
         });
+        if filters.is_empty() || filters.iter().any(|filter| SMALL_GROWTH.contains(filter)) {
+            let growth = niced(suite.program("growth").arg("--small"), BACKGROUND_NICENESS);
+            scope.spawn(|| tally.run(Job::new(SMALL_GROWTH, growth)));
+        }
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 tally.step("list of the CSI tests", csi::run_tests(suite, &driver, filters, tally))

@@ -25,8 +25,9 @@ const PACKAGES: [(&str, &[&str]); 6] = [
     ("guide::all_commands", &["curl", "libnbd-bin", "openssl", "qemu-utils"]),
 ];
 /// Name, program and arguments of the checks that are neither tests nor scripts.
-const LONG_RUNS: [(&str, &str, &[&str]); 6] = [
+const LONG_RUNS: [(&str, &str, &[&str]); 7] = [
     ("counts", "counts", &[]),
+    ("growth", "growth", &[]),
     ("mutants", "simulator", &["--mutants"]),
     ("scenarios", "simulator", &["--scenarios"]),
     ("campaign", "simulator", &["--campaign", "--seconds", "1800"]),
