@@ -126,6 +126,11 @@ impl Worker {
                 }
             }
             Operation::Zero => Request::Zero { offset, len },
+            Operation::WriteZeroes => {
+                self.budget.charge(0);
+                self.submitted[usize::from(tag)] = Some(0);
+                return lane.submit_zeroes(&self.volume, tag.into(), offset, len);
+            }
             // Completed writes are durable.
             Operation::Flush => return self.queue.complete(tag, Ok(())),
             Operation::Other => return self.queue.complete(tag, Err(EOPNOTSUPP)),

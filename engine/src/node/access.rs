@@ -218,7 +218,7 @@ mod tests {
         use Kind::*;
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
-        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock];
+        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock, UsagePart];
         let of_peer = [
             Sums,
             Forward,

@@ -185,7 +185,7 @@ impl Master {
         }
         self.events.tell_filling(servers.physical_space(), cx);
         if self.health.is_due(servers) {
-            self.survey(cx);
+            self.survey(false, cx);
             let health = self.report(cx).health(true);
             self.health.log(&health, self.registry.servers(cx), cx);
         }

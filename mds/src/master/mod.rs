@@ -323,9 +323,9 @@ impl Master {
     }
 
     /// Brings what [`Report::health`] reads up to date, as far as a few milliseconds of work can.
-    fn survey(&mut self, cx: &Context<'_>) {
+    fn survey(&mut self, is_asked_for: bool, cx: &Context<'_>) {
         self.health.policies.advance(cx.state);
-        if let Some(part) = self.report(cx).recount() {
+        if let Some(part) = self.report(cx).recount(is_asked_for) {
             self.counting.add(part, cx.now());
         }
     }

@@ -57,6 +57,7 @@ impl Master {
         let asker = if let Waiter::Client(asker) = &waiter { Some(*asker) } else { None };
         self.limits.applied(index, asker, &outcome, &self.sessions, cx);
         self.space.applied(&outcome.changes, &self.registry, cx);
+        self.usage.applied(&outcome.changes, cx.state);
         self.schedules.note_changes(&outcome.changes.schedules);
         match (waiter, outcome.reply, &outcome.effects[..]) {
             (Waiter::Client(writer), Reply::Maps(mut views), [Effect::ForkBegun { to }])

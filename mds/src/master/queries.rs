@@ -116,17 +116,17 @@ impl Master {
                 }
             },
             MdsRequest::ClusterStat | MdsRequest::ListServices => {
-                self.health.policies.advance(cx.state);
+                self.survey(true, cx);
                 MdsReply::Stat(Box::new(
                     self.report(cx).cluster_stat(matches!(request, MdsRequest::ListServices)).0,
                 ))
             }
             MdsRequest::Health => {
-                self.survey(cx);
+                self.survey(true, cx);
                 MdsReply::Health(Box::new(self.report(cx).health(cx.net.sender(read.asker.conn).is_admin())))
             }
             MdsRequest::Overview => {
-                self.survey(cx);
+                self.survey(true, cx);
                 MdsReply::Overview(Box::new(
                     self.report(cx).overview(cx.net.sender(read.asker.conn).is_admin()),
                 ))

@@ -4,21 +4,19 @@
 use crate::server::Asker;
 use crate::server::{Context, Waiter};
 use crate::state::usage::{Figures, Part};
-use crate::state::{Command, Internal, NameWalk, Op, Refusal, SpaceOp, State, config};
-use shards::Timestamp;
+use crate::state::{ALL_INDEXES, Changes, Command, Internal, NameWalk, Op, Refusal, SpaceOp, State, config};
+use shards::sorted::SortedSet;
 use std::cmp::Ordering;
-use std::time::Duration;
 use wire::mds_api::{FileKind, MdsReply, is_volume};
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordPage, RecordQuery, UsageRecord};
 use wire::usage::{MAX_FILES, UsageReply};
 use wire::{ClientId, Feature, FileId, ROOT};
 
-/// Names that a walk visits at each tick, and the most volumes that it records.
-const NAMES_PER_TICK: usize = 4096;
-const RECORDED_PER_TICK: usize = 512;
-/// A walk is followed by a rest of so many times its duration, unless a new hour begins.
-const REST_FACTOR: u32 = 20;
-const MIN_REST: Duration = Duration::from_secs(5);
+/// The walk of each hour visits at least so many names at each tick, and more if it would take longer than so many ticks.
+const NAMES_PER_TICK: u64 = 32;
+const TICKS_PER_WALK: u64 = 18_000;
+/// New files that are looked at in a tick.
+const NEW_PER_TICK: usize = 256;
 /// An hour stays open so much longer, so that the last report about a deleted volume still finds its path.
 const CLOSE_AFTER_MS: u64 = 120_000;
 /// Open records that one request looks at.
@@ -26,10 +24,11 @@ const OPEN_PER_PAGE: usize = 2048;
 
 #[derive(Default)]
 pub struct UsageWatch {
-    /// The walk in progress: when it began, and the last path that it has visited.
-    walk: Option<(Timestamp, String)>,
-    /// The hour of the last walk, and when the next is due.
-    walked: (u32, Timestamp),
+    /// The last path that the walk in progress has visited, and the hour of the last walk.
+    walk: Option<String>,
+    walked: u32,
+    /// Files that may have become volumes, or larger ones.
+    changed: SortedSet<FileId>,
     /// The log index of the last entry that closes or expires.
     proposed: u64,
     /// Queries whose part has to be read from the file.
@@ -67,30 +66,43 @@ impl UsageWatch {
         }
     }
 
+    pub fn applied(&mut self, changes: &Changes, state: &State) {
+        let whole = changes.space.iter().filter(|(_, index)| *index == ALL_INDEXES).map(|(file, _)| *file);
+        self.changed.extend(
+            whole.filter(|file| {
+                state.level().has(Feature::UsageRecords) && !state.snapshots().is_frozen(*file)
+            }),
+        );
+    }
+
     fn record_volumes(&mut self, cx: &mut Context<'_>) {
-        let (state, now) = (cx.state, cx.now());
+        let (state, namespace) = (cx.state, cx.state.namespace());
         let hour = state.usages().hour_at(cx.wall_ms());
-        if self.walk.is_none() && (hour != self.walked.0 || now >= self.walked.1) {
-            self.walk = Some((now, String::new()));
-            self.walked.0 = hour;
+        if self.walk.is_none() && std::mem::replace(&mut self.walked, hour) != hour {
+            self.walk = Some(String::new());
         }
-        let Some((began, after)) = self.walk.take() else { return };
-        let mut walk = NameWalk::new(state, ROOT, &after);
-        let mut due = Vec::new();
-        let mut left = cx.pace.scale(NAMES_PER_TICK);
-        while let Some(file) = walk.next() {
-            let has_xattr = |name: &str| state.namespace().has_xattr(file, name);
-            due.extend(state.attr(file).ok().filter(|attr| attr.kind == FileKind::File).and_then(|attr| {
-                let is_recorded = || state.usages().recorded_size(file, hour) >= Some(attr.size_bytes);
-                (is_volume(walk.name(), attr.size_bytes, has_xattr) && !is_recorded()).then_some(file)
-            }));
-            left -= 1;
-            if left == 0 || due.len() == RECORDED_PER_TICK {
-                self.walk = Some((began, walk.path()));
-                break;
+        let lacks_record = |file: FileId, name: &dyn Fn() -> String| {
+            state.attr(file).is_ok_and(|attr| {
+                attr.kind == FileKind::File
+                    && state.usages().recorded_size(file, hour) < Some(attr.size_bytes)
+                    && is_volume(&name(), attr.size_bytes, |xattr| namespace.has_xattr(file, xattr))
+            })
+        };
+        let changed = std::iter::from_fn(|| self.changed.pop_first()).take(NEW_PER_TICK);
+        let mut due: Vec<FileId> =
+            changed.filter(|file| lacks_record(*file, &|| namespace.name_of(*file))).collect();
+        if let Some(after) = self.walk.take() {
+            let mut walk = NameWalk::new(state, ROOT, &after);
+            let mut left = NAMES_PER_TICK.max(namespace.file_count() / TICKS_PER_WALK);
+            while let Some(file) = walk.next() {
+                due.extend(lacks_record(file, &|| walk.name().into()).then_some(file));
+                left -= 1;
+                if left == 0 {
+                    self.walk = Some(walk.path());
+                    break;
+                }
             }
         }
-        self.walked.1 = now.after(MIN_REST.max(now.since(began) * REST_FACTOR));
         if !due.is_empty() {
             cx.propose_own(Internal::Space(Box::new(SpaceOp::Record(due))));
         }

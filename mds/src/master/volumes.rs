@@ -95,6 +95,10 @@ impl Volumes {
         last.map_or_else(Vec::new, |last| last.resizes.into_values().collect())
     }
 
+    pub fn is_daemon(&self, client: ClientId) -> bool {
+        self.daemons.contains_key(&client)
+    }
+
     pub fn quarantined(&self) -> impl Iterator<Item = (ClientId, FileId)> {
         self.quarantined.iter().flat_map(|(client, (_, files))| files.iter().map(|file| (*client, *file)))
     }

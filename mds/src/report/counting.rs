@@ -19,6 +19,8 @@ const COUNTED_AT_ONCE: u32 = 10_000;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
+/// The pause is so much longer if all chunks were healthy, and nothing has changed.
+const CALM_PAUSE: Duration = Duration::from_secs(120);
 /// One more than a health condition names, so that it can tell that there are more.
 const NAMED_FILES: usize = 11;
 
@@ -148,7 +150,9 @@ impl Report<'_, '_> {
     }
 
     pub(super) fn newest_counts(&self) -> Counts {
-        if self.counts_by_and_by() {
+        // The stages of repair change without notice.
+        let is_repair_idle = self.repair.has_settled() && self.repair.mending() == 0;
+        if self.counts_by_and_by() || is_repair_idle && self.are_counts_valid(Duration::ZERO) {
             self.kept_counts()
         } else {
             self.count(&mut queries::all_chunks(self.cx.state))
@@ -177,16 +181,25 @@ impl Report<'_, '_> {
         self.counts_by_and_by() && !self.counting.is_outdated() && healthy == total && lossy == 0
     }
 
+    /// Counts that found all well are valid for `calm_pause` longer.
+    fn are_counts_valid(&self, calm_pause: Duration) -> bool {
+        let (chunks, counting) = (self.cx.state.chunks(), self.counting);
+        let Counts { states, underprotected, coding, .. } = self.kept_counts();
+        let is_calm =
+            states.healthy == states.total && underprotected.chunks == 0 && coding == CodingStat::default();
+        !counting.is_outdated()
+            && counting.valid_up_to == Some(chunks.newest())
+            && counting.sharers == chunks.sharer_count()
+            && states.total == chunks.count()
+            && self.servers.now < counting.not_before.after(if is_calm { calm_pause } else { Duration::ZERO })
+    }
+
     /// Counts the chunks of a small cluster again, if the kept counts may be wrong.
-    pub fn recount(&self) -> Option<Part> {
-        let (state, counting) = (self.cx.state, self.counting);
+    pub fn recount(&self, is_asked_for: bool) -> Option<Part> {
+        let calm_pause = if is_asked_for { Duration::ZERO } else { CALM_PAUSE };
+        let state = self.cx.state;
         let newest = state.chunks().newest();
-        let is_valid = !counting.is_outdated()
-            && counting.valid_up_to == Some(newest)
-            && counting.sharers == state.chunks().sharer_count()
-            && self.kept_counts().states.total == state.chunks().count()
-            && self.servers.now < counting.not_before;
-        (!is_valid && !self.counts_by_and_by()).then(|| Part {
+        (!self.are_counts_valid(calm_pause) && !self.counts_by_and_by()).then(|| Part {
             counts: self.newest_counts(),
             is_first: true,
             last: None,
@@ -198,7 +211,8 @@ impl Report<'_, '_> {
     /// Counts the next chunks, in a cluster with too many to count at once.
     pub fn count_next(&self) -> Option<Part> {
         let (state, counting, now) = (self.cx.state, self.counting, self.servers.now);
-        let pauses = now < counting.not_before && counting.after == ChunkId(0) && !counting.is_outdated();
+        let is_recent = now < counting.not_before && !counting.is_outdated();
+        let pauses = counting.after == ChunkId(0) && (is_recent || self.are_counts_valid(CALM_PAUSE));
         // Chunks of servers that have not found a new master yet would count as offline.
         if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
             return None;

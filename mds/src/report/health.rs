@@ -187,8 +187,12 @@ impl Report<'_, '_> {
     }
 
     fn unserved(&self, services: &Services<'_>, shows_paths: bool) -> Vec<(String, Export)> {
-        let unserved =
-            queries::exports(self.cx.state).filter(|(file, export)| !services.is_served(*file, export));
+        // A disk daemon that runs serves all its exports, of which it has hundreds.
+        let is_daemon = |host: &str, program: &str| {
+            services.sessions_of(host, program).any(|client| self.volumes.is_daemon(client))
+        };
+        let exports = queries::exports_except(self.cx.state, is_daemon);
+        let unserved = exports.filter(|(file, export)| !services.is_served(*file, export));
         let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
         unserved.enumerate().map(named).collect()
     }

@@ -45,7 +45,9 @@ impl State {
         schedules.append(&mut self.snapshots.take_changed());
         let mut space = self.chunks.take_changed();
         let has_grown = |file: &FileId| {
-            self.namespace.stored_space(*file).is_none() && queries::space::is_counted(self, *file)
+            let is_resized = matches!(command, Command::Client { op: Op::SetAttr { change, .. }, .. } if change.size_bytes.is_some());
+            (is_resized || self.namespace.stored_space(*file).is_none())
+                && queries::space::is_counted(self, *file)
         };
         space.extend(resized_by(command).filter(has_grown).map(|file| (file, super::ALL_INDEXES)));
         Outcome { reply, effects, changes: super::Changes { schedules, space } }
@@ -380,7 +382,7 @@ impl State {
     }
 }
 
-/// The files that a command may make large enough to be counted, although they get no chunk.
+/// The files that a command may make larger, although they get no chunk.
 fn resized_by(command: &Command) -> impl Iterator<Item = FileId> {
     let (one, released) = match command {
         Command::Client { op: Op::SetAttr { file, .. } | Op::Extend { file, .. }, .. } => {

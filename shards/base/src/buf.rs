@@ -128,6 +128,13 @@ impl Free {
         Some(slab)
     }
 
+    fn take_large(&mut self) -> ByNumber<usize, Vec<Arc<Slab>>> {
+        let large = std::mem::take(&mut self.by_capacity.others);
+        self.kept_bytes -=
+            large.iter().map(|(capacity_bytes, list)| capacity_bytes * list.len()).sum::<usize>();
+        large
+    }
+
     /// Gives what is too much to `surplus`: slabs of the size that has the most memory. What an earlier load has left
     /// makes room for the sizes that are needed now.
     fn keep(&mut self, slab: Arc<Slab>, surplus: impl FnMut(Arc<Slab>)) {
@@ -260,8 +267,14 @@ thread_local! {
 
 /// Moves this thread's free buffers of up to 64 KiB to the shared list. A thread that frees what another has allocated
 /// would otherwise collect them up to its limit, while the other allocates new ones.
+///
+/// It frees the larger ones, also those of the shared list: they come in hundreds of sizes, so what one user has left
+/// rarely serves the next.
 pub fn share_free_buffers() {
+    let shared = spare().take_large();
+    drop(shared); // Outside the lock.
     POOL.with_borrow_mut(|Pool { free, .. }| {
+        drop(free.take_large());
         let mut spare = spare();
         for slab in free.by_capacity.listed.iter_mut().flat_map(|list| list.drain(..)) {
             free.kept_bytes -= slab.capacity_bytes;

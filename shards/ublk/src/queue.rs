@@ -37,8 +37,10 @@ pub enum Operation {
     Read,
     Write,
     Flush,
-    /// Discard, or write zeroes.
+    /// Discard, or write zeroes that may unmap.
     Zero,
+    /// Write zeroes, whose range has to stay allocated.
+    WriteZeroes,
     Other,
 }
 
@@ -107,6 +109,8 @@ impl Queue {
             0 => Operation::Read,
             1 => Operation::Write,
             2 => Operation::Flush,
+            // `UBLK_IO_F_NOUNMAP`
+            5 if found.operation_and_flags & 1 << 15 != 0 => Operation::WriteZeroes,
             3 | 5 => Operation::Zero,
             _ => Operation::Other,
         };

@@ -183,6 +183,7 @@ fn load_both(
 /// Two hosts together get a directory's limit within a tenth: in equal parts, when one is idle, and without a master.
 pub fn limits_are_shared(seed: u64) -> Result<(), String> {
     let mut stage = Stage::new(seed)?;
+    stage.cluster.configure("mds.lease.timeout", 30_000)?;
     stage.set(stage.directory, wire::property::TOTAL_IOPS_LIMIT, "400")?;
     stage.open()?;
     let (parent, name) = (stage.directory, "other".to_string());

@@ -34,10 +34,10 @@ fn change(c: &Cluster, path: &str, requests: impl IntoIterator<Item = Request>) 
     volume.close().expect("closed");
 }
 
-/// Fills the first four chunks.
+/// Fills the first four chunks, backwards: a writer that goes forwards gets further chunks ahead.
 fn fill(c: &Cluster, path: &str) {
     c.admin(&["volume", "create", path, "32M", "--parents"]);
-    change(c, path, (0..4).map(|chunk| write(chunk * 1024, 1024)));
+    change(c, path, (0..4).rev().map(|chunk| write(chunk * 1024, 1024)));
 }
 
 fn space_in(facts: &Value) -> Value {
@@ -137,7 +137,6 @@ fn trimming_shared_chunks_whole_forks_nothing() {
     let c = cluster("trimmed-clone", "1");
     let chunks = || c.json(&["stat"])["chunks"]["total"].take();
     fill(&c, "/template");
-    wait_until("no spare chunk is left", TIMEOUT, || chunks() == 4);
     c.admin(&["clone", "/template", "/clone"]);
     let clone = Volume::open(&other(&c), "/clone", false).expect("opened");
     for chunk in 0..3 {

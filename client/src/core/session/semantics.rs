@@ -1,8 +1,8 @@
 //! What a kind of request to the MDS means for repeating it, and for giving it up.
 
 use crate::error::ClientError;
-use wire::usage::UsageRequest;
 use wire::mds_api::{LockRequest, MdsReply, MdsRequest, NameChange, VolumeRequest};
+use wire::usage::UsageRequest;
 use wire::{ClientId, FileId};
 
 /// For a request that reports what was already done, or asks for a lease, which an open file needs: the files and the

@@ -253,6 +253,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (SnapshotFailed, "degraded", "failed: /vms (quota)", |_, f| {
             f.failed_snapshots = vec![("/vms".into(), Some("quota".into()))]
         }),
+        (SchedulesLate, "degraded", "700 due, the first for 400 s", |_, f| {
+            f.late_schedules = Some((700, Duration::from_secs(400)))
+        }),
         (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];

@@ -25,6 +25,12 @@ impl<'a> Services<'a> {
         Services { sessions, state, running }
     }
 
+    /// The sessions of a program that runs.
+    pub fn sessions_of(&self, host: &str, program: &str) -> impl Iterator<Item = wire::ClientId> {
+        let all = self.running.get(host).into_iter().flatten();
+        all.filter(move |info| info.mount_point == program).map(|info| info.client)
+    }
+
     pub fn is_served(&self, file: FileId, export: &Export) -> bool {
         let runs = self
             .running

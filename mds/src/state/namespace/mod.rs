@@ -351,6 +351,11 @@ impl Namespace {
         format!("/{}", names.join("/"))
     }
 
+    /// One of a file's names, or none.
+    pub fn name_of(&self, file: FileId) -> String {
+        self.inodes.get(file).and_then(|inode| self.name_in(inode.parent, file)).unwrap_or_default().into()
+    }
+
     /// The first name that a file has in a directory.
     pub(in crate::state) fn name_in(&self, directory: FileId, file: FileId) -> Option<SmolStr> {
         let is_indexed =

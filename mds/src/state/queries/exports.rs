@@ -25,15 +25,21 @@ fn parse(name: &str, value: &str) -> Option<Export> {
 
 /// Those of all files that were not removed, in order. It reads the whole table.
 pub fn exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
-    all_exports(state).filter(|(file, _)| is_live_file(state.namespace(), *file))
+    exports_except(state, |_, _| false)
 }
 
-/// Also those of files in the trash, which can come back.
-pub fn all_exports(state: &State) -> impl Iterator<Item = (FileId, Export)> {
+/// Like [`exports`], without those of the programs for which `is_skipped` holds, by host and program.
+pub fn exports_except<'a>(
+    state: &'a State,
+    is_skipped: impl Fn(&str, &str) -> bool + 'a,
+) -> impl Iterator<Item = (FileId, Export)> + 'a {
     let properties = state.namespace().properties();
-    properties.names_with(PREFIX).flat_map(|name| {
+    let is_meant =
+        move |name: &&str| parse(name, "").is_some_and(|export| !is_skipped(&export.host, &export.program));
+    let rows = properties.names_with(PREFIX).filter(is_meant).flat_map(move |name| {
         properties.files_with(name).filter_map(move |(file, value)| Some((file, parse(name, value)?)))
-    })
+    });
+    rows.filter(|(file, _)| is_live_file(state.namespace(), *file))
 }
 
 /// The files that one program of one host exports, those in the trash too.

@@ -33,7 +33,7 @@ pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
     list_chunks, missing_chunks,
 };
-pub use exports::{all_exports, exported_by, exports, exports_of, is_live_file, set_export};
+pub use exports::{exported_by, exports, exports_except, exports_of, is_live_file, set_export};
 pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
 pub use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,

@@ -155,9 +155,9 @@ fn whole_page(within: Duration, mut ask: impl FnMut() -> Result<RecordPage>) -> 
 
 fn ask(link: &mut MdsLink, query: &RecordQuery) -> Result<RecordPage> {
     let needed = Feature::UsageRecords.level();
-    match link.request(MdsRequest::Usage(Box::new(UsageRequest::Records(query.clone())))) {
+    match link.request(MdsRequest::Usage(Box::new(UsageRequest::Records(Box::new(query.clone()))))) {
         Ok(MdsReply::Usage(reply)) => match *reply {
-            UsageReply::Records(page) => Ok(page),
+            UsageReply::Records(page) => Ok(*page),
             _ => Err(Error::UnexpectedReply),
         },
         Ok(_) => Err(Error::UnexpectedReply),
