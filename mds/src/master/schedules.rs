@@ -144,7 +144,10 @@ impl Master {
         if !self.ready || cx.state.recovery().is_some() || self.registry.is_old_copy() {
             return;
         }
-        self.prune(now_s, cx);
+        // A new master has yet to compare its clock with those of the other hosts.
+        if !self.registry.in_grace(cx.now()) {
+            self.prune(now_s, cx);
+        }
         for _ in 0..LOOKS_AT_ONCE {
             let is_due = self.schedules.queue.first().is_some_and(|(due_s, _)| *due_s <= now_s);
             if !is_due || !self.has_room_for_snapshot(cx) {

@@ -60,6 +60,7 @@ impl Shares {
         has_open: &dyn Fn(ClientId, FileId) -> bool,
         now: Timestamp,
     ) -> Throughput {
+        let told = |share| if on(Sabotage::SharesAreWhole) { limit } else { share };
         let all = self.directories.entry(directory).or_default();
         let is_due =
             all.limit != limit || !all.members.contains_key(&client) || now.since(all.dealt_at) >= DEAL_EVERY;
@@ -69,9 +70,9 @@ impl Shares {
             all.limit = limit;
             all.forget_absent(has_open, now);
             let changed = all.deal(now).filter(|(other, _)| *other != client);
-            self.news.extend(changed.map(|(other, share)| (other, directory, share)));
+            self.news.extend(changed.map(|(other, share)| (other, directory, told(share))));
         }
-        if on(Sabotage::SharesAreWhole) { limit } else { all.members[&client].share }
+        told(all.members[&client].share)
     }
 
     /// What a client has used in the last second, with all its files below the directory.
