@@ -67,6 +67,8 @@ const MOST_QUEUED: usize = 100_000;
 const HOMELESS_PER_STEP: usize = 128;
 /// Pause between the end of a scan and the next one.
 const SCAN_PAUSE: Duration = Duration::from_secs(10);
+/// The pause if no chunk or server has changed since the last scan began, and nothing is to be copied or moved.
+const CALM_SCAN_PAUSE: Duration = Duration::from_secs(120);
 /// A primary is reminded of an unfinished fill after this time.
 const REMIND: Duration = Duration::from_secs(10);
 /// Chunks tried for one shard in one step: the servers they would be copied to may be busy.
@@ -160,6 +162,8 @@ pub struct Repair {
     scan_round: Round,
     /// When the next scan begins, if none is under way.
     scan_at: Timestamp,
+    /// Nothing has happened since the last scan began, and it has found nothing.
+    is_calm: bool,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
     unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server is no longer suspected.
@@ -207,11 +211,17 @@ impl Repair {
     /// Looks at all chunks again, beginning now. Chunks without a place, and those on servers that are to leave, don't
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
+        self.is_calm = false;
         self.scan_round.begin(state.chunks().count() as usize);
         self.homeless_round.begin(self.homeless.len() as usize);
         for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
+    }
+
+    /// The next scan may find something, so it does not wait for [`CALM_SCAN_PAUSE`].
+    pub fn end_calm(&mut self) {
+        self.is_calm = false;
     }
 
     /// A primary complains about a learner that it is to fill, though the learner's server is up.
@@ -281,6 +291,7 @@ impl Repair {
 
     /// A file has got a chunk, which may be a fork.
     pub fn forked(&mut self, chunk: ChunkId, state: &State) {
+        self.is_calm = false;
         self.rebalancer.forked(chunk, world::max_forks(state), state);
     }
 
@@ -400,6 +411,7 @@ impl Repair {
         scheduler: &mut Scheduler,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
+        self.is_calm &= self.is_idle() && self.news.is_empty() && self.homeless.is_empty();
         self.scan(world);
         self.read_news(world);
         self.try_homeless(world);
@@ -677,9 +689,11 @@ impl Repair {
     /// Reads the next chunks and queues those that need something.
     fn scan(&mut self, world: &World<'_>) {
         if self.scan_round.is_over() {
-            if world.now < self.scan_at {
+            let pause = if self.is_calm { CALM_SCAN_PAUSE - SCAN_PAUSE } else { Duration::ZERO };
+            if world.now < self.scan_at.after(pause) {
                 return;
             }
+            self.is_calm = true;
             self.scan_round.begin(world.state.chunks().count() as usize);
         }
         let weight = |chunk| world.state.chunks().weight_of(chunk);
@@ -692,6 +706,7 @@ impl Repair {
                 || self.proposed.contains_key(&view.chunk)
                 || self.homeless.contains(view.chunk.0);
             if !is_known && world.wants(&view) {
+                self.is_calm = false;
                 self.look(&view, world);
             }
         }

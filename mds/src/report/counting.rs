@@ -19,7 +19,7 @@ const COUNTED_AT_ONCE: u32 = 10_000;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
-/// The pause is so much longer if all chunks were healthy, and nothing has changed.
+/// The pause is so much longer if nothing has changed.
 const CALM_PAUSE: Duration = Duration::from_secs(120);
 /// One more than a health condition names, so that it can tell that there are more.
 const NAMED_FILES: usize = 11;
@@ -150,13 +150,16 @@ impl Report<'_, '_> {
     }
 
     pub(super) fn newest_counts(&self) -> Counts {
-        // The stages of repair change without notice.
-        let is_repair_idle = self.repair.has_settled() && self.repair.mending() == 0;
-        if self.counts_by_and_by() || is_repair_idle && self.are_counts_valid(Duration::ZERO) {
+        if self.counts_by_and_by() || self.is_repair_idle() && self.are_counts_valid(Duration::ZERO) {
             self.kept_counts()
         } else {
             self.count(&mut queries::all_chunks(self.cx.state))
         }
+    }
+
+    /// The stages of repair change without notice.
+    fn is_repair_idle(&self) -> bool {
+        self.repair.has_settled() && self.repair.mending() == 0
     }
 
     fn counts_by_and_by(&self) -> bool {
@@ -181,16 +184,14 @@ impl Report<'_, '_> {
         self.counts_by_and_by() && !self.counting.is_outdated() && healthy == total && lossy == 0
     }
 
-    /// Counts that found all well are valid for `calm_pause` longer.
+    /// While nothing is repaired or coded, they are valid for `calm_pause` longer.
     fn are_counts_valid(&self, calm_pause: Duration) -> bool {
         let (chunks, counting) = (self.cx.state.chunks(), self.counting);
-        let Counts { states, underprotected, coding, .. } = self.kept_counts();
-        let is_calm =
-            states.healthy == states.total && underprotected.chunks == 0 && coding == CodingStat::default();
+        let is_calm = self.is_repair_idle() && self.kept_counts().coding == CodingStat::default();
         !counting.is_outdated()
             && counting.valid_up_to == Some(chunks.newest())
             && counting.sharers == chunks.sharer_count()
-            && states.total == chunks.count()
+            && self.kept_counts().states.total == chunks.count()
             && self.servers.now < counting.not_before.after(if is_calm { calm_pause } else { Duration::ZERO })
     }
 

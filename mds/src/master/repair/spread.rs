@@ -30,6 +30,9 @@ use wire::{ChunkId, CsId};
 
 /// Members that are read for each look that a rule may take.
 const MEMBERS_PER_LOOK: usize = 8;
+/// A larger family is counted and planned in parts of this size.
+const MEMBERS_PER_PART: usize = 1024;
+const READS_PER_PLANNED_MEMBER: usize = 2;
 /// In a cluster with too few servers for `mds.alloc.max_forks`, the limit is this many times the mean.
 const ABOVE_MEAN: f64 = 1.5;
 /// For one family in one step.
@@ -48,12 +51,21 @@ const COOLER: f64 = 0.8;
 #[derive(Default)]
 pub struct Spread {
     census: Census,
+    walk: Option<Walk>,
     /// Originals that were forked since their families were last looked at.
     forked: SortedSet<ChunkId>,
     revisits: SortedMap<ChunkId, Timestamp>,
     heat: Heat,
     /// Hot servers: when they were sampled, and about how many of their chunks belong to open files.
     sampled: SortedMap<CsId, (Timestamp, usize)>,
+}
+
+/// Goes through a large family twice: to count its writable chunks on each server, and to plan their moves.
+struct Walk {
+    family: Family,
+    position: usize,
+    counts: SortedMap<CsId, usize>,
+    is_counted: bool,
 }
 
 /// A writable chunk with the older versions before it, which share most with it.
@@ -66,10 +78,10 @@ struct Branch {
     is_free: bool,
 }
 
-/// One family, while its moves are planned.
+/// One family or a part of it, while its moves are planned.
 struct Layout {
     branches: Vec<Branch>,
-    /// Writable chunks on each server.
+    /// The whole family's writable chunks on each server.
     counts: SortedMap<CsId, usize>,
     limit: usize,
 }
@@ -140,22 +152,49 @@ impl Spread {
     }
 
     pub fn plan(&mut self, planner: &mut Planner<'_, '_>) {
-        let mut budget = planner.looks * MEMBERS_PER_LOOK;
-        while let Some(family) = self.census.read(&mut budget, planner.world.state) {
-            let was_forked = self.forked.remove(&family.seed);
-            let Some(mut layout) = Layout::of(&family, planner) else { continue };
-            let is_moving = layout.branches.iter().any(|branch| !branch.is_free);
-            let mut has_planned = was_forked && layout.move_original(family.seed, planner);
-            has_planned |= (0..MAX_BATCHES).take_while(|_| layout.split(planner)).count() > 0;
-            has_planned |= !is_moving && !has_planned && self.cool(&mut layout, planner);
-            has_planned |= layout.rotate_primaries(planner);
-            if has_planned || is_moving {
-                self.revisits.insert(family.seed, planner.world.now.after(REVISIT));
+        let (state, mut budget) = (planner.world.state, planner.looks * MEMBERS_PER_LOOK);
+        while budget > 0 {
+            let next = self.walk.take().or_else(|| self.census.read(&mut budget, state).map(Walk::new));
+            let Some(mut walk) = next else { break };
+            let is_whole = walk.family.members.len() <= MEMBERS_PER_PART;
+            let part = walk.next_part(state);
+            budget = budget.saturating_sub(part.len() * READS_PER_PLANNED_MEMBER);
+            let branches = Branch::all_of(part, planner);
+            if is_whole || !walk.is_counted {
+                walk.count(&branches);
+            }
+            if is_whole || walk.is_counted {
+                self.plan_part(&mut walk, branches, planner);
+            }
+            let is_at_end = walk.position == walk.family.members.len();
+            if is_at_end && !is_whole && !walk.is_counted {
+                self.walk = Some(Walk { position: 0, is_counted: true, ..walk });
+            } else if !is_at_end {
+                self.walk = Some(walk);
             }
         }
-        if !self.census.has_work() {
+        if !self.has_work() {
             self.forked.clear();
         }
+    }
+
+    fn has_work(&self) -> bool {
+        self.census.has_work() || self.walk.is_some()
+    }
+
+    fn plan_part(&mut self, walk: &mut Walk, branches: Vec<Branch>, planner: &mut Planner<'_, '_>) {
+        let seed = walk.family.seed;
+        let was_forked = self.forked.remove(&seed);
+        let Some(mut layout) = Layout::of(branches, &walk.counts, planner.world) else { return };
+        let is_moving = layout.branches.iter().any(|branch| !branch.is_free);
+        let mut has_planned = was_forked && layout.move_original(seed, planner);
+        has_planned |= (0..MAX_BATCHES).take_while(|_| layout.split(planner)).count() > 0;
+        has_planned |= !is_moving && !has_planned && self.cool(&mut layout, planner);
+        has_planned |= layout.rotate_primaries(planner);
+        if has_planned || is_moving {
+            self.revisits.insert(seed, planner.world.now.after(REVISIT));
+        }
+        walk.counts = layout.counts;
     }
 
     /// Moves half of the open forks that a hot server has in one set.
@@ -192,26 +231,56 @@ fn is_open(view: &ChunkView, state: &State) -> bool {
     !view.is_shared && queries::is_written(state.namespace(), view.file)
 }
 
-impl Layout {
-    /// `None` if nothing is to be spread.
-    fn of(family: &Family, planner: &Planner<'_, '_>) -> Option<Layout> {
-        let (world, mut counts) = (planner.world, SortedMap::new());
-        let parts = branches(family.members.iter().copied(), world.state);
-        if parts.len() < MIN_OPEN_FORKS.min(world.max_forks) || world.max_forks == 0 {
-            return None;
+impl Walk {
+    fn new(family: Family) -> Walk {
+        Walk { family, position: 0, counts: SortedMap::new(), is_counted: false }
+    }
+
+    /// It ends with a whole branch, unless that is very long.
+    fn next_part(&mut self, state: &State) -> Vec<ChunkId> {
+        let mut rest = self.family.members.range(self.position..).copied();
+        let mut part: Vec<ChunkId> = rest.by_ref().take(MEMBERS_PER_PART).collect();
+        while part.len() < 2 * MEMBERS_PER_PART
+            && part.last().is_some_and(|last| !queries::is_writable(state, *last))
+            && let Some(next) = rest.next()
+        {
+            part.push(next);
         }
+        self.position += part.len();
+        part
+    }
+
+    fn count(&mut self, branches: &[Branch]) {
+        for cs in branches.iter().flat_map(|branch| &branch.set) {
+            *self.counts.entry(*cs).or_default() += 1;
+        }
+    }
+}
+
+impl Branch {
+    fn all_of(members: Vec<ChunkId>, planner: &Planner<'_, '_>) -> Vec<Branch> {
+        let state = planner.world.state;
         let branch = |chunks: Vec<ChunkId>| {
-            let tip = world.state.chunk(*chunks.last()?)?;
+            let tip = state.chunk(*chunks.last()?)?;
             let mut set = planner.moves.destination(&tip);
             set.sort_unstable();
-            set.iter().for_each(|cs| *counts.entry(*cs).or_default() += 1);
             let is_free = chunks.iter().all(|chunk| planner.is_free(*chunk));
             Some(Branch { chunks, tip, set, is_free })
         };
-        let branches: Vec<Branch> = parts.into_iter().filter_map(branch).collect();
+        branches(members.into_iter(), state).into_iter().filter_map(branch).collect()
+    }
+}
+
+impl Layout {
+    /// `None` if nothing is to be spread.
+    fn of(branches: Vec<Branch>, counts: &SortedMap<CsId, usize>, world: &World<'_>) -> Option<Layout> {
+        if branches.len() < MIN_OPEN_FORKS.min(world.max_forks) || world.max_forks == 0 {
+            return None;
+        }
         let tier = world.servers.get(counts.keys().next()?)?.tier;
         let mean = counts.values().sum::<usize>() as f64 / world.pool.servers_of(tier).max(1) as f64;
-        Some(Layout { branches, counts, limit: world.max_forks.max((ABOVE_MEAN * mean).ceil() as usize) })
+        let limit = world.max_forks.max((ABOVE_MEAN * mean).ceil() as usize);
+        Some(Layout { branches, counts: counts.clone(), limit })
     }
 
     fn count(&self, cs: CsId) -> usize {
@@ -320,7 +389,10 @@ impl Layout {
 
     fn note_move(&mut self, at: usize, target: &[CsId]) {
         let branch = &mut self.branches[at];
-        branch.set.iter().for_each(|cs| _ = self.counts.entry(*cs).and_modify(|count| *count -= 1));
+        branch
+            .set
+            .iter()
+            .for_each(|cs| _ = self.counts.entry(*cs).and_modify(|count| *count = count.saturating_sub(1)));
         target.iter().for_each(|cs| *self.counts.entry(*cs).or_default() += 1);
         (branch.set, branch.is_free) = (target.to_vec(), false);
     }

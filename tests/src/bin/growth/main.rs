@@ -92,7 +92,7 @@ fn judge(name: &str, growth: Growth, small: Cost, large: Cost) -> bool {
     let remark = verdict.map_or_else(|excess| format!("  FAILED: {excess}"), |()| String::new());
     println!("{}{remark}", line(name, rule, small.total, large.total));
     if growth == Growth::Sliced {
-        println!("{}", line("  its largest event", "flat", small.largest, large.largest));
+        println!("{}", line("  its largest event", "bounded", small.largest, large.largest));
     }
     verdict.is_ok()
 }

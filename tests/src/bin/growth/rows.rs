@@ -30,6 +30,10 @@ const fn linear(name: &'static str, run: fn(&mut Rig)) -> Row {
     Row { growth: Growth::Linear, ..flat(name, run) }
 }
 
+const fn sliced(name: &'static str, run: fn(&mut Rig)) -> Row {
+    Row { growth: Growth::Sliced, ..flat(name, run) }.once(Events::RequestsAndTicks)
+}
+
 impl Row {
     /// For work that takes seconds.
     const fn once(self, events: Events) -> Row {
@@ -38,10 +42,7 @@ impl Row {
 }
 
 /// It runs between the two rounds of [`ROWS`].
-pub const LOSS: Row = Row {
-    growth: Growth::Sliced,
-    ..linear("the loss of a server", |rig| rig.count(Rig::lose_server)).once(Events::RequestsAndTicks)
-};
+pub const LOSS: Row = sliced("the loss of a server", |rig| rig.count(Rig::lose_server));
 
 pub static ROWS: &[Row] = &[
     flat("idle ticks", |rig| rig.count(|rig| rig.wait(IDLE))).once(Events::Ticks),
@@ -152,13 +153,12 @@ pub static ROWS: &[Row] = &[
         rig.with_real_client(|rig| rig.count(|rig| rig.wait(IDLE)))
     })
     .once(Events::OfClient),
-    linear("a snapshot of all volumes", |rig| {
+    sliced("a snapshot of all volumes", |rig| {
         let top = rig.top;
         let snapshot = rig.count(|rig| rig.snapshot(top));
         rig.delete_snapshot(top, snapshot.id);
         rig.wait(IDLE);
-    })
-    .once(Events::RequestsAndTicks),
+    }),
     linear("a period of all schedules", |rig| {
         let last_ms = scheduled_ms(rig);
         rig.skip_day();

@@ -5,6 +5,9 @@ pub const FACTOR: u64 = 10;
 /// A cost fails at this share of what its rule expects.
 const FAILS_AT_PERCENT: u64 = 150;
 
+/// A core runs so many instructions in the 50 ms that a turn of the master may take, even if each needs two cycles.
+pub const MAX_EVENT: u64 = 50_000_000;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cost {
     pub total: u64,
@@ -16,7 +19,7 @@ pub struct Cost {
 pub enum Growth {
     Flat,
     Linear,
-    /// Linear in total, and its largest event is flat.
+    /// Linear in total, and no event exceeds [`MAX_EVENT`]. A ratio would tell only that the smaller cluster fills no slice.
     Sliced,
 }
 
@@ -32,7 +35,7 @@ impl std::fmt::Display for Excess {
         f.write_str(match self {
             Excess::NothingCounted => "nothing was counted",
             Excess::Total => "it grows too fast",
-            Excess::LargestEvent => "its largest event grows",
+            Excess::LargestEvent => "its largest event is too long",
         })
     }
 }
@@ -45,7 +48,7 @@ impl Growth {
             Err(Excess::NothingCounted)
         } else if exceeds(large.total, small.total * factor) {
             Err(Excess::Total)
-        } else if self == Growth::Sliced && exceeds(large.largest, small.largest) {
+        } else if self == Growth::Sliced && large.largest > MAX_EVENT {
             Err(Excess::LargestEvent)
         } else {
             Ok(())
@@ -65,9 +68,9 @@ mod tests {
         assert_eq!(check(Growth::Flat, 1500, 100), Err(Excess::Total));
         assert_eq!(check(Growth::Linear, 14_999, 14_999), Ok(()));
         assert_eq!(check(Growth::Linear, 15_000, 100), Err(Excess::Total));
-        assert_eq!(check(Growth::Sliced, 14_999, 149), Ok(()));
+        assert_eq!(check(Growth::Sliced, 14_999, MAX_EVENT), Ok(()));
         assert_eq!(check(Growth::Sliced, 15_000, 100), Err(Excess::Total));
-        assert_eq!(check(Growth::Sliced, 10_000, 150), Err(Excess::LargestEvent));
+        assert_eq!(check(Growth::Sliced, 10_000, MAX_EVENT + 1), Err(Excess::LargestEvent));
     }
 
     #[test]
