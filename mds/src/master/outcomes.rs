@@ -222,7 +222,6 @@ impl Master {
                 self.topology.invalidate(); // A server may be about to leave.
             }
             Effect::Logged { event } => {
-                self.repair.end_calm();
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.
                 if let Some(event) = cx.state.cluster().events().get(event) {
                     let (system, severity) = (&event.system, event.severity);
@@ -236,10 +235,7 @@ impl Master {
             Effect::ConfigChanged { key } if key == config::LEASE_TIMEOUT_MS => {
                 leases::tell_lease_timeout(&mut self.sessions, cx)
             }
-            Effect::ConfigChanged { .. } => {
-                self.topology.invalidate();
-                self.repair.end_calm();
-            }
+            Effect::ConfigChanged { .. } => self.topology.invalidate(),
             Effect::RevokeLeases { .. }
             | Effect::LimitsChanged { .. }
             | Effect::RollbackBegun

@@ -33,6 +33,7 @@ mod spread;
 mod targets;
 mod world;
 
+use world::Version;
 pub use world::World;
 
 use crate::master::placement::Claim;
@@ -162,8 +163,8 @@ pub struct Repair {
     scan_round: Round,
     /// When the next scan begins, if none is under way.
     scan_at: Timestamp,
-    /// Nothing has happened since the last scan began, and it has found nothing.
-    is_calm: bool,
+    /// The world when the last scan began, if nothing has had to be done since.
+    calm_at: Option<Version>,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
     unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server is no longer suspected.
@@ -211,17 +212,11 @@ impl Repair {
     /// Looks at all chunks again, beginning now. Chunks without a place, and those on servers that are to leave, don't
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
-        self.is_calm = false;
         self.scan_round.begin(state.chunks().count() as usize);
         self.homeless_round.begin(self.homeless.len() as usize);
         for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
-    }
-
-    /// The next scan may find something, so it does not wait for [`CALM_SCAN_PAUSE`].
-    pub fn end_calm(&mut self) {
-        self.is_calm = false;
     }
 
     /// A primary complains about a learner that it is to fill, though the learner's server is up.
@@ -291,7 +286,6 @@ impl Repair {
 
     /// A file has got a chunk, which may be a fork.
     pub fn forked(&mut self, chunk: ChunkId, state: &State) {
-        self.is_calm = false;
         self.rebalancer.forked(chunk, world::max_forks(state), state);
     }
 
@@ -411,7 +405,9 @@ impl Repair {
         scheduler: &mut Scheduler,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
-        self.is_calm &= self.is_idle() && self.news.is_empty() && self.homeless.is_empty();
+        if !self.is_idle() || !self.news.is_empty() || !self.homeless.is_empty() {
+            self.calm_at = None;
+        }
         self.scan(world);
         self.read_news(world);
         self.try_homeless(world);
@@ -689,11 +685,12 @@ impl Repair {
     /// Reads the next chunks and queues those that need something.
     fn scan(&mut self, world: &World<'_>) {
         if self.scan_round.is_over() {
-            let pause = if self.is_calm { CALM_SCAN_PAUSE - SCAN_PAUSE } else { Duration::ZERO };
+            let is_calm = self.calm_at == Some(world.version());
+            let pause = if is_calm { CALM_SCAN_PAUSE - SCAN_PAUSE } else { Duration::ZERO };
             if world.now < self.scan_at.after(pause) {
                 return;
             }
-            self.is_calm = true;
+            self.calm_at = Some(world.version());
             self.scan_round.begin(world.state.chunks().count() as usize);
         }
         let weight = |chunk| world.state.chunks().weight_of(chunk);
@@ -705,10 +702,11 @@ impl Repair {
             let is_known = self.queue.contains(view.chunk)
                 || self.proposed.contains_key(&view.chunk)
                 || self.homeless.contains(view.chunk.0);
-            if !is_known && world.wants(&view) {
-                self.is_calm = false;
+            let is_wanting = !is_known && world.wants(&view);
+            if is_wanting {
                 self.look(&view, world);
             }
+            self.calm_at.take_if(|_| is_known || is_wanting);
         }
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);

@@ -263,8 +263,8 @@ fn a_token_is_bound_by_its_role_and_its_directory() {
     let (api, tenant) = (Api::start(&c, &[]), token(&c, "--role client --path /tenants/a"));
     wait_until_closed(&c);
     let outside = || c.json(&["volume", "list", "/tenants/b"])["volumes"].take();
-    let has_own_bytes = |volume: &Value| volume["own_bytes"].as_u64() > Some(0);
-    wait_until("the space is counted", TIMEOUT, || outside().as_array().unwrap().iter().any(has_own_bytes));
+    let is_shared = |volume: &Value| volume["shared_bytes"].as_u64() > Some(0);
+    wait_until("the space is counted", TIMEOUT, || outside().as_array().unwrap().iter().any(is_shared));
     let before = outside();
     api.expect(
         &tenant,

@@ -2,7 +2,7 @@
 
 use super::queue::Urgency;
 use super::{KEEP, evacuation, lost_learners};
-use crate::master::placement::{self, CsView, Deviation, Pool};
+use crate::master::placement::{self, Availability, CsView, Deviation, Pool};
 use crate::master::registry::CsRegistry;
 use crate::master::servers::Servers;
 use crate::server::Pace;
@@ -34,6 +34,15 @@ pub struct World<'a> {
     pub pace: Pace,
 }
 
+/// It changes with the state, and with what the servers are good for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Version {
+    applied: u64,
+    registry: u64,
+    gone: usize,
+    may_place: bool,
+}
+
 pub(super) fn max_forks(state: &State) -> usize {
     if state.level().has(Feature::ForkLimit) {
         state.cluster().config_number(config::MAX_FORKS) as usize
@@ -57,6 +66,17 @@ impl<'a> World<'a> {
             balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
             pace,
+        }
+    }
+
+    pub(super) fn version(&self) -> Version {
+        let gone =
+            self.pool.restricted().filter(|cs| self.pool.availability(*cs) == Availability::Gone).count();
+        Version {
+            applied: self.state.applied(),
+            registry: self.registry.version(),
+            gone,
+            may_place: self.may_place,
         }
     }
 
