@@ -5,6 +5,7 @@
 //! - an original is older than its forks, and exists or is *retired*: deleted, but not yet by all its servers;
 //! - the forks of an original that is gone descend from the original of that one;
 //! - an original that a file could write to after a fork is listed as writable. It may hold the data of another disk;
+//! - a descent from before a recovery of the metadata serves only to count space;
 //! - nothing is recorded below feature level 8.
 
 use super::deletions::Deletions;
@@ -25,6 +26,9 @@ pub(in crate::state) struct Descent {
     /// The last write of the original that the fork has.
     pub sequence: Sequence,
 }
+
+/// In the place of a descent's sequence: nobody knows what the original has been through.
+const UNPROVEN: Sequence = Sequence(u64::MAX);
 
 /// The only file that could write to an original, with the version that it had when nobody had it open for writing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -66,7 +70,7 @@ impl Ancestry {
     ) -> impl Iterator<Item = (ChunkId, Option<Sequence>)> {
         let line =
             std::iter::successors(self.descents.get(&chunk), |descent| self.descents.get(&descent.original));
-        line.map(|descent| {
+        line.take_while(|descent| descent.sequence != UNPROVEN).map(|descent| {
             let is_still_idle = |idle: IdleFile| {
                 namespace.get(idle.file).is_some_and(|inode| inode.last_writer == idle.last_writer)
             };
@@ -162,6 +166,18 @@ impl Ancestry {
         }
     }
 
+    /// A copy of the metadata does not know which originals were written since, so none may stand in for its forks.
+    pub(super) fn distrust_all(&mut self) {
+        for (fork, descent) in &std::mem::take(self).without_retired() {
+            self.add(*fork, Descent { sequence: UNPROVEN, ..*descent });
+        }
+    }
+
+    fn without_retired(mut self) -> CowMap<ChunkId, Descent> {
+        self.retired.clone().keys().for_each(|chunk| self.remove(*chunk));
+        self.descents
+    }
+
     pub(super) fn load(&mut self, rows: AncestryRows) {
         match rows {
             AncestryRows::Descents(rows) => {
@@ -198,12 +214,13 @@ impl Ancestry {
     ) {
         let is_known = |chunk: ChunkId| records.contains(chunk) != self.retired.contains_key(&chunk);
         let mut forks = BTreeSet::new();
-        for (&fork, &Descent { original, .. }) in &self.descents {
+        for (&fork, &Descent { original, sequence }) in &self.descents {
             forks.insert((original, fork));
             let row = format_args!("fork {fork} of chunk {original}");
             require!(report, is_known(fork) && is_known(original), ROW_HAS_CHUNK, "{row}");
             require!(report, original < fork, "an original is older than its forks", "{row}");
-            let is_listed = !is_exclusive(original) || self.writable.contains_key(&original);
+            let is_listed =
+                sequence == UNPROVEN || !is_exclusive(original) || self.writable.contains_key(&original);
             require!(
                 report,
                 is_listed,

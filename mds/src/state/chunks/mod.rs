@@ -572,7 +572,7 @@ impl Chunks {
 
     /// Makes every chunk wait, and forgets all that a copy of the metadata can't know. `committed`: the chunks before the log
     /// entries that are not known to be committed.
-    pub(in crate::state) fn unconfirm_all(&mut self, committed: &Chunks) {
+    pub(in crate::state) fn unconfirm_all(&mut self, committed: &Chunks, counts_space: bool) {
         for (chunk, record) in self.records.clone().iter() {
             // Another master may have given the epoch of an uncommitted change to another set.
             let certain =
@@ -584,7 +584,10 @@ impl Chunks {
         self.coded = Coded::default();
         self.forks = Forks::default();
         self.counts = Table::default(); // The copy may lack counts that the chunk servers take for stored.
-        self.ancestry = Ancestry::default(); // The copy does not know which originals were written since.
+        match counts_space {
+            true => self.ancestry.distrust_all(),
+            false => self.ancestry = Ancestry::default(),
+        }
         self.history.forget_epochs();
         self.abandoned.clear(); // The survey finds them, and knows their epochs.
     }

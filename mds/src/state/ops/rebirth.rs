@@ -67,7 +67,7 @@ pub(in crate::state) fn begin_recovery(
     namespace.properties_mut().set(ROOT, KNOWS_DELETIONS, has_archive.then_some(""));
     let mut open = first_record(chunks, recoveries, copy_time_ms, committed);
 
-    chunks.unconfirm_all(committed.chunks);
+    chunks.unconfirm_all(committed.chunks, namespace.has(wire::Feature::SpaceCounts));
     end_all_sessions(namespace, chunks, leases, snapshots, cluster, recoveries);
     leases.end_all_generations(); // The copy may not know the last owners.
     open.waiting_chunks = chunks.waiting_count();

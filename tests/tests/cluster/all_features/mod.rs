@@ -3,6 +3,7 @@
 
 mod model;
 mod site;
+mod space;
 mod steps;
 
 use std::time::{Duration, Instant};

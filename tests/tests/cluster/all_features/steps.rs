@@ -4,6 +4,7 @@
 
 use super::model::{Contents, Tree};
 use super::site::{LONG, Site};
+use super::space::CountedDisk;
 use crate::common::{Dir, pattern, wait_until, write_synced};
 use crate::half_dead::{BadPort, HUNG, start, with_bad_disk};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -46,6 +47,7 @@ pub const STEPS: &[(&str, fn(&mut Run), usize)] = &[
     ("clone into a quota", Run::clone_into_quota, 3),
     ("snapshot", Run::snapshot, 4),
     ("roll back", Run::roll_back, 2),
+    ("change the counted disk", |run| run.counted.change(&mut run.rng), 4),
     ("encode", Run::encode, 2),
     ("stream", Run::stream, 2),
     ("mirror", Run::mirror, 3),
@@ -73,14 +75,18 @@ pub struct Run {
     /// The snapshot that `/received` of the second site holds.
     streamed: Option<(String, Tree)>,
     backups: Dir,
+    counted: CountedDisk,
     last_name: u64,
 }
 
 impl Run {
     pub fn new(seed: u64) -> Run {
+        let mut rng = Rng::new(seed);
+        let sites = ["features-a", "features-b"].map(Site::new);
         let mut run = Run {
-            rng: Rng::new(seed),
-            sites: ["features-a", "features-b"].map(Site::new),
+            counted: CountedDisk::new(&sites[0], &mut rng),
+            rng,
+            sites,
             tree: Tree::default(),
             mirrored: Tree::default(),
             snapshots: BTreeMap::new(),
@@ -521,6 +527,7 @@ impl Run {
 
     /// Reads every byte of both sites.
     pub fn verify(&self) {
+        self.counted.verify();
         self.tree.verify(&self.root());
         for (name, tree) in &self.snapshots {
             tree.verify(&self.root().join(".snapshots").join(name));
@@ -543,12 +550,14 @@ impl Run {
 
     /// Compares all replicas, removes everything, and expects the space back.
     pub fn finish(self) {
+        self.counted.delete_snapshots();
         for site in &self.sites {
             site.cluster.wait_healthy();
             site.cluster.check();
             site.shell("p mirror forget /vms");
             site.remove_tree("/vms");
             site.remove_tree("/received");
+            site.remove_tree("/counted");
             site.shell("p trash empty / --yes");
         }
         self.sites.iter().for_each(Site::await_empty);
