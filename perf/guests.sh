@@ -91,7 +91,7 @@ echo "| elections | $elections |"
 echo "| failed requests of the dashboard, the scraper and the panel | $(wc -l < "$work/failed.log") |"
 awk '/longest_turn/ && $NF > most { most = $NF } END { printf "| the longest turn of a metadata server | %.0f ms |\n", most * 1000 }' "$work/scrape.log"
 echo "| their long turns | $(grep -c long_turn "$work/measured.log") |"
-sed -nE '/long_turn/ s/.*cpu_ms[=": ]+([0-9]+).*doing[=": ]+(.*)/\1 \2/p' "$work/measured.log" | sort -rn |
+sed -nE '/long_turn/ s/.*cpu_ms[=": ]+([0-9]+).*doing[=": ]+([^"]*).*/\1 \2/p' "$work/measured.log" | sort -rn |
     sed -nE '1,3 s/([0-9]+) (.*)/| CPU time of a long turn: \2 | \1 ms |/p'
 sort "$work/failed.log" | uniq -c >&2
 [[ $status = 0 && $elections = 0 && ! -s $work/failed.log ]]
