@@ -480,12 +480,15 @@ impl<N: Node> Drop for Loop<'_, N> {
     fn drop(&mut self) {
         // The kernel may still write to the buffers of operations in flight, and read those of zero-copy sends. So they
         // are deliberately leaked, unless they end when they are cancelled: a program may start many loops in its life.
+        let _ = self.ring.submit();
         let _ = self
             .ring
             .submitter
             .register_sync_cancel(Some(CANCEL_WITHIN.into()), io_uring::types::CancelBuilder::any());
         let _ = self.ring.submitter.submit_and_wait(0);
         let operations = &mut self.world.operations;
+        // The kernel has never seen these.
+        self.world.receives.drain(..).for_each(|entry| drop(operations.take(entry.get_user_data())));
         self.ring.reap(|done| operations.end(done.user_data(), done.flags()));
         std::mem::take(operations).leak();
         if !self.world.disk_ops.is_empty() {

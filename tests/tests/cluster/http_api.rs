@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 
 pub struct Api {
     addr: SocketAddr,
-    _process: Running,
+    process: Running,
 }
 
 impl Api {
@@ -29,7 +29,7 @@ impl Api {
         let mut line = String::new();
         BufReader::new(process.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert!(line.contains(&format!("://{addr}/api/v1")), "{line}");
-        Api { addr, _process: process }
+        Api { addr, process }
     }
 
     /// A body that is no JSON is returned as a string.
@@ -457,4 +457,24 @@ fn of_concurrent_creations_one_wins_also_through_a_change_of_the_master() {
         }
     }
     assert_eq!(c.json(&["volume", "list"])["totals"]["volumes"], 12, "none outside the token's directory");
+}
+
+#[test]
+fn the_api_keeps_no_memory_for_the_volumes_that_it_has_created() {
+    let c = cluster("api-memory", "1");
+    let api = Api::start(&c, &[]);
+    let panel = token(&c, "--role client");
+    let anonymous_kib_after = |numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            api.expect(
+                &panel,
+                &format!(r#"201 POST /volumes {{"path": "/v{number}", "size_bytes": 1048576}}"#),
+            );
+        }
+        let status = fs::read_to_string(format!("/proc/{}/status", api.process.0.id())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        line.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+    };
+    let [early, late] = [0..200, 200..600].map(anonymous_kib_after);
+    assert!(late < early + 400, "{early} KiB, and {late} KiB after 400 further volumes");
 }
