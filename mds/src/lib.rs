@@ -21,6 +21,6 @@ mod server;
 pub mod state;
 
 pub use crate::raft::snapshot as snapshot_file;
-pub use master::placement;
+pub use master::chunks::placement;
 pub use node::{FiguresRequest, MdsConfig, MdsNode};
 pub use report::epoch_text;

@@ -17,7 +17,7 @@
 //!   between metadata servers always use TLS, as the log holds the cluster's secrets;
 //! - from one address [`MOST_TRIES`] passwords can be tried per minute.
 
-use crate::master::access::{Caller, Sender};
+use crate::master::cluster::access::{Caller, Sender};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
 use std::net::SocketAddr;

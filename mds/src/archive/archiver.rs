@@ -6,7 +6,7 @@
 use super::feed::Source;
 use super::holder::{Goal, Holder};
 use super::keys::Recipients;
-use crate::master::placement::{CsView, domain_of};
+use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::config;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, Timestamp};

@@ -3,7 +3,7 @@
 use super::format::{Records, Segment};
 use super::keys::Key;
 use super::{ArchiveError, Archiver, Keyring, Replay, Source};
-use crate::master::placement::CsView;
+use crate::master::chunks::placement::CsView;
 use crate::raft::Entry;
 use crate::raft::log::{self, RaftStore};
 use crate::raft::snapshot::SnapshotMeta;

@@ -5,9 +5,12 @@
 //! - a check neither answers a request nor keeps it. It may start what the request waits for, such as a recall;
 //! - a request that has waited passes all checks again, so each check must be safe to repeat.
 
-use super::events::COMPLAIN_AGAIN;
+use super::Master;
+use super::clients::volumes;
+use super::cluster::events::COMPLAIN_AGAIN;
+use super::cluster::{nodes, quorum, recovery, upgrade};
+use super::files::{holds, keys, properties};
 use super::waiting::Deadline;
-use super::{Master, holds, keys, nodes, properties, quorum, recovery, upgrade, volumes};
 use crate::server::{Asker, Context};
 use crate::state::{Refusal, queries};
 use std::time::Duration;
@@ -144,7 +147,7 @@ impl Master {
             MdsRequest::Properties(request) => properties::check(request, self.registry.servers(cx)),
             MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
             MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
-            MdsRequest::Rights(request) => super::access::check_roles(request, cx.state),
+            MdsRequest::Rights(request) => super::cluster::access::check_roles(request, cx.state),
             MdsRequest::TakeOut { node } => nodes::may_take_out(asker.conn, *node, cx),
             MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
             MdsRequest::RemoveMds { id } => quorum::may_remove(*id, cx),

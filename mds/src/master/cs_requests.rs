@@ -1,11 +1,13 @@
 //! Requests and reports of chunk servers' shards.
 
-use super::complaints::Complaints;
-use super::forks::Report;
-use super::health::is_about_path;
-use super::registry::{NotAdmitted, Registration};
+use super::Master;
+use super::chunks::complaints::Complaints;
+use super::chunks::forks::Report;
+use super::cluster::health::is_about_path;
+use super::cluster::upgrade;
+use super::servers::heartbeats;
+use super::servers::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
-use super::{Master, heartbeats, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Liveness, SetChange, config};
 use shards::plural;
@@ -87,13 +89,14 @@ impl Master {
                 for report in
                     chunks.iter().filter(|report| changes.iter().all(|change| change.chunk != report.chunk))
                 {
-                    super::ancestors::offer_as_donors(report.chunk, asker.conn, &self.registry, cx);
+                    super::chunks::ancestors::offer_as_donors(report.chunk, asker.conn, &self.registry, cx);
                 }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Joined { chunk, epoch, cs: learner } => {
                 self.health.paths.works(cs, learner);
-                let change = super::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
+                let change =
+                    super::chunks::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
                 self.change_or_answer(asker, vec![chunk], change.into_iter().collect(), cx);
             }
             CsRequest::AskSet { chunk } => self.change_or_answer(asker, vec![chunk], Vec::new(), cx),
@@ -121,7 +124,7 @@ impl Master {
                 }
             }
             CsRequest::FenceKnown { fence } => self.fencing.confirm(asker.conn, fence),
-            CsRequest::Drives(report) => super::drives::on_report(asker, cs, *report, cx),
+            CsRequest::Drives(report) => super::servers::drives::on_report(asker, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
                 self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
                 cx.reply_cs(asker, &CsReply::Done);
@@ -230,12 +233,12 @@ impl Master {
             self.drop_shard(old, "replaced by a newer session", cx);
         }
         tracing::info!(cs = r.cs.0, shard = r.shard.0, addr = %r.addr, "cs_shard_registered");
-        super::hosts::send_fences(&[asker.conn], cx);
+        super::clients::hosts::send_fences(&[asker.conn], cx);
         let revoked = cx.state.leases().revoked();
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
-        super::salvage::fence(asker.conn, r.cs, &self.registry, cx);
+        super::chunks::salvage::fence(asker.conn, r.cs, &self.registry, cx);
         // In the grace time all servers register: the scan after it is enough.
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.

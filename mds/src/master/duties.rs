@@ -1,10 +1,12 @@
 //! What the master does periodically: ends silent sessions, watches chunk servers, repairs, writes the event log,
 //! repeats what was not confirmed.
 
-use super::placement::Claim;
-use super::repair::{Action, World};
-use super::scheduler::{Limits, Scheduler};
-use super::{Master, access, nodes, quorum, removal, upgrade};
+use super::Master;
+use super::chunks::placement::Claim;
+use super::chunks::removal;
+use super::chunks::repair::{Action, World};
+use super::chunks::scheduler::{Limits, Scheduler};
+use super::cluster::{access, nodes, quorum, upgrade};
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, SetAction, config};
 use std::time::Duration;
@@ -28,7 +30,7 @@ impl Master {
         let parked = self.waiting.take_parked();
         self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);
-        self.advance_freezes(super::freezes::Occasion::Tick, cx);
+        self.advance_freezes(super::files::freezes::Occasion::Tick, cx);
         self.schedules.tick(cx);
         self.follow_schedules(cx);
         self.limits.tick(&self.sessions, cx);
@@ -72,12 +74,12 @@ impl Master {
         }
         removal::drop_drained(cx);
         removal::forget_deletions(cx);
-        super::trash::expire(cx);
+        super::files::trash::expire(cx);
         if !self.registry.is_old_copy() && !self.registry.in_grace(now) {
             self.early_expiry.step(self.topology.pool(), &self.repair, cx);
         }
-        super::volume_list::advance_census(self, cx);
-        super::salvage::reclaim(&self.registry, cx);
+        super::clients::volume_list::advance_census(self, cx);
+        super::chunks::salvage::reclaim(&self.registry, cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
         access::note_owners(&self.registry, &self.sessions, cx);
@@ -142,7 +144,7 @@ impl Master {
                     self.sets.push(change);
                 }
                 Action::Fill { conn, view } => {
-                    super::forks::send_repair(&view, &self.registry, &self.repair, conn, cx);
+                    super::chunks::forks::send_repair(&view, &self.registry, &self.repair, conn, cx);
                 }
             }
         }

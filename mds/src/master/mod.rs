@@ -13,88 +13,38 @@
 //! When the server stops being master, everybody who waits is sent to the next one. Their proposals may still be
 //! committed: a client repeats its request under the same id and gets the first answer.
 
-pub mod access;
 mod admission;
-mod allocation;
-mod ancestors;
-pub mod archive;
-pub mod coding;
-mod complaints;
+pub mod chunks;
+pub mod clients;
+pub mod cluster;
 mod cs_requests;
-mod delegations;
-mod dependence;
-mod drives;
 mod duties;
-mod events;
-mod forks;
-mod freezes;
-pub mod health;
-mod heartbeats;
-mod holds;
-pub mod hosts;
-pub mod inventory;
-mod keys;
-mod leases;
-pub mod license;
-pub mod limits;
-mod locks;
-mod lossy;
-mod maintenance;
-mod marks;
-mod new_chunks;
-pub mod nodes;
+pub mod files;
 mod outcomes;
-mod owners;
-pub mod placement;
-mod progress;
-mod properties;
 mod queries;
-pub mod quorum;
 pub mod reads;
-mod recovery;
-pub mod registry;
-mod removal;
-pub mod repair;
 mod requests;
-mod risk;
-mod salvage;
-pub mod scheduler;
-pub(crate) mod schedules;
 pub mod servers;
-pub mod sessions;
-pub mod sets;
-mod shares;
-mod space;
-pub mod tenants;
-mod topology;
-pub mod trash;
-mod tree_sizes;
-mod truncations;
-mod turns;
-pub mod upgrade;
-pub mod usage;
-pub mod volume_list;
-pub(crate) mod volumes;
 mod waiting;
 
 pub use waiting::Request;
 
-use self::health::HealthWatch;
 use crate::report::Report;
 use crate::report::counting::Counting;
 use crate::server::{Asker, Context};
-use delegations::Delegations;
-use events::Events;
-use inventory::Inventory;
-use leases::Leases;
-use license::LicenseWatch;
-use maintenance::Evacuations;
-use quorum::Quorum;
+use chunks::inventory::Inventory;
+use chunks::maintenance::Evacuations;
+use chunks::repair::Repair;
+use chunks::sets::SetQueue;
+use clients::delegations::Delegations;
+use clients::leases::Leases;
+use clients::sessions::Sessions;
+use cluster::events::Events;
+use cluster::health::HealthWatch;
+use cluster::license::LicenseWatch;
+use cluster::quorum::Quorum;
 use reads::Reads;
-use registry::{CsRegistry, GRACE_PER_SHARD};
-use repair::Repair;
-use sessions::Sessions;
-use sets::SetQueue;
+use servers::registry::{CsRegistry, GRACE_PER_SHARD};
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -117,39 +67,39 @@ pub struct Master {
     waiting: Waiting,
     sessions: Sessions,
     leases: Leases,
-    turns: turns::Turns,
-    truncations: truncations::Truncations,
+    turns: clients::turns::Turns,
+    truncations: files::truncations::Truncations,
     delegations: Delegations,
-    forks: forks::Forks,
-    announcements: new_chunks::Announcements,
-    lossy: lossy::LossyChunks,
-    freezes: freezes::Freezes,
-    schedules: schedules::Schedules,
+    forks: chunks::forks::Forks,
+    announcements: chunks::new_chunks::Announcements,
+    lossy: chunks::lossy::LossyChunks,
+    freezes: files::freezes::Freezes,
+    schedules: files::schedules::Schedules,
     registry: CsRegistry,
-    progress: progress::ProgressWatch,
-    topology: topology::Topology,
+    progress: servers::progress::ProgressWatch,
+    topology: servers::topology::Topology,
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
-    early_expiry: trash::EarlyExpiry,
-    coding: coding::Coding,
+    early_expiry: files::trash::EarlyExpiry,
+    coding: chunks::coding::Coding,
     evacuations: Evacuations,
-    stop_grants: hosts::StopGrants,
-    fencing: hosts::Fencing,
-    fence_requests: hosts::FenceRequests,
-    removals: removal::Removals,
+    stop_grants: clients::hosts::StopGrants,
+    fencing: clients::hosts::Fencing,
+    fence_requests: clients::hosts::FenceRequests,
+    removals: chunks::removal::Removals,
     quorum: Quorum,
     license: LicenseWatch,
-    limits: limits::LimitWatch,
-    space: space::SpaceWatch,
-    usage: usage::UsageWatch,
-    volumes: volumes::Volumes,
+    limits: files::limits::LimitWatch,
+    space: files::space::SpaceWatch,
+    usage: files::usage::UsageWatch,
+    volumes: clients::volumes::Volumes,
     counting: Counting,
     volume_census: crate::report::volumes::VolumeCensus,
     events: Events,
     health: HealthWatch,
-    recovery: recovery::Recovery,
-    archive: archive::Archiving,
+    recovery: cluster::recovery::Recovery,
+    archive: cluster::archive::Archiving,
 }
 
 impl Master {
@@ -176,7 +126,7 @@ impl Master {
     }
 
     /// The queries of usage records for which the server has to read its file.
-    pub fn take_usage_reads(&mut self) -> Vec<(Asker, crate::state::usage::Part, usage::Selection)> {
+    pub fn take_usage_reads(&mut self) -> Vec<(Asker, crate::state::usage::Part, files::usage::Selection)> {
         self.usage.take_reads()
     }
 
@@ -201,22 +151,22 @@ impl Master {
 
     /// Begins to serve, once the state holds all that earlier masters committed.
     pub fn become_ready(&mut self, cx: &mut Context<'_>) {
-        if self.ready || !cx.consensus.caught_up() || upgrade::awaits_first_level(cx) {
+        if self.ready || !cx.consensus.caught_up() || cluster::upgrade::awaits_first_level(cx) {
             return;
         }
         let now = cx.now();
         self.ready = true;
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
         self.sessions = Sessions::new(clients, now, cx.state.cluster().believed_timeout());
-        self.fencing = hosts::Fencing::new(cx.state, now);
+        self.fencing = clients::hosts::Fencing::new(cx.state, now);
         self.registry = CsRegistry::new(now);
         self.topology.invalidate();
         let shards =
             cx.state.cluster().cs_list().filter(|(_, r)| !r.dropped).map(|(_, r)| u32::from(r.shards));
         self.registry.grace += GRACE_PER_SHARD * shards.sum::<u32>();
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");
-        quorum::complete_first_quorum(cx);
-        nodes::complete_foundation(cx);
+        cluster::quorum::complete_first_quorum(cx);
+        cluster::nodes::complete_foundation(cx);
         let message = format!("MDS#{} at {} became master", cx.me, cx.config.control.addr);
         cx.log_event("JRN", Severity::Info, message);
         self.dispatch_early(cx);

@@ -1,7 +1,9 @@
 //! What the master does when a command has been applied: it answers those who wait, and carries out the effects.
 
-use super::sets::Group;
-use super::{Master, delegations, forks, leases};
+use super::Master;
+use super::chunks::forks;
+use super::chunks::sets::Group;
+use super::clients::{delegations, leases};
 use crate::server::{Context, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
@@ -74,7 +76,7 @@ impl Master {
                 && cx.net.is_tool(asker.conn)
                 && self.sessions.is_unheard(*client, cx.now()) =>
             {
-                cx.reply(asker, &super::freezes::writer_is_away(*client, cx.state).into())
+                cx.reply(asker, &super::files::freezes::writer_is_away(*client, cx.state).into())
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),
         }
@@ -100,7 +102,7 @@ impl Master {
             let parked = self.waiting.take_parked_for(file);
             self.retry(parked, cx);
         }
-        self.advance_freezes(super::freezes::Occasion::Entry, cx);
+        self.advance_freezes(super::files::freezes::Occasion::Entry, cx);
         self.follow_schedules(cx);
     }
 

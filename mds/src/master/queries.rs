@@ -1,10 +1,13 @@
 //! Requests that change nothing. They wait until the quorum has confirmed that this server is still the master.
 
-use super::ancestors;
-use super::registry::GRACE;
+use super::Master;
+use super::chunks::ancestors;
+use super::chunks::removal;
+use super::clients::leases;
+use super::cluster::{access, nodes, quorum, upgrade};
 use super::requests::MAX_CHUNKS;
+use super::servers::registry::GRACE;
 use super::waiting::{Awaits, Deadline, Read, Request};
-use super::{Master, access, leases, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config, queries};
 use wire::cs_api::{CsReply, CsRequest};
@@ -99,7 +102,7 @@ impl Master {
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
             MdsRequest::Usage(usage) => match **usage {
-                UsageRequest::Spaces { ref files } => super::usage::spaces(read.asker, files, cx),
+                UsageRequest::Spaces { ref files } => super::files::usage::spaces(read.asker, files, cx),
                 UsageRequest::Records(ref query) => match self.usage.query(read.asker, query, cx.state) {
                     Some(reply) => reply,
                     None => return,
@@ -142,24 +145,25 @@ impl Master {
                 MdsReply::Versions(Box::new(upgrade::versions(&self.registry, &self.sessions, cx)))
             }
             MdsRequest::ArchiveStat => MdsReply::ArchiveStat(Box::new(self.archive.stat(cx.state, cx.now()))),
-            MdsRequest::Drives { after } => super::drives::list(*after, cx.state),
+            MdsRequest::Drives { after } => super::servers::drives::list(*after, cx.state),
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
-            MdsRequest::Marks(request) => super::marks::list(request, cx.state),
+            MdsRequest::Marks(request) => super::files::marks::list(request, cx.state),
             MdsRequest::Keys(request) => {
-                super::keys::answer(request, cx.net.sender(read.asker.conn), cx.state)
+                super::files::keys::answer(request, cx.net.sender(read.asker.conn), cx.state)
             }
             MdsRequest::Salvage(request) => {
-                super::salvage::answer(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
+                super::chunks::salvage::answer(request, self.registry.servers(cx))
+                    .unwrap_or_else(MdsReply::from)
             }
-            MdsRequest::Fences(_) => MdsReply::KnownHosts(super::hosts::known_hosts(cx.state)),
+            MdsRequest::Fences(_) => MdsReply::KnownHosts(super::clients::hosts::known_hosts(cx.state)),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
             MdsRequest::UseToken { id, proof } => access::use_token(read.asker, *id, *proof, cx),
             MdsRequest::ListVolumes { top, after, limit } => {
-                super::volume_list::answer(read.asker, (*top, after, *limit), self, cx)
+                super::clients::volume_list::answer(read.asker, (*top, after, *limit), self, cx)
             }
-            MdsRequest::Properties(request) => super::properties::answer(request, cx.state),
+            MdsRequest::Properties(request) => super::files::properties::answer(request, cx.state),
             // A script may run `rotate-key --finish` as soon as this command has ended.
             MdsRequest::Renew
                 if nodes::is_renewal_pending(read.asker.conn, cx) && !read.deadline.is_over(cx.now()) =>
@@ -202,10 +206,13 @@ impl Master {
             {
                 return self.await_reports(read.asker, request, read.deadline, cx);
             }
-            MdsRequest::Coding(request) => {
-                super::coding::requests::answer(request, cx.net.sender(read.asker.conn).is_admin(), self, cx)
-                    .unwrap_or_else(MdsReply::from)
-            }
+            MdsRequest::Coding(request) => super::chunks::coding::requests::answer(
+                request,
+                cx.net.sender(read.asker.conn).is_admin(),
+                self,
+                cx,
+            )
+            .unwrap_or_else(MdsReply::from),
             MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
                 return self.await_reports(read.asker, request, read.deadline, cx);
             }

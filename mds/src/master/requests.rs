@@ -4,10 +4,14 @@
 //! Refresh (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has
 //! noticed the failure itself, and at most [`SECOND_LOOK`] longer if only the client has.
 
+use super::Master;
 use super::admission::{LONG_WORK, Stop, Wait};
-use super::sets::leave_out;
+use super::chunks::sets::leave_out;
+use super::chunks::{allocation, removal};
+use super::clients::delegations;
+use super::cluster::{access, license, upgrade};
+use super::files::limits;
 use super::waiting::{Awaits, Deadline, Parked, Request};
-use super::{Master, access, allocation, delegations, license, limits, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
@@ -148,15 +152,15 @@ impl Master {
                 }
             }
             MdsRequest::Marks(marks) => match &*marks {
-                MarkRequest::Accept { files } => super::marks::accept(asker, files, cx),
-                MarkRequest::SetSalvaged { file } => super::marks::set_salvaged(asker, *file, cx),
+                MarkRequest::Accept { files } => super::files::marks::accept(asker, files, cx),
+                MarkRequest::SetSalvaged { file } => super::files::marks::set_salvaged(asker, *file, cx),
                 MarkRequest::List { .. } => {
                     self.read(asker, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
                 }
             },
             MdsRequest::Salvage(salvage) => match &*salvage {
                 SalvageRequest::Replace(salvaged) => {
-                    super::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
+                    super::chunks::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
                 }
                 _ => self.read(asker, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
             },
@@ -167,11 +171,13 @@ impl Master {
             MdsRequest::Owner(request) => self.on_owner_request(asker, *request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
-                    let is_new = cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER;
+                    let is_new = cx.now().since(self.since) < super::clients::volumes::ALL_REPORTED_AFTER;
                     self.limits.reported(asker, client, interval_ms, files, is_new, cx);
                     self.limits.tell_shares(&self.sessions, cx);
                 }
-                UsageRequest::Account { client, files } => super::usage::account(asker, client, files, cx),
+                UsageRequest::Account { client, files } => {
+                    super::files::usage::account(asker, client, files, cx)
+                }
                 _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
             },
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),

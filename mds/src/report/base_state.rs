@@ -2,7 +2,7 @@
 //! state and this one.
 
 use super::chunk_state::Surroundings;
-use crate::master::placement::{CsView, Deviation};
+use crate::master::chunks::placement::{CsView, Deviation};
 use crate::state::{BaseRecord, Fragment, Liveness, NO_SERVER};
 use wire::mds_api::{ChunkState, ReplicaPolicy};
 

@@ -5,8 +5,8 @@
 //! - a replica counts only if it is in sync and its server is up.
 
 use super::base_state::{BaseCondition, worse};
-use crate::master::placement::{CsView, Deviation, without_surplus};
-use crate::master::repair::Stage;
+use crate::master::chunks::placement::{CsView, Deviation, without_surplus};
+use crate::master::chunks::repair::Stage;
 use crate::state::{BaseRecord, ChunkView, Liveness};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
@@ -18,7 +18,7 @@ use wire::{ChunkId, CsId, Role};
 pub struct Surroundings<'a> {
     /// All servers that were not dropped, connected or not.
     pub servers: &'a SortedMap<CsId, CsView>,
-    /// As [`crate::master::placement::tiers`] tells.
+    /// As [`crate::master::chunks::placement::tiers`] tells.
     pub tiers: SortedSet<u8>,
     pub live: &'a dyn Fn(CsId) -> Liveness,
     pub stage: &'a dyn Fn(ChunkId) -> Stage,
@@ -213,7 +213,7 @@ mod tests {
         let servers: SortedMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
         let around = Surroundings {
             servers: &servers,
-            tiers: crate::master::placement::tiers(&servers),
+            tiers: crate::master::chunks::placement::tiers(&servers),
             live: &|cs| set.iter().find(|r| r.0 == cs).expect("one of the set").2,
             stage: &|_| stage,
             was_reported: &|_| true,

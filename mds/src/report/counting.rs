@@ -5,7 +5,7 @@
 use super::Report;
 use super::chunk_state::{Condition, Surroundings};
 use super::protection::ProtectionCheck;
-use crate::master::placement;
+use crate::master::chunks::placement;
 use crate::state::{ChunkView, queries};
 use shards::Timestamp;
 use std::time::Duration;

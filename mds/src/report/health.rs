@@ -3,10 +3,10 @@
 
 use super::Report;
 use super::counting::{Affected, Counts};
-use crate::master::hosts::mds_nodes;
-use crate::master::hosts::services::Services;
-use crate::master::placement::{Claim, CsView};
-use crate::master::upgrade;
+use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::clients::hosts::mds_nodes;
+use crate::master::clients::hosts::services::Services;
+use crate::master::cluster::upgrade;
 use crate::state::{config, queries};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;

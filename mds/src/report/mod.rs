@@ -18,14 +18,14 @@ pub mod what_if;
 
 pub use coded_story::epoch_text;
 
-use crate::master::archive::Archiving;
-use crate::master::health::HealthWatch;
-use crate::master::inventory::Inventory;
-use crate::master::license::LicenseWatch;
-use crate::master::quorum::Quorum;
-use crate::master::repair::Repair;
+use crate::master::chunks::inventory::Inventory;
+use crate::master::chunks::repair::Repair;
+use crate::master::clients::sessions::Sessions;
+use crate::master::cluster::archive::Archiving;
+use crate::master::cluster::health::HealthWatch;
+use crate::master::cluster::license::LicenseWatch;
+use crate::master::cluster::quorum::Quorum;
 use crate::master::servers::Servers;
-use crate::master::sessions::Sessions;
 use crate::server::Context;
 use counting::Counting;
 use shards::Timestamp;
@@ -43,7 +43,7 @@ pub struct Report<'a, 'c> {
     pub license: &'a LicenseWatch,
     pub counting: &'a Counting,
     pub watch: &'a HealthWatch,
-    pub volumes: &'a crate::master::volumes::Volumes,
-    pub schedules: &'a crate::master::schedules::Schedules,
+    pub volumes: &'a crate::master::clients::volumes::Volumes,
+    pub schedules: &'a crate::master::files::schedules::Schedules,
     pub archive: &'a Archiving,
 }

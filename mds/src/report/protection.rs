@@ -3,7 +3,7 @@
 //! It compares the servers that hold the chunk with the attributes of each file. It does not use the chunk's own policy
 //! or encoding, so it also finds a chunk for which those are wrong.
 
-use crate::master::placement::{CsView, domain_of};
+use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::{ChunkView, Stage, State, queries};
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;

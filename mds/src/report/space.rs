@@ -1,6 +1,6 @@
 //! How much users can still store, and when to report that space gets short.
 
-use crate::master::placement::{CsView, domain_of};
+use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::Totals;
 use shards::sorted::SortedMap;
 use wire::cs_api::Space;

@@ -1,8 +1,8 @@
 //! `explain`: says in plain words where a chunk or a server is, why, what is wrong and what happens next. Only the
-//! words are here: the facts come from [`Condition`], and what will be done from [`crate::master::repair::Stage`].
+//! words are here: the facts come from [`Condition`], and what will be done from [`crate::master::chunks::repair::Stage`].
 
 use super::protection::{ProtectionCheck, Shortfall};
-use crate::master::repair::Stage;
+use crate::master::chunks::repair::Stage;
 use crate::report::chunk_state::{Condition, Surroundings};
 use crate::report::coded_story::{self, epoch_text};
 use crate::state::{ChunkView, Liveness, State};
@@ -365,7 +365,7 @@ impl Teller<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::master::placement::CsView;
+    use crate::master::chunks::placement::CsView;
     use shards::sorted::SortedMap;
     use wire::mds_api::{FailureDomain, ReplicaPolicy};
     use wire::{Epoch, FileId};
@@ -398,7 +398,7 @@ mod tests {
                 state: &state,
                 around: &around,
                 away: &|cs| away.contains(&cs.0).then_some(Duration::from_secs(12)),
-                addr: &|_, _| crate::master::registry::UNKNOWN_ADDR,
+                addr: &|_, _| crate::master::servers::registry::UNKNOWN_ADDR,
                 is_slow: &|_| false,
                 offline_after: Duration::from_secs(300),
                 may_place: true,

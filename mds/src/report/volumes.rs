@@ -4,7 +4,7 @@
 use super::Report;
 use super::base_state::worse;
 use super::chunk_state::{Condition, Surroundings};
-use crate::master::limits::LimitWatch;
+use crate::master::files::limits::LimitWatch;
 use crate::state::{NameWalk, Refusal, queries};
 use ::metrics::Figures;
 use shards::sorted::SortedSet;

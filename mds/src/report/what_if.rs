@@ -4,7 +4,7 @@
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 
 use super::space::allocatable_bytes;
-use crate::master::placement::{Availability, CsView, Deviation, Missing, Pool};
+use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool};
 use crate::master::servers::{Margin, Servers};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};

@@ -3,7 +3,7 @@
 //! Invariant: commands enter the log in the order in which they were proposed. So any other command ends the wait.
 
 use super::Waiter;
-use crate::master::limits;
+use crate::master::files::limits;
 use crate::state::{Command, Internal, Op, State};
 use shards::Timestamp;
 use std::collections::VecDeque;

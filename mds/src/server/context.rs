@@ -99,7 +99,7 @@ impl Context<'_> {
             return Ok(());
         }
         self.propose_batch();
-        let corrected = crate::master::trash::with_safe_time(command, self);
+        let corrected = crate::master::files::trash::with_safe_time(command, self);
         match self.consensus.propose(corrected.as_ref().unwrap_or(command).encode()) {
             Some(at) => {
                 self.proposals.insert(at, waiter);

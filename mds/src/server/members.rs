@@ -1,4 +1,4 @@
-//! The other metadata servers as each server sees them. The master changes the quorum ([`crate::master::quorum`]).
+//! The other metadata servers as each server sees them. The master changes the quorum ([`crate::master::cluster::quorum`]).
 //!
 //! Until raft's configuration lets a removed server go, its vote may be needed (always, if one of two is removed): it
 //! goes on, and the others keep their connections to it. Raft need not tell it of its own removal; it notices that the

@@ -39,7 +39,7 @@ impl Server {
         }
         if is_master && let (Some(master), cx) = self.lend(io) {
             master.report(&cx).metrics(&mut f);
-            crate::master::volume_list::metrics(master, &cx, &mut f);
+            crate::master::clients::volume_list::metrics(master, &cx, &mut f);
         }
         f
     }

@@ -2,7 +2,7 @@
 
 use super::Asker;
 use super::batch::OpenBatch;
-use crate::master::registry::Registration;
+use crate::master::servers::registry::Registration;
 use crate::raft::consensus::LogPosition;
 use shards::sorted::SortedMap;
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ pub enum Waiter {
         asker: Asker,
         registration: Option<Box<Registration>>,
     },
-    /// The batch of [`crate::master::sets::SetQueue`] that is in flight.
+    /// The batch of [`crate::master::chunks::sets::SetQueue`] that is in flight.
     Sets,
 }
 

@@ -85,7 +85,7 @@ impl Server {
     fn request(&mut self, asker: Asker, request: Request, io: &mut dyn Io) {
         match self.lend(io) {
             (Some(master), mut cx) => master.request(asker, request, &mut cx),
-            (None, mut cx) => crate::master::hosts::answer_as_follower(asker, request, &mut cx),
+            (None, mut cx) => crate::master::clients::hosts::answer_as_follower(asker, request, &mut cx),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster's stamp (feature level and identity) in this server's directory. [`crate::master::upgrade`] raises it.
+//! The cluster's stamp (feature level and identity) in this server's directory. [`crate::master::cluster::upgrade`] raises it.
 //!
 //! Invariant: a server shows a stamp to its peers only if it is committed, or was given to it when it was created.
 

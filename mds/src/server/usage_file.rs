@@ -4,7 +4,7 @@
 //!
 //! Invariant: no part is believed or passed on unless it has its checksum, hour and offset.
 
-use crate::master::usage::Selection;
+use crate::master::files::usage::Selection;
 use crate::server::Asker;
 use crate::state::State;
 use crate::state::usage::{Part, part};

@@ -1,7 +1,7 @@
 //! The rights that every kind of frame and every request to the metadata service needs.
 //!
 //! Neither match here has a wildcard, so a new frame or request does not compile until it has its rule. The master
-//! applies a [`Demand`] before it looks at the request (`mds/src/master/access.rs`), and a shard checks [`Kind::senders`]
+//! applies a [`Demand`] before it looks at the request (`mds/src/master/cluster/access.rs`), and a shard checks [`Kind::senders`]
 //! before it looks at a frame (`engine/src/node/access.rs`).
 
 #![deny(clippy::wildcard_enum_match_arm)]

@@ -2,7 +2,7 @@
 //! (docs/internals/transfer.md).
 //!
 //! By a *hold*, a session that sends a snapshot keeps it from being deleted. The master decides which holds count
-//! (`master/holds.rs`), so no entry's outcome depends on them.
+//! (`master/files/holds.rs`), so no entry's outcome depends on them.
 
 use super::snapshots::changed_by;
 use crate::state::State;

@@ -1,7 +1,7 @@
 //! What the files below each directory with a quota use (docs/internals/limits.md).
 //!
 //! All of it is derived: no snapshot has it, and no command's outcome depends on it. Only the master refuses anything
-//! ([`crate::master::limits`]). The table of inodes notes which of them a command has touched, and those are charged
+//! ([`crate::master::files::limits`]). The table of inodes notes which of them a command has touched, and those are charged
 //! anew after it, so no command needs to know of quotas.
 //!
 //! A command that puts a large tree under another quota leaves a backlog, which later commands and ticks work off. The

@@ -2,7 +2,7 @@
 
 use super::frozen::ME;
 use super::*;
-use crate::master::placement::CsView;
+use crate::master::chunks::placement::CsView;
 use crate::report::protection::ProtectionCheck;
 use wire::coding::Encoding;
 use wire::property::{ENCODING, TRASH};

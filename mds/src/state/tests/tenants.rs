@@ -2,8 +2,8 @@
 
 use super::frozen::{DONE, ME, id_of};
 use super::*;
-use crate::master::limits::LimitWatch;
-use crate::master::tenants::check;
+use crate::master::files::limits::LimitWatch;
+use crate::master::files::tenants::check;
 use crate::state::ops::SharedCopy;
 use shards::sim::Rng;
 use wire::mds_api::{PosixChange, PosixRequest, SnapshotId, SnapshotRequest};

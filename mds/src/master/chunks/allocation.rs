@@ -1,0 +1,144 @@
+//! Places for new chunks, and what a client is told when there are none.
+
+use super::placement::{self, CsView, Pool};
+use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
+use crate::master::servers::last_resorts;
+use crate::master::servers::registry::CsRegistry;
+use crate::master::servers::topology::Topology;
+use crate::server::{Asker, Context};
+use crate::state::{Liveness, Placement};
+use wire::mds_api::{ReplicaPolicy, Severity};
+use wire::{ClientId, CsId, FileId, Status};
+
+/// Chooses servers for each of the chunks. `None` if too few are available.
+pub fn place(
+    topology: &mut Topology,
+    registry: &mut CsRegistry,
+    writer: ClientId,
+    file: FileId,
+    missing: &[u32],
+    cx: &mut Context<'_>,
+) -> Option<Vec<Placement>> {
+    let policy = cx.state.namespace().policy(file).unwrap_or_else(|_| cx.state.namespace().root_policy());
+    let counts = (usize::from(policy.normal), usize::from(policy.minimum));
+    topology.catch_up(registry.servers(cx));
+    let host = cx.state.leases().host_of(writer);
+    let place_one = |&index: &u32| {
+        let near = topology.on_host(host);
+        let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
+        let mut replicas =
+            placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
+        placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
+        for cs in &replicas {
+            topology.add_load(*cs);
+            registry.given(*cs);
+        }
+        Some(Placement { index, replicas })
+    };
+    missing.iter().map(place_one).collect()
+}
+
+/// The minimum of replicas, if only [`last_resorts`] can complete it. They come last, so that they do not lead.
+fn place_on_last_resorts(
+    pool: &Pool,
+    registry: &CsRegistry,
+    policy: &ReplicaPolicy,
+    cx: &mut Context<'_>,
+) -> Option<Vec<CsId>> {
+    let lacking = usize::from(policy.minimum).saturating_sub(pool.candidate_count());
+    if lacking == 0 || registry.in_grace(cx.now()) || registry.is_old_copy() {
+        return None;
+    }
+    let servers = registry.servers(cx);
+    let spare = last_resorts(servers, pool, &|cs| servers.liveness(cs));
+    let open: Vec<&CsView> = pool.candidates().collect();
+    let added = placement::choose(&spare, policy, lacking, lacking, &open, &mut || cx.io.random())?;
+    Some(open.iter().map(|view| view.cs).chain(added).collect())
+}
+
+pub fn refuse(
+    topology: &Topology,
+    registry: &CsRegistry,
+    events: &mut Events,
+    asker: Asker,
+    file: FileId,
+    cx: &mut Context<'_>,
+) {
+    let now = cx.now();
+    let policy = cx.state.namespace().policy(file).unwrap_or_else(|_| cx.state.namespace().root_policy());
+    let (servers, views) = (registry.servers(cx), topology.pool().servers());
+    let registered = views.len();
+    let (wanted, available) = (policy.normal, topology.pool().candidate_count());
+    let from = cx.net.addr_of(asker.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
+    let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
+    // Finding the path takes long in large directories.
+    let path = may_complain.then(|| cx.state.path_of(file));
+    let message = |path: &str| {
+        format!(
+            "Failed to allocate {wanted} replicas for {path} by request from {from}: {available} out of {registered} \
+             chunk servers are available"
+        )
+    };
+    let states: Vec<_> = views.values().map(|view| (servers.liveness(view.cs), Room::of(view))).collect();
+    let status = refusal_status(&states, policy.minimum.into());
+    if let Some(path) = &path {
+        cx.log_event("MDS", Severity::Warn, message(path));
+    }
+    // The path begins above the root of a node with a subtree.
+    let path = path.filter(|_| cx.net.sender(asker.conn).subtree().is_none());
+    cx.refuse(asker, status, message(&path.unwrap_or_else(|| format!("file {file}"))));
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Room {
+    /// Also if the server has not told this master its space yet.
+    Free,
+    Full,
+    Leaving,
+}
+
+impl Room {
+    fn of(view: &CsView) -> Room {
+        match view {
+            _ if view.leaving => Room::Leaving,
+            _ if view.total_bytes > 0 && view.room_bytes() == 0 => Room::Full,
+            _ => Room::Free,
+        }
+    }
+}
+
+/// Whether servers are full or missing: a client fails a write for the first, and waits for the second. So it is no lack
+/// of space if the servers that are restarting, slow or in maintenance would do.
+fn refusal_status(servers: &[(Liveness, Room)], minimum: usize) -> Status {
+    let active = servers.iter().filter(|(liveness, _)| *liveness == Liveness::Active).count();
+    let usable =
+        servers.iter().filter(|(liveness, room)| *liveness != Liveness::Offline && *room == Room::Free);
+    match active >= minimum && usable.count() < minimum && servers.iter().any(|(_, room)| *room == Room::Full)
+    {
+        true => Status::NoSpace,
+        false => Status::TooFewServers,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Room::*;
+    use super::*;
+    use Liveness::*;
+
+    #[test]
+    fn space_lacks_only_if_servers_are_full_and_no_absent_one_would_help() {
+        for (servers, status) in [
+            ([(Active, Free), (Inactive, Free), (Offline, Free)], Status::TooFewServers),
+            ([(Active, Free), (Active, Full), (Inactive, Free)], Status::TooFewServers),
+            ([(Active, Free), (Active, Leaving), (Offline, Free)], Status::TooFewServers),
+            // Slow, or in maintenance.
+            ([(Active, Free), (Active, Free), (Active, Full)], Status::TooFewServers),
+            ([(Active, Free), (Active, Full), (Active, Full)], Status::NoSpace),
+            ([(Active, Full), (Active, Full), (Inactive, Free)], Status::NoSpace),
+            ([(Active, Free), (Active, Full), (Offline, Free)], Status::NoSpace),
+        ] {
+            assert_eq!(refusal_status(&servers, 2), status, "{servers:?}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Moves fragments onto copysets, and from full servers to empty ones of the same tier while their used shares differ by more
+//! than `mds.balance.margin`.
+//!
+//! Invariants:
+//! - a move for space brings two servers closer even if all moves before it are complete, which their reports may not show
+//!   yet. So moves come to an end;
+//! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far.
+
+use super::World;
+use crate::master::chunks::placement::{Claim, CsView, Deviation, Random};
+use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::state::config;
+use shards::Timestamp;
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::CsId;
+use wire::mds_api::ReplicaPolicy;
+
+/// A finished move still counts for this long, until the reports of both servers include it.
+const SETTLE: Duration = Duration::from_secs(5);
+/// One that is not heard of again counts for this long.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// In margins.
+const FAR_ABOVE: f64 = 2.0;
+/// The emptiest servers of a tier that are tried.
+const MAX_TARGETS: usize = 32;
+/// In a large cluster, levels are measured once in this time for each server.
+const PAUSE_PER_SERVER: Duration = Duration::from_micros(200);
+
+struct Move {
+    from: CsId,
+    to: CsId,
+    bytes: u64,
+    has_ended: bool,
+    counts_until: Timestamp,
+}
+
+#[derive(Default)]
+pub(super) struct Balance {
+    /// 0 while nothing may move.
+    margin: f64,
+    means: SortedMap<u8, f64>,
+    /// Of each tier, the emptiest first.
+    emptiest: SortedMap<u8, Vec<CsId>>,
+    measure_at: Timestamp,
+    /// The servers that are fuller than another by more than the margin.
+    too_full: Vec<CsId>,
+    moves: Vec<Move>,
+}
+
+impl Balance {
+    /// The used share of a server's space, after its moves.
+    fn level(&self, view: &CsView) -> f64 {
+        let sum = |is_its: &dyn Fn(&Move) -> bool| {
+            self.moves.iter().filter(|m| is_its(m)).map(|m| m.bytes as f64).sum::<f64>()
+        };
+        let used = view.total_bytes.saturating_sub(view.free_bytes) as f64;
+        (used + sum(&|m| m.to == view.cs) - sum(&|m| m.from == view.cs)) / view.total_bytes.max(1) as f64
+    }
+
+    /// `is_calm`: nothing is being repaired.
+    pub fn measure(&mut self, world: &World<'_>, is_calm: bool) {
+        let (now, views) = (world.servers.now, world.pool.servers());
+        if now < self.measure_at && is_calm {
+            return;
+        }
+        self.measure_at = now.after(PAUSE_PER_SERVER * views.len() as u32);
+        self.moves.retain(|m| now < m.counts_until);
+        self.too_full.clear();
+        let is_calm = is_calm && views.values().all(|view| !view.leaving);
+        let percent = if is_calm {
+            world.servers.state.cluster().config_number(config::BALANCE_MARGIN_PERCENT)
+        } else {
+            0
+        };
+        self.margin = percent as f64 / 100.0;
+        if !self.is_on() {
+            return;
+        }
+        let mut tiers = SortedMap::<u8, Vec<(f64, &CsView)>>::new();
+        for view in views.values().filter(|view| world.is_up(view.cs)) {
+            tiers.entry(view.tier).or_default().push((self.level(view), view));
+        }
+        for (tier, mut levels) in tiers {
+            levels.sort_by(|a, b| a.0.total_cmp(&b.0));
+            let total: f64 = levels.iter().map(|(_, view)| view.total_bytes as f64).sum();
+            let used: f64 = levels.iter().map(|(level, view)| level * view.total_bytes as f64).sum();
+            self.means.insert(tier, used / total.max(1.0));
+            let open = || levels.iter().filter(|(_, view)| world.pool.is_open(view));
+            self.emptiest.insert(tier, open().take(MAX_TARGETS).map(|(_, view)| view.cs).collect());
+            let lowest = open().next().map_or(f64::INFINITY, |(level, _)| *level);
+            let too_full = levels.iter().filter(|(level, _)| level - lowest > self.margin);
+            self.too_full.extend(too_full.map(|(_, view)| view.cs));
+        }
+        self.too_full.sort_unstable();
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.margin > 0.0
+    }
+
+    /// In margins.
+    fn above_mean(&self, view: &CsView) -> f64 {
+        (self.level(view) - self.means.get(&view.tier).copied().unwrap_or(0.0)) / self.margin
+    }
+
+    pub fn is_too_full(&self, cs: CsId) -> bool {
+        self.too_full.binary_search(&cs).is_ok()
+    }
+
+    /// The best move of a fragment of this size, as (from, to). Its target has a slot, unless no useful one has.
+    pub fn next_move(
+        &self,
+        set: &[CsId],
+        policy: &ReplicaPolicy,
+        bytes: u64,
+        world: &World<'_>,
+        scheduler: &Scheduler,
+        random: Random,
+    ) -> Option<(CsId, CsId)> {
+        let pool = world.pool;
+        if !self.is_on() {
+            return None;
+        }
+        if pool.is_outside_copysets(policy, set) {
+            let has_room = |to: &CsView| to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= 1.0;
+            if let Some(target) = pool.nearest_copyset(policy, set, &has_room, random) {
+                return pool.steps(policy, set, &target).first().copied();
+            }
+        }
+        let (views, copysets) = (pool.views(set), pool.copysets(policy, set.len()));
+        let mut moves = Vec::new();
+        for from in views.iter().filter(|view| self.is_too_full(view.cs)) {
+            let rest: Vec<CsId> = set.iter().copied().filter(|cs| *cs != from.cs).collect();
+            let mut targets: Vec<CsId> = copysets.iter().flat_map(|sets| sets.completions(&rest)).collect();
+            if copysets.is_none() || from.room_bytes() == 0 || self.above_mean(from) > FAR_ABOVE {
+                targets.extend(self.emptiest.get(&from.tier).into_iter().flatten());
+            }
+            // What leaves a full server makes room for new data.
+            let claim = if from.room_bytes() == 0 { Claim::NewData } else { Claim::Rebalance };
+            for to in pool
+                .views(&targets)
+                .into_iter()
+                .filter(|to| pool.is_well(to) && to.room_for(claim) > 0 && !set.contains(&to.cs))
+            {
+                let difference = self.level(from) - self.level(to);
+                let size = bytes as f64 / from.total_bytes.min(to.total_bytes).max(1) as f64;
+                let moved = || [&pool.views(&rest)[..], &[to]].concat();
+                if difference > self.margin.max(2.0 * size)
+                    && Deviation::of(&moved(), policy) <= Deviation::of(&views, policy)
+                {
+                    moves.push((
+                        scheduler.may_receive(to.cs, Priority::Rebalance),
+                        difference,
+                        from.cs,
+                        to.cs,
+                    ));
+                }
+            }
+        }
+        let best = moves.into_iter().max_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        best.map(|(.., from, to)| (from, to))
+    }
+
+    pub fn move_begins(&mut self, from: CsId, to: CsId, bytes: u64, now: Timestamp) {
+        self.moves.push(Move { from, to, bytes, has_ended: false, counts_until: now.after(MOVE_TIMEOUT) });
+    }
+
+    pub fn move_ended(&mut self, to: CsId, now: Timestamp) {
+        if let Some(ended) = self.moves.iter_mut().find(|m| m.to == to && !m.has_ended) {
+            (ended.has_ended, ended.counts_until) = (true, now.after(SETTLE));
+        }
+    }
+}

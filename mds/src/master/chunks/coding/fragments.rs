@@ -1,0 +1,494 @@
+//! Keeps the fragments of all bases complete and where their policy wants them: rebuilds lost and damaged ones, moves
+//! those of servers that leave, are full or are no copyset,
+//! and has each verified once in a period of the scrub.
+//!
+//! Invariants:
+//! - bases come in the order of their priorities, and those that can spare the fewest fragments first;
+//! - a fragment moves for any other reason only while its base is whole, and one at a time.
+
+use super::balance::Balance;
+use super::jobs::{Jobs, Task};
+use super::{World, is_up, placed};
+use crate::master::chunks::placement::{self, CsView, Deviation, Missing};
+use crate::master::chunks::risk::{self, Risk};
+use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::servers::Servers;
+use crate::server::Context;
+use crate::state::{BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config};
+use shards::sorted::{SortedMap, SortedSet};
+use shards::{Timestamp, plural};
+use std::time::Duration;
+use wire::coding::{CodingCommand, JobEnd};
+use wire::mds_api::{ReplicaPolicy, Severity};
+use wire::{ChunkId, CsId};
+
+const SCAN_PER_TICK: usize = 1000;
+const SCAN_PAUSE: Duration = Duration::from_secs(2);
+const LOOKS_PER_TICK: usize = 128;
+/// Of each urgency. The scan meets the others again.
+const MAX_TODO: usize = 10_000;
+/// A move is given up after so many failures in a row, so that another server is tried.
+const MAX_TRIES: u32 = 2;
+/// A base follows the widest failure domain among so many of its chunks.
+const MAX_USERS: usize = 32;
+
+pub(super) struct RebuildTask {
+    on: CsId,
+    priority: Priority,
+}
+
+impl RebuildTask {
+    pub fn priority(&self) -> Priority {
+        self.priority
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Outlook {
+    Done,
+    Again,
+}
+
+/// One base, while it is looked at.
+struct Subject<'a> {
+    id: ChunkId,
+    record: &'a BaseRecord,
+    policy: ReplicaPolicy,
+    /// How many more fragments it can lose.
+    spare: i32,
+}
+
+impl<'a> Subject<'a> {
+    /// `None` unless the base is complete.
+    fn of(id: ChunkId, servers: Servers<'a>) -> Option<Subject<'a>> {
+        let state = servers.state;
+        let record = state.chunks().coded().base(id).filter(|record| record.sealed.is_some())?;
+        let users =
+            state.chunks().coded().users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
+        let policy = users.map(|view| view.policy).min_by_key(|policy| std::cmp::Reverse(policy.domain))?;
+        Some(Subject { id, record, policy, spare: record.spare(|f| is_up(servers, f.cs) && !f.is_damaged) })
+    }
+
+    fn is_whole(&self) -> bool {
+        self.spare == i32::from(self.record.parity)
+    }
+
+    fn servers(&self) -> Vec<CsId> {
+        self.record.fragments.iter().map(|fragment| fragment.cs).collect()
+    }
+
+    fn priority(&self, world: &World<'_>) -> Priority {
+        let set = world.pool.views(&self.servers());
+        let deviation = Deviation::of(&set, &self.policy).within(&world.pool.tiers(), &self.policy);
+        match () {
+            () if !self.is_whole() => Priority::Repair,
+            () if deviation != Deviation::default() => Priority::Drain,
+            () => Priority::Rebalance,
+        }
+    }
+
+    fn fragments(&self) -> impl Iterator<Item = (ChunkId, &'a Fragment)> + use<'a> {
+        (self.id.0..).map(ChunkId).zip(&self.record.fragments)
+    }
+
+    fn bytes_of_fragment(&self) -> u64 {
+        let extents = self.record.sealed.as_ref().map_or(0, |sealed| sealed.stored_extents);
+        u64::from(extents).div_ceil(self.record.fragments.len() as u64) * wire::extents::EXTENT_BYTES
+    }
+
+    fn uses(&self, cs: CsId) -> bool {
+        self.record.fragments.iter().any(|fragment| fragment.cs == cs || fragment.next == Some(cs))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Rebuilder {
+    /// Bases to look at, by their priorities and by how many fragments they can spare.
+    todo: SortedMap<(Priority, i32), SortedSet<ChunkId>>,
+    changed: SortedSet<ChunkId>,
+    /// Fragments to verify, and whether their data is to be read.
+    doubted: SortedMap<ChunkId, bool>,
+    /// So many of each server's newest fragments are to be verified once all its shards are up.
+    doubted_servers: SortedMap<CsId, usize>,
+    /// Bases that a recovery has found, and whose fragments were verified since.
+    recovered: SortedSet<ChunkId>,
+    balance: Balance,
+    /// The last base that the scan has read, and that was verified for the scrub.
+    scanned: ChunkId,
+    scan_at: Timestamp,
+    scrubbed: Option<ChunkId>,
+    scrub_at: Timestamp,
+}
+
+impl Rebuilder {
+    pub fn look_at(&mut self, base: ChunkId) {
+        if self.changed.len() < MAX_TODO {
+            self.changed.insert(base);
+        }
+    }
+
+    pub fn scan_anew(&mut self) {
+        self.scan_at = Timestamp(0);
+    }
+
+    pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
+        // A rebuild meets the damage that it is there to repair, and that of others which is known.
+        let is_news = state
+            .chunks()
+            .coded()
+            .base_with(fragment)
+            .is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
+        if is_news && !jobs.is_running(fragment) {
+            self.doubted.insert(fragment, true);
+        }
+    }
+
+    pub fn doubt_server(&mut self, cs: CsId, newest: usize) {
+        let count = self.doubted_servers.entry(cs).or_default();
+        *count = newest.max(*count);
+    }
+
+    /// Adds the fragments of servers that have come back, and of bases that a recovery has found: a server that reports a
+    /// fragment may have only a part of it.
+    fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
+        let (state, mut fragments) = (servers.state, Vec::new());
+        self.doubted_servers.retain(|&cs, &mut count| {
+            fragments.extend(state.chunks().coded().fragments_on(cs).rev().take(if is_up(servers, cs) {
+                count
+            } else {
+                0
+            }));
+            !is_up(servers, cs) && state.chunks().coded().fragment_count(cs) > 0
+        });
+        if state.recovery().is_none() {
+            self.recovered.clear();
+        }
+        for (id, record) in changed.iter().filter_map(|id| Some((*id, state.chunks().coded().base(*id)?))) {
+            if state.chunks().is_kept(id) && self.recovered.insert(id) {
+                fragments.extend((id.0..).map(ChunkId).take(record.fragments.len()));
+            }
+        }
+        fragments.into_iter().for_each(|id| _ = self.doubted.entry(id).or_insert(false));
+    }
+
+    pub fn scan(&mut self, world: &World<'_>, is_calm: bool, cx: &mut Context<'_>) {
+        let servers = world.servers;
+        let (state, now) = (servers.state, servers.now);
+        let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
+        self.add_doubts(&bases, servers);
+        if state.chunks().coded().totals().bases == 0 {
+            return;
+        }
+        self.scrub(cx);
+        if now >= self.scan_at {
+            let before = bases.len();
+            bases.extend(state.chunks().coded().bases(self.scanned).take(SCAN_PER_TICK).map(|(id, _)| id));
+            self.scanned = bases.get(before + SCAN_PER_TICK - 1).copied().unwrap_or_default();
+            self.scan_at = if self.scanned == ChunkId(0) { now.after(SCAN_PAUSE) } else { now };
+        }
+        if bases.is_empty() {
+            return;
+        }
+        self.balance.measure(world, is_calm);
+        for subject in bases.into_iter().filter_map(|id| Subject::of(id, servers)) {
+            let key = (subject.priority(world), subject.spare);
+            let moves =
+                |fragment: &Fragment| fragment.next.is_some() || self.balance.is_too_full(fragment.cs);
+            let needs_work = key.0 < Priority::Rebalance
+                || subject.record.fragments.iter().any(moves)
+                || self.balance.is_on()
+                    && world.pool.is_outside_copysets(&subject.policy, &subject.servers());
+            if needs_work && self.todo.get(&key).is_none_or(|todo| todo.len() < MAX_TODO) {
+                self.todo.entry(key).or_default().insert(subject.id);
+            }
+        }
+    }
+
+    /// The scrub of a server finds damaged blocks, but not missing ones.
+    fn scrub(&mut self, cx: &mut Context<'_>) {
+        let (state, period_h) = (cx.state, cx.state.cluster().config_number(config::SCRUB_PERIOD_HOURS));
+        if period_h == 0 || cx.now() < self.scrub_at || self.doubted.len() >= MAX_TODO {
+            return;
+        }
+        self.scrub_at = cx.now().after(
+            Duration::from_secs(period_h * 3600).div_f64(state.chunks().coded().totals().bases as f64),
+        );
+        let Some(after) = self.scrubbed else {
+            // Masters that change often would never get beyond the first bases.
+            self.scrubbed = Some(ChunkId(cx.io.random() % state.chunks().newest().0));
+            return;
+        };
+        if let Some((id, record)) = state
+            .chunks()
+            .coded()
+            .bases(after)
+            .next()
+            .or_else(|| state.chunks().coded().bases(ChunkId(0)).next())
+        {
+            self.scrubbed = Some(id);
+            (id.0..)
+                .take(record.fragments.len())
+                .for_each(|id| _ = self.doubted.entry(ChunkId(id)).or_insert(false));
+        }
+    }
+
+    pub fn work(
+        &mut self,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        found: &SortedMap<ChunkId, CsId>,
+        cx: &mut Context<'_>,
+    ) {
+        let all = self.todo.iter().flat_map(|(key, bases)| bases.iter().map(|base| (*key, *base)));
+        for (key, base) in all.take(LOOKS_PER_TICK).collect::<Vec<_>>() {
+            let subject = Subject::of(base, world.servers);
+            if subject
+                .is_none_or(|subject| self.look(&subject, world, jobs, scheduler, found, cx) == Outlook::Done)
+            {
+                self.todo.entry(key).or_default().remove(&base);
+            }
+        }
+        self.todo.retain(|_, bases| !bases.is_empty());
+        for (id, is_deep) in
+            self.doubted.iter().map(|(id, is_deep)| (*id, *is_deep)).take(LOOKS_PER_TICK).collect::<Vec<_>>()
+        {
+            let place = cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
+                Some((Subject::of(base, world.servers)?, record.fragments[nth].cs))
+            });
+            let place = place.filter(|(_, cs)| world.is_up(*cs));
+            if place.is_none_or(|(subject, cs)| {
+                !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, scheduler, cx)
+            }) {
+                self.doubted.remove(&id);
+            }
+        }
+    }
+
+    /// `Again`: something waits for a slot. A job or an entry that ends brings the base back by itself.
+    fn look(
+        &mut self,
+        subject: &Subject<'_>,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        found: &SortedMap<ChunkId, CsId>,
+        cx: &mut Context<'_>,
+    ) -> Outlook {
+        let (mut waits, is_readable) =
+            (false, subject.record.spare(|fragment| world.is_up(fragment.cs)) >= 0);
+        // Each choice of a server must know the one before.
+        let mut is_changing = subject.fragments().any(|(id, _)| jobs.is_busy(id) && !jobs.is_running(id));
+        for (id, fragment) in subject.fragments().filter(|(id, _)| !jobs.is_busy(*id)).collect::<Vec<_>>() {
+            let holder = found.get(&id).filter(|cs| fragment.cs == NO_SERVER && fragment.next != Some(**cs));
+            let step = match (
+                fragment.next,
+                holder.filter(|cs| world.is_up(**cs) && !cx.state.chunks().deletions().contains(**cs, id)),
+            ) {
+                (_, Some(&on)) => {
+                    self.doubted.entry(id).or_insert(false);
+                    Some(FragmentStep::Found { on })
+                }
+                (Some(next), _) if !world.is_up(next) => Some(FragmentStep::Move { to: None }),
+                _ if !is_readable || jobs.is_paused(id, cx.now()) => None,
+                (Some(next), _) => {
+                    waits |= !start(subject, id, next, true, world, jobs, scheduler, cx);
+                    None
+                }
+                (None, _) if fragment.is_damaged && world.is_up(fragment.cs) => {
+                    // Its server may be full or failing, so other ones are tried now and then.
+                    let is_leaving = world.view(fragment.cs).is_some_and(|view| view.leaving);
+                    let tries_another =
+                        !is_changing && (is_leaving || jobs.failures(id) % (2 * MAX_TRIES) == MAX_TRIES);
+                    let to =
+                        tries_another.then(|| new_place(subject, id, world, scheduler, cx).ok()).flatten();
+                    waits |=
+                        to.is_none() && !start(subject, id, fragment.cs, true, world, jobs, scheduler, cx);
+                    to.map(|to| FragmentStep::Move { to: Some(to) })
+                }
+                (None, _) if !is_changing && is_lost(subject, fragment.cs, world) => {
+                    let to = new_place(subject, id, world, scheduler, cx);
+                    waits |= to == Err(Outlook::Again);
+                    to.ok().map(|to| FragmentStep::Move { to: Some(to) })
+                }
+                (None, _) => None,
+            };
+            is_changing |=
+                step.is_some_and(|step| jobs.propose(id, CodingOp::Fragment { fragment: id, step }, cx));
+        }
+        let is_quiet = subject
+            .fragments()
+            .all(|(id, f)| f.next.is_none() && !jobs.is_busy(id) && !jobs.is_paused(id, cx.now()));
+        if subject.is_whole() && is_quiet && world.may_place {
+            waits |= self.move_closer(subject, world, jobs, scheduler, cx) == Outlook::Again;
+        }
+        if waits { Outlook::Again } else { Outlook::Done }
+    }
+
+    fn move_closer(
+        &mut self,
+        subject: &Subject<'_>,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        cx: &mut Context<'_>,
+    ) -> Outlook {
+        let (set, policy, priority) = (subject.servers(), &subject.policy, subject.priority(world));
+        let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
+        let better = world.pool.improve(&world.pool.views(&set), policy, &|_| true, random);
+        let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler, random));
+        if let Some((from, to)) = step {
+            let priority = if better.is_some() { priority } else { Priority::Rebalance };
+            if !scheduler.may_receive(to, priority) {
+                return Outlook::Again;
+            }
+            scheduler.take(priority, None, &[to]);
+            self.balance.move_begins(from, to, bytes, cx.now());
+            let (fragment, _) =
+                subject.fragments().find(|(_, fragment)| fragment.cs == from).expect("it is of the set");
+            jobs.propose(
+                fragment,
+                CodingOp::Fragment { fragment, step: FragmentStep::Move { to: Some(to) } },
+                cx,
+            );
+        }
+        Outlook::Done
+    }
+
+    pub fn ended(
+        &mut self,
+        id: ChunkId,
+        RebuildTask { on, .. }: RebuildTask,
+        end: JobEnd,
+        jobs: &mut Jobs,
+        cx: &mut Context<'_>,
+    ) {
+        let Some((base, record, nth)) = cx.state.chunks().coded().base_with(id) else { return }; // It was deleted.
+        let (fragment, moves) = (record.fragments[nth], record.fragments[nth].next == Some(on));
+        self.look_at(base);
+        let step = match end {
+            JobEnd::Rebuilt { blocks } => {
+                jobs.forget_failures(id);
+                if blocks > 0 && !moves {
+                    let message = format!(
+                        "CS#{on} has repaired {} of fragment {id} from the others",
+                        plural(blocks, "block")
+                    );
+                    cx.log_event("CS", Severity::Info, message);
+                }
+                if moves {
+                    self.balance.move_ended(on, cx.now());
+                }
+                (moves || fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: false })
+            }
+            JobEnd::Incomplete if !moves || fragment.cs == NO_SERVER => {
+                jobs.has_failed(id, cx.now());
+                if !record.fragments.iter().any(|fragment| fragment.is_damaged) {
+                    cx.log_event("CS", Severity::Err, loss_text(base, cx.state));
+                }
+                (moves || !fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: true })
+            }
+            end => {
+                tracing::info!(fragment = id.0, cs = on.0, ?end, "rebuild_failed");
+                let failures = jobs.has_failed(id, cx.now());
+                match moves {
+                    true => (failures % MAX_TRIES == 0).then_some(FragmentStep::Move { to: None }),
+                    // It stays in doubt, under this master and the next, until a rebuild succeeds.
+                    false => (!fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: true }),
+                }
+            }
+        };
+        step.into_iter().for_each(|step| _ = jobs.propose(id, CodingOp::Fragment { fragment: id, step }, cx));
+    }
+}
+
+fn loss_text(base: ChunkId, state: &State) -> String {
+    let view = state
+        .chunks()
+        .coded()
+        .users_of(base)
+        .next()
+        .and_then(|chunk| state.chunk(chunk))
+        .expect("a base has a chunk");
+    format!(
+        "Blocks of chunk {} ({}) are gone: too many of its fragments are damaged or lost. Reading them fails until they \
+         are written anew; restore them from a backup",
+        view.chunk,
+        state.path_of(view.file)
+    )
+}
+
+/// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance.
+fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
+    let servers = world.servers;
+    let is_leaving = servers.state.cluster().cs(cs).is_none_or(|record| record.draining);
+    world.may_place
+        && !is_up(servers, cs)
+        && (is_leaving
+            || servers.liveness(cs) == Liveness::Offline
+            || subject.spare <= 0 && !servers.state.cluster().in_maintenance(cs))
+}
+
+/// A server for a lost fragment. If its base can lose no other, it may use the margin of free space.
+fn new_place(
+    subject: &Subject<'_>,
+    id: ChunkId,
+    world: &World<'_>,
+    scheduler: &Scheduler,
+    cx: &mut Context<'_>,
+) -> Result<CsId, Outlook> {
+    let others = subject.fragments().filter(|(other, _)| *other != id);
+    let servers = others.map(|(_, fragment)| fragment.next.unwrap_or(fragment.cs));
+    let beside: Vec<&CsView> =
+        servers.filter(|cs| !is_lost(subject, *cs, world)).filter_map(|cs| world.view(cs)).collect();
+    let (state, policy, random) = (cx.state, &subject.policy, &mut || cx.io.random());
+    let is_free = |view: &CsView| !subject.uses(view.cs) && !state.chunks().deletions().contains(view.cs, id);
+    let missing = Missing {
+        policy,
+        width: subject.record.fragments.len(),
+        beside: &beside,
+        is_below_minimum: subject.spare <= 0,
+        bytes: 2 * subject.bytes_of_fragment(),
+    };
+    let chosen = missing.place(world.pool, &is_free, random);
+    let on_restricted = || {
+        let has_space = |view: &CsView| missing.fits_on(view, world.pool) && !view.leaving;
+        let all = world.pool.servers().values();
+        let candidates: Vec<&CsView> =
+            all.filter(|view| is_free(view) && has_space(view) && world.is_up(view.cs)).collect();
+        placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
+    };
+    let chosen = chosen.or_else(on_restricted).ok_or(Outlook::Done)?;
+    if scheduler.may_receive(chosen, Priority::Repair) { Ok(chosen) } else { Err(Outlook::Again) }
+}
+
+/// Returns false if the server has no slot.
+fn start(
+    subject: &Subject<'_>,
+    id: ChunkId,
+    on: CsId,
+    is_deep: bool,
+    world: &World<'_>,
+    jobs: &mut Jobs,
+    scheduler: &mut Scheduler,
+    cx: &mut Context<'_>,
+) -> bool {
+    let registry = world.servers.registry;
+    // A fragment that a reader suspects may be damaged, so it does not wait for the rebalancer.
+    let is_suspect = is_deep && subject.servers().contains(&on);
+    let priority =
+        subject.priority(world).min(if is_suspect { Priority::Drain } else { Priority::Rebalance });
+    let Some(conn) = registry.conn_for(on, id).filter(|_| scheduler.may_receive(on, priority)) else {
+        return false;
+    };
+    scheduler.take(priority, None, &[on]);
+    let placed = placed(subject.id, cx.state, registry).expect("the base is complete");
+    let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
+    let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
+    jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority }), command, cx);
+    if priority == Priority::Repair && !is_urgent {
+        // The receiver runs all rebuilds to its disk, so it divides their share itself.
+        risk::tell_share(id, Risk::Degraded, 1, conn, cx);
+    }
+    true
+}

@@ -1,0 +1,252 @@
+//! Erasure coding at the master (docs/internals/erasure-coding.md): it decides, and chunk servers do the work as jobs.
+//! All of this is volatile. A new master finds what is unfinished in the state, and gives out new jobs.
+//!
+//! | part | owns |
+//! |---|---|
+//! | `jobs` | the jobs in progress, the proposals in flight, and the pauses after failures |
+//! | `chunks` | which chunks are idle, and which are sealed, attached, measured or thawed next |
+//! | `fragments` | which fragments are verified, rebuilt or moved next |
+//! | `balance` | the space that moves of fragments will free and take |
+//! | `needs`, `requests` | nothing: they answer administrators |
+
+mod balance;
+mod chunks;
+mod fragments;
+mod jobs;
+pub mod needs;
+pub mod requests;
+
+use super::dependence::Dependence;
+use super::placement::{self, CsView, Pool};
+use super::scheduler::Scheduler;
+use crate::master::servers::Servers;
+use crate::master::servers::registry::CsRegistry;
+use crate::server::{Asker, Context};
+use crate::state::{BaseRecord, Liveness, NO_SERVER, Refusal, State};
+use chunks::Converter;
+use fragments::Rebuilder;
+use jobs::{Jobs, Task};
+use shards::plural;
+use shards::sorted::SortedMap;
+use wire::coding::{CodingReport, Encoding, MAX_CODED_CHUNK_BYTES, Place, PlacedBase};
+use wire::cs_api::{ChunkReport, CsReply};
+use wire::mds_api::FailureDomain;
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, Status};
+
+/// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
+const VERIFIED_AT_RESTART: usize = 1024;
+const VERIFIED_BY_NEW_MASTER: usize = 64;
+
+/// The chunk servers at one moment.
+struct World<'a> {
+    servers: Servers<'a>,
+    pool: &'a Pool,
+    /// As [`Servers::may_place`].
+    may_place: bool,
+}
+
+impl World<'_> {
+    fn view(&self, cs: CsId) -> Option<&CsView> {
+        self.pool.servers().get(&cs)
+    }
+
+    fn is_up(&self, cs: CsId) -> bool {
+        is_up(self.servers, cs)
+    }
+
+    fn is_whole(&self, record: &BaseRecord) -> bool {
+        record.fragments.iter().all(|fragment| self.is_up(fragment.cs) && !fragment.is_damaged)
+    }
+}
+
+/// The servers that may take fragments. It reads all, for an administrator's question.
+fn candidates(servers: Servers<'_>) -> Vec<CsView> {
+    let pool = servers.pool();
+    pool.candidates().filter(|view| pool.is_open(view)).cloned().collect()
+}
+
+fn is_up(servers: Servers<'_>, cs: CsId) -> bool {
+    cs != NO_SERVER && servers.liveness(cs) == Liveness::Active
+}
+
+pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Place> {
+    let fragments = (id.0..).map(ChunkId).zip(&record.fragments);
+    fragments
+        .map(|(id, fragment)| Place { cs: fragment.cs, addr: registry.addr_of(fragment.cs, id) })
+        .collect()
+}
+
+/// `None` unless the base is complete.
+pub fn placed(id: ChunkId, state: &State, registry: &CsRegistry) -> Option<PlacedBase> {
+    let record = state.chunks().coded().base(id)?;
+    Some(PlacedBase { base: record.base(id)?, places: places(id, record, registry) })
+}
+
+/// Why these servers can't take a base, each fragment in a failure domain of its own.
+fn lack_of_domains(encoding: Encoding, domain: FailureDomain, servers: &[CsView]) -> Option<String> {
+    let (needed, found) = (encoding.fragments(), placement::domains(servers, domain));
+    (found < needed).then(|| {
+        format!(
+            "encoding={encoding} needs {needed} failure domains ({domain}) with a chunk server that is up and has free \
+             space, and the cluster has {found}"
+        )
+    })
+}
+
+/// Refuses an `encoding` that the cluster can't give a file.
+pub fn check_encoding(file: FileId, value: &str, servers: Servers<'_>) -> Result<(), Refusal> {
+    let (state, refuse) = (servers.state, |status, detail| Err(Refusal { status, detail }));
+    if let Err(missing) = state.level().require(Feature::ErasureCoding) {
+        return refuse(Status::NotSupported, missing.to_string());
+    }
+    let (attr, Ok(encoding)) = (state.attr(file)?, Encoding::parse(value)) else { return Ok(()) };
+    if attr.chunk_bytes > MAX_CODED_CHUNK_BYTES {
+        let detail = format!("encoding needs a chunk-size of at most {}M", MAX_CODED_CHUNK_BYTES >> 20);
+        return refuse(Status::InvalidArgument, detail);
+    }
+    match lack_of_domains(encoding, attr.replicas.domain, &servers.candidates()) {
+        Some(why) => {
+            let detail = format!(
+                "{why}: add chunk servers, or choose a narrower encoding or a smaller failure-domain"
+            );
+            refuse(Status::TooFewServers, detail)
+        }
+        None => Ok(()),
+    }
+}
+
+/// Refuses the removal of a server whose fragments are needed, or have nowhere to go.
+pub fn check_removal(
+    cs: CsId,
+    force: bool,
+    dependence: &Dependence,
+    servers: Servers<'_>,
+) -> Result<(), Refusal> {
+    let needing = dependence.needed_bases;
+    if let Some(example) = needing.example.filter(|_| force || !is_up(servers, cs)) {
+        let detail = format!(
+            "without CS#{cs}, too few fragments are left of {} (one is in {}): that data would be lost. Start the chunk \
+             servers that are down, and remove this one without -f; or see 'pstorage salvage /'",
+            plural(needing.count, "coded chunk"),
+            servers.state.path_of(example)
+        );
+        return Err(Refusal { status: Status::InvalidArgument, detail });
+    }
+    let others: Vec<CsView> = servers.candidates().into_iter().filter(|view| view.cs != cs).collect();
+    let mut needs = dependence.encodings.iter().filter(|_| !force);
+    match needs.find_map(|(encoding, domain)| lack_of_domains(*encoding, *domain, &others)) {
+        Some(why) => {
+            let detail = format!(
+                "CS#{cs} holds fragments of coded chunks, {why} without it: add a chunk server, or set encoding=none \
+                 ('rm-cs -f {cs}' removes the server at once, and leaves these chunks degraded)"
+            );
+            Err(Refusal { status: Status::TooFewServers, detail })
+        }
+        None => Ok(()),
+    }
+}
+
+#[derive(Default)]
+pub struct Coding {
+    jobs: Jobs,
+    converter: Converter,
+    rebuilder: Rebuilder,
+    /// While a recovery is open: where fragments were reported.
+    found: SortedMap<ChunkId, CsId>,
+}
+
+impl Coding {
+    /// Tells the scheduler of the jobs that run or are about to.
+    pub fn occupy(&mut self, scheduler: &mut Scheduler, registry: &CsRegistry, cx: &Context<'_>) {
+        self.jobs.review(registry, cx);
+        self.jobs.occupy(scheduler, registry);
+        self.converter.occupy(scheduler, registry);
+    }
+
+    /// `is_calm`: no replica is being repaired.
+    pub fn tick(
+        &mut self,
+        (pool, may_place): (&Pool, bool),
+        scheduler: &mut Scheduler,
+        registry: &CsRegistry,
+        is_calm: bool,
+        cx: &mut Context<'_>,
+    ) {
+        if !cx.state.level().has(Feature::ErasureCoding) {
+            return;
+        }
+        if cx.state.recovery().is_none() {
+            self.found.clear();
+        }
+        let world = World { servers: registry.servers(cx), pool, may_place };
+        self.converter.scan(registry, cx);
+        self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), cx);
+        self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
+        self.converter.work(&world, &mut self.jobs, scheduler, cx);
+    }
+
+    pub fn base_changed(&mut self, base: ChunkId) {
+        self.rebuilder.look_at(base);
+    }
+
+    /// A server came or went, or is to leave.
+    pub fn servers_changed(&mut self) {
+        self.rebuilder.scan_anew();
+    }
+
+    /// The server has restarted, and may lack what it stored last. With `has_lost_data` it may lack anything.
+    pub fn doubt_server(&mut self, cs: CsId, has_lost_data: bool) {
+        self.rebuilder.doubt_server(cs, if has_lost_data { usize::MAX } else { VERIFIED_AT_RESTART });
+    }
+
+    /// The server has registered with a new master, which can't tell whether it has restarted.
+    pub fn meet_server(&mut self, cs: CsId) {
+        self.rebuilder.doubt_server(cs, VERIFIED_BY_NEW_MASTER);
+    }
+
+    /// A shard has listed some of its chunks.
+    pub fn on_inventory(&mut self, cs: CsId, chunks: &[ChunkReport], state: &State) {
+        if state.recovery().is_some() {
+            let fragments = chunks.iter().filter(|report| report.epoch == Epoch::OF_FRAGMENTS);
+            self.found.extend(fragments.map(|report| (report.chunk, cs)));
+        }
+    }
+
+    pub fn on_report(
+        &mut self,
+        asker: Asker,
+        report: CodingReport,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
+        match report {
+            CodingReport::Surveyed(sequences) => {
+                return self.converter.surveyed(&sequences, cx.state, cx.now());
+            }
+            CodingReport::Locate { chunk } => return locate(asker, chunk, registry, cx),
+            CodingReport::Suspect { fragment } => self.rebuilder.suspect(fragment, &self.jobs, cx.state),
+            CodingReport::Ended { job, end } => match self.jobs.end(job, asker.conn) {
+                Some((chunk, Task::Convert(task))) => {
+                    self.converter.ended(chunk, task, end, &mut self.jobs, &self.found, cx)
+                }
+                Some((fragment, Task::Rebuild(task))) => {
+                    self.rebuilder.ended(fragment, task, end, &mut self.jobs, cx)
+                }
+                None => {} // Another master has given it, or this one has given it up.
+            },
+        }
+        cx.reply_cs(asker, &CsReply::Done);
+    }
+}
+
+/// It needs no word of the quorum: a base never changes, and its places are hints.
+fn locate(asker: Asker, chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
+    let placed =
+        cx.state.chunks().coded().base_of(chunk).and_then(|(base, _)| placed(base, cx.state, registry));
+    let lacks_address = placed.iter().flat_map(|placed| &placed.places).any(|place| place.addr.port() == 0);
+    match lacks_address && registry.in_grace(cx.now()) {
+        // The shard keeps the places that it has.
+        true => cx.reply_cs(asker, &CsReply::Done),
+        false => cx.reply_cs(asker, &CsReply::Base(placed.map(Box::new))),
+    }
+}

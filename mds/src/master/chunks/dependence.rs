@@ -1,0 +1,152 @@
+//! Which chunks depend on some servers: what `rm-cs` and `maintenance` check. Servers with many chunks take several ticks,
+//! for which the request waits.
+
+use super::coding::needs::Needs;
+use crate::master::servers::Servers;
+use crate::server::Pace;
+use crate::state::{ChunkView, Liveness, State};
+use shards::Timestamp;
+use shards::sorted::{SortedMap, SortedSet};
+use std::time::Duration;
+use wire::coding::Encoding;
+use wire::mds_api::FailureDomain;
+use wire::{ChunkId, CsId, FileId};
+
+/// Chunks that one try of a request looks at, at full pace.
+const CHUNKS_AT_ONCE: usize = 32_768;
+const FRAGMENT_COUNTS_AS: usize = 2;
+/// A request that waits is tried at every tick, so after this time its sender is gone.
+pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+
+/// A number of chunks, and a file of the first.
+#[derive(Clone, Copy, Default)]
+pub struct Chunks {
+    pub count: u64,
+    pub example: Option<FileId>,
+}
+
+impl Chunks {
+    pub fn add(&mut self, view: &ChunkView) {
+        self.count += 1;
+        self.example.get_or_insert(view.file);
+    }
+}
+
+/// What the chunks with a replica in sync on the servers would have without these.
+#[derive(Default)]
+pub struct Dependence {
+    /// No other replica in sync.
+    pub last: Chunks,
+    /// None on a server that is up.
+    pub last_up: Chunks,
+    /// None, or fewer than the minimum, on servers that are up and not in maintenance.
+    pub unreadable: Chunks,
+    pub unwritable: Chunks,
+    /// How many of all their chunks have each failure domain and number of replicas.
+    pub policies: SortedMap<(FailureDomain, u8), u64>,
+    /// Bases that could not be decoded from the other servers that are up, each server taken alone.
+    pub needed_bases: Chunks,
+    /// Coded chunks that could not be read from those that are up and not in maintenance.
+    pub undecodable: Chunks,
+    /// Of the bases with a fragment on the servers.
+    pub encodings: SortedSet<(Encoding, FailureDomain)>,
+}
+
+impl Dependence {
+    fn add(&mut self, view: &ChunkView, on: CsId, all: &[CsId], servers: Servers<'_>) {
+        *self.policies.entry((view.policy.domain, view.policy.normal)).or_default() += 1;
+        // A chunk counts for the first of the servers that has it.
+        if view.in_sync().find(|cs| all.contains(cs)) != Some(on) {
+            return;
+        }
+        let others = || view.in_sync().filter(|cs| !all.contains(cs));
+        let up = || others().filter(|cs| servers.liveness(*cs) == Liveness::Active);
+        let serving = up().filter(|cs| !servers.state.cluster().in_maintenance(*cs)).count();
+        for (is_so, chunks) in [
+            (others().next().is_none(), &mut self.last),
+            (up().next().is_none(), &mut self.last_up),
+            (serving == 0, &mut self.unreadable),
+            ((1..view.policy.minimum.into()).contains(&serving), &mut self.unwritable),
+        ] {
+            if is_so {
+                chunks.add(view);
+            }
+        }
+    }
+
+    /// Returns the work that it took.
+    fn add_fragment(
+        &mut self,
+        fragment: ChunkId,
+        on: CsId,
+        all: &[CsId],
+        needs: &Needs<'_>,
+        state: &State,
+    ) -> usize {
+        let (base, record, _) = state.chunks().coded().base_with(fragment).expect("a copy belongs to a base");
+        let Some(user) = state.chunks().coded().users_of(base).next().and_then(|chunk| state.chunk(chunk))
+        else {
+            return 1;
+        };
+        self.encodings.insert((record.encoding(), user.policy.domain));
+        if needs.is_needed(on, fragment) {
+            self.needed_bases.add(&user);
+        }
+        let unreadable = needs.unreadable_without(on, fragment, all).count();
+        if unreadable > 0 {
+            self.undecodable.count += unreadable as u64;
+            self.undecodable.example.get_or_insert(user.file);
+        }
+        FRAGMENT_COUNTS_AS + state.chunks().weight_of(user.chunk) + unreadable / 16
+    }
+}
+
+struct Scan {
+    of: Vec<CsId>,
+    /// The server that it is at, and its last replica and fragment that were looked at.
+    at: (usize, ChunkId, ChunkId),
+    found: Dependence,
+    tried_at: Timestamp,
+}
+
+#[derive(Default)]
+pub struct DependenceScans {
+    unfinished: Vec<Scan>,
+}
+
+impl DependenceScans {
+    /// Begins or goes on. `None`: the request has to be tried again.
+    pub fn advance(&mut self, of: &[CsId], servers: Servers<'_>, pace: Pace) -> Option<Dependence> {
+        let (state, now) = (servers.state, servers.now);
+        self.unfinished.retain(|scan| now.since(scan.tried_at) < ABANDONED_AFTER);
+        let mut scan = match self.unfinished.iter().position(|scan| scan.of == of) {
+            Some(at) => self.unfinished.swap_remove(at),
+            None => {
+                Scan { of: of.to_vec(), at: Default::default(), found: Dependence::default(), tried_at: now }
+            }
+        };
+        let mut budget = pace.scale(CHUNKS_AT_ONCE);
+        let needs = Needs::new(servers);
+        while let Some(&cs) = of.get(scan.at.0) {
+            for view in state.chunks().on_server(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
+                if budget == 0 {
+                    self.unfinished.push(Scan { tried_at: now, ..scan });
+                    return None;
+                }
+                budget = budget.saturating_sub(state.chunks().weight_of(view.chunk));
+                scan.found.add(&view, cs, of, servers);
+                scan.at.1 = view.chunk;
+            }
+            for fragment in state.chunks().coded().fragments_behind(cs, scan.at.2) {
+                if budget == 0 {
+                    self.unfinished.push(Scan { tried_at: now, ..scan });
+                    return None;
+                }
+                budget = budget.saturating_sub(scan.found.add_fragment(fragment, cs, of, &needs, state));
+                scan.at.2 = fragment;
+            }
+            scan.at = (scan.at.0 + 1, ChunkId(0), ChunkId(0));
+        }
+        Some(scan.found)
+    }
+}

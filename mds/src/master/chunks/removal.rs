@@ -1,0 +1,326 @@
+//! Removal of chunk servers: whether it is possible, its start and its end. The replicas are moved by repair
+//! ([`super::placement::Deviation`]).
+
+use super::coding::needs::Needs;
+use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
+use super::placement::{self, Claim, CsView};
+use super::repair::Repair;
+use crate::master::servers::Servers;
+use crate::server::{Asker, Context, Pace};
+use crate::state::{
+    ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange, queries,
+};
+use shards::sorted::SortedMap;
+use shards::{Timestamp, plural};
+use wire::mds_api::{MdsReply, RemovalStat};
+use wire::{ChunkId, CsId, Feature, Status};
+
+/// Replicas that one log entry takes from a server that is dropped. Each has its chunk activated anew, and in a small
+/// cluster one shard leads half of them.
+const DROPPED_AT_ONCE: usize = 1024;
+const FRAGMENTS_AT_ONCE: usize = 2048;
+/// Deletions of dropped servers that one entry forgets.
+const FORGOTTEN_AT_ONCE: usize = 16_384;
+
+/// What requests have done so far that need several ticks.
+#[derive(Default)]
+pub struct Removals {
+    scans: DependenceScans,
+    drops: SortedMap<CsId, Dropping>,
+}
+
+/// A server that loses its replicas and fragments before it is dropped.
+#[derive(Clone, Copy, Default)]
+struct Dropping {
+    after: ChunkId,
+    fragments_after: ChunkId,
+    /// The last entry that was proposed.
+    index: u64,
+    tried_at: Timestamp,
+}
+
+impl Removals {
+    /// Returns false if the request has to be tried again.
+    pub fn begin(
+        &mut self,
+        asker: Asker,
+        cs: CsId,
+        force: bool,
+        servers: Servers<'_>,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        self.drops.retain(|_, dropping| servers.now.since(dropping.tried_at) < ABANDONED_AFTER);
+        if !force || !self.drops.contains_key(&cs) {
+            match self.may_remove(cs, force, servers, cx.pace) {
+                None => return false,
+                Some(Ok(())) => {}
+                Some(Err(Refusal { status, detail })) => {
+                    cx.refuse(asker, status, format!("{detail}. {}", state_after_refusal(cs, servers)));
+                    return true;
+                }
+            }
+        }
+        if force && self.drops_more(cs, servers, cx) {
+            return false;
+        }
+        let op = match force {
+            true => Internal::DropCs { cs, force: true },
+            false => Internal::DrainCs { cs, draining: true },
+        };
+        cx.propose_for_admin(asker, op);
+        true
+    }
+
+    /// `None` if the request has to be tried again.
+    pub fn may_remove(
+        &mut self,
+        cs: CsId,
+        force: bool,
+        servers: Servers<'_>,
+        pace: Pace,
+    ) -> Option<Result<(), Refusal>> {
+        let dependence = self.scans.advance(&[cs], servers, pace)?;
+        let verdict = match force {
+            true => can_drop(servers, cs, &dependence),
+            false => can_drain(servers, cs, &dependence),
+        };
+        Some(verdict.and_then(|()| super::coding::check_removal(cs, force, &dependence, servers)))
+    }
+
+    /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
+    /// few enough.
+    fn drops_more(&mut self, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
+        let known = self.drops.remove(&cs);
+        let mut dropping = Dropping { tried_at: servers.now, ..known.unwrap_or_default() };
+        if servers.state.applied() >= dropping.index {
+            let step = dropping.next_replicas(cs, servers).or_else(|| dropping.next_fragments(cs, servers));
+            // A recovery has to know that the server is lost before any of its chunks change.
+            let Some(step) = step.filter(|_| servers.state.recovery().is_none()) else { return false };
+            if known.is_none() {
+                // It gets no new replicas meanwhile, and is drained if the administrator goes away.
+                cx.propose_own(Internal::DrainCs { cs, draining: true });
+            }
+            cx.propose_own(step);
+            dropping.index = cx.consensus.last_index();
+        }
+        self.drops.insert(cs, dropping);
+        true
+    }
+}
+
+impl Dropping {
+    fn next_replicas(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
+        let state = servers.state;
+        let chunks = state.chunks().within_budget(state.chunks().on_server(cs, self.after), DROPPED_AT_ONCE);
+        self.after =
+            chunks.last().copied().filter(|last| state.chunks().on_server(cs, *last).next().is_some())?;
+        let has_other = |view: &ChunkView| {
+            view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
+        };
+        let views = chunks.into_iter().filter_map(|chunk| state.chunk(chunk)).filter(has_other);
+        let action = || SetAction::Remove { cs, force: true };
+        let changes = views.map(|view| SetChange { chunk: view.chunk, epoch: view.epoch, action: action() });
+        Some(Internal::ChangeSets { changes: changes.collect() })
+    }
+
+    fn next_fragments(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
+        let (state, needs) = (servers.state, Needs::new(servers));
+        let mut fragments: Vec<ChunkId> = state
+            .chunks()
+            .coded()
+            .fragments_behind(cs, self.fragments_after)
+            .take(FRAGMENTS_AT_ONCE)
+            .collect();
+        let has_steps = state.level().has(Feature::SteppedDeletions);
+        self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
+        fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
+        Some(Internal::Coding(Box::new(CodingOp::Lose { cs, fragments })))
+    }
+}
+
+/// A draining server may have lost replicas to this very request, under an earlier master.
+fn state_after_refusal(cs: CsId, servers: Servers<'_>) -> String {
+    match servers.state.cluster().cs(cs) {
+        Some(record) if record.draining && !record.dropped => {
+            format!("CS#{cs} is still being drained; 'pstorage rm-cs --cancel {cs}' cancels that")
+        }
+        _ => "Nothing was changed".into(),
+    }
+}
+
+pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
+    let refusal = match cx.state.cluster().cs(cs) {
+        Some(r) if r.draining => {
+            return cx.propose_for_admin(asker, Internal::DrainCs { cs, draining: false });
+        }
+        Some(r) if r.dropped => format!("CS#{cs} has been removed: create a new server with make-cs"),
+        Some(_) => format!("CS#{cs} is not being removed: there is nothing to cancel"),
+        None => no_such(cs),
+    };
+    cx.refuse(asker, Status::InvalidArgument, refusal);
+}
+
+pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {
+    let state = servers.state;
+    let Some(record) = state.cluster().cs(cs) else {
+        return Refusal { status: Status::NotFound, detail: no_such(cs) }.into();
+    };
+    let of_fragments = if record.draining { super::coding::needs::without_place(cs, servers) } else { 0 };
+    MdsReply::Removal(RemovalStat {
+        cs,
+        draining: record.draining,
+        dropped: record.dropped,
+        replicas_left: state.chunks().replica_count(cs),
+        without_place: repair.without_place(cs, state) + of_fragments,
+    })
+}
+
+/// Drops servers that were to leave and hold nothing any more.
+pub fn drop_drained(cx: &mut Context<'_>) {
+    let empty = |(cs, r): (CsId, &CsRecord)| {
+        (r.draining && !r.dropped && cx.state.chunks().replica_count(cs) == 0).then_some(cs)
+    };
+    let drained: Vec<CsId> = cx.state.cluster().cs_list().filter_map(empty).collect();
+    for cs in drained {
+        cx.propose_own(Internal::DropCs { cs, force: false });
+    }
+}
+
+/// Forgets some of the deletions that dropped servers will never confirm.
+pub fn forget_deletions(cx: &mut Context<'_>) {
+    let state = cx.state;
+    let mut dropped = state.cluster().cs_list().filter(|(_, record)| record.dropped).map(|(cs, _)| cs);
+    if let Some(cs) = dropped.find(|cs| state.chunks().deletions().on_server(*cs).next().is_some()) {
+        let chunks = state.chunks().deletions().on_server(cs).take(FORGOTTEN_AT_ONCE).collect();
+        cx.propose_own(Internal::Deleted { cs, chunks });
+    }
+}
+
+/// Whether every chunk has a good replica on another server that is up.
+fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
+    is_known(servers, cs)?;
+    match described(dependence.last_up, servers) {
+        None => Ok(()),
+        Some((count, example)) if dependence.last.count == 0 => {
+            let detail = format!(
+                "CS#{cs} may hold the only good replica of {} (one is in {example}): the others are on servers \
+                 that are down. Start those first ('pstorage stat' lists them); if they are lost, remove this \
+                 server without -f; if it is lost too, see 'pstorage salvage /'",
+                plural(count, "chunk")
+            );
+            Err(Refusal { status: Status::InvalidArgument, detail })
+        }
+        Some((count, example)) => {
+            let detail = format!(
+                "CS#{cs} holds the only good replica of {} (one is in {example}): that data would be lost. \
+                     Remove the server without -f, so that it is drained first; if it is down, start it; if it is \
+                     lost, see 'pstorage salvage /', or delete the affected files",
+                plural(count, "chunk")
+            );
+            Err(Refusal { status: Status::InvalidArgument, detail })
+        }
+    }
+}
+
+/// Whether everything it holds can go elsewhere.
+fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
+    is_known(servers, cs)?;
+    let is_there = servers.liveness(cs) == Liveness::Active;
+    if !is_there && let Some((count, example)) = described(dependence.last, servers) {
+        let detail = format!(
+            "CS#{cs} is down and holds the only good replica of {} (one is in {example}): start it first",
+            plural(count, "chunk")
+        );
+        return Err(Refusal { status: Status::InvalidArgument, detail });
+    }
+    let others: Vec<CsView> = servers.candidates().into_iter().filter(|v| v.cs != cs).collect();
+    has_room(servers, cs, &others)?;
+    has_domains(servers, cs, &others, dependence)
+}
+
+fn is_known(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
+    let detail = match servers.state.cluster().cs(cs) {
+        None => no_such(cs),
+        Some(r) if r.dropped => format!("CS#{cs} has been removed already"),
+        Some(_) => return Ok(()),
+    };
+    Err(Refusal { status: Status::NotFound, detail })
+}
+
+/// How many chunks there are, if any, and the path of one of them.
+fn described(chunks: Chunks, servers: Servers<'_>) -> Option<(u64, String)> {
+    chunks.example.map(|file| (chunks.count, servers.state.path_of(file)))
+}
+
+fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
+    // Other servers that are being removed need the same room.
+    let leaving = servers.state.cluster().cs_list().filter(|(other, r)| r.draining || *other == cs);
+    let leaving = leaving.map(|(other, _)| bytes_to_move(servers, other));
+    let (used, shared) = leaving.fold((0, 0), |sum, of_one| (sum.0 + of_one.0, sum.1 + of_one.1));
+    let moving = used + shared;
+    let room: u64 = others.iter().map(|view| view.room_for(Claim::Repair)).sum();
+    if servers.state.chunks().replica_count(cs) == 0 || moving <= room {
+        return Ok(());
+    }
+    let as_copies = match shared {
+        0 => String::new(),
+        _ => format!(" ({} MB elsewhere, where clones no longer share data)", moving >> 20),
+    };
+    let detail = format!(
+        "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the remaining servers have \
+             free space for {} MB: add a chunk server, or delete data",
+        used >> 20,
+        room >> 20
+    );
+    Err(Refusal { status: Status::NoSpace, detail })
+}
+
+/// The bytes that the replicas on a server still fill, and those that clones among them save by sharing and would take
+/// elsewhere, because their relatives are unknown. A dead server does not report that it holds less and less.
+fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
+    let (space, chunks) = (servers.registry.space(cs), servers.state.chunks().replica_count(cs));
+    let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
+    let unrelated = servers
+        .state
+        .chunks()
+        .on_server(cs, ChunkId(0))
+        .take_while(|c| !queries::knows_relatives(servers.state, *c));
+    let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
+    (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
+}
+
+/// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.
+fn has_domains(
+    servers: Servers<'_>,
+    cs: CsId,
+    others: &[CsView],
+    dependence: &Dependence,
+) -> Result<(), Refusal> {
+    let views = servers.views();
+    let Some(own) = views.get(&cs) else { return Ok(()) };
+    let with_it: Vec<CsView> = others.iter().chain([own]).cloned().collect();
+    for (&(domain, normal), &chunks) in &dependence.policies {
+        let needed = usize::from(normal);
+        let (without, with) = (placement::domains(others, domain), placement::domains(&with_it, domain));
+        let name = domain.to_string();
+        let why = if others.len() < needed {
+            format!("{} can take replicas", plural(others.len(), "other chunk server"))
+        } else if without < needed.min(with) {
+            format!("the other chunk servers are in {} ({name})", plural(without, "failure domain"))
+        } else {
+            continue;
+        };
+        let detail = format!(
+            "CS#{cs} holds {} with replicas={normal} and failure-domain={name}, and {why}: add a chunk \
+                 server, or relax these attributes with set-attr (if every chunk has another good replica, \
+                 'rm-cs -f {cs}' removes the server at once)",
+            plural(chunks, "chunk")
+        );
+        return Err(Refusal { status: Status::TooFewServers, detail });
+    }
+    Ok(())
+}
+
+fn no_such(cs: CsId) -> String {
+    format!("there is no CS#{cs}: 'pstorage stat' lists the chunk servers")
+}

@@ -1,0 +1,940 @@
+//! Repair: which chunk gets its missing replicas next, and which replicas move. Run by the master; volatile, rebuilt
+//! from the state.
+//!
+//! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
+//! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
+//! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
+//! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
+//! in no danger moves when the [`rebalancer`] says so, and [`leads`] brings primaries to the hosts of their writers.
+//!
+//! Invariants:
+//! - of the chunks that a shard leads, that with the fewest in-sync replicas is copied first, those in no danger last;
+//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
+//! - no chunk waits for a copy of a lower priority, neither for its slot nor as a relative;
+//! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
+//! - at most one change per chunk is in flight;
+//! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
+
+mod balance;
+mod census;
+mod convergence;
+mod families;
+mod heat;
+mod leads;
+mod levels;
+mod moves;
+mod planner;
+mod progress;
+mod queue;
+mod rebalancer;
+mod round;
+mod space;
+mod spread;
+mod targets;
+mod world;
+
+pub use world::World;
+
+use crate::master::chunks::placement::Claim;
+use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
+use crate::master::servers::registry::CsRegistry;
+use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, queries};
+use families::{Busy, Turns};
+use leads::Leads;
+use moves::{Launcher, Orders};
+use progress::Progress;
+use queue::{Queue, Urgency};
+use rebalancer::Rebalancer;
+use roaring::RoaringTreemap;
+use round::Round;
+use shards::sorted::{SortedMap, SortedSet};
+use shards::{ConnId, Timestamp};
+use space::FreeSpace;
+use std::collections::VecDeque;
+use std::time::Duration;
+use targets::{copy_to, move_closer, new_place};
+use wire::mds_api::RepairStat;
+use wire::{ChunkId, CsId, Epoch, Role};
+
+/// Chunks looked at in one step.
+const LOOKS_PER_STEP: usize = 256;
+/// Chunks read in one step by the scan, and as many of changed servers: takes some ms.
+const SCAN_PER_STEP: usize = 2000;
+/// After a change of attributes all chunks may need something, and a queue of them all would take gigabytes. One that
+/// can wait is not queued behind this many.
+const MOST_QUEUED: usize = 100_000;
+/// Chunks without a place that are tried again in one step.
+const HOMELESS_PER_STEP: usize = 128;
+/// Pause between the end of a scan and the next one.
+const SCAN_PAUSE: Duration = Duration::from_secs(10);
+/// A primary is reminded of an unfinished fill after this time.
+const REMIND: Duration = Duration::from_secs(10);
+/// Chunks tried for one shard in one step: the servers they would be copied to may be busy.
+const TRIES_PER_SOURCE: usize = 16;
+/// The same for all shards together.
+const TRIES_PER_STEP: usize = 256;
+
+/// After so many failed fills another server takes the replica instead, if one can.
+const MOST_TRIES_TO_FILL: u8 = 3;
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(600);
+/// If none can, there is a pause before each further try, at first this long. It doubles up to 32 times.
+const FIRST_PAUSE: Duration = Duration::from_secs(15);
+
+/// A replica whose host is away is kept for so long if the others have to share a host meanwhile. Balance waits.
+const KEEP: Duration = Duration::from_secs(3600);
+
+/// Removes a replica. A primary leaves in two steps, as if it had failed: first another replica leads, then the copy is
+/// deleted.
+fn dismiss(view: &ChunkView, cs: CsId) -> Plan {
+    let action = if view.primary() == Some(cs) {
+        SetAction::Drop { cs: vec![cs], force: false }
+    } else {
+        SetAction::Remove { cs, force: false }
+    };
+    Plan::Change(SetChange { chunk: view.chunk, epoch: view.epoch, action })
+}
+
+fn has_surplus(view: &ChunkView) -> bool {
+    view.in_sync().count() > usize::from(view.policy.normal)
+}
+
+/// How far the repair of a chunk is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stage {
+    /// Nothing to do, nothing possible now, or it is looked at next.
+    Idle,
+    /// It waits for its turn to be copied.
+    Waiting,
+    /// A copy is being made or begun.
+    Copying,
+    /// No server can take the missing replica, or none is a better place.
+    WithoutPlace,
+}
+
+#[derive(Debug, PartialEq)]
+pub enum Action {
+    Propose(SetChange),
+    /// Tell the primary at this connection to fill the learners of the set.
+    Fill {
+        conn: ConnId,
+        view: ChunkView,
+    },
+}
+
+/// A chunk whose learners are being filled.
+struct Fill {
+    source: Source,
+    learners: Vec<CsId>,
+    priority: Priority,
+    epoch: Epoch,
+    conn: ConnId,
+    began: Timestamp,
+    told_at: Timestamp,
+    /// The primary can't read some blocks, and waits for another replica that has them. Others use the slots meanwhile.
+    is_held_up: bool,
+}
+
+#[derive(Default)]
+pub struct Repair {
+    queue: Queue,
+    fills: SortedMap<ChunkId, Fill>,
+    /// Changes in flight; those that add a learner with the slots they take.
+    proposed: SortedMap<ChunkId, Option<(Source, CsId, Priority)>>,
+    /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
+    homeless: RoaringTreemap,
+    /// Goes through them when they are to be tried again.
+    homeless_round: Round,
+    /// Chunks with surplus replicas for which a server has refused a write. They don't stay as lenders.
+    out_of_space: SortedSet<ChunkId>,
+    /// Changed servers, and how far their chunks have been read.
+    news: VecDeque<(CsId, Round)>,
+    /// The last shard that was considered for copies: the next step begins after it.
+    last_source: Option<Source>,
+    progress: Progress,
+    rebalancer: Rebalancer,
+    leads: Leads,
+    space: FreeSpace,
+    turns: Turns,
+    /// All chunks have been looked at since this mastership began.
+    scanned: bool,
+    scan_round: Round,
+    /// When the next scan begins, if none is under way.
+    scan_at: Timestamp,
+    /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
+    unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
+    /// Chunks with a replica that can be filled once its server is no longer suspected.
+    on_suspects: SortedMap<CsId, SortedSet<ChunkId>>,
+    /// Chunks whose last in-sync replica has damaged blocks that it may not give up yet.
+    held_up: SortedSet<ChunkId>,
+}
+
+enum Plan {
+    Nothing,
+    /// There is no (better) place. The scan, or a new server, brings the chunk back.
+    Homeless,
+    /// Needs no slot.
+    Change(SetChange),
+    /// A new learner, for which the source and the target need a slot.
+    Copy {
+        change: SetChange,
+        source: Source,
+        target: CsId,
+        urgency: Urgency,
+        /// `None` if it takes little space: a stale replica returns, or it is an overlay.
+        claim: Option<Claim>,
+    },
+    Fill(ChunkView),
+}
+
+impl Repair {
+    /// Queues a chunk to be looked at.
+    pub fn look_at(&mut self, chunk: ChunkId, state: &State) {
+        match state.chunk(chunk) {
+            Some(view) => self.queue.look(chunk, first_guess(&view, |_| true)),
+            None => self.forget(chunk),
+        }
+    }
+
+    /// A server changed: looks at its chunks soon, and queues those that need something.
+    pub fn look_at_server(&mut self, cs: CsId, state: &State) {
+        let at = self.news.iter().position(|(known, _)| *known == cs).unwrap_or_else(|| {
+            self.news.push_back((cs, Round::default()));
+            self.news.len() - 1
+        });
+        self.news[at].1.begin(state.chunks().replica_count(cs) as usize);
+    }
+
+    /// Looks at all chunks again, beginning now. Chunks without a place, and those on servers that are to leave, don't
+    /// wait for the scan to reach them.
+    pub fn scan_anew(&mut self, state: &State) {
+        self.scan_round.begin(state.chunks().count() as usize);
+        self.homeless_round.begin(self.homeless.len() as usize);
+        for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
+            self.look_at_server(cs, state);
+        }
+    }
+
+    /// A primary complains about a learner that it is to fill, though the learner's server is up.
+    pub fn could_not_fill(&mut self, primary: CsId, cs: CsId, now: Timestamp) {
+        let (times, last) = self.unfilled.entry((primary, cs)).or_insert((0, now));
+        (*times, *last) = (times.saturating_add(1), now);
+    }
+
+    /// If the primary has failed too often in a row to fill this replica: how often, and how long ago the last time.
+    fn failures(&self, view: &ChunkView, cs: CsId, now: Timestamp) -> Option<(u8, Duration)> {
+        let (times, last) = self.unfilled.get(&(view.primary()?, cs))?;
+        (*times >= MOST_TRIES_TO_FILL).then(|| (*times, now.since(*last)))
+    }
+
+    /// A server is no longer suspected.
+    pub fn suspicion_ended(&mut self, cs: CsId, state: &State) {
+        for chunk in self.on_suspects.remove(&cs).unwrap_or_default() {
+            self.look_at(chunk, state);
+        }
+    }
+
+    /// A server has left the cluster.
+    pub fn forget_server(&mut self, cs: CsId) {
+        self.unfilled.retain(|(primary, other), _| *primary != cs && *other != cs);
+        self.on_suspects.remove(&cs);
+    }
+
+    /// A primary that can't read some blocks was told whether it may go on without them.
+    pub fn may_give_up(&mut self, chunk: ChunkId, epoch: Epoch, may: bool, state: &State) {
+        let Some(fill) = self.fills.get_mut(&chunk).filter(|fill| fill.epoch == epoch) else { return };
+        fill.is_held_up = !may;
+        if may {
+            self.held_up.remove(&chunk);
+        } else {
+            self.held_up.insert(chunk);
+            self.look_at(chunk, state);
+        }
+    }
+
+    /// Whether a replica that the primary has failed to fill is left alone for now: the chunk's requests wait during
+    /// each try.
+    fn pauses(&self, view: &ChunkView, cs: CsId, now: Timestamp) -> bool {
+        let pause = |times: u8| FIRST_PAUSE * (1u32 << (times - MOST_TRIES_TO_FILL).min(5));
+        self.failures(view, cs, now).is_some_and(|(times, ago)| ago < pause(times))
+    }
+
+    /// The replica that a chunk which is held up waits for ([`queries::may_give_up`]), if it is up. It has to become the
+    /// learner even if it is slow or leaving, as its catch-up may not need the damaged blocks.
+    fn awaited(&self, view: &ChunkView, world: &World<'_>) -> Option<CsId> {
+        let is_up = |cs: CsId| world.live(cs) == Liveness::Active;
+        if !self.held_up.contains(&view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
+            return None;
+        }
+        let is_ready = |cs| is_up(cs) && !world.is_excused(view, cs) && !self.pauses(view, cs, world.now);
+        let ready = view.ahead_of_learners().filter(|(cs, _)| is_ready(*cs));
+        ready.max_by_key(|(_, until)| *until).map(|(cs, _)| cs)
+    }
+
+    fn forget(&mut self, chunk: ChunkId) {
+        self.queue.remove(chunk);
+        self.fills.remove(&chunk);
+        self.held_up.remove(&chunk);
+        self.homeless.remove(chunk.0);
+        self.rebalancer.forget(chunk);
+        self.turns.forget(chunk);
+    }
+
+    /// A file has got a chunk, which may be a fork.
+    pub fn forked(&mut self, chunk: ChunkId, state: &State) {
+        self.rebalancer.forked(chunk, world::max_forks(state), state);
+    }
+
+    /// A server has no space for a write to this chunk. Returns whether moves will change that.
+    pub fn make_room(
+        &mut self,
+        view: &ChunkView,
+        world: &World<'_>,
+        random: &mut dyn FnMut() -> u64,
+    ) -> bool {
+        if has_surplus(view) && !self.is_move(view.chunk) {
+            self.out_of_space.insert(view.chunk);
+            self.look_at(view.chunk, world.state);
+            return true;
+        }
+        self.rebalancer.make_room(view, world, random)
+    }
+
+    /// Whether a server that is short of space gets some by dropping duplicates.
+    pub fn frees(&self, cs: CsId) -> bool {
+        self.space.frees(cs)
+    }
+
+    pub fn copies_to(&self, cs: CsId) -> usize {
+        self.space.copies_to(cs)
+    }
+
+    /// Replicated chunks that are known to be on other servers than those of a copyset.
+    pub fn outside_copysets(&self) -> u64 {
+        self.rebalancer.outside_copysets()
+    }
+
+    pub fn leads(&mut self) -> &mut Leads {
+        &mut self.leads
+    }
+
+    /// How many leads have followed a writer under this master.
+    pub fn leads_moved(&self) -> u64 {
+        self.leads.moved()
+    }
+
+    fn is_move(&self, chunk: ChunkId) -> bool {
+        self.rebalancer.moves().priority(chunk).is_some()
+    }
+
+    /// A change proposed from here was applied or refused.
+    pub fn change_done(&mut self, chunk: ChunkId, state: &State) {
+        self.proposed.remove(&chunk);
+        self.look_at(chunk, state);
+    }
+
+    /// Changes proposed from here will not be applied.
+    pub fn changes_lost(&mut self, state: &State) {
+        self.leads.changes_lost();
+        for chunk in std::mem::take(&mut self.proposed).into_keys() {
+            self.look_at(chunk, state);
+        }
+    }
+
+    /// How far the repair of a chunk is.
+    pub fn stage(&self, chunk: ChunkId) -> Stage {
+        match () {
+            () if self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk) => Stage::Copying,
+            () if self.queue.is_waiting(chunk) => Stage::Waiting,
+            () if self.homeless.contains(chunk.0) => Stage::WithoutPlace,
+            () => Stage::Idle,
+        }
+    }
+
+    /// Chunks that wait for a copy or are being copied, without those that only move for balance.
+    pub fn mending(&self) -> usize {
+        self.queue.waiting() + self.being_copied().count()
+    }
+
+    pub fn is_mending(&self) -> bool {
+        self.being_copied().next().is_some()
+    }
+
+    /// Many a copy ends before the next step, so those that are about to begin count too.
+    fn being_copied(&self) -> impl Iterator<Item = &ChunkId> {
+        let begin = self.proposed.iter().filter(|(_, slots)| slots.is_some()).map(|(chunk, _)| chunk);
+        self.fills.keys().chain(begin).filter(|chunk| !self.is_move(**chunk))
+    }
+
+    /// Whether nothing is known that still has to be looked at or decided.
+    pub fn has_settled(&self) -> bool {
+        let is_all_read = self.news.is_empty() && self.queue.is_empty();
+        is_all_read && self.proposed.keys().all(|c| self.is_move(*c))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.fills.is_empty() && self.proposed.is_empty()
+    }
+
+    pub fn stat(&self, now: Timestamp) -> RepairStat {
+        let left = (self.queue.waiting() + self.fills.len()) as u64;
+        RepairStat {
+            waiting: self.queue.waiting() as u64,
+            copying: self.fills.len() as u64,
+            without_place: self.homeless.len(),
+            done: self.progress.done(),
+            copies_total: self.progress.total(),
+            chunks_per_s: self.progress.per_s(now),
+            seconds_left: self.progress.seconds_left(left, now).filter(|_| left > 0),
+        }
+    }
+
+    /// Replicas on a server for which there is no other place.
+    pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
+        state.chunks().count_on(cs, &self.homeless)
+    }
+
+    /// What to do now.
+    pub fn step(
+        &mut self,
+        world: &World<'_>,
+        scheduler: &mut Scheduler,
+        random: &mut dyn FnMut() -> u64,
+    ) -> Vec<Action> {
+        self.scan(world);
+        self.read_news(world);
+        self.try_homeless(world);
+        self.review_fills(world);
+        self.out_of_space.retain(|chunk| world.state.chunk(*chunk).is_some_and(|view| has_surplus(&view)));
+        let mut actions = Vec::new();
+        let mut looks = LOOKS_PER_STEP;
+        while looks > 0
+            && let Some(chunk) = self.queue.next_look()
+        {
+            looks = looks.saturating_sub(world.looks_for(chunk));
+            if self.proposed.contains_key(&chunk) {
+                continue; // looked at again when the change is done
+            }
+            self.rebalancer.review(chunk, world);
+            let plan = self.plan(chunk, world, random);
+            actions.extend(self.begin(chunk, plan, world));
+        }
+        self.drop_duplicates(world, &mut actions);
+        self.occupy(scheduler);
+        self.hand_out_slots(world, scheduler, random, &mut actions);
+        self.rebalance(world, scheduler, random, &mut actions);
+        self.move_leads(world, &mut actions);
+        self.progress.set_busy(!self.is_idle(), world.now);
+        actions
+    }
+
+    fn drop_duplicates(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+        let is_changing = |chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
+        for change in self.space.step(world, &is_changing) {
+            self.queue.remove(change.chunk);
+            self.proposed.insert(change.chunk, None);
+            actions.push(Action::Propose(change));
+        }
+    }
+
+    fn rebalance(
+        &mut self,
+        world: &World<'_>,
+        scheduler: &mut Scheduler,
+        random: &mut dyn FnMut() -> u64,
+        actions: &mut Vec<Action>,
+    ) {
+        let is_calm = self.scanned && self.mending() == 0 && self.has_settled() && !scheduler.is_repairing();
+        let (fills, proposed) = (&self.fills, &self.proposed);
+        let is_changing = &|chunk: ChunkId| fills.contains_key(&chunk) || proposed.contains_key(&chunk);
+        let mut launcher = Launcher { world, scheduler, is_changing, orders: Orders::default() };
+        self.rebalancer.step(&mut launcher, is_calm, random);
+        let Orders { copies, yields, skipped } = launcher.orders;
+        let view_of = |chunk| world.state.chunk(chunk).expect("the rebalancer has just seen it");
+        for (chunk, cs) in copies {
+            let view = view_of(chunk);
+            let slots = source_of(&view, world.registry).zip(self.rebalancer.moves().priority(chunk));
+            if let Some(primary) = view.primary() {
+                self.space.copy_begins(chunk, primary, cs, world);
+            }
+            self.proposed.insert(chunk, slots.map(|(source, priority)| (source, cs, priority)));
+            actions.push(Action::Propose(SetChange {
+                chunk,
+                epoch: view.epoch,
+                action: SetAction::AddLearner { cs },
+            }));
+        }
+        for view in yields.into_iter().map(view_of) {
+            // The lenders of a chunk that waits for a copy have stayed on its present primary only.
+            let is_busy = self.proposed.contains_key(&view.chunk) || self.queue.is_waiting(view.chunk);
+            if let Some(cs) = view.primary().filter(|_| !is_busy) {
+                self.proposed.insert(view.chunk, None);
+                let action = SetAction::Yield { cs };
+                actions.push(Action::Propose(SetChange { chunk: view.chunk, epoch: view.epoch, action }));
+            }
+        }
+        for neighbour in skipped.into_iter().flat_map(|chunk| families::neighbours(chunk, world.state)) {
+            self.look_at(neighbour, world.state);
+        }
+    }
+
+    fn move_leads(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+        let moves = self.rebalancer.moves();
+        let consent = |view: &ChunkView, primary: CsId| {
+            let chunk = view.chunk;
+            let is_busy = self.proposed.contains_key(&chunk)
+                || self.queue.is_waiting(chunk)
+                || moves.priority(chunk).is_some()
+                || moves.is_next(chunk);
+            // The new primary would drop a replica that it can't reach.
+            let is_cut_off = |cs| {
+                self.unfilled
+                    .get(&(primary, cs))
+                    .is_some_and(|(_, at)| world.now.since(*at) < TRY_AGAIN_AFTER)
+            };
+            !is_busy && !view.in_sync().any(is_cut_off)
+        };
+        for change in self.leads.step(world, &consent) {
+            self.proposed.insert(change.chunk, None);
+            actions.push(Action::Propose(change));
+        }
+    }
+
+    /// Tells the scheduler of the copies that run or are about to.
+    fn occupy(&self, scheduler: &mut Scheduler) {
+        for fill in self.fills.values().filter(|fill| !fill.is_held_up) {
+            scheduler.take(fill.priority, Some(fill.source), &fill.learners);
+        }
+        for (source, target, priority) in self.proposed.values().flatten() {
+            scheduler.take(*priority, Some(*source), &[*target]);
+        }
+    }
+
+    fn busy_families(&self, world: &World<'_>) -> Busy {
+        let mut busy = Busy::default();
+        for (chunk, fill) in &self.fills {
+            if !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY {
+                busy.add(*chunk, fill.priority, world.state);
+            }
+        }
+        for (chunk, slots) in &self.proposed {
+            slots.inspect(|(.., priority)| busy.add(*chunk, *priority, world.state));
+        }
+        busy
+    }
+
+    /// What a chunk with surplus replicas does next. One that stays as a lender is looked at again when its relative has
+    /// been copied. `move_on` plans its own next copy.
+    fn plan_surplus(&self, view: &ChunkView, world: &World<'_>, move_on: impl FnOnce() -> Plan) -> Plan {
+        let wished = self.rebalancer.moves().leaver(view.chunk);
+        let Some(spare) = world.spare_replica(view, wished) else { return Plan::Nothing };
+        if self.out_of_space.contains(&view.chunk) || !self.is_lender_on(spare, view, world) {
+            return dismiss(view, spare);
+        }
+        if self.is_move(view.chunk) {
+            return Plan::Nothing;
+        }
+        let staying = world.without_surplus(view);
+        let is_replaced = |cs: &CsId| world.is_leaving(*cs) && staying.iter().all(|server| server.cs != *cs);
+        let drained = view.in_sync().filter(is_replaced).find(|cs| !self.is_lender_on(*cs, view, world));
+        drained.map_or_else(move_on, |cs| dismiss(view, cs))
+    }
+
+    /// Whether a server is yet to copy a relative with the help of its replica of this chunk.
+    fn is_lender_on(&self, leaver: CsId, lender: &ChunkView, world: &World<'_>) -> bool {
+        // A removal waits neither for the rebalancer nor for a change of tier.
+        let is_drained = world.is_leaving(leaver);
+        let needs_copy = |view: &ChunkView| {
+            let reason = world.reason_to_move(view).filter(|_| !self.homeless.contains(view.chunk.0));
+            reason.is_some_and(|reason| !is_drained || reason != Urgency::OtherTier)
+        };
+        let moves = self.rebalancer.moves();
+        let will_move = |view: &ChunkView| {
+            let is_copied = self.fills.contains_key(&view.chunk)
+                || self.proposed.get(&view.chunk).is_some_and(Option::is_some);
+            match moves.priority(view.chunk).is_some() || moves.is_next(view.chunk) {
+                true => !is_drained && (is_copied || moves.is_next(view.chunk)),
+                false => is_copied || needs_copy(view),
+            }
+        };
+        let borrowers = match self.is_move(lender.chunk) {
+            // A batch moves in its family's order, and a write may wait for the space that it frees.
+            true => families::neighbours(lender.chunk, world.state).collect(),
+            false => queries::borrowers(world.state, lender, leaver, needs_copy(lender)),
+        };
+        let mut borrowers = borrowers.into_iter().filter_map(|chunk| world.state.chunk(chunk));
+        borrowers.any(|view| view.primary() == Some(leaver) && will_move(&view))
+    }
+
+    /// Begins what needs no slot; a copy waits for one.
+    fn begin(&mut self, chunk: ChunkId, plan: Plan, world: &World<'_>) -> Option<Action> {
+        if !matches!(plan, Plan::Fill(_)) {
+            self.end_fill(chunk, world.state, world.now);
+        }
+        if !matches!(plan, Plan::Homeless) {
+            self.homeless.remove(chunk.0);
+        }
+        match plan {
+            Plan::Nothing => {
+                let is_suspected = |cs: &CsId| world.registry.is_suspected(*cs, world.now);
+                for cs in world
+                    .state
+                    .chunk(chunk)
+                    .iter()
+                    .flat_map(|view| view.with_role(Role::Stale))
+                    .filter(is_suspected)
+                {
+                    self.on_suspects.entry(cs).or_default().insert(chunk);
+                }
+                None
+            }
+            Plan::Homeless => {
+                self.homeless.insert(chunk.0);
+                self.space.note_homeless(&world.state.chunk(chunk)?, world);
+                None
+            }
+            Plan::Change(change) => {
+                self.proposed.insert(chunk, None);
+                Some(Action::Propose(change))
+            }
+            Plan::Copy { source, urgency, .. } => {
+                self.queue.wait(chunk, source, urgency);
+                None
+            }
+            Plan::Fill(view) => self.tell(view, world),
+        }
+    }
+
+    /// A chunk has no learner any more, or needs something else: its slots are free.
+    fn end_fill(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
+        let Some(fill) = self.fills.remove(&chunk) else { return };
+        for relative in families::neighbours(chunk, state).chain(queries::kept_lenders(state, chunk)) {
+            self.look_at(relative, state);
+        }
+        let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
+        for cs in fill.learners.iter().filter(|cs| joined(cs)) {
+            self.progress.copied(now);
+            self.held_up.remove(&chunk);
+            self.unfilled.remove(&(fill.source.0, *cs));
+        }
+    }
+
+    /// Starts copies within the limits, the most urgent of each source first. The sources take turns.
+    fn hand_out_slots(
+        &mut self,
+        world: &World<'_>,
+        scheduler: &mut Scheduler,
+        random: &mut dyn FnMut() -> u64,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut busy = self.busy_families(world);
+        let mut sources = self.queue.sources();
+        let next = sources.partition_point(|source| Some(*source) <= self.last_source);
+        sources.rotate_left(next);
+        let mut tries = TRIES_PER_STEP;
+        for source in sources {
+            if tries == 0 {
+                break;
+            }
+            self.last_source = Some(source);
+            for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
+                let priority = urgency.priority();
+                if tries == 0 || !scheduler.may_send(source, priority) {
+                    break; // and none that is less urgent
+                }
+                tries = tries.saturating_sub(world.looks_for(next));
+                let is_changing = |chunk| self.proposed.contains_key(&chunk);
+                let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, priority, world.state);
+                let turn = may_go.then(|| {
+                    self.turns.take(next, (source, urgency), &self.queue, &is_changing, world.state)
+                });
+                let Some(chunk) = turn.flatten() else {
+                    self.queue.pass_over(source, next);
+                    continue;
+                };
+                match self.plan(chunk, world, random) {
+                    Plan::Copy { change, source: from, target, urgency: now, claim }
+                        if (from, now) == (source, urgency) =>
+                    {
+                        let has_room = |claim| self.space.admits(&world.servers[&target], claim);
+                        if scheduler.may_receive(target, priority) && claim.is_none_or(has_room) {
+                            self.space.copy_begins(chunk, source.0, target, world);
+                            scheduler.take(priority, Some(source), &[target]);
+                            busy.add(chunk, priority, world.state);
+                            self.turns.forget(chunk);
+                            self.queue.remove(chunk);
+                            self.proposed.insert(chunk, Some((source, target, priority)));
+                            actions.push(Action::Propose(change));
+                        } else {
+                            self.queue.pass_over(source, next);
+                        }
+                    }
+                    _ => self.look_at(chunk, world.state), // it has changed
+                }
+            }
+        }
+    }
+
+    /// Reads the next chunks and queues those that need something.
+    fn scan(&mut self, world: &World<'_>) {
+        if self.scan_round.is_over() {
+            if world.now < self.scan_at {
+                return;
+            }
+            self.scan_round.begin(world.state.chunks().count() as usize);
+        }
+        let weight = |chunk| world.state.chunks().weight_of(chunk);
+        let chunks = self.scan_round.go_on_within(&mut world.pace.scale(SCAN_PER_STEP), weight, |after| {
+            world.state.chunks().ids_after(after)
+        });
+        for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
+            self.rebalancer.note(&view, world);
+            let is_known = self.queue.contains(view.chunk)
+                || self.proposed.contains_key(&view.chunk)
+                || self.homeless.contains(view.chunk.0);
+            if !is_known && world.wants(&view) {
+                self.look(&view, world);
+            }
+        }
+        if self.scan_round.is_over() {
+            self.scan_at = world.now.after(SCAN_PAUSE);
+            self.scanned = true;
+            self.space.retain(&self.homeless);
+            self.homeless_round.begin(self.homeless.len() as usize);
+        }
+    }
+
+    /// Reads the next chunks of changed servers, of those that are away first, and queues the ones that need something.
+    fn read_news(&mut self, world: &World<'_>) {
+        let mut most = world.pace.scale(SCAN_PER_STEP);
+        while most > 0 {
+            let is_away = |(cs, _): &(CsId, Round)| world.live(*cs) != Liveness::Active;
+            let next = self.news.iter().position(is_away).unwrap_or(0);
+            let Some((cs, mut round)) = self.news.remove(next) else { return };
+            let weight = |chunk| world.state.chunks().weight_of(chunk);
+            let chunks =
+                round.go_on_within(&mut most, weight, |after| world.state.chunks().on_server(cs, after));
+            for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
+                if world.wants(&view) {
+                    self.look(&view, world);
+                }
+            }
+            if !round.is_over() {
+                self.news.push_back((cs, round));
+            }
+        }
+    }
+
+    /// Retries chunks without a place: there may be one now, or none is needed any more.
+    fn try_homeless(&mut self, world: &World<'_>) {
+        let behind = |after: ChunkId| chunks_behind(&self.homeless, after);
+        for chunk in self.homeless_round.go_on_within(
+            &mut { HOMELESS_PER_STEP },
+            |chunk| world.looks_for(chunk),
+            behind,
+        ) {
+            match world.state.chunk(chunk) {
+                Some(view) => self.look(&view, world),
+                None => self.forget(chunk),
+            }
+        }
+    }
+
+    /// Queues a chunk, the earlier the fewer of its replicas are up. One that can wait is left to a later scan while very
+    /// many are queued that are as urgent.
+    fn look(&mut self, view: &ChunkView, world: &World<'_>) {
+        let is_up = |cs: &CsId| world.live(*cs) == Liveness::Active;
+        let urgency = match first_guess(view, is_up) {
+            Urgency::OtherTier => world.reason_to_move(view).unwrap_or(Urgency::OtherTier),
+            missing => missing,
+        };
+        let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
+        let can_wait = view.replicas.iter().all(stays)
+            && view.replicas.len() >= usize::from(view.policy.minimum)
+            && world.slow_member(view).is_none()
+            && world.evacuation(view).is_none();
+        if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
+            self.queue.look(view.chunk, urgency);
+        }
+    }
+
+    /// Looks again at fills whose primary has another connection or needs a reminder.
+    fn review_fills(&mut self, world: &World<'_>) {
+        let stale = |(chunk, fill): (&ChunkId, &Fill)| {
+            let conn = world.registry.conn_for(fill.source.0, *chunk);
+            (conn != Some(fill.conn) || world.now.since(fill.told_at) >= REMIND).then_some(*chunk)
+        };
+        let again: Vec<ChunkId> = self.fills.iter().filter_map(stale).collect();
+        for chunk in again {
+            if !self.queue.contains(chunk) {
+                self.look_at(chunk, world.state);
+            }
+        }
+    }
+
+    fn plan(&self, chunk: ChunkId, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
+        let Some(view) = world.state.chunk(chunk) else { return Plan::Nothing };
+        let change = |action| Plan::Change(SetChange { chunk, epoch: view.epoch, action });
+        let mut lost = lost_learners(&view, world);
+        if self.is_move(chunk) && view.in_sync().count() >= usize::from(view.policy.normal) {
+            // The removal of its server would wait for the copy, and then for another one.
+            lost.extend(view.with_role(Role::Learner).filter(|cs| world.is_leaving(*cs)));
+        }
+        if !lost.is_empty() {
+            return change(SetAction::Drop { cs: lost, force: false });
+        }
+        if let Some(action) = world.evacuation(&view) {
+            return change(action);
+        }
+        if let Some(cs) = self.awaited(&view, world) {
+            let learner = view.with_role(Role::Learner).next();
+            return match learner {
+                Some(learner) => change(SetAction::Drop { cs: vec![learner], force: true }),
+                None => copy_to(cs, &view, missing(&view), world),
+            };
+        }
+        let failures = |cs| self.failures(&view, cs, world.now);
+        let is_unfillable = |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER);
+        if let Some(action) =
+            world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
+        {
+            return change(action);
+        }
+        // A stale replica that can't be filled now must not hold up another one that can.
+        let is_stale = |cs: CsId| view.role_of(cs) == Some(Role::Stale);
+        let is_ready = |cs: CsId| world.can_be_filled(&view, cs, is_unfillable);
+        let one_is_ready = view.with_role(Role::Stale).any(is_ready);
+        let live = |cs| match world.live(cs) {
+            Liveness::Active if one_is_ready && is_stale(cs) && !is_ready(cs) => Liveness::Inactive,
+            live => live,
+        };
+        match world.step(&view, &live) {
+            None => move_closer(&view, world, is_unfillable, random),
+            Some(RepairStep::Filling) => Plan::Fill(view),
+            Some(RepairStep::Surplus) => {
+                self.plan_surplus(&view, world, || move_closer(&view, world, is_unfillable, random))
+            }
+            Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
+                let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
+                let is_slow = world.registry.is_slow(cs, world.now) && !world.is_leaving(cs);
+                let writes_wait = view.in_sync().count() < usize::from(view.policy.minimum);
+                if is_slow && !is_needed && !writes_wait {
+                    return Plan::Nothing; // Looked at again when its exclusion ends.
+                }
+                // On a server that is to leave, or crashes again and again, it would only have to leave again.
+                let better_elsewhere = world.is_leaving(cs) || !is_ready(cs);
+                let elsewhere = (better_elsewhere && world.may_place && !is_needed)
+                    .then(|| new_place(&view, world, random))
+                    .flatten();
+                if elsewhere.is_none() && !is_needed && !writes_wait && self.pauses(&view, cs, world.now) {
+                    return Plan::Nothing; // The scan brings it back.
+                }
+                copy_to(elsewhere.unwrap_or(cs), &view, missing(&view), world)
+            }
+            Some(RepairStep::Change(SetChange { action: SetAction::Remove { cs, .. }, .. }))
+                if !is_unfillable(cs) && world.should_return(&view, cs) =>
+            {
+                if is_ready(cs) {
+                    copy_to(cs, &view, Urgency::Shared, world)
+                } else {
+                    move_closer(&view, world, is_unfillable, random)
+                }
+            }
+            Some(RepairStep::Change(c)) => Plan::Change(c),
+            Some(RepairStep::Place) if families::awaits_servers(&view, world) => Plan::Nothing,
+            Some(RepairStep::Place) => match new_place(&view, world, random) {
+                Some(cs) => copy_to(cs, &view, missing(&view), world),
+                None => Plan::Homeless,
+            },
+        }
+    }
+
+    /// Tells the primary to fill the learners, unless it knows already.
+    fn tell(&mut self, view: ChunkView, world: &World<'_>) -> Option<Action> {
+        let chunk = view.chunk;
+        let source = source_of(&view, world.registry)?;
+        let conn = world.registry.conn_for(source.0, chunk)?;
+        let knows = |f: &Fill| {
+            f.conn == conn
+                && f.epoch == view.epoch
+                && world.now.since(f.told_at) < REMIND
+                && f.source == source
+        };
+        if self.fills.get(&chunk).is_some_and(knows) {
+            return None;
+        }
+        self.told(&view, world.state, world.registry, conn, world.now);
+        Some(Action::Fill { conn, view })
+    }
+
+    /// The primary was told the set of a chunk: if there are learners, it fills them.
+    pub fn told(
+        &mut self,
+        view: &ChunkView,
+        state: &State,
+        registry: &CsRegistry,
+        conn: ConnId,
+        now: Timestamp,
+    ) {
+        let learners: Vec<CsId> = view.with_role(Role::Learner).collect();
+        if learners.is_empty() {
+            // Others need its slots, perhaps long before it is looked at.
+            self.end_fill(view.chunk, state, now);
+        } else if let Some(source) = source_of(view, registry) {
+            let (chunk, epoch) = (view.chunk, view.epoch);
+            let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
+            let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
+            let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
+            let priority = match self.rebalancer.moves().priority(chunk) {
+                _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
+                Some(priority) if !view.in_sync().any(is_drained) => priority,
+                _ => Priority::Drain,
+            };
+            self.fills.insert(
+                chunk,
+                Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up },
+            );
+        }
+    }
+}
+
+/// The shard that leads the chunk.
+fn source_of(view: &ChunkView, registry: &CsRegistry) -> Option<Source> {
+    let primary = view.primary()?;
+    Some((primary, registry.shard_for(primary, view.chunk)?))
+}
+
+fn missing(view: &ChunkView) -> Urgency {
+    Urgency::Missing { in_sync: view.in_sync().count() as u8 }
+}
+
+/// An estimate of the urgency, before it is known what the chunk needs.
+fn first_guess(view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
+    let in_sync = view.in_sync().filter(is_there).count() as u8;
+    if in_sync < view.policy.normal { Urgency::Missing { in_sync } } else { Urgency::OtherTier }
+}
+
+/// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum
+/// remains: no request then waits for a host that is switched off, and the others record what is written meanwhile, for a
+/// catch-up. Otherwise they only give up the lead.
+pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
+    let is_leaving = |cs: &CsId| state.cluster().in_maintenance(*cs);
+    let leaving: Vec<CsId> = view.in_sync().chain(view.with_role(Role::Learner)).filter(is_leaving).collect();
+    if leaving.is_empty() {
+        return None;
+    }
+    let others = view.in_sync().filter(|cs| !is_leaving(cs) && is_up(*cs)).count();
+    if others >= usize::from(view.policy.minimum.max(1)) {
+        return Some(SetAction::Drop { cs: leaving, force: false });
+    }
+    let primary = view.primary().filter(|cs| is_leaving(cs) && others > 0 && view.in_sync().all(is_up))?;
+    Some(SetAction::Yield { cs: primary })
+}
+
+/// Learners whose server went away. A complaint is not enough: it ends the copies of the primary that complained.
+fn lost_learners(view: &ChunkView, world: &World<'_>) -> Vec<CsId> {
+    let is_away = |cs: &CsId| world.registry.away(*cs, world.now).is_some() || world.registry.is_stalled(*cs);
+    view.with_role(Role::Learner).filter(is_away).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,308 @@
+//! Moves replicas from full servers to empty ones. Each tier is balanced by itself. Balancing begins when levels differ by
+//! more than a margin and ends when they differ by a fifth of it, so small differences are left alone.
+//!
+//! New replicas leave a margin of space free on each server. One that has less *sheds* data, whatever else is going on. If
+//! no server of its tier has room, it does so only below half of the margin, and also to other tiers. Replicas return when
+//! there is more than the whole margin, so none goes to and fro.
+//!
+//! Invariants:
+//! - the two servers of a move differ by more than [`WORTH_IT`] times its size. So every move brings the levels closer (the
+//!   sum of their squared distances from the mean falls), and moves end;
+//! - without copysets, a replica moves from above the mean to below it, and so only once. With them it moves to a
+//!   neighbouring copyset, and leaves them only if its server is full or [`FAR_ABOVE`] the mean;
+//! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks;
+//! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose relatives are unknown
+//!   moves only if the source is fuller than the target by the factor that it grows. Otherwise balancing would fill the
+//!   cluster all by itself.
+
+use super::levels::{Cost, Level, ReplicaSize};
+use super::moves::{is_movable, keeps_policy};
+use super::planner::{FEW_BRANCHES, Planner, has_set};
+use crate::master::chunks::scheduler::Priority;
+use crate::state::{ChunkView, queries};
+use shards::Timestamp;
+use shards::sorted::{SortedMap, SortedSet};
+use std::time::Duration;
+use wire::{ChunkId, CsId};
+
+/// Chunks of one server that are tried for one move.
+const LOOKS_PER_MOVE: usize = 32;
+/// The emptiest servers that are tried for one chunk.
+const MAX_TARGETS: usize = 32;
+/// A server is left alone for [`REST`] after this many of its chunks could not move.
+const VAIN_LOOKS: usize = 2048;
+/// A look at a chunk with copysets counts as so many: a server has few, and the chunks of each fare alike.
+const LOOKS_PER_COPYSET: usize = 32;
+const REST: Duration = Duration::from_secs(60);
+/// Balancing ends when the levels differ by this part of the margin.
+const STOP_AT: f64 = 0.2;
+/// A move pays if the levels differ by this many times its size. At 1 it would only swap them, and sizes are estimates.
+const WORTH_IT: f64 = 1.5;
+const MAX_GROWTH: f64 = 2.0;
+/// In margins. Convergence fills a server to one margin above the mean, so it undoes no move.
+pub const FAR_ABOVE: f64 = 2.0;
+
+#[derive(Default)]
+pub struct Balance {
+    /// Tiers that are being balanced.
+    active: SortedSet<u8>,
+    /// Servers without a chunk that could move: failed tries, and until when they are left alone.
+    vain: SortedMap<(CsId, Priority), (usize, Timestamp)>,
+    /// Servers far above the mean that no neighbouring copyset relieves.
+    stuck: SortedSet<CsId>,
+}
+
+/// A server that is to give replicas away.
+#[derive(Clone, Copy)]
+struct Donor {
+    cs: CsId,
+    size: ReplicaSize,
+    /// `Drain` if it sheds.
+    priority: Priority,
+}
+
+enum Outcome {
+    Planned,
+    /// There is a move, but not now.
+    Busy,
+    /// With the number of looks that this counts as.
+    Vain(usize),
+}
+
+impl Balance {
+    /// Relieves the servers that have less than their margin free.
+    pub fn shed(&mut self, planner: &mut Planner<'_, '_>) {
+        let pool = planner.world.pool;
+        for tier in pool.tiers() {
+            let has_room = pool.has_room(tier);
+            let gives =
+                |level: &Level| level.tier == tier && level.is_short(if has_room { 1.0 } else { 0.5 });
+            if planner.levels.all().any(|(_, level)| gives(&level)) {
+                self.run(planner, &gives, &|level| level.tier == tier || !has_room, Priority::Drain);
+            }
+        }
+    }
+
+    pub fn balance(&mut self, planner: &mut Planner<'_, '_>) {
+        let (pool, margin) = (planner.world.pool, planner.world.balance_margin);
+        self.stuck.retain(|cs| planner.levels.get(*cs).is_some_and(|level| is_far_above(&level, planner)));
+        for tier in pool.tiers().into_iter().filter(|tier| pool.has_room(*tier)) {
+            let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
+            let spread = levels().map(|level| level.least_share()).fold(0.0, f64::max)
+                - levels().map(|level| level.most_share()).fold(f64::INFINITY, f64::min);
+            // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
+            if spread > margin {
+                self.active.insert(tier);
+            } else if spread <= margin * STOP_AT && planner.moves.is_idle() {
+                self.active.remove(&tier);
+            }
+            if self.active.contains(&tier) {
+                let is_of_tier = |level: &Level| level.tier == tier;
+                self.run(planner, &is_of_tier, &is_of_tier, Priority::Rebalance);
+            }
+        }
+    }
+
+    /// The servers that give take turns, the fullest first, until none has a move.
+    fn run(
+        &mut self,
+        planner: &mut Planner<'_, '_>,
+        gives: &dyn Fn(&Level) -> bool,
+        takes: &dyn Fn(&Level) -> bool,
+        priority: Priority,
+    ) {
+        let world = planner.world;
+        let is_well = |cs: CsId| world.pool.is_well(&world.servers[&cs]);
+        let mut targets: Vec<(CsId, Level)> =
+            planner.levels.all().filter(|(cs, level)| takes(level) && is_well(*cs)).collect();
+        targets.sort_by(|a, b| a.1.most_share().total_cmp(&b.1.most_share()));
+        let Some(lowest) = targets.first().map(|(_, level)| level.most_share()) else { return };
+        let targets: Vec<CsId> = targets.into_iter().map(|(cs, _)| cs).collect();
+        let rests = |cs: CsId| self.vain.get(&(cs, priority)).is_some_and(|(_, until)| *until > world.now);
+        let mut sources: Vec<(CsId, Level)> =
+            planner.levels.all().filter(|(cs, level)| gives(level) && !rests(*cs)).collect();
+        sources.sort_by(|a, b| b.1.least_share().total_cmp(&a.1.least_share()));
+        let mut sources: Vec<CsId> = sources.into_iter().map(|(cs, _)| cs).collect();
+        while !sources.is_empty() {
+            sources.retain(|&cs| {
+                if planner.looks == 0 || !planner.moves.takes_more(priority) {
+                    return false;
+                }
+                let level = planner.levels.get(cs).expect("it is up");
+                let donor = Donor { cs, size: ReplicaSize::on(cs, world), priority };
+                // With large replicas the levels stay apart although no move pays. Trying would then cost every tick.
+                let may_pay = level.least_share() - lowest > WORTH_IT * donor.size.stored() / level.total;
+                gives(&level) && may_pay && self.relieve(donor, &targets, planner)
+            });
+        }
+    }
+
+    /// Plans one move from a server. Returns whether it has found one.
+    fn relieve(&mut self, donor: Donor, targets: &[CsId], planner: &mut Planner<'_, '_>) -> bool {
+        let (now, mut vain) = (planner.world.now, 0);
+        let has_slot = |cs: &&CsId| planner.launcher.scheduler.may_receive(**cs, donor.priority);
+        let free: Vec<CsId> = targets.iter().filter(has_slot).take(MAX_TARGETS).copied().collect();
+        // With the emptiest one, a look is not in vain just because all that are empty enough are busy.
+        let targets = [&targets[..1], &free].concat();
+        for chunk in planner.chunks_on(donor.cs).take(LOOKS_PER_MOVE) {
+            if free.is_empty() || planner.look().is_none() {
+                break;
+            }
+            match self.try_chunk(chunk, donor, &targets, planner) {
+                Outcome::Planned => {
+                    self.vain.remove(&(donor.cs, donor.priority));
+                    return true;
+                }
+                Outcome::Busy => {}
+                Outcome::Vain(looks) => vain += looks,
+            }
+        }
+        let (so_far, until) = self.vain.entry((donor.cs, donor.priority)).or_insert((0, now));
+        *so_far += vain;
+        if *so_far >= VAIN_LOOKS {
+            let is_far = planner.levels.get(donor.cs).is_some_and(|level| is_far_above(&level, planner));
+            let tries_anywhere = is_far && self.stuck.insert(donor.cs);
+            // A server that is full has no time to rest.
+            let rest = if donor.priority == Priority::Drain { REST / 30 } else { REST };
+            (*so_far, *until) = (0, if tries_anywhere { now } else { now.after(rest) });
+        }
+        false
+    }
+
+    fn try_chunk(
+        &self,
+        chunk: ChunkId,
+        donor: Donor,
+        emptiest: &[CsId],
+        planner: &mut Planner<'_, '_>,
+    ) -> Outcome {
+        let (world, from) = (planner.world, donor.cs);
+        if !planner.is_free(chunk) {
+            return Outcome::Busy;
+        }
+        // An overlay is far smaller than the replica that a move is expected to free.
+        let is_plain = |view: &ChunkView| world.state.chunks().coded().base_link(view.chunk).is_none();
+        let Some(view) = world.state.chunk(chunk).filter(|view| is_plain(view) && is_movable(view, world))
+        else {
+            return Outcome::Vain(1);
+        };
+        let set: Vec<CsId> = view.in_sync().collect();
+        let rest: Vec<CsId> = set.iter().copied().filter(|cs| *cs != from).collect();
+        let copysets = world.pool.copysets(&view.policy, set.len());
+        let neighbours: Vec<CsId> =
+            copysets.iter().flat_map(|copysets| copysets.completions(&rest)).collect();
+        let goes_anywhere =
+            copysets.is_none() || donor.priority == Priority::Drain || self.stuck.contains(&from);
+        let others = emptiest.iter().filter(|_| goes_anywhere);
+        let mut targets: Vec<(CsId, Level)> =
+            neighbours.iter().chain(others).filter_map(|cs| Some((*cs, planner.levels.get(*cs)?))).collect();
+        targets.sort_by(|a, b| {
+            let key =
+                |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
+            key(a).cmp(&key(b)).then(a.1.most_share().total_cmp(&b.1.most_share()))
+        });
+        let source = planner.levels.get(from).expect("it is up");
+        let offer = |to: CsId, target: Level| Offer {
+            source,
+            target,
+            mean: planner.levels.mean(source.tier),
+            least_difference: world.balance_margin * STOP_AT,
+            is_neighbour: neighbours.contains(&to),
+            sheds: donor.priority == Priority::Drain,
+        };
+        let smallest = Cost { freed: donor.size.stored(), taken: donor.size.stored() };
+        let mut offers = targets
+            .iter()
+            .map(|(to, level)| (&world.servers[to], offer(*to, *level)))
+            .filter(|(to, offer)| {
+                world.pool.is_well(to) && offer.pays(smallest, 1.0) && keeps_policy(&view, from, to, world)
+            })
+            .peekable();
+        let vain = Outcome::Vain(if copysets.is_some() { LOOKS_PER_COPYSET } else { 1 });
+        if offers.peek().is_none() {
+            return vain;
+        }
+        let Some((to, offer)) =
+            offers.find(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.priority))
+        else {
+            return Outcome::Busy;
+        };
+        let follows = |relative: &ChunkView| {
+            is_plain(relative)
+                && keeps_policy(relative, from, to, world)
+                && (copysets.is_none() || has_set(relative, &set))
+        };
+        let relatives = planner.relatives_on(chunk, from, follows);
+        if relatives.branches.is_empty() {
+            return Outcome::Busy;
+        }
+        let is_known = relatives.count > 1 || queries::knows_relatives(world.state, chunk);
+        let mut parts = relatives.branches;
+        // A split is for good, and the whole family may pay once the reports are in.
+        let may_split =
+            offer.sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
+        loop {
+            let mut cost = donor.size.cost(parts.iter().map(Vec::len).sum(), relatives.count);
+            if !is_known {
+                cost.freed = donor.size.stored();
+            }
+            let is_affordable = !is_known || offer.may_grow(cost);
+            if is_affordable && offer.pays(cost, if is_known { 1.0 } else { donor.size.growth() }) {
+                planner.add(parts.concat(), &[(from, to.cs)], cost, donor.priority);
+                return Outcome::Planned;
+            }
+            if parts.len() == 1 {
+                return vain;
+            }
+            if !may_split {
+                return Outcome::Busy;
+            }
+            // The oldest forks are last.
+            parts.drain(..parts.len().div_ceil(3));
+        }
+    }
+}
+
+fn is_far_above(level: &Level, planner: &Planner<'_, '_>) -> bool {
+    level.least_share() > planner.levels.mean(level.tier) + FAR_ABOVE * planner.world.balance_margin
+}
+
+/// Two servers between which something could move.
+struct Offer {
+    source: Level,
+    target: Level,
+    mean: f64,
+    /// For moves that don't cross the mean.
+    least_difference: f64,
+    /// The chunk stays within copysets.
+    is_neighbour: bool,
+    sheds: bool,
+}
+
+impl Offer {
+    fn ends_below_mean(&self, cost: Cost) -> bool {
+        self.target.most + cost.taken / 2.0 <= self.mean * self.target.total
+    }
+
+    fn may_grow(&self, cost: Cost) -> bool {
+        cost.taken <= MAX_GROWTH * cost.freed || self.sheds && self.ends_below_mean(cost)
+    }
+
+    /// `growth`: the factor by which the source has to be fuller.
+    fn pays(&self, cost: Cost, growth: f64) -> bool {
+        let Offer { source, target, .. } = self;
+        let difference = source.least_share() / if self.sheds { 1.0 } else { growth } - target.most_share();
+        let is_downhill = difference > self.least_difference;
+        let has_reason = match self.sheds {
+            true => {
+                let may_use_margin = source.is_short(0.5) && source.tier == target.tier;
+                is_downhill && target.fits(cost.taken, if may_use_margin { 0.5 } else { 1.0 })
+            }
+            false => {
+                let crosses_mean = source.least_share() > self.mean && self.ends_below_mean(cost);
+                target.fits_rebalancing(0.0) && (crosses_mean || self.is_neighbour && is_downhill)
+            }
+        };
+        has_reason && difference > WORTH_IT * cost.taken / source.total.min(target.total)
+    }
+}

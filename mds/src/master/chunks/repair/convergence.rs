@@ -1,0 +1,93 @@
+//! Moves chunks onto copysets: those that are older than the copysets, and those whose copyset has changed with the servers.
+//!
+//! Invariant: no server is filled to more than one margin above the mean, so balancing has no reason to undo a move.
+
+use super::World;
+use super::levels::ReplicaSize;
+use super::moves::is_movable;
+use super::planner::{Planner, has_set};
+use super::round::Round;
+use crate::master::chunks::placement::CsView;
+use crate::master::chunks::scheduler::Priority;
+use crate::state::{ChunkView, chunks_behind};
+use roaring::RoaringTreemap;
+use wire::{ChunkId, CsId};
+
+#[derive(Default)]
+pub struct Convergence {
+    /// Chunks that were outside copysets when they were last looked at.
+    outside: RoaringTreemap,
+    /// Those of them that are to be tried. One that has no place waits for the next scan.
+    due: RoaringTreemap,
+    round: Round,
+}
+
+fn is_outside(view: &ChunkView, world: &World<'_>) -> bool {
+    let set: Vec<CsId> = view.in_sync().collect();
+    set.len() == usize::from(view.policy.normal) && world.pool.is_outside_copysets(&view.policy, &set)
+}
+
+impl Convergence {
+    pub fn outside(&self) -> u64 {
+        self.outside.len()
+    }
+
+    pub fn note(&mut self, view: &ChunkView, world: &World<'_>) {
+        if world.pool.max_partners() > 0 && is_outside(view, world) {
+            self.outside.insert(view.chunk.0);
+            self.due.insert(view.chunk.0);
+        } else {
+            self.forget(view.chunk);
+        }
+    }
+
+    pub fn forget(&mut self, chunk: ChunkId) {
+        self.outside.remove(chunk.0);
+        self.due.remove(chunk.0);
+    }
+
+    /// Tries the next chunks. Those that were deleted are forgotten here.
+    pub fn plan(&mut self, planner: &mut Planner<'_, '_>) {
+        let world = planner.world;
+        if self.round.is_over() {
+            self.round.begin(self.outside.len() as usize);
+        }
+        for chunk in self.round.go_on(planner.looks, |after| chunks_behind(&self.outside, after)) {
+            match world.state.chunk(chunk).filter(|view| is_outside(view, world)) {
+                None => self.forget(chunk),
+                Some(_) if !self.due.contains(chunk.0) || !planner.is_free(chunk) => {}
+                Some(_) if planner.look().is_none() || !planner.moves.takes_more(Priority::Rebalance) => {}
+                Some(view) if !is_movable(&view, world) || !converge(&view, planner) => {
+                    _ = self.due.remove(chunk.0)
+                }
+                Some(_) => {}
+            }
+        }
+    }
+}
+
+/// Plans the moves of a chunk, and of the relatives on the same servers, if there is a slot. False: there is no place.
+fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
+    let (world, set) = (planner.world, view.in_sync().collect::<Vec<CsId>>());
+    let relatives = planner.relatives_on(view.chunk, set[0], |relative| has_set(relative, &set));
+    let chunks = relatives.branches.concat();
+    if chunks.is_empty() {
+        return true;
+    }
+    let cost = ReplicaSize::on(set[0], world).cost(chunks.len(), relatives.count);
+    let levels = &planner.levels;
+    let has_room = |to: &CsView| {
+        levels.get(to.cs).is_some_and(|level| {
+            let ceiling = (levels.mean(level.tier) + world.balance_margin) * level.total;
+            level.fits_rebalancing(cost.taken) && level.most + cost.taken / 2.0 <= ceiling
+        })
+    };
+    let Some(target) = world.pool.nearest_copyset(&view.policy, &set, &has_room, planner.random) else {
+        return false;
+    };
+    let steps = world.pool.steps(&view.policy, &set, &target);
+    if planner.launcher.has_slots(view, steps[0].1, Priority::Rebalance) {
+        planner.add(chunks, &steps, cost, Priority::Rebalance);
+    }
+    true
+}

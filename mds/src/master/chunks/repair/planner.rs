@@ -1,0 +1,100 @@
+//! What the rules of the rebalancer plan their moves with, for one step.
+
+use super::World;
+use super::families::branches;
+use super::levels::{Cost, Levels};
+use super::moves::{Hop, Launcher, Moves, is_movable};
+use crate::master::chunks::placement::Random;
+use crate::master::chunks::scheduler::Priority;
+use crate::state::ChunkView;
+use wire::{ChunkId, CsId};
+
+/// Relatives on each side of a chunk that may move with it.
+const MAX_RELATIVES: usize = 2048;
+/// A family with more branches on a server may be in several batches at once. A smaller one would be torn apart for nothing.
+pub const FEW_BRANCHES: usize = 16;
+
+pub struct Planner<'a, 'l> {
+    pub world: &'a World<'a>,
+    pub levels: Levels,
+    pub moves: &'a mut Moves,
+    pub launcher: &'a mut Launcher<'l>,
+    pub random: Random<'a>,
+    /// How many more chunks the current rule may look at.
+    pub looks: usize,
+}
+
+/// The part of a family that is on one server.
+pub struct Relatives {
+    /// In the order of the family. Empty if they have to wait for the moves of others.
+    pub branches: Vec<Vec<ChunkId>>,
+    /// Chunks, with those that stay.
+    pub count: usize,
+}
+
+impl<'a> Planner<'a, '_> {
+    /// Uses up one look. `None` if none is left.
+    pub fn look(&mut self) -> Option<()> {
+        self.looks.checked_sub(1).map(|left| self.looks = left)
+    }
+
+    /// Whether nothing else is being done with a chunk.
+    pub fn is_free(&self, chunk: ChunkId) -> bool {
+        !self.moves.contains(chunk) && !(self.launcher.is_changing)(chunk)
+    }
+
+    /// The chunks of a server, beginning with a random one.
+    pub fn chunks_on(&mut self, cs: CsId) -> impl Iterator<Item = ChunkId> + use<'a> {
+        let state = self.world.state;
+        let start = ChunkId((self.random)() % state.chunks().newest().0.max(1));
+        state
+            .chunks()
+            .on_server(cs, start)
+            .chain(state.chunks().on_server(cs, ChunkId(0)).take_while(move |c| *c <= start))
+    }
+
+    /// A chunk and its relatives on a server, as far as they can move and pass the filter.
+    pub fn relatives_on(
+        &mut self,
+        chunk: ChunkId,
+        cs: CsId,
+        filter: impl Fn(&ChunkView) -> bool,
+    ) -> Relatives {
+        let state = self.world.state;
+        let [mut chunks, after] = state
+            .chunks()
+            .families()
+            .relatives(chunk)
+            .map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
+        chunks.reverse();
+        chunks.extend([chunk].into_iter().chain(after));
+        self.looks = self.looks.saturating_sub(chunks.len() / 8);
+        chunks.retain(|chunk| state.chunks().is_on(cs, *chunk));
+        let mut branches = branches(chunks.iter().copied(), state);
+        let all = branches.len();
+        branches.retain(|branch| branch.iter().all(|chunk| self.is_free(*chunk)));
+        if branches.len() < all && all <= FEW_BRANCHES {
+            branches.clear();
+        }
+        let follows = |chunk: &ChunkId| {
+            state.chunk(*chunk).is_some_and(|view| is_movable(&view, self.world) && filter(&view))
+        };
+        branches.iter_mut().for_each(|branch| branch.retain(follows));
+        branches.retain(|branch| !branch.is_empty());
+        Relatives { branches, count: chunks.len() }
+    }
+
+    /// Plans that the chunks make these steps, each of which has this cost.
+    pub fn add(&mut self, chunks: Vec<ChunkId>, steps: &[(CsId, CsId)], cost: Cost, priority: Priority) {
+        let [freed_bytes, taken_bytes] =
+            [cost.freed, cost.taken].map(|bytes| (bytes / chunks.len() as f64) as u64);
+        let hops: Vec<Hop> =
+            steps.iter().map(|&(from, to)| Hop { from, to, freed_bytes, taken_bytes }).collect();
+        hops.iter().for_each(|hop| self.levels.shift(hop, chunks.len()));
+        self.moves.add(chunks, hops, priority, self.launcher);
+    }
+}
+
+pub fn has_set(view: &ChunkView, set: &[CsId]) -> bool {
+    view.replicas.len() == set.len() && set.iter().all(|cs| view.role_of(*cs).is_some())
+}

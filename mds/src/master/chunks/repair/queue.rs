@@ -1,0 +1,179 @@
+//! Which chunk is repaired next.
+//!
+//! Chunks are first *looked at*, to see what they need. Those that need a copy then *wait* for a free slot of the shard
+//! that leads them. So a busy source delays only the chunks that need it, and of these the most endangered goes first,
+//! whenever it was queued.
+
+use crate::master::chunks::scheduler::{Priority, Source};
+use shards::sorted::{SortedMap, SortedSet};
+use wire::ChunkId;
+
+/// How urgent a repair is; smaller is more urgent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Urgency {
+    /// Replicas are missing; this many are in sync.
+    Missing { in_sync: u8 },
+    /// A replica is missing, and would share a failure domain with one of several others.
+    Duplicate,
+    /// Replicas share a failure domain.
+    Shared,
+    /// A replica is on a server that is being removed.
+    Leaving,
+    /// A replica is on the wrong tier.
+    OtherTier,
+}
+
+impl Urgency {
+    pub fn priority(self) -> Priority {
+        match self {
+            Urgency::Missing { .. } | Urgency::Duplicate => Priority::Repair,
+            Urgency::Shared | Urgency::Leaving | Urgency::OtherTier => Priority::Drain,
+        }
+    }
+}
+
+type Ordered = SortedSet<(Urgency, ChunkId)>;
+
+/// Chunks that wait for a slot of one shard.
+#[derive(Default)]
+struct Waiting {
+    chunks: Ordered,
+    /// The last one that could not go, as the server that is to get it is busy.
+    passed: ChunkId,
+}
+
+#[derive(Default)]
+pub struct Queue {
+    looks: Ordered,
+    waiting: SortedMap<Source, Waiting>,
+    /// Where each chunk is queued.
+    at: SortedMap<ChunkId, (Option<Source>, Urgency)>,
+    counts: SortedMap<Urgency, usize>,
+}
+
+impl Queue {
+    /// Queues a chunk to be looked at, and removes it from where it was.
+    pub fn look(&mut self, chunk: ChunkId, urgency: Urgency) {
+        self.put(chunk, None, urgency);
+    }
+
+    /// Lets a chunk wait for a slot.
+    pub fn wait(&mut self, chunk: ChunkId, source: Source, urgency: Urgency) {
+        self.put(chunk, Some(source), urgency);
+    }
+
+    fn put(&mut self, chunk: ChunkId, source: Option<Source>, urgency: Urgency) {
+        self.remove(chunk);
+        self.at.insert(chunk, (source, urgency));
+        *self.counts.entry(urgency).or_default() += 1;
+        match source {
+            None => self.looks.insert((urgency, chunk)),
+            Some(source) => self.waiting.entry(source).or_default().chunks.insert((urgency, chunk)),
+        };
+    }
+
+    pub fn remove(&mut self, chunk: ChunkId) {
+        let Some((source, urgency)) = self.at.remove(&chunk) else { return };
+        self.counts.entry(urgency).and_modify(|count| *count -= 1);
+        let Some(source) = source else {
+            self.looks.remove(&(urgency, chunk));
+            return;
+        };
+        if let Some(waiting) = self.waiting.get_mut(&source) {
+            waiting.chunks.remove(&(urgency, chunk));
+            if waiting.chunks.is_empty() {
+                self.waiting.remove(&source);
+            }
+        }
+    }
+
+    pub fn contains(&self, chunk: ChunkId) -> bool {
+        self.at.contains_key(&chunk)
+    }
+
+    /// Whether it waits for a slot.
+    pub fn is_waiting(&self, chunk: ChunkId) -> bool {
+        self.at.get(&chunk).is_some_and(|(source, _)| source.is_some())
+    }
+
+    /// The shard whose slot it waits for, and how urgently.
+    pub fn waits_for(&self, chunk: ChunkId) -> Option<(Source, Urgency)> {
+        self.at.get(&chunk).and_then(|(source, urgency)| Some(((*source)?, *urgency)))
+    }
+
+    pub fn next_look(&mut self) -> Option<ChunkId> {
+        let (_, chunk) = *self.looks.first()?;
+        self.remove(chunk);
+        Some(chunk)
+    }
+
+    /// Shards that chunks wait for.
+    pub fn sources(&self) -> Vec<Source> {
+        self.waiting.keys().copied().collect()
+    }
+
+    /// The next chunks that wait for a shard, `most` at most: the most urgent ones first. Of these, first those that come
+    /// after the last one that was passed over, so that each has its turn.
+    pub fn next_waiting(&self, source: Source, most: usize) -> Vec<(Urgency, ChunkId)> {
+        let Some(Waiting { chunks, passed }) = self.waiting.get(&source) else { return Vec::new() };
+        let Some((urgency, _)) = chunks.first() else { return Vec::new() };
+        let (next, end) = ((*urgency, ChunkId(passed.0 + 1)), (*urgency, ChunkId(u64::MAX)));
+        let others = chunks.range(..next).chain(chunks.range(end..));
+        chunks.range(next..end).chain(others).take(most).copied().collect()
+    }
+
+    /// A chunk can't go yet: others that are as urgent are tried before it.
+    pub fn pass_over(&mut self, source: Source, chunk: ChunkId) {
+        if let Some(waiting) = self.waiting.get_mut(&source) {
+            waiting.passed = chunk;
+        }
+    }
+
+    /// Chunks that wait for a slot.
+    pub fn waiting(&self) -> usize {
+        self.at.len() - self.looks.len()
+    }
+
+    /// Chunks that are at least as urgent.
+    pub fn ahead_of(&self, urgency: Urgency) -> usize {
+        self.counts.range(..=urgency).map(|(_, count)| count).sum()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.at.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use wire::{CsId, ShardIndex};
+
+    #[test]
+    fn the_most_endangered_goes_first_for_each_source() {
+        let missing = |in_sync| Urgency::Missing { in_sync };
+        let (a, b) = ((CsId(1), ShardIndex(0)), (CsId(2), ShardIndex(0)));
+        let mut q = Queue::default();
+        for chunk in 1..=3 {
+            q.look(ChunkId(chunk), missing(2));
+        }
+        q.look(ChunkId(3), missing(1));
+        assert_eq!(q.next_look(), Some(ChunkId(3)), "looked at again, as more urgent");
+        q.wait(ChunkId(3), a, missing(1));
+        q.wait(ChunkId(1), a, Urgency::Leaving);
+        q.wait(ChunkId(4), a, Urgency::Shared);
+        q.wait(ChunkId(2), b, missing(2));
+        let first = |q: &Queue, source| q.next_waiting(source, 9).iter().map(|w| w.1.0).collect::<Vec<_>>();
+        assert_eq!((first(&q, a), first(&q, b)), (vec![3, 4, 1], vec![2]));
+        assert_eq!((q.waiting(), q.next_look()), (4, None));
+        q.look(ChunkId(4), missing(0));
+        assert_eq!((first(&q, a), q.waiting(), q.contains(ChunkId(4))), (vec![3, 1], 3, true));
+        assert!(
+            !q.is_waiting(ChunkId(4)) && q.is_waiting(ChunkId(3)),
+            "one that is looked at does not wait yet"
+        );
+        assert_eq!([missing(0), missing(2), Urgency::Leaving].map(|u| q.ahead_of(u)), [1, 3, 4]);
+        q.remove(ChunkId(2));
+        assert_eq!(q.sources(), [a]);
+    }
+}

@@ -1,0 +1,150 @@
+//! Keeps repair within its claims on free space although reports are late, and drops duplicates from servers that are
+//! short of it ([`Claim`]).
+//!
+//! Invariant: a chunk loses a duplicate only while all its in-sync replicas are up. It stays in as many failure domains,
+//! and keeps its minimum of replicas and at least two.
+
+use super::World;
+use super::levels::ReplicaSize;
+use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
+use crate::master::chunks::placement::{Claim, CsView};
+use crate::state::{ChunkView, Liveness, SetAction, SetChange};
+use roaring::RoaringTreemap;
+use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::{ChunkId, CsId, Role};
+
+/// Within this time a server's report shows a copy or a deletion.
+const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+const DROPS_PER_STEP: usize = 64;
+
+/// An estimate. What other programs keep on a server's file system makes its replicas look larger than they can be.
+pub fn replica_bytes(cs: CsId, world: &World<'_>) -> u64 {
+    (ReplicaSize::on(cs, world).stored() as u64).min(health::MAX_REPLICA_BYTES)
+}
+
+struct Change {
+    bytes: u64,
+    /// `None` while it is in progress.
+    ended_at: Option<Timestamp>,
+}
+
+/// Copies or deletions that the reports of their servers may not show yet.
+#[derive(Default)]
+struct Unreported(SortedMap<(CsId, ChunkId), Change>);
+
+impl Unreported {
+    fn add(&mut self, cs: CsId, chunk: ChunkId, bytes: u64) {
+        self.0.insert((cs, chunk), Change { bytes, ended_at: None });
+    }
+
+    fn on(&self, cs: CsId) -> impl Iterator<Item = &Change> {
+        self.0.range((cs, ChunkId(0))..=(cs, ChunkId(u64::MAX))).map(|(_, change)| change)
+    }
+
+    fn bytes_on(&self, cs: CsId) -> u64 {
+        self.on(cs).map(|change| change.bytes).sum()
+    }
+
+    fn expire(&mut self, now: Timestamp, is_in_progress: impl Fn(CsId, ChunkId) -> bool) {
+        self.0.retain(|(cs, chunk), change| {
+            if change.ended_at.is_none() && !is_in_progress(*cs, *chunk) {
+                change.ended_at = Some(now);
+            }
+            change.ended_at.is_none_or(|at| now.since(at) < REPORTED_WITHIN)
+        });
+    }
+}
+
+#[derive(Default)]
+pub struct FreeSpace {
+    taken: Unreported,
+    freed: Unreported,
+    /// The chunks that had a duplicate on each server, and no better place for it, when they were last looked at.
+    duplicates: SortedMap<CsId, RoaringTreemap>,
+}
+
+impl FreeSpace {
+    /// Whether the recent copies to a server leave room for another one.
+    pub fn admits(&self, server: &CsView, claim: Claim) -> bool {
+        server.room_for(claim) > self.taken.bytes_on(server.cs) || on(Sabotage::RepairFillsCluster)
+    }
+
+    pub fn copy_begins(&mut self, chunk: ChunkId, from: CsId, to: CsId, world: &World<'_>) {
+        self.taken.add(to, chunk, replica_bytes(from, world));
+    }
+
+    pub fn copies_to(&self, cs: CsId) -> usize {
+        self.taken.on(cs).filter(|change| change.ended_at.is_none()).count()
+    }
+
+    /// A chunk has no better place than its present one.
+    pub fn note_homeless(&mut self, view: &ChunkView, world: &World<'_>) {
+        for cs in view.in_sync().filter(|cs| can_spare(view, *cs, world)) {
+            self.duplicates.entry(cs).or_default().insert(view.chunk.0);
+        }
+    }
+
+    /// Forgets the chunks that have moved or are gone.
+    pub fn retain(&mut self, homeless: &RoaringTreemap) {
+        self.duplicates.values_mut().for_each(|chunks| *chunks &= homeless);
+    }
+
+    /// Whether a server has duplicates to drop, or is deleting some.
+    pub fn frees(&self, cs: CsId) -> bool {
+        self.duplicates.contains_key(&cs) || self.freed.on(cs).next().is_some()
+    }
+
+    /// Returns the changes that drop duplicates. `is_changing`: a change or a copy of the chunk is in progress.
+    pub fn step(&mut self, world: &World<'_>, is_changing: &dyn Fn(ChunkId) -> bool) -> Vec<SetChange> {
+        let chunks = world.state.chunks();
+        self.taken.expire(world.now, |_, chunk| is_changing(chunk));
+        self.freed.expire(world.now, |cs, chunk| {
+            chunks.deletions().contains(cs, chunk) || is_changing(chunk) && chunks.is_on(cs, chunk)
+        });
+        self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
+        let mut changes = SortedMap::new();
+        let mut looks = 0..DROPS_PER_STEP;
+        for (&cs, duplicates) in &mut self.duplicates {
+            let server = &world.servers[&cs];
+            let mut free_bytes = server.free_bytes + self.freed.bytes_on(cs);
+            while free_bytes <= server.floor_bytes(Claim::Rebalance)
+                && let Some(chunk) = duplicates.min().map(ChunkId)
+                && looks.next().is_some()
+            {
+                duplicates.remove(chunk.0);
+                let is_free = !is_changing(chunk) && !changes.contains_key(&chunk);
+                let view = world.state.chunk(chunk).filter(|view| is_free && can_spare(view, cs, world));
+                let Some(view) = view else { continue };
+                let bytes = replica_bytes(cs, world);
+                free_bytes += bytes;
+                // A primary passes the lead on first. The chunk is looked at again then.
+                let action = if view.primary() == Some(cs) {
+                    SetAction::Yield { cs }
+                } else {
+                    self.freed.add(cs, chunk, bytes);
+                    SetAction::Remove { cs, force: false }
+                };
+                changes.insert(chunk, SetChange { chunk, epoch: view.epoch, action });
+            }
+        }
+        changes.into_values().collect()
+    }
+}
+
+fn can_spare(view: &ChunkView, cs: CsId, world: &World<'_>) -> bool {
+    let set = world.views(view.in_sync());
+    let is_well = |server: &&CsView| world.pool.is_well(server) && world.live(server.cs) == Liveness::Active;
+    set.len() > kept_replicas(&view.policy)
+        // The duplicate may be the new replica of a move, and would be copied again.
+        && !super::has_surplus(view)
+        && set.iter().any(|server| server.cs == cs && is_duplicate(server, &set, &view.policy, world.pool))
+        && set.iter().all(is_well)
+        && view.with_role(Role::Learner).next().is_none()
+        // An overlay frees next to nothing, and guards a whole base.
+        && world.state.chunks().coded().base_link(view.chunk).is_none()
+        && !on(Sabotage::KeepDuplicates)
+        && !on(Sabotage::RepairFillsCluster)
+}

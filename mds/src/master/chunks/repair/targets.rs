@@ -1,0 +1,115 @@
+//! The server to which repair copies a chunk, and the space that the copy may take there.
+
+use super::queue::Urgency;
+use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
+use crate::master::chunks::placement::{self, Claim, CsView, Missing};
+use crate::master::servers::{Servers, last_resorts};
+use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
+use wire::data::MAX_REPLICAS;
+use wire::{CsId, Role};
+
+/// Stale replicas on offline servers don't occupy a failure domain: they may never come back.
+fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
+    let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
+    world.views(view.replicas.iter().filter(remains).map(|r| r.0))
+}
+
+fn missing_replica<'a>(view: &'a ChunkView, beside: &'a [&'a CsView], world: &World<'_>) -> Missing<'a> {
+    Missing {
+        policy: &view.policy,
+        width: view.policy.normal.into(),
+        beside,
+        is_below_minimum: view.in_sync().count() < usize::from(view.policy.minimum),
+        bytes: view.primary().map_or(0, |cs| space::replica_bytes(cs, world)),
+    }
+}
+
+/// A server for one more replica, if the set has room for it.
+pub(super) fn new_place(
+    view: &ChunkView,
+    world: &World<'_>,
+    random: &mut dyn FnMut() -> u64,
+) -> Option<CsId> {
+    if view.replicas.len() >= MAX_REPLICAS {
+        return None;
+    }
+    let beside = remaining(view, world);
+    let is_new = |c: &CsView| view.role_of(c.cs).is_none();
+    let replica = missing_replica(view, &beside, world);
+    if let Some(chosen) = replica.place(world.pool, &is_new, random) {
+        let fits = |c: &CsView| is_new(c) && replica.fits_on(c, world.pool);
+        return Some(families::place(view, chosen, &beside, &fits, world));
+    }
+    if replica.is_below_minimum {
+        let servers = Servers { state: world.state, registry: world.registry, now: world.now };
+        let candidates = last_resorts(servers, world.pool, &|cs| world.live(cs));
+        let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
+        if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
+            return chosen.pop();
+        }
+    }
+    // A small overlay guards a whole base, so it may use the margin of free space.
+    let link = world
+        .state
+        .chunks()
+        .coded()
+        .base_link(view.chunk)
+        .filter(|link| link.stage == state::Stage::Coded)?;
+    let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
+    let has_space =
+        |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
+    let candidates: Vec<&CsView> = world.servers.values().filter(|c| is_new(c) && has_space(c)).collect();
+    placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?.pop()
+}
+
+/// Brings a chunk with all its replicas closer to its policy: first a replica is added, then the surplus one leaves. If
+/// the set is full, one leaves first, if writes can spare it.
+pub(super) fn move_closer(
+    view: &ChunkView,
+    world: &World<'_>,
+    is_unfillable: impl Fn(CsId) -> bool,
+    random: &mut dyn FnMut() -> u64,
+) -> Plan {
+    let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
+    let set = world.without_surplus(view);
+    // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
+    let can_take = |c: &CsView| {
+        view.role_of(c.cs).is_none()
+            && !is_unfillable(c.cs)
+            && !world.registry.is_suspected(c.cs, world.now)
+            && c.room_for(Claim::Repair) > 0
+    };
+    if view.replicas.len() >= MAX_REPLICAS {
+        let candidates: Vec<&CsView> =
+            world.pool.candidates().filter(|c| world.pool.is_open(c) && can_take(c)).collect();
+        let may_leave = has_surplus(view)
+            || set.len() > usize::from(view.policy.minimum)
+                && placement::improves_by_leaving(&set, &candidates, &view.policy, random);
+        let leaver = world.spare_replica(view, None).filter(|_| may_leave);
+        return leaver.map_or(Plan::Homeless, |cs| dismiss(view, cs));
+    }
+    match world.pool.improve(&set, &view.policy, &can_take, random) {
+        Some((from, to)) => {
+            let beside: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != from).collect();
+            copy_to(families::place(view, to, &beside, &can_take, world), view, urgency, world)
+        }
+        None => Plan::Homeless,
+    }
+}
+
+pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) -> Plan {
+    let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
+    let action = SetAction::AddLearner { cs: target };
+    let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
+    let link = world.state.chunks().coded().base_link(view.chunk);
+    let is_small =
+        view.role_of(target).is_some() || link.is_some_and(|link| link.stage == state::Stage::Coded);
+    let claim = (!is_small).then(|| match urgency {
+        Urgency::Missing { .. } => missing_replica(view, &remaining(view, world), world)
+            .claim_on(&world.servers[&target], world.pool),
+        _ => Claim::Repair,
+    });
+    let goes_last = claim == Some(Claim::Duplicate) && view.in_sync().count() > 1;
+    let urgency = if goes_last { Urgency::Duplicate } else { urgency };
+    Plan::Copy { change, source, target, urgency, claim }
+}

@@ -1,0 +1,236 @@
+//! The cluster as one step of repair sees it, and what that says about a single chunk.
+
+use super::queue::Urgency;
+use super::{KEEP, evacuation, lost_learners};
+use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
+use crate::master::servers::Servers;
+use crate::master::servers::registry::CsRegistry;
+use crate::server::Pace;
+use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
+use shards::Timestamp;
+use shards::sorted::{SortedMap, SortedSet};
+use std::time::Duration;
+use wire::mds_api::FailureDomain;
+use wire::{ChunkId, CsId, Feature, Role};
+
+/// What the repair loop needs to know of the world.
+pub struct World<'a> {
+    pub state: &'a State,
+    pub registry: &'a CsRegistry,
+    /// All servers, connected or not.
+    pub servers: &'a SortedMap<CsId, CsView>,
+    /// As [`placement::tiers`] tells.
+    pub tiers: SortedSet<u8>,
+    /// Chooses among them.
+    pub pool: &'a Pool,
+    pub now: Timestamp,
+    pub offline_after: Duration,
+    /// Writable chunks of a family that one server should hold; 0: any number.
+    pub max_forks: usize,
+    /// Balance begins when the used shares of two servers' space differ by more than this; 0: never.
+    pub balance_margin: f64,
+    /// False when too many servers are offline: then an administrator decides, and only returning replicas are filled.
+    pub may_place: bool,
+    pub pace: Pace,
+}
+
+pub(super) fn max_forks(state: &State) -> usize {
+    if state.level().has(Feature::ForkLimit) {
+        state.cluster().config_number(config::MAX_FORKS) as usize
+    } else {
+        0
+    }
+}
+
+impl<'a> World<'a> {
+    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool, pace: Pace) -> World<'a> {
+        let state = servers.state;
+        World {
+            state,
+            registry: servers.registry,
+            servers: pool.servers(),
+            tiers: pool.tiers(),
+            pool,
+            now: servers.now,
+            offline_after: servers.offline_after(),
+            max_forks: max_forks(state),
+            balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
+            may_place,
+            pace,
+        }
+    }
+
+    pub(super) fn views(&self, of: impl Iterator<Item = CsId>) -> Vec<&CsView> {
+        of.filter_map(|cs| self.servers.get(&cs)).collect()
+    }
+
+    /// How many looks one at this chunk counts as. Planning takes longer than reading, so its weight matters less.
+    pub(super) fn looks_for(&self, chunk: ChunkId) -> usize {
+        self.state.chunks().weight_of(chunk).div_ceil(4)
+    }
+
+    /// Liveness for repairs. A server that is to leave is not waited for.
+    pub(super) fn live(&self, cs: CsId) -> Liveness {
+        let live = self.registry.repair_liveness(cs, self.now, self.offline_after);
+        let is_down = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
+        match live {
+            _ if self.is_leaving(cs) && is_down => Liveness::Offline,
+            Liveness::Offline if self.state.cluster().in_maintenance(cs) => Liveness::Inactive,
+            live => live,
+        }
+    }
+
+    /// Whether a stale replica stays so, because its host is in maintenance and writes go on without it.
+    pub(super) fn is_excused(&self, view: &ChunkView, cs: CsId) -> bool {
+        self.state.cluster().in_maintenance(cs)
+            && view.role_of(cs) == Some(Role::Stale)
+            && view.in_sync().count() >= usize::from(view.policy.minimum)
+    }
+
+    pub(super) fn evacuation(&self, view: &ChunkView) -> Option<SetAction> {
+        evacuation(view, self.state, &|cs| self.live(cs) == Liveness::Active)
+    }
+
+    pub(super) fn is_leaving(&self, cs: CsId) -> bool {
+        self.servers.get(&cs).is_some_and(|v| v.leaving)
+    }
+
+    /// What a chunk needs next, apart from a new place that it may not get.
+    pub(super) fn step(&self, view: &ChunkView, live: &dyn Fn(CsId) -> Liveness) -> Option<RepairStep> {
+        let live = |cs| match live(cs) {
+            Liveness::Active if self.is_excused(view, cs) => Liveness::Inactive,
+            live => live,
+        };
+        queries::repair_step(self.state, view, &live)
+            .filter(|step| self.may_place || *step != RepairStep::Place)
+    }
+
+    /// Whether a chunk needs something, now or when a server is no longer suspected.
+    pub(super) fn wants(&self, view: &ChunkView) -> bool {
+        !lost_learners(view, self).is_empty()
+            || view.with_role(Role::Stale).any(|cs| self.registry.is_suspected(cs, self.now))
+            || self.slow_member(view).is_some()
+            || self.evacuation(view).is_some()
+            || self.step(view, &|cs| self.live(cs)).is_some()
+            || self.reason_to_move(view).is_some()
+    }
+
+    /// The servers in sync that remain when the surplus has left.
+    pub(super) fn without_surplus(&self, view: &ChunkView) -> Vec<&CsView> {
+        placement::without_surplus(self.views(view.in_sync()), &view.policy)
+    }
+
+    /// Why a chunk with all its replicas should still move, if it should: they are not where the policy wants them.
+    pub(super) fn reason_to_move(&self, view: &ChunkView) -> Option<Urgency> {
+        let set = self.without_surplus(view);
+        if set.len() != usize::from(view.policy.normal) || !self.may_place {
+            return None;
+        }
+        let deviation = Deviation::of(&set, &view.policy).within(&self.tiers, &view.policy);
+        let is_whole = || view.in_sync().all(|cs| self.live(cs) == Liveness::Active);
+        match deviation {
+            Deviation { shared: 1.., .. } if is_whole() => Some(Urgency::Shared),
+            Deviation { leaving: 1.., .. } if is_whole() => Some(Urgency::Leaving),
+            Deviation { other_tier: 1.., .. } if is_whole() => Some(Urgency::OtherTier),
+            _ => None,
+        }
+    }
+
+    /// Whether a set that is complete without a stale replica should get it back: others share a host, and it is on
+    /// another one. It lacks only what was written since it left. Not for racks: while the hosts of a lost one hold
+    /// replicas, they count as offline, and so many may stop all copying.
+    pub(super) fn should_return(&self, view: &ChunkView, cs: CsId) -> bool {
+        let shared = |set: &[&CsView]| Deviation::of(set, &view.policy).shared;
+        let set = self.views(view.in_sync());
+        view.policy.domain == FailureDomain::Host
+            && set.len() == usize::from(view.policy.normal)
+            && shared(&set) > 0
+            && shared(&self.views(view.in_sync().chain([cs]))) == shared(&set)
+            && !self.is_leaving(cs)
+            && self.registry.away(cs, self.now).is_none_or(|time| time < KEEP)
+    }
+
+    /// Whether a stale replica can be filled now.
+    pub(super) fn can_be_filled(
+        &self,
+        view: &ChunkView,
+        cs: CsId,
+        is_unfillable: impl Fn(CsId) -> bool,
+    ) -> bool {
+        // The copies that replace one that crashes again and again must not be given up each time it comes back.
+        let is_well = self.is_steady(cs) && !self.registry.is_slow(cs, self.now);
+        self.live(cs) == Liveness::Active
+            && !is_unfillable(cs)
+            && !self.is_excused(view, cs)
+            && (is_well || self.state.chunks().history().missed_nothing(view.chunk, cs))
+    }
+
+    pub(super) fn is_steady(&self, cs: CsId) -> bool {
+        self.registry.is_steady(cs, self.offline_after)
+    }
+
+    /// A learner that is no longer needed, as a replica is back that lacks less: what was written since, or nothing.
+    /// It stays stale until the set is complete: it may have left because of damage, and hold the only good copy of
+    /// another block.
+    pub(super) fn needless_learner(
+        &self,
+        view: &ChunkView,
+        is_unfillable: impl Fn(CsId) -> bool,
+    ) -> Option<SetAction> {
+        let was_in_sync = |cs: &CsId| view.in_sync_until.iter().any(|(known, _)| known == cs);
+        let missed_nothing = |cs: &CsId| self.state.chunks().history().missed_nothing(view.chunk, *cs);
+        let is_back = |cs: &CsId| self.can_be_filled(view, *cs, &is_unfillable);
+        let back: Vec<CsId> = view.with_role(Role::Stale).filter(is_back).collect();
+        let mut learners = view.with_role(Role::Learner);
+        let drop = |cs| SetAction::Drop { cs: vec![cs], force: true };
+        if back.iter().any(missed_nothing) {
+            // Even if its server is to leave: it may have data that the primary lacks.
+            return learners.find(|cs| !missed_nothing(cs)).map(drop);
+        }
+        let back = back.iter().any(|cs| was_in_sync(cs) && !self.is_leaving(*cs));
+        let in_sync = view.in_sync().count();
+        // Writes that wait resume sooner with the replica that is back.
+        let blocked = in_sync < usize::from(view.policy.minimum);
+        let one_will_do = blocked || in_sync + 1 == usize::from(view.policy.normal);
+        learners.find(|cs| !was_in_sync(cs)).filter(|_| back && one_will_do).map(drop)
+    }
+
+    /// Every write waits for a slow or stalled replica, so it leaves if the set can spare it.
+    pub(super) fn slow_member(&self, view: &ChunkView) -> Option<SetAction> {
+        let is_slow = |cs: &CsId| self.registry.is_slow(*cs, self.now);
+        if !view.in_sync().any(|cs| is_slow(&cs)) {
+            return None;
+        }
+        let is_well = |cs: &CsId| self.live(*cs) == Liveness::Active && !is_slow(cs);
+        let remain = view.in_sync().filter(is_well).count();
+        let is_spared = remain >= usize::from(view.policy.minimum.max(1));
+        if let Some(stalled) = view.in_sync().find(|cs| self.registry.is_stalled(*cs)) {
+            // Below the minimum, writes wait either way. Without it reads go on, and another server can take a copy.
+            return (remain > 0).then(|| SetAction::Drop { cs: vec![stalled], force: !is_spared });
+        }
+        // A secondary that is being drained would be backfilled again at once, if it has no other place.
+        let slow =
+            view.in_sync().filter(is_slow).find(|cs| view.primary() == Some(*cs) || !self.is_leaving(*cs))?;
+        is_spared.then(|| SetAction::Drop { cs: vec![slow], force: false })
+    }
+
+    /// The replica that the set can spare best, or `wished` if that is as good, whatever its tier.
+    pub(super) fn spare_replica(&self, view: &ChunkView, wished: Option<CsId>) -> Option<CsId> {
+        if view.in_sync().any(|cs| self.live(cs) != Liveness::Active) {
+            return None; // a server that is down may not come back
+        }
+        let set = self.views(view.in_sync());
+        let after = |cs: CsId| {
+            let rest: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != cs).collect();
+            Deviation::of(&rest, &view.policy).on_any_tier()
+        };
+        let best = placement::surplus(&set, &view.policy)?;
+        let wished = wished.filter(|cs| view.role_of(*cs) == Some(Role::InSync) && after(*cs) <= after(best));
+        let leaves_a_copyset = |cs: &CsId| {
+            let rest: Vec<CsId> = view.in_sync().filter(|other| other != cs).collect();
+            let copysets = self.pool.copysets(&view.policy, view.policy.normal.into());
+            copysets.is_some_and(|copysets| copysets.contains(&rest))
+        };
+        wished.or_else(|| [best].into_iter().chain(view.in_sync()).find(leaves_a_copyset)).or(Some(best))
+    }
+}

@@ -1,0 +1,12 @@
+//! The clients, their hosts, and what they hold.
+
+pub mod delegations;
+pub mod hosts;
+pub mod leases;
+pub mod locks;
+pub mod owners;
+pub mod sessions;
+pub mod shares;
+pub mod turns;
+pub mod volume_list;
+pub mod volumes;

@@ -1,0 +1,11 @@
+//! The cluster as a whole: its quorum, nodes, versions, backups and health.
+
+pub mod access;
+pub mod archive;
+pub mod events;
+pub mod health;
+pub mod license;
+pub mod nodes;
+pub mod quorum;
+pub mod recovery;
+pub mod upgrade;

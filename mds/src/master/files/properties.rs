@@ -1,0 +1,43 @@
+//! Requests about properties ([`wire::property`]). The master checks a value, so that the state need not: what is
+//! accepted may differ between releases.
+
+use crate::master::servers::Servers;
+use crate::state::{Refusal, State, queries};
+use wire::Status;
+use wire::mds_api::{FileKind, MdsReply};
+use wire::property::{self, PropertyRequest};
+
+/// Refuses a wrong change, and brings its value into the stored form.
+pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), Refusal> {
+    let state = servers.state;
+    let PropertyRequest::Set { file, name, value, .. } = request else { return Ok(()) };
+    let refusal = |status, detail| Refusal { status, detail };
+    let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
+    let known = property::known(name).ok_or_else(unknown)?;
+    if known.directories_only && state.attr(*file)?.kind != FileKind::Directory {
+        return Err(refusal(Status::NotDirectory, format!("only a directory can have {name}")));
+    }
+    if let Some(typed) = value {
+        *value = known.stored(typed).map_err(|why| refusal(Status::InvalidArgument, why))?;
+    }
+    match value {
+        Some(value) if name == property::ENCODING => {
+            crate::master::chunks::coding::check_encoding(*file, value, servers)
+        }
+        Some(_) if known.level() > state.level() => {
+            Err(refusal(Status::NotSupported, wire::level::needs_level(name, known.level(), state.level())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether the check needs to know which chunk servers are up.
+pub fn sets_encoding(request: &PropertyRequest) -> bool {
+    matches!(request, PropertyRequest::Set { name, .. } if name == property::ENCODING)
+}
+
+/// The answer to a request that changes nothing.
+pub fn answer(request: &PropertyRequest, state: &State) -> MdsReply {
+    let (PropertyRequest::Get { file } | PropertyRequest::Set { file, .. }) = request;
+    queries::properties_of(state, *file).map_or_else(MdsReply::from, MdsReply::Properties)
+}

@@ -1,0 +1,157 @@
+//! The master's side of the exchange of counts with each shard. All replicas of a chunk say that it has changed, and one
+//! is asked to count it.
+//!
+//! Invariant: a report is answered only when its counts are in the log, because the shard then takes them for stored.
+
+use crate::master::servers::registry::CsRegistry;
+use crate::server::Asker;
+use crate::server::{Context, Waiter};
+use crate::state::queries::space::count_query;
+use crate::state::{Command, Internal, SpaceOp, State, StoredCount};
+use shards::numbers::ByNumber;
+use shards::sorted::SortedSet;
+use shards::{ConnId, Timestamp};
+use std::collections::VecDeque;
+use wire::cs_api::{CsCommand, CsReply};
+use wire::space::{CountOrder, CountReport, MAX_COUNTS};
+use wire::{ChunkId, CsId};
+
+/// The pause between a shard's reports grows with the number of servers, so that the master gets some hundreds a second.
+const PAUSE_MS_PER_SERVER: u32 = 16;
+const PAUSE_MS: std::ops::RangeInclusive<u32> = 250..=10_000;
+/// Further counts that are wanted of a shard are forgotten, until their files are summed again.
+const MAX_WANTED: usize = 4 * MAX_COUNTS;
+
+/// A report that is not answered yet.
+struct Pending {
+    asker: Asker,
+    cs: CsId,
+    changed: Vec<ChunkId>,
+    room: usize,
+    counts: Vec<(ChunkId, StoredCount)>,
+}
+
+#[derive(Default)]
+pub struct Exchange {
+    /// Their counts go into one entry at the next tick.
+    unproposed: Vec<Pending>,
+    /// With the index of their entry.
+    proposed: VecDeque<(u64, Pending)>,
+    wanted: ByNumber<ConnId, SortedSet<ChunkId>>,
+}
+
+/// The shard that counts a chunk: its primary, or while that is away the next replica in sync.
+fn counter(chunk: ChunkId, state: &State, registry: &CsRegistry, now: Timestamp) -> Option<(CsId, ConnId)> {
+    let up = state.chunks().in_sync(chunk).filter(|cs| registry.is_there(*cs, chunk, now));
+    up.filter_map(|cs| Some((cs, registry.conn_for(cs, chunk)?))).next()
+}
+
+impl Exchange {
+    pub fn on_report(
+        &mut self,
+        asker: Asker,
+        cs: CsId,
+        report: CountReport,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
+        let CountReport { counts, mut changed, room } = report;
+        let chunks = cx.state.chunks();
+        changed.truncate(MAX_COUNTS);
+        let (valid, stale): (Vec<_>, Vec<_>) = counts
+            .into_iter()
+            .take(MAX_COUNTS)
+            .partition(|counted| chunks.in_sync(counted.query.chunk).any(|other| other == cs));
+        self.want(stale.into_iter().map(|counted| counted.query.chunk), registry, cx);
+        let counts = valid.into_iter().map(|counted| (counted.query.chunk, StoredCount::new(counted)));
+        let counts: Vec<_> =
+            counts.filter(|(chunk, count)| chunks.count_of(*chunk) != Some(*count)).collect();
+        let pending = Pending { asker, cs, changed, room: MAX_COUNTS.min(room as usize), counts };
+        match pending.counts.is_empty() {
+            true => self.answer(pending, registry, cx),
+            false => self.unproposed.push(pending),
+        }
+    }
+
+    /// Proposes the counts that have come. Those that the log has no room for wait for the next tick.
+    pub fn store(&mut self, cx: &mut Context<'_>) {
+        while !self.unproposed.is_empty() {
+            let mut counts = Vec::new();
+            let mut reports = 0;
+            while let Some(pending) = self.unproposed.get(reports).filter(|_| counts.len() < 2 * MAX_COUNTS) {
+                counts.extend(&pending.counts);
+                reports += 1;
+            }
+            let op = Internal::Space(Box::new(SpaceOp::Counts(counts)));
+            if cx.propose(&Command::internal(cx.wall_ms(), op), Waiter::Nobody).is_err() {
+                return;
+            }
+            let index = cx.consensus.last_index();
+            self.proposed.extend(self.unproposed.drain(..reports).map(|pending| (index, pending)));
+        }
+    }
+
+    /// Answers the reports whose entries are applied. Returns the chunks that have new counts.
+    pub fn answer_stored(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) -> Vec<ChunkId> {
+        let mut counted = Vec::new();
+        while self.proposed.front().is_some_and(|(index, _)| *index <= cx.state.applied()) {
+            let (_, pending) = self.proposed.pop_front().expect("it is the first");
+            counted.extend(pending.counts.iter().map(|(chunk, _)| *chunk));
+            self.answer(pending, registry, cx);
+        }
+        counted
+    }
+
+    fn answer(
+        &mut self,
+        Pending { asker, cs, changed, room, .. }: Pending,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
+        let state = cx.state;
+        let is_its = |chunk: &ChunkId| {
+            counter(*chunk, state, registry, cx.now()).is_some_and(|(other, _)| other == cs)
+        };
+        let mut chunks: Vec<ChunkId> = changed.into_iter().filter(is_its).collect();
+        let mut wanted = self.wanted.remove(&asker.conn).unwrap_or_default();
+        chunks.iter().for_each(|chunk| _ = wanted.remove(chunk));
+        // The shard counts the last ones first, and those are what guests have written.
+        let spare = room.saturating_sub(chunks.len());
+        chunks.splice(0..0, std::iter::from_fn(|| wanted.pop_first()).take(spare));
+        let queries = chunks.into_iter().filter_map(|chunk| count_query(state, chunk)).collect();
+        let has_more = !wanted.is_empty();
+        if has_more {
+            self.wanted.insert(asker.conn, wanted);
+        }
+        let servers = registry.server_count() as u32;
+        let pause_ms = (servers * PAUSE_MS_PER_SERVER).clamp(*PAUSE_MS.start(), *PAUSE_MS.end());
+        cx.reply_cs(asker, &CsReply::Count(Box::new(CountOrder { queries, has_more, pause_ms })));
+    }
+
+    pub fn want(
+        &mut self,
+        chunks: impl IntoIterator<Item = ChunkId>,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) {
+        for chunk in chunks {
+            let Some((_, conn)) = counter(chunk, cx.state, registry, cx.now()) else { continue };
+            let wanted = self.wanted.entry(conn).or_default();
+            if wanted.is_empty() {
+                cx.command_cs(conn, &CsCommand::ReportCounts);
+            }
+            if wanted.len() < MAX_WANTED {
+                wanted.insert(chunk);
+            }
+        }
+    }
+
+    pub fn disconnected(&mut self, conn: ConnId) {
+        self.wanted.remove(&conn);
+    }
+
+    pub fn redirect(self, cx: &mut Context<'_>) {
+        let all = self.unproposed.into_iter().chain(self.proposed.into_iter().map(|(_, pending)| pending));
+        all.for_each(|pending| cx.not_master(pending.asker));
+    }
+}

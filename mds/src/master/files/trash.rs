@@ -1,0 +1,188 @@
+//! Expiry of the trash. No wrong clock shortens the time for which an entry is kept (`server/clocks.rs`). Only a lack of
+//! space does: the trash is the lowest of the claims on it.
+
+use crate::master::chunks::placement::{Availability, Claim, CsView, Pool, domain_of};
+use crate::master::chunks::repair::Repair;
+use crate::server::{Context, MAX_SKEW_MS, Waiter};
+use crate::state::{ChunkView, Command, Op, State, TrashOp, config, queries};
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::{SortedMap, SortedSet};
+use shards::{Timestamp, plural};
+use std::time::Duration;
+use wire::mds_api::{FailureDomain, MAX_TRASH_BATCH, Severity};
+use wire::property::TRASH;
+use wire::{ChunkId, ClientId, CsId, Feature, FileId};
+
+/// An entry that had expired for longer when this server started shows an outage, or a wrong clock.
+const MAX_OVERDUE_MS: u64 = 60_000;
+/// Within this time a server has returned the space of a deleted replica to its file system, and has reported that.
+const FREED_WITHIN: Duration = Duration::from_secs(12);
+/// One step reads so many entries and chunks, and deletes about this part of the cluster's space.
+const LOOKS_PER_STEP: usize = 4096;
+const PARTS_PER_STEP: u64 = 200;
+
+/// Deletes some of the entries whose time is over. An open recovery may still need them.
+pub fn expire(cx: &mut Context<'_>) {
+    let until_ms = cx.earliest_ms() + if on(Sabotage::TrashExpiresEarly) { 60_000 } else { 0 };
+    let was_overdue =
+        |start_ms: u64| cx.state.namespace().trash().has_expired(start_ms.saturating_sub(MAX_OVERDUE_MS));
+    if cx.state.namespace().trash().has_expired(until_ms)
+        && cx.state.recovery().is_none()
+        && !cx.clocks.unconfirmed_start_ms(cx.now()).is_some_and(was_overdue)
+    {
+        propose(TrashOp::Expire { until_ms }, cx);
+    }
+}
+
+fn propose(op: TrashOp, cx: &mut Context<'_>) {
+    let op = Op::Trash(Box::new(op));
+    let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
+    let _ = cx.propose(&command, Waiter::Nobody); // The next call proposes it again.
+}
+
+/// Whether the trash has data that a lack of space may delete.
+pub fn may_yield(state: &State) -> bool {
+    state.namespace().trash().totals().used_bytes > 0
+        && state.level().has(Feature::EarlyExpiry)
+        && state.cluster().config_number(config::TRASH_YIELDS) != 0
+        && state.recovery().is_none()
+}
+
+/// Deletes the entries that would expire first, a few at a time, while too few failure domains have room for repair.
+#[derive(Default)]
+pub struct EarlyExpiry {
+    /// Where the search goes on.
+    next: (u64, FileId),
+    /// A whole search has found nothing to delete, or deletions are held up.
+    is_exhausted: bool,
+    /// A replica of the last deleted file. The next ones wait until its server's report can show that it is gone.
+    awaited: Option<(CsId, ChunkId)>,
+    deleted_at: Timestamp,
+    paused_until: Timestamp,
+}
+
+impl EarlyExpiry {
+    pub fn may_free(&self, state: &State) -> bool {
+        !self.is_exhausted && (self.awaited.is_some() || may_yield(state))
+    }
+
+    pub fn step(&mut self, pool: &Pool, repair: &Repair, cx: &mut Context<'_>) {
+        let now = cx.now();
+        let is_deleting = |(cs, chunk)| {
+            pool.availability(cs) == Availability::Open && cx.state.chunks().deletions().contains(cs, chunk)
+        };
+        if self.awaited.is_some_and(is_deleting) {
+            self.paused_until = now.after(FREED_WITHIN);
+            self.is_exhausted = now.since(self.deleted_at) > 4 * FREED_WITHIN;
+        }
+        if now < self.paused_until {
+            return;
+        }
+        self.awaited = None;
+        // Duplicates go first, because they can be made again.
+        let is_full = |view: &CsView| view.is_full_for(Claim::Repair) && !repair.frees(view.cs);
+        if !may_yield(cx.state) || !pool.servers().values().any(is_full) {
+            *self = EarlyExpiry::default();
+            return;
+        }
+        let files = self.search(Shortage { pool, is_full: &is_full, domains: SortedMap::new() }, cx.state);
+        if let Some(first) = files.first() {
+            self.is_exhausted = false;
+            self.deleted_at = now;
+            self.paused_until = now.after(FREED_WITHIN);
+            let path = queries::path_in_trash(cx.state, *first).unwrap_or_default();
+            let count = plural(files.len(), "file");
+            let message =
+                format!("The cluster is nearly full: deleting {count} of the trash early, first {path}");
+            cx.log_event("MDS", Severity::Warn, message);
+            propose(TrashOp::Purge(files), cx);
+        }
+    }
+
+    /// The next files to delete.
+    fn search(&mut self, mut shortage: Shortage<'_>, state: &State) -> Vec<FileId> {
+        let trash = state.namespace().trash();
+        let total_bytes: u64 = shortage.pool.servers().values().map(|view| view.total_bytes).sum();
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        let mut looks = 0;
+        for (expires_ms, file) in trash.expiring_from(std::mem::take(&mut self.next)) {
+            if looks >= LOOKS_PER_STEP
+                || files.len() == MAX_TRASH_BATCH
+                || bytes > total_bytes / PARTS_PER_STEP
+            {
+                self.next = (expires_ms, file);
+                return files;
+            }
+            looks += 1;
+            if !state.namespace().leases_of_file(file).is_empty() {
+                continue; // An open file keeps its space.
+            }
+            let freed = queries::chunks_of(state, file, 0).take(LOOKS_PER_STEP).find_map(|view| {
+                looks += state.chunks().weight_of(view.chunk);
+                let cs = shortage.full_server_of(&view)?;
+                let is_only_trash = state.chunks().each_file_of(view.chunk).all(|file| trash.contains(file));
+                is_only_trash.then_some((cs, view.chunk))
+            });
+            if freed.is_some() {
+                self.awaited = freed;
+                bytes += trash.used_bytes_of(file);
+                files.push(file);
+            }
+        }
+        self.is_exhausted = true;
+        files
+    }
+}
+
+struct Shortage<'a> {
+    pool: &'a Pool,
+    is_full: &'a dyn Fn(&CsView) -> bool,
+    /// For each kind of failure domain: how many there are, and how many have room.
+    domains: SortedMap<FailureDomain, (usize, usize)>,
+}
+
+impl Shortage<'_> {
+    /// A full server that holds the chunk, unless enough others have room for chunks like it.
+    fn full_server_of(&mut self, view: &ChunkView) -> Option<CsId> {
+        let pool = self.pool;
+        let mut servers = view.in_sync().filter_map(|cs| pool.servers().get(&cs));
+        let full = servers.find(|server| pool.is_well(server) && (self.is_full)(server))?;
+        let (all, with_room) = match self.count(view.policy.domain) {
+            (1, _) => self.count(FailureDomain::Disk),
+            counts => counts,
+        };
+        (with_room < all.min(view.policy.normal.into())).then_some(full.cs)
+    }
+
+    fn count(&mut self, kind: FailureDomain) -> (usize, usize) {
+        *self.domains.entry(kind).or_insert_with(|| {
+            let stays =
+                |view: &&CsView| !view.leaving && self.pool.availability(view.cs) != Availability::Gone;
+            let domains = |counts: &dyn Fn(&CsView) -> bool| {
+                let servers = self.pool.servers().values().filter(stays).filter(|view| counts(view));
+                servers.map(|view| domain_of(view, kind)).collect::<SortedSet<_>>().len()
+            };
+            (domains(&|_| true), domains(&|view| !(self.is_full)(view)))
+        })
+    }
+}
+
+/// A command that may put files into the trash while the master's clock may be behind, with the latest time that it may be.
+pub fn with_safe_time(command: &Command, cx: &Context<'_>) -> Option<Command> {
+    let Command::Client { client, request, time_ms, op } = command else { return None };
+    let removes = matches!(
+        op,
+        Op::Unlink { .. }
+            | Op::Rename { .. }
+            | Op::Enter { .. }
+            | Op::Posix(_)
+            | Op::Tenant(_)
+            | Op::Frozen(_)
+            | Op::Mirror(_)
+    );
+    let latest_ms = cx.latest_ms();
+    let is_behind = latest_ms > time_ms + MAX_SKEW_MS as u64;
+    (removes && is_behind && cx.state.namespace().properties().files_with(TRASH).next().is_some())
+        .then(|| Command::Client { client: *client, request: *request, time_ms: latest_ms, op: op.clone() })
+}

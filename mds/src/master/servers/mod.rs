@@ -1,0 +1,227 @@
+//! The chunk servers at one moment: their records in the state together with what the registry has heard.
+
+pub mod drives;
+pub mod heartbeats;
+pub mod progress;
+pub mod registry;
+pub mod topology;
+
+use super::chunks::placement::{Availability, CsView, Pool};
+use crate::report::space::{allocatable_bytes, coded_user_bytes};
+use crate::state::{Liveness, State, config};
+use registry::CsRegistry;
+use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::{SortedMap, SortedSet};
+use std::time::Duration;
+use wire::cs_api::Space;
+use wire::mds_api::{CsInfo, FsStat};
+use wire::{CsId, Feature};
+
+/// How many chunk servers are in each state.
+pub struct Tally {
+    /// The cluster's status as far as it follows from these: healthy, degraded, failure or unknown.
+    pub status: &'static str,
+    pub active: u32,
+    pub inactive: u32,
+    pub offline: u32,
+}
+
+/// The space that new replicas leave free on a server.
+#[derive(Clone, Copy)]
+pub struct Margin {
+    percent: u64,
+    bytes: u64,
+}
+
+impl Margin {
+    pub fn of(state: &State) -> Margin {
+        let bytes = state.cluster().config_number(config::FREE_SPACE_MARGIN_MB) << 20;
+        Margin { percent: state.cluster().config_number(config::FILL_MARGIN_PERCENT), bytes }
+    }
+
+    pub fn bytes(self, total_bytes: u64) -> u64 {
+        // The fixed margin is meant for large disks: it must not make a small server useless.
+        self.bytes.min(total_bytes / 4).max(total_bytes / 100 * self.percent)
+    }
+}
+
+pub fn availability(
+    cs: CsId,
+    state: &State,
+    registry: &CsRegistry,
+    now: Timestamp,
+    offline_after: Duration,
+) -> Availability {
+    match registry.liveness(cs, now, offline_after) {
+        _ if state.cluster().in_maintenance(cs) => Availability::Closed,
+        Liveness::Offline => Availability::Gone,
+        // An earlier master has found it offline, and replaced its replicas.
+        Liveness::Inactive if state.chunks().replica_count(cs) == 0 => Availability::Gone,
+        Liveness::Inactive => Availability::Closed,
+        Liveness::Active if registry.is_slow(cs, now) || registry.is_old_copy() => Availability::Closed,
+        Liveness::Active if !registry.is_steady(cs, offline_after) => Availability::Avoided,
+        Liveness::Active => Availability::Open,
+    }
+}
+
+/// The servers that only a chunk below its minimum may use: those that run during their maintenance, and those that are slow
+/// but make progress. Either can last for long, and writes must not wait for its end.
+pub fn last_resorts<'a>(
+    Servers { state, registry, now }: Servers<'_>,
+    pool: &'a Pool,
+    live: &dyn Fn(CsId) -> Liveness,
+) -> Vec<&'a CsView> {
+    let is_avoided = |cs| state.cluster().in_maintenance(cs) || registry.is_slow(cs, now);
+    let is_up = |cs| live(cs) == Liveness::Active && !registry.is_stalled(cs);
+    let views = pool.servers().values().filter(|view| is_avoided(view.cs) && is_up(view.cs));
+    views.filter(|view| !view.leaving && view.room_bytes() > 0).collect()
+}
+
+#[derive(Clone, Copy)]
+pub struct Servers<'a> {
+    pub state: &'a State,
+    pub registry: &'a CsRegistry,
+    pub now: Timestamp,
+}
+
+impl Servers<'_> {
+    pub fn offline_after(&self) -> Duration {
+        Duration::from_millis(self.state.cluster().config_number(config::OFFLINE_TIMEOUT_MS))
+    }
+
+    pub fn liveness(&self, cs: CsId) -> Liveness {
+        match self.registry.liveness(cs, self.now, self.offline_after()) {
+            Liveness::Offline
+                if self.state.cluster().in_maintenance(cs) && !on(Sabotage::RebuildInMaintenance) =>
+            {
+                Liveness::Inactive
+            }
+            live => live,
+        }
+    }
+
+    /// All chunk servers that have ever registered and were not dropped.
+    pub fn views(&self) -> SortedMap<CsId, CsView> {
+        self.views_of(self.state.cluster().cs_list().map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
+    }
+
+    fn views_of(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = CsView> {
+        let margin = Margin::of(self.state);
+        servers.filter_map(move |cs| {
+            let record = self.state.cluster().cs(cs).filter(|record| !record.dropped && record.shards > 0)?;
+            let mut view = self.registry.view(cs, record);
+            view.margin_bytes = margin.bytes(view.total_bytes);
+            Some(view)
+        })
+    }
+
+    /// What a [`Pool`] holds of these servers.
+    pub fn entries(
+        &self,
+        servers: impl Iterator<Item = CsId>,
+    ) -> impl Iterator<Item = (CsView, Availability)> {
+        let offline_after = self.offline_after();
+        self.views_of(servers).map(move |view| {
+            let availability = availability(view.cs, self.state, self.registry, self.now, offline_after);
+            (view, availability)
+        })
+    }
+
+    /// A new copy of all servers. The master keeps one up to date ([`self::topology`]).
+    pub fn pool(&self) -> Pool {
+        Pool::new(self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs)), self.max_partners())
+    }
+
+    /// 0: there are no copysets.
+    pub fn max_partners(&self) -> usize {
+        let is_on = self.state.level().has(Feature::Copysets);
+        if is_on { self.state.cluster().config_number(config::MAX_PARTNERS) as usize } else { 0 }
+    }
+
+    /// Chunk servers that may take new replicas.
+    pub fn candidates(&self) -> Vec<CsView> {
+        self.views().into_values().filter(|view| self.may_take_more(view)).collect()
+    }
+
+    pub fn may_take_more(&self, v: &CsView) -> bool {
+        let is_slow = self.registry.is_slow(v.cs, self.now);
+        let is_well = !v.leaving && !is_slow && self.liveness(v.cs) == Liveness::Active;
+        is_well
+            && !self.state.cluster().in_maintenance(v.cs)
+            && !self.registry.is_old_copy()
+            && v.room_bytes() > 0
+    }
+
+    pub fn tally(&self) -> Tally {
+        let (mut active, mut inactive, mut offline) = (0, 0, 0);
+        let mut offline_hosts = SortedSet::new();
+        for (cs, record) in self.state.cluster().cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
+            match self.liveness(cs) {
+                Liveness::Active => active += 1,
+                Liveness::Inactive => inactive += 1,
+                Liveness::Offline => {
+                    offline += 1;
+                    // Nobody misses a server that holds no replicas or is being removed.
+                    if !record.draining && self.state.chunks().replica_count(cs) > 0 {
+                        offline_hosts.insert(record.host_id);
+                    }
+                }
+            }
+        }
+        let limit = self.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS);
+        let status = if active + inactive + offline == 0 || self.registry.in_grace(self.now) && inactive > 0 {
+            "unknown"
+        } else if limit > 0 && offline_hosts.len() as u64 > limit {
+            "failure"
+        } else if inactive + offline > 0 {
+            "degraded"
+        } else {
+            "healthy"
+        };
+        Tally { status, active, inactive, offline }
+    }
+
+    /// False when too many hosts are offline: then an administrator decides what is copied.
+    pub fn may_place(&self) -> bool {
+        self.tally().status != "failure"
+    }
+
+    pub fn info(&self, cs: CsId) -> Option<CsInfo> {
+        let record = self.state.cluster().cs(cs)?;
+        // One that was made and never started has not been away since this master began.
+        let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs) };
+        Some(self.registry.info(cs, record, liveness, self.state.chunks().replica_count(cs)))
+    }
+
+    /// The space of all servers that are expected to be there, and what they hold.
+    pub fn physical_space(&self) -> Space {
+        // The data of an offline server is copied elsewhere: it would be counted twice.
+        let is_there = |cs: &CsId| self.liveness(*cs) != Liveness::Offline;
+        let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
+        there.filter(is_there).map(|cs| self.registry.space(cs)).sum()
+    }
+
+    pub fn fs_stat(&self) -> FsStat {
+        let views = self.views();
+        let space = self.physical_space();
+        let policy = self.state.namespace().root_policy();
+        // A server that is inactive is expected back soon. One whose space this master has never heard is not full.
+        let takes_data =
+            |v: &&CsView| !v.leaving && v.total_bytes > 0 && self.liveness(v.cs) != Liveness::Offline;
+        let rooms: Vec<(&CsView, u64)> =
+            views.values().filter(takes_data).map(|v| (v, v.room_bytes())).collect();
+        FsStat {
+            total_bytes: space.total_bytes,
+            free_bytes: space.free_bytes,
+            used_bytes: coded_user_bytes(
+                space,
+                self.state.chunks().count(),
+                self.state.chunks().coded().totals(),
+            ),
+            available_bytes: allocatable_bytes(&rooms, &policy),
+            files: self.state.namespace().file_count(),
+            chunks: self.state.chunks().count(),
+        }
+    }
+}

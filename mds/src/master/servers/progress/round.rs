@@ -1,0 +1,120 @@
+//! One round of probes: two witnesses ping the suspect and each other, and then the suspect tells of itself.
+
+use super::evidence::Answers;
+use crate::master::servers::registry::CsRegistry;
+use crate::server::Context;
+use crate::state::State;
+use shards::sorted::SortedSet;
+use shards::{ConnId, Timestamp};
+use std::net::SocketAddr;
+use wire::cs_api::CsCommand;
+use wire::progress::{PING_BYTES, Probe, ProbeReport, overdue_after};
+use wire::{CsId, ShardIndex};
+
+/// The steps of a probe, each with its own timeout: the connection, two of the handshake, the pings, and the report.
+const STEPS: u32 = PING_BYTES.len() as u32 + 4;
+
+pub(super) struct Round {
+    id: u64,
+    suspect: (CsId, ShardIndex),
+    awaited: Vec<(CsId, ConnId)>,
+    has_asked_suspect: bool,
+    deadline: Timestamp,
+    answers: Answers,
+}
+
+pub(super) fn host_of(cs: CsId, state: &State) -> Option<[u8; 16]> {
+    state.cluster().cs(cs).map(|record| record.host_id)
+}
+
+/// Up to two servers that are well, on two other hosts unless all are on one. They take turns, and those with
+/// `doubtful_disks` come last: two hung disks would otherwise excuse each other.
+fn witnesses(
+    suspect: CsId,
+    turn: u64,
+    doubtful_disks: &SortedSet<CsId>,
+    registry: &CsRegistry,
+    cx: &Context<'_>,
+) -> Vec<(CsId, ConnId, SocketAddr)> {
+    let others = cx.state.cluster().cs_list().filter(|(cs, record)| *cs != suspect && !record.dropped);
+    let others = Vec::from_iter(others.map(|(cs, record)| (cs, record.host_id)));
+    let mut hosts = Vec::from_iter(host_of(suspect, cx.state));
+    let is_one_host = others.iter().all(|(_, host)| hosts.contains(host));
+    let (behind, ahead) = others.split_at(turn as usize % others.len().max(1));
+    let choose = |&(cs, host): &(CsId, [u8; 16])| {
+        let is_well = registry.is_heard(cs, cx.now()) && !registry.is_slow(cs, cx.now());
+        let conn = registry
+            .shard_conn(cs, ShardIndex(0))
+            .filter(|_| is_well && (is_one_host || !hosts.contains(&host)))?;
+        hosts.push(host);
+        Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
+    };
+    let mut in_turn = Vec::from_iter(ahead.iter().chain(behind));
+    in_turn.sort_by_key(|(cs, _)| doubtful_disks.contains(cs));
+    in_turn.into_iter().filter_map(choose).take(2).collect()
+}
+
+impl Round {
+    /// `writes`: the witnesses also try their disks. `None` if the suspect's address is unknown.
+    pub fn begin(
+        suspect: (CsId, ShardIndex),
+        writes: bool,
+        doubtful_disks: &SortedSet<CsId>,
+        registry: &CsRegistry,
+        cx: &mut Context<'_>,
+    ) -> Option<Round> {
+        let target = registry.shard_addr(suspect.0, suspect.1)?;
+        // A report for an earlier master must not count.
+        let id = cx.io.random();
+        let witnesses = witnesses(suspect.0, id, doubtful_disks, registry, cx);
+        for (cs, conn, _) in &witnesses {
+            let other = witnesses.iter().filter(|other| other.0 != *cs).map(|other| other.2);
+            let targets = [target].into_iter().chain(other).collect();
+            cx.command_cs(*conn, &CsCommand::Probe(Box::new(Probe { id, targets, writes })));
+        }
+        Some(Round {
+            id,
+            suspect,
+            awaited: witnesses.iter().map(|(cs, conn, _)| (*cs, *conn)).collect(),
+            has_asked_suspect: false,
+            deadline: cx.now().after(overdue_after(registry.silence_timeout) * STEPS),
+            answers: Answers { began: cx.now(), ..Answers::default() },
+        })
+    }
+
+    pub fn awaits(&self, conn: ConnId, id: u64) -> bool {
+        self.id == id && self.awaited.iter().any(|awaited| awaited.1 == conn)
+    }
+
+    pub fn answered(&mut self, conn: ConnId, report: ProbeReport) {
+        self.awaited.retain(|awaited| awaited.1 != conn);
+        if self.has_asked_suspect {
+            self.answers.suspect = Some(report);
+        } else {
+            self.answers.witnesses.push(report);
+        }
+    }
+
+    /// Returns the answers when the round has ended.
+    pub fn advance(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) -> Option<Answers> {
+        let now = cx.now();
+        let may_answer =
+            |(cs, conn): &(CsId, ConnId)| registry.shard_at(*conn).is_some() && registry.is_heard(*cs, now);
+        if now < self.deadline && self.awaited.iter().any(may_answer) {
+            return None;
+        }
+        if std::mem::replace(&mut self.has_asked_suspect, true) {
+            return Some(std::mem::take(&mut self.answers));
+        }
+        // A witness that has not answered confirms nothing.
+        self.answers.witnesses.extend(self.awaited.drain(..).map(|_| ProbeReport::default()));
+        let (cs, shard) = self.suspect;
+        if let Some(conn) = registry.shard_conn(cs, shard) {
+            let probe = Probe { id: self.id, targets: Vec::new(), writes: false };
+            cx.command_cs(conn, &CsCommand::Probe(Box::new(probe)));
+            self.awaited.push((cs, conn));
+            self.deadline = now.after(overdue_after(registry.silence_timeout));
+        }
+        None
+    }
+}

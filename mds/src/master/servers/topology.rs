@@ -1,0 +1,88 @@
+//! Keeps the master's [`Pool`] up to date without reading all servers at each tick.
+//!
+//! Invariant: the pool shows at once which servers are up, slow, leaving or in maintenance. Only space and load are late,
+//! by one tick for each [`REFRESHED_PER_TICK`] servers.
+
+use super::Servers;
+use crate::master::chunks::placement::Pool;
+use crate::state::config;
+use shards::sorted::SortedMap;
+use std::ops::Bound;
+use wire::CsId;
+
+const REFRESHED_PER_TICK: usize = 64;
+
+#[derive(Default)]
+pub struct Topology {
+    pool: Pool,
+    by_host: SortedMap<String, Vec<CsId>>,
+    /// What all servers were last read at: the registry's version, and the servers in maintenance.
+    read_at: Option<(u64, Vec<CsId>)>,
+    /// The last server that a tick has refreshed.
+    refreshed: CsId,
+}
+
+impl Topology {
+    /// The record of a server or a setting has changed.
+    pub fn invalidate(&mut self) {
+        self.read_at = None;
+    }
+
+    pub fn tick(&mut self, servers: Servers<'_>) {
+        let all = self.pool.servers();
+        let later = all.range((Bound::Excluded(self.refreshed), Bound::Unbounded));
+        let due: Vec<CsId> =
+            later.chain(all.range(..=self.refreshed)).take(REFRESHED_PER_TICK).map(|(cs, _)| *cs).collect();
+        self.refreshed = due.last().copied().unwrap_or_default();
+        for (view, availability) in servers.entries(due.into_iter()) {
+            self.pool.update(view, availability);
+        }
+        self.catch_up(servers);
+        // Registrations don't count as changes in the grace time, when all servers come.
+        if servers.registry.in_grace(servers.now) {
+            self.invalidate();
+        }
+    }
+
+    /// Reads all servers if one has changed.
+    pub fn catch_up(&mut self, servers: Servers<'_>) {
+        let state = servers.state;
+        let in_maintenance =
+            state.cluster().maintenance().iter().flat_map(|host| &host.cs).copied().collect();
+        let now = Some((servers.registry.version(), in_maintenance));
+        if self.read_at == now {
+            return;
+        }
+        self.read_at = now;
+        self.pool.set_max_partners(servers.max_partners());
+        self.by_host.clear();
+        for (cs, record) in state.cluster().cs_list() {
+            match record.dropped {
+                true => self.pool.remove(cs),
+                false => self.by_host.entry(record.host.clone()).or_default().push(cs),
+            }
+        }
+        for (view, availability) in servers.entries(state.cluster().cs_list().map(|(cs, _)| cs)) {
+            self.pool.update(view, availability);
+        }
+    }
+
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    pub fn on_host(&self, host: Option<&str>) -> &[CsId] {
+        host.and_then(|host| self.by_host.get(host)).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn add_load(&mut self, cs: CsId) {
+        self.pool.add_load(cs);
+    }
+
+    /// As [`Servers::may_place`], which has to count only if many servers are not up.
+    pub fn may_place(&self, servers: Servers<'_>) -> bool {
+        self.pool.restricted().len() as u64
+            <= servers.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS)
+            || servers.may_place()
+    }
+}
