@@ -13,7 +13,7 @@ use shards::text::at;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use wire::{BLOCK_BYTES, Feature, FeatureLevel};
+use wire::{BLOCK_BYTES, Feature};
 
 /// The part of a file system's space that a chunk server takes by default.
 pub const DEFAULT_PERCENT: u64 = 95;
@@ -112,7 +112,7 @@ fn segments(control: &CsControl, limit: u64, longest: u64) -> Result<Option<(u64
     let (bytes, count) = match control.data_segments {
         Some(segments) => segments,
         None if needed <= limit => return Ok(None),
-        None if control.feature_level < FeatureLevel::L3 => {
+        None if !control.feature_level.has(Feature::DataSegments) => {
             return Err(
                 "the rest is usable at feature level 3: run 'pstorage upgrade --finalize', and restart",
             );
@@ -146,6 +146,7 @@ fn create_segments(dir: &Path, control: &CsControl, first: u16) -> Result<(), St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wire::FeatureLevel;
 
     const TIB: u64 = 1 << 40;
     const EXT4: u64 = 16 * TIB - 4096;

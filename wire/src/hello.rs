@@ -24,7 +24,7 @@ use crate::frame::{VERSION, VERSION_OLDEST};
 use crate::mds_api::Release;
 use crate::rights::{Rights, Roles};
 use crate::{
-    ClientId, ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
+    ClientId, ClusterStamp, CsId, Feature, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
 };
 use base::sabotage::{Sabotage, on};
 use base::{Channel, ConnId, Timestamp};
@@ -187,7 +187,7 @@ fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFaile
         )
     };
     // Level 3 begins only when all metadata servers and clients have the identity.
-    let is_known_to_all = sides.iter().any(|(_, stamp)| stamp.level >= FeatureLevel::L3);
+    let is_known_to_all = sides.iter().any(|(_, stamp)| stamp.level.has(Feature::RequiredIdentity));
     match sides.map(|(peer, stamp)| (peer, stamp.id)) {
         [(_, Some(one)), (_, Some(other))] if one.compare(other).is_none() => {
             Err(foreign(format!("identities {one} and {other}")))

@@ -11,7 +11,7 @@ use crate::call::{Call, LockCall, Takeover};
 use crate::data::request::ToControl;
 use crate::error::ClientError;
 use crate::posix::PosixCall;
-use wire::FeatureLevel;
+use wire::Feature;
 
 pub fn route(cx: &mut Context, call: Call) {
     if cx.is_stopping && !matches!(call, Call::Close { .. } | Call::Lane(_) | Call::Pending { .. }) {
@@ -139,8 +139,8 @@ fn route_posix(cx: &mut Context, call: PosixCall) {
             serve(cx, write::Discard { file, offset, len, keep_size, chunks: Emptied::Kept }, done)
         }
         // Before the first session the level is not known, and the master decides.
-        call if cx.session.level() < FeatureLevel::L4 && cx.session.client().is_some() => {
-            call.refuse(metadata::lacks_level_4(cx, "this call"));
+        call if !cx.session.level().has(Feature::Posix) && cx.session.client().is_some() => {
+            call.refuse(metadata::needs_posix(cx, "this call"));
         }
         PosixCall::Link { file, parent, name, done } => serve(cx, names::Link { file, parent, name }, done),
         PosixCall::CreateUnnamed { parent, mode, uid, gid, done } => {

@@ -1,10 +1,10 @@
-//! A lane's permits, and the one decision whether it serves a request by itself.
+//! A lane's warrants, and the one decision whether it serves a request by itself.
 
 use super::bases::Written;
 use super::chunks::ChunkSlot;
-use super::permit::{Claim, LentMap, Permit, Terms, Writer};
 use super::request::{Op, Request};
 use super::table::Table;
+use super::warrant::{Claim, LentMap, Terms, Warrant, Writer};
 use crate::call::Handle;
 use shards::numbers::ByNumber;
 use shards::{BLOCK_BYTES, Timestamp};
@@ -13,10 +13,10 @@ use wire::mds_api::ChunkMap;
 use wire::{FileId, MAX_IO_BYTES};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
-/// Permits that a tick looks at. It only frees memory: each request checks its own permit.
+/// Warrants that a tick looks at. It only frees memory: each request checks its own warrant.
 const REVIEWED_AT_ONCE: usize = 64;
 
-/// The lane's copy of a file's permit. Only this lane touches the reference counts.
+/// The lane's copy of a file's warrant. Only this lane touches the reference counts.
 struct Lent {
     terms: Arc<Terms>,
     size: u64,
@@ -24,7 +24,7 @@ struct Lent {
     chunks: ByNumber<u32, LentChunk>,
     /// The count of the file's replaced maps up to which `chunks` lacks them.
     replaced_seen: u64,
-    /// Its part of [`Permits::map_count`].
+    /// Its part of [`Warrants::map_count`].
     map_count: usize,
 }
 
@@ -74,25 +74,25 @@ pub(super) struct Admitted<'a> {
 /// Why a lane does not send a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unfit {
-    /// A permit, or a better one, would help.
-    NoPermit,
+    /// A warrant, or a better one, would help.
+    NoWarrant,
     /// The write has withdrawn its claim, and the control node waits to hear that.
     Released,
     Otherwise,
 }
 
-pub(super) struct Permits {
+pub(super) struct Warrants {
     writer: Writer,
     by_file: Table<FileId, Lent>,
-    /// The maps that the permits had when each was last added or reviewed.
+    /// The maps that the warrants had when each was last added or reviewed.
     map_count: usize,
     /// The place in `by_file` below which the next review goes on.
     reviewed_to: usize,
 }
 
-impl Permits {
-    pub fn new(lane: usize) -> Permits {
-        Permits { writer: Writer::lane(lane), by_file: Table::default(), map_count: 0, reviewed_to: 0 }
+impl Warrants {
+    pub fn new(lane: usize) -> Warrants {
+        Warrants { writer: Writer::lane(lane), by_file: Table::default(), map_count: 0, reviewed_to: 0 }
     }
 
     /// Finds the chunk of a request, claims the blocks of a write, and charges the file's limits.
@@ -108,7 +108,7 @@ impl Permits {
             return Err(Unfit::Otherwise);
         }
         let lent = self.by_file.get_mut(&op.handle.file).filter(|lent| lent.is_valid_for(op.handle));
-        let lent = lent.ok_or(Unfit::NoPermit)?;
+        let lent = lent.ok_or(Unfit::NoWarrant)?;
         lent.follow_replaced();
         let Lent { terms, size, is_recorded, chunks, replaced_seen, .. } = lent;
         let index = offset / terms.chunk_bytes;
@@ -117,13 +117,13 @@ impl Permits {
             return Err(Unfit::Otherwise);
         }
         if end > *size || op.how.sync && !*is_recorded {
-            return Err(Unfit::NoPermit);
+            return Err(Unfit::NoWarrant);
         }
-        let chunk = chunks.get_mut(&(index as u32)).ok_or(Unfit::NoPermit)?;
+        let chunk = chunks.get_mut(&(index as u32)).ok_or(Unfit::NoWarrant)?;
         let is_within_limits = || terms.meter.as_ref().is_none_or(|meter| meter.take_if_first(now, len));
         let claim = if is_write {
             let claims = terms.claims.as_ref().filter(|_| chunk.may_write);
-            let claims = claims.ok_or(Unfit::NoPermit)?;
+            let claims = claims.ok_or(Unfit::NoWarrant)?;
             let blocks = offset / BLOCK..end / BLOCK;
             let claim = claims.publish(self.writer, &blocks).ok_or(Unfit::Otherwise)?;
             // The gate comes after the claims: the control node withdraws its own after it has closed the gate.
@@ -148,15 +148,15 @@ impl Permits {
         })
     }
 
-    /// The committed size that a valid permit shows.
+    /// The committed size that a valid warrant shows.
     pub fn size(&self, handle: Handle) -> Option<u64> {
         self.by_file.get(&handle.file).filter(|lent| lent.is_valid_for(handle)).map(|lent| lent.size)
     }
 
-    pub fn add(&mut self, Permit { terms, size, is_recorded, maps, replaced_seen }: Permit) {
+    pub fn add(&mut self, Warrant { terms, size, is_recorded, maps, replaced_seen }: Warrant) {
         let file = terms.handle.file;
         let mut known = self.remove(file).filter(|lent| lent.terms.are(&terms));
-        // First, because the permit may bring the successors of replaced maps.
+        // First, because the warrant may bring the successors of replaced maps.
         known.iter_mut().for_each(Lent::follow_replaced);
         let mut chunks = known.map(|lent| lent.chunks).unwrap_or_default();
         for LentMap { index, map, written, may_write } in maps {
@@ -175,12 +175,12 @@ impl Permits {
         self.by_file.remove(&file).inspect(|lent| self.map_count -= lent.map_count)
     }
 
-    /// Drops recalled permits and replaced maps, among the next few permits. Returns how many maps are left.
+    /// Drops recalled warrants and replaced maps, among the next few warrants. Returns how many maps are left.
     pub fn drop_outdated(&mut self) -> usize {
         let count = self.by_file.count();
         let end = if self.reviewed_to == 0 { count } else { self.reviewed_to.min(count) };
         self.reviewed_to = end.saturating_sub(REVIEWED_AT_ONCE);
-        // Downwards, because a removal moves the last permit into its place.
+        // Downwards, because a removal moves the last warrant into its place.
         for place in (self.reviewed_to..end).rev() {
             let (file, lent) = self.by_file.at_mut(place);
             if lent.terms.hold() {

@@ -3,10 +3,10 @@
 
 use super::attempt::{Attempt, End, Report, Sent};
 use super::chunks::{Chunk, ChunkSlot, Chunks};
-use super::permit::{Claim, Shared, Terms};
 use super::ports::Caller;
 use super::request::{Outcome, ToControl};
 use super::volume_meter::Submitted;
+use super::warrant::{Claim, Shared, Terms};
 use crate::core::traces::PartTrace;
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
@@ -89,9 +89,9 @@ pub(super) struct Begun {
 }
 
 impl Begun {
-    /// Whether the permit and the map that the request was sent with are still valid.
+    /// Whether the warrant and the map that the request was sent with are still valid.
     #[inline(always)]
-    pub fn is_permitted(&self) -> bool {
+    pub fn is_warranted(&self) -> bool {
         self.terms.hold() && !self.terms.gate.replaced.includes(self.index, self.replaced_seen)
     }
 

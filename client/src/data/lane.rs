@@ -1,29 +1,29 @@
 //! A lane: a state machine that takes requests from front ends and sends them to shards.
 //!
-//! With a [`Permit`] for the file, a read or write of whole blocks within one chunk takes one attempt, and allocates
-//! nothing. Any other request is *forwarded* to the control node, which sends a permit with the result. If an attempt
+//! With a [`Warrant`] for the file, a read or write of whole blocks within one chunk takes one attempt, and allocates
+//! nothing. Any other request is *forwarded* to the control node, which sends a warrant with the result. If an attempt
 //! fails, the control node *resumes* the request: it alone repeats, refreshes maps and gives up.
 //!
-//! The way out is [`Lane::submit`], [`Permits::admit`], [`Router::start`] and [`Links::send`]. The way back is
+//! The way out is [`Lane::submit`], [`Warrants::admit`], [`Router::start`] and [`Links::send`]. The way back is
 //! [`Links::on_frame`], [`Router::review`] and [`Lane::ended`]. They pass the id of the request's [`Flight`].
 //!
 //! Invariants:
 //! - every request completes exactly once;
-//! - a read completes only if its permit, its map and the session's leases are still valid when the data has arrived;
+//! - a read completes only if its warrant, its map and the session's leases are still valid when the data has arrived;
 //! - a write holds its claim from before it is sent until it completes.
 
-use super::admission::{Admitted, Permits, Unfit};
+use super::admission::{Admitted, Unfit, Warrants};
 use super::attempt::{Attempt, End, Job, Owner, Report, Route};
 use super::chunks::ChunkSlot;
 use super::flight::{Begun, Flight};
 use super::links::{Identity, Links};
 use super::overdue::OverdueWatch;
-use super::permit::Shared;
 use super::ports::{Caller, Port, Ports};
 use super::request::{Op, Outcome, Request, Ticket, ToControl, ToLane};
 use super::route::Router;
 use super::slots::Slots;
 use super::volume_meter::{Submitted, VolumeCounts, VolumeMeter};
+use super::warrant::Shared;
 use crate::call::{Handle, PendingRequest, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{TELL_EVERY, WAITS_LONG};
@@ -87,7 +87,7 @@ pub struct Lane {
     pub(crate) links: Links,
     router: Router,
     overdue: OverdueWatch,
-    permits: Permits,
+    warrants: Warrants,
     /// How many maps the control node has, if this lane makes its attempts.
     pub(crate) chunks_of_control: usize,
     /// By their tickets.
@@ -118,7 +118,7 @@ impl Lane {
             shared,
             router: Router::new(timer(number, HEDGE_TIMER)),
             overdue: OverdueWatch::default(),
-            permits: Permits::new(number),
+            warrants: Warrants::new(number),
             chunks_of_control: 0,
             handed: Slots::default(),
             ports: Ports::default(),
@@ -160,7 +160,7 @@ impl Lane {
     }
 
     pub(super) fn is_known_to_reach(&self, handle: Handle, end: u64) -> bool {
-        self.permits.size(handle).is_some_and(|size| end <= size)
+        self.warrants.size(handle).is_some_and(|size| end <= size)
     }
 
     /// Whether something waits to be delivered to the control node.
@@ -175,7 +175,7 @@ impl Lane {
         let caller = self.ports.enter(port, tag);
         let now = io.now();
         let Admitted { terms, chunk, offset, index, offset_in_chunk, len, claim, replaced_seen } =
-            match self.permits.admit(&op, now) {
+            match self.warrants.admit(&op, now) {
                 Ok(admitted) => admitted,
                 Err(unfit) => return self.forward(caller, op, unfit, now),
             };
@@ -247,7 +247,7 @@ impl Lane {
         let Some(begun) = &flight.request else { return self.report(id, end) };
         let End::Done(data) = end else { return self.report(id, end) };
         // The data of such a read may come from a deposed primary, or from a chunk that has left the file.
-        if begun.claim.is_none() && !(begun.is_permitted() && self.shared.leases_are_valid(now)) {
+        if begun.claim.is_none() && !(begun.is_warranted() && self.shared.leases_are_valid(now)) {
             return self.report(id, End::Again);
         }
         if now.0.saturating_sub(begun.began.0) > self.slow_request_ns
@@ -274,8 +274,8 @@ impl Lane {
     /// Takes every request that the lane does not send.
     #[inline(never)]
     fn forward(&mut self, caller: Caller, op: Op, unfit: Unfit, now: Timestamp) {
-        // Completed writes are durable, and under a permit no write of this client has completed that is not.
-        if matches!(op.request, Request::Flush) && self.permits.size(op.handle).is_some() {
+        // Completed writes are durable, and under a warrant no write of this client has completed that is not.
+        if matches!(op.request, Request::Flush) && self.warrants.size(op.handle).is_some() {
             self.meter.flushed();
             return self.ports.complete(caller, Ok(Outcome::Done));
         }
@@ -287,7 +287,7 @@ impl Lane {
             _ => None,
         };
         let ticket = self.ticket_for(Handed::Forwarded(caller, Submitted::of(&op, now), data));
-        self.outbox.push_back(ToControl::Forward { ticket, op, wants_permit: unfit == Unfit::NoPermit });
+        self.outbox.push_back(ToControl::Forward { ticket, op, wants_warrant: unfit == Unfit::NoWarrant });
     }
 
     /// Takes every flight that does not complete a request: the control node's own, and those that it must resume.
@@ -400,7 +400,7 @@ impl Lane {
                 self.links.give_up_overdue(io, cs);
                 self.take_reports(io);
             }
-            ToLane::Permit(permit) => self.permits.add(*permit),
+            ToLane::Warrant(warrant) => self.warrants.add(*warrant),
             ToLane::Done { request, result, cause } => self.done(io, request, result, cause),
             ToLane::Count { waiter } => {
                 let stats = Box::new(self.take_stats());
@@ -428,7 +428,7 @@ impl Lane {
         }
         io.set_cooperative(self.links.flights.len() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
-        let chunks = self.permits.drop_outdated().max(self.chunks_of_control);
+        let chunks = self.warrants.drop_outdated().max(self.chunks_of_control);
         self.links.chunks.make_room_for(chunks);
         self.router.bases.make_room_for(chunks);
         self.handed.shrink();

@@ -10,7 +10,7 @@
 //! | [`table`] | how files, servers and connections are found |
 //! | [`ports`] | completions that wait for their front ends |
 //! | [`budget`] | what all queues of a disk may have in flight |
-//! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
+//! | [`warrant`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`replaced`] | the maps that lanes must drop |
 //! | [`lane_set`] | which lanes host the queues of a disk |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
@@ -39,7 +39,6 @@ mod links;
 pub(crate) mod meter;
 mod nearest;
 mod overdue;
-pub(crate) mod permit;
 mod polling;
 mod ports;
 mod replaced;
@@ -48,6 +47,7 @@ mod route;
 mod slots;
 mod table;
 mod volume_meter;
+pub(crate) mod warrant;
 
 pub use budget::{Budget, BudgetShare};
 pub(crate) use front::LaneMailbox;

@@ -1,7 +1,7 @@
 //! What front ends ask of a lane, and the messages between lanes and the control node.
 
 use super::attempt::Report;
-use super::permit::Permit;
+use super::warrant::Warrant;
 use super::{Identity, Lane};
 use crate::call::{Done, Handle, PendingRequest, SeekFor, Stats, WriteHow};
 use crate::core::RequestId;
@@ -99,11 +99,11 @@ pub(crate) enum ToControl {
         op: Op,
         done: Done<Outcome>,
     },
-    /// A request that the lane has not begun. `wants_permit`: it could have with a permit and the chunk's map.
+    /// A request that the lane has not begun. `wants_warrant`: it could have with a warrant and the chunk's map.
     Forward {
         ticket: Ticket,
         op: Op,
-        wants_permit: bool,
+        wants_warrant: bool,
     },
     /// A request whose attempt has failed. The lane keeps the claim of a write until it gets the result.
     Resume {
@@ -168,7 +168,7 @@ pub(crate) enum ToLane {
         cs: CsId,
     },
     Identity(Box<Identity>),
-    Permit(Box<Permit>),
+    Warrant(Box<Warrant>),
     /// `cause`: what has delayed a forwarded request, if volumes are counted.
     Done {
         request: u64,

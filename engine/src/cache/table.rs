@@ -18,7 +18,7 @@ use super::{SLOT_BYTES, Version};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::{Buf, BufMut};
 use wire::cache_file::{CHUNK_SERVER_MAGIC, SHARED_MAGIC};
-use wire::{BLOCK_BYTES, ChunkId, FeatureLevel};
+use wire::{BLOCK_BYTES, ChunkId, Feature, FeatureLevel};
 
 /// Magic and version. The two versions differ in nothing else, and one file may have pages of both.
 const FORMATS: [([u8; 8], u32); 2] = [(SHARED_MAGIC, 1), (CHUNK_SERVER_MAGIC, 2)];
@@ -54,7 +54,7 @@ pub(super) fn encode(
     entries: impl Iterator<Item = Entry>,
 ) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
-    let (magic, version) = FORMATS[usize::from(level >= FeatureLevel::L2)];
+    let (magic, version) = FORMATS[usize::from(level.has(Feature::CacheTable2))];
     b[0..8].copy_from_slice(&magic);
     b[8..12].copy_from_slice(&version.to_le_bytes());
     b[16..32].copy_from_slice(id);

@@ -8,7 +8,7 @@ use wire::coding::{
     CodedChunk, CodingReply, CodingRequest, CodingStat, DESCRIBED_CHUNKS, Encoding, EncodingInUse, Progress,
 };
 use wire::mds_api::{ClusterStat, MdsReply, MdsRequest};
-use wire::{ChunkId, FeatureLevel, FileId};
+use wire::{ChunkId, Feature, FileId};
 
 fn ask(link: &mut MdsLink, request: CodingRequest) -> Result<CodingReply> {
     match link.ask(&MdsRequest::Coding(Box::new(request)))? {
@@ -19,7 +19,7 @@ fn ask(link: &mut MdsLink, request: CodingRequest) -> Result<CodingReply> {
 
 /// Of the cluster. `None` if no chunk is coded, or the master does not tell.
 pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
-    if link.stamp().level < FeatureLevel::L5 {
+    if !link.stamp().level.has(Feature::ErasureCoding) {
         return None;
     }
     match ask(link, CodingRequest::Stat) {
@@ -38,7 +38,7 @@ pub fn progress(link: &mut MdsLink, request: CodingRequest) -> Result<Progress> 
 
 /// See [`CodingReply::Failures`]. A master below level 8 reports none.
 pub fn failures(link: &mut MdsLink, file: FileId) -> Result<u64> {
-    if link.has_answered_below(FeatureLevel::L8) {
+    if link.has_answered_below(Feature::CodingReports.level()) {
         return Ok(0);
     }
     match ask(link, CodingRequest::Failures { file })? {
@@ -49,7 +49,7 @@ pub fn failures(link: &mut MdsLink, file: FileId) -> Result<u64> {
 
 /// The encodings that are set. Below level 8 only that of the root is known.
 pub fn encodings(link: &mut MdsLink, stat: &ClusterStat) -> Result<Vec<EncodingInUse>> {
-    if link.has_answered_below(FeatureLevel::L8) {
+    if link.has_answered_below(Feature::CodingReports.level()) {
         let properties = crate::properties::of(link, wire::ROOT)?;
         let set = properties.iter().filter(|property| property.name == wire::property::ENCODING);
         let of_root =

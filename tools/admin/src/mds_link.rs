@@ -65,7 +65,7 @@ const KEPT_SHARDS: usize = 16;
 const KEEP_LINE: Duration = Duration::from_secs(10);
 
 /// What is at the address of a metadata server.
-pub enum Standing {
+pub enum Presence {
     /// It has taken the connection and not answered, as when it starts, is overloaded or changes its keys.
     Busy,
     Master,
@@ -222,17 +222,17 @@ impl MdsLink {
     }
 
     /// Asks one server, once.
-    pub fn standing_of(&mut self, addr: SocketAddr) -> Standing {
+    pub fn presence_at(&mut self, addr: SocketAddr) -> Presence {
         match self.ask_one(addr, &MdsRequest::GetConfig) {
-            Ok(MdsReply::Failed { status: Status::NotMaster, master, .. }) => Standing::Follower(master),
-            Ok(_) => Standing::Master,
+            Ok(MdsReply::Failed { status: Status::NotMaster, master, .. }) => Presence::Follower(master),
+            Ok(_) => Presence::Master,
             Err(ConnectError::Refused { status, reason }) if status != Status::WrongCluster => {
-                Standing::Refuses(reason)
+                Presence::Refuses(reason)
             }
             Err(ConnectError::Closed | ConnectError::Send(_) | ConnectError::TimedOut { .. }) => {
-                Standing::Busy
+                Presence::Busy
             }
-            Err(_) => Standing::Silent,
+            Err(_) => Presence::Silent,
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
 use std::time::Duration;
+use wire::Feature;
 use wire::coding::CodingStat;
 use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, Outage, Overview, mds_to_try};
 use wire::usage::{BusyFile, UsageReply, UsageRequest};
@@ -63,7 +64,7 @@ impl Watch {
     pub fn look_at_files_too(&mut self) -> News {
         let mut news = self.look();
         if news.stat.is_ok()
-            && !self.link.has_answered_below(wire::FeatureLevel::L4)
+            && !self.link.has_answered_below(Feature::FileLoads.level())
             && let Ok(MdsReply::Usage(reply)) =
                 self.link.ask(&MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)))
             && let UsageReply::BusiestFiles(files) = *reply

@@ -13,7 +13,7 @@ use wire::coding::{CodingRequest, CodingStat, Encoding};
 use wire::encryption::ENCRYPTION_KEY;
 use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
 use wire::property::ENCODING;
-use wire::{FeatureLevel, FileId};
+use wire::{Feature, FileId};
 
 /// Most directories in one request that changes everything below them.
 const MOST_DIRECTORIES: usize = 256;
@@ -86,8 +86,8 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         return Err(format!("{path}: the chunk size of a file with data can't change. Nothing was changed"));
     }
     let typed = changes.iter().rev().find_map(properties::Change::encoding).map(str::to_string);
-    if typed.is_some() && link.has_answered_below(FeatureLevel::L5) {
-        return Err(wire::level::needs_level("erasure coding", FeatureLevel::L5, link.stamp().level));
+    if typed.is_some() && link.has_answered_below(Feature::ErasureCoding.level()) {
+        link.stamp().level.require(Feature::ErasureCoding)?;
     }
     let encoding = match &typed {
         Some(typed) => Encoding::parse(typed).ok(),
@@ -314,7 +314,7 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
 
 /// `None` unless it is a regular file with coded chunks.
 fn coded_of(link: &mut MdsLink, attr: &FileAttr) -> Outcome<Option<CodingStat>> {
-    if attr.kind != FileKind::File || link.has_answered_below(FeatureLevel::L5) {
+    if attr.kind != FileKind::File || link.has_answered_below(Feature::ErasureCoding.level()) {
         return Ok(None);
     }
     let space = coding::progress(link, CodingRequest::Progress { file: attr.file })?.space;

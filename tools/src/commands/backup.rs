@@ -9,7 +9,7 @@ use shards::text::at;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use wire::FeatureLevel;
+use wire::Feature;
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::recovery::BackupPiece;
 
@@ -27,7 +27,7 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     aside.write_all(&bytes).and_then(|()| aside.as_file().sync_all()).map_err(at(file))?;
     aside.persist(&target).map_err(|failed| at(file)(failed.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
-    if copy.state.level() >= FeatureLevel::L3
+    if copy.state.level().has(Feature::BackupTimes)
         && let Err(why) = link.ask(&MdsRequest::BackedUp { time_ms: copy.time_ms })
     {
         eprintln!("pstorage: the backup is complete, but the cluster has not recorded its time: {why}");

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use wire::coding::{CodingRequest, Progress};
 use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::ENCODING;
-use wire::{FeatureLevel, FileId};
+use wire::{Feature, FileId};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Files that are asked about in one round.
@@ -97,15 +97,15 @@ impl Subject {
 
 fn is_deleted(link: &mut MdsLink, file: FileId) -> bool {
     // Only a master that answers can tell.
-    let has_answered = |link: &MdsLink| link.stamp().level >= FeatureLevel::L5;
+    let has_answered = |link: &MdsLink| link.stamp().level.has(Feature::ErasureCoding);
     has_answered(link) && link.ask(&MdsRequest::GetAttr { file }).is_err() && has_answered(link)
 }
 
 pub fn encode(context: &Context, arguments: &Arguments) -> Outcome {
     let (path, mut link) = (&arguments.path, context.link()?);
     let top = link.resolve(path)?;
-    if link.has_answered_below(FeatureLevel::L5) {
-        return Err(wire::level::needs_level("erasure coding", FeatureLevel::L5, link.stamp().level));
+    if link.has_answered_below(Feature::ErasureCoding.level()) {
+        link.stamp().level.require(Feature::ErasureCoding)?;
     }
     let mut subjects = subjects(&mut link, path, &top)?;
     for subject in &mut subjects {

@@ -6,7 +6,7 @@ use super::make::{check_ip, check_mounted};
 use super::make_mds::check_ports;
 use super::roll_forward::{ArchiveOptions, ArchiveReader, RolledForward};
 use super::services;
-use crate::mds_link::{MdsLink, Standing};
+use crate::mds_link::{MdsLink, Presence};
 use crate::{Context, Outcome};
 use mds::control::{KIND, MdsControl, MdsPeer};
 use mds::recovery::{MetadataCopy, Reader, Recovered, SUPERSEDED, backup};
@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use wire::auth::Credentials;
-use wire::{ClusterId, FeatureLevel, MdsId};
+use wire::{ClusterId, Feature, MdsId};
 
 /// A killed server holds its lock a moment longer than it is visible.
 pub(super) const LOCK_WITHIN: Duration = Duration::from_secs(2);
@@ -268,7 +268,7 @@ fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy, archive: Value) -> V
 }
 
 fn level_note(copy: &MetadataCopy) -> Option<String> {
-    let (level, needed) = (copy.state.level(), FeatureLevel::L3);
+    let (level, needed) = (copy.state.level(), Feature::Recovery.level());
     (level < needed).then(|| {
         format!(
             "The recovery raises the feature level from {level} to {needed}: all chunk servers and clients must run this \
@@ -312,25 +312,25 @@ fn refuse_running_cluster(context: &Context, copy: Option<&MetadataCopy>) -> Out
     let credentials = Credentials::load(&context.etc, cluster).unwrap_or(Credentials::Open);
     let began = Instant::now();
     let ask = |mut addr: SocketAddr| loop {
-        match MdsLink::new(cluster, credentials.clone(), &[]).hasty().standing_of(addr) {
-            Standing::Follower(master) if began.elapsed() < ELECTION => {
+        match MdsLink::new(cluster, credentials.clone(), &[]).hasty().presence_at(addr) {
+            Presence::Follower(master) if began.elapsed() < ELECTION => {
                 addr = master.filter(|master| !addrs.contains(master)).unwrap_or(addr);
                 std::thread::sleep(ELECTION / 10);
             }
-            Standing::Busy if began.elapsed() < ELECTION => std::thread::sleep(ELECTION / 10),
-            Standing::Master => {
+            Presence::Busy if began.elapsed() < ELECTION => std::thread::sleep(ELECTION / 10),
+            Presence::Master => {
                 return Err(format!(
                     "cluster '{cluster}' has a master at {addr}, so there is nothing to recover. To replace a \
                      lost server, use rm-mds and add-mds. Nothing was changed"
                 ));
             }
-            Standing::Refuses(why) => {
+            Presence::Refuses(why) => {
                 return Err(format!(
                     "a metadata server runs at {addr} and may be the master, but can't be asked: {why}. Stop it first. \
                      Nothing was changed"
                 ));
             }
-            Standing::Follower(_) | Standing::Busy | Standing::Silent => return Ok(()),
+            Presence::Follower(_) | Presence::Busy | Presence::Silent => return Ok(()),
         }
     };
     std::thread::scope(|scope| {

@@ -10,7 +10,7 @@ use shards::output::one_line;
 use wire::mds_api::{FileKind, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles};
 use wire::token::{Token, TokenId};
-use wire::{CsId, FeatureLevel, MdsId, NodeId, ROOT};
+use wire::{CsId, Feature, MdsId, NodeId, ROOT};
 
 const MAX_LIFETIME_S: u64 = 10 * 366 * 86_400;
 
@@ -128,7 +128,7 @@ pub fn ask_list(link: &mut MdsLink, request: RightsRequest) -> admin::Result<Opt
     match link.ask(&MdsRequest::Rights(Box::new(request))) {
         Ok(MdsReply::Rights(list)) => Ok(Some(list)),
         Ok(_) => Err(admin::Error::UnexpectedReply),
-        Err(_) if link.has_answered_below(FeatureLevel::L3) => Ok(None),
+        Err(_) if link.has_answered_below(Feature::NodeRights.level()) => Ok(None),
         Err(why) => Err(why),
     }
 }
@@ -138,7 +138,7 @@ fn link_for(context: &Context, command: &str) -> Outcome<(MdsLink, Box<RightsLis
     let mut link = context.link()?.sealed();
     match ask_list(&mut link, RightsRequest::List)? {
         Some(list) => Ok((link, list)),
-        None => Err(wire::level::needs_level(command, FeatureLevel::L3, link.stamp().level)),
+        None => Err(wire::level::needs_level(command, Feature::NodeRights.level(), link.stamp().level)),
     }
 }
 

@@ -95,10 +95,10 @@ impl Site {
     ) -> crate::Result<Site> {
         let mut link = access.link()?;
         link.resolve("/")?;
-        if link.stamp().level < FeatureLevel::L4 {
+        if !link.stamp().level.has(Feature::Transfers) {
             return Err(admin::Error::LevelTooLow {
                 what: format!("'{purpose}'"),
-                needed: FeatureLevel::L4,
+                needed: Feature::Transfers.level(),
                 level: link.stamp().level,
             }
             .into());

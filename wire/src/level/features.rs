@@ -26,17 +26,32 @@ macro_rules! features {
 }
 
 features! {
+    L2 CacheTable2 "the second format of the read cache's table";
+    L2 ClusterIdentity "the identity of a cluster";
+    L2 DelegatedPaths "relying on the names above a delegated directory";
+    L2 DropAhead "deleting the chunks beyond the end of a closed file";
+    L2 BlockRepair "repairing single blocks";
+    L2 OverwritingBackfills "copying over a replica without emptying it";
     L2 ReplicaComparison "comparing replicas";
+    L3 BackupTimes "recording the time of a backup";
+    L3 DataSegments "a shard with several data files";
+    L2 Stamps "recording a sequence without a write";
     L3 GapTracking "tracking the gaps in a replica's writes";
     L3 HealthReports "reporting overdue scrubs and unreachable servers";
+    L3 LaneConnections "a connection for each lane of a client";
     L3 NodeRights "limiting the rights of a node";
     L3 Recovery "recovering the metadata";
     L3 Relays "relaying through another chunk server";
+    L3 RequiredIdentity "refusing peers that lack the cluster's identity";
     L3 SecondaryReads "reading from a secondary";
     L4 ChunkFamilies "tracking the chunks that share extents";
+    L4 FileLoads "reporting the load of each file";
     L4 Posix "a hard link, an ACL or a name that is not UTF-8";
     L4 Properties "an inherited attribute";
+    L4 SessionAdoption "replacing a mount's process";
+    L4 SharedLocks "a range lock that holds across hosts";
     L4 Snapshots "a snapshot";
+    L4 Transfers "transferring files between clusters";
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
@@ -74,6 +89,7 @@ features! {
     L8 Ancestry "using the ancestors of a fork";
     L8 BackupFaults "reporting damaged backups and marking what is restored from them";
     L8 ChunkBatches "making several forks and new chunks with one log entry";
+    L8 CodingReports "reporting failed conversions and the encodings in use";
     L8 CommitNotes "sending the watermarks of several chunks together";
     L8 FailedTargets "reporting an iSCSI target that a running gateway can't start";
     L8 HostAddresses "testing the ports of a host, and changing the address of a metadata server";
@@ -86,6 +102,7 @@ features! {
     L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
+    L9 CopyTurns "giving copies the time that the clients of another server leave";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 SpaceCounts "counting the space of files on the chunk servers";
     L9 UsageRecords "keeping usage records";

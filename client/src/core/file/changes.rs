@@ -10,7 +10,7 @@ use super::edges::{Edge, Edges};
 use super::lending::{Holder, Lending};
 use super::locks::{Blocks, Cancelled, RangeLocks};
 use crate::core::requests::RequestId;
-use crate::data::permit::{Gate, SLOTS};
+use crate::data::warrant::{Gate, SLOTS};
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, Timestamp};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Op(u64);
 
-/// The change that stands for all writes of lanes under recalled permits. It is older than any other.
+/// The change that stands for all writes of lanes under recalled warrants. It is older than any other.
 const LANE_WRITES: Op = Op(0);
 pub const ALL_BLOCKS: Blocks = 0..u64::MAX;
 
@@ -191,12 +191,12 @@ impl Changes {
         self.lending.open(to_write, &self.locks, &self.edges)
     }
 
-    /// Ends all permits of lanes. Their writes in progress count as one change from now on, so that whatever waits for
+    /// Ends all warrants of lanes. Their writes in progress count as one change from now on, so that whatever waits for
     /// changes waits for them too.
     pub fn recall_lanes(&mut self) {
         if self.lending.close() {
             self.active += 1;
-            assert!(self.changes.insert(LANE_WRITES), "lanes get no permit while they drain");
+            assert!(self.changes.insert(LANE_WRITES), "lanes get no warrant while they drain");
         }
     }
 
@@ -214,7 +214,7 @@ impl Changes {
         self.forget_contents();
     }
 
-    /// The file's blocks may change without a write of this client: ends all permits, and keeps no block.
+    /// The file's blocks may change without a write of this client: ends all warrants, and keeps no block.
     pub fn forget_contents(&mut self) {
         self.recall_lanes();
         if !on(Sabotage::EdgeOutlastsLease) {

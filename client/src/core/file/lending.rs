@@ -1,4 +1,4 @@
-//! The control node's side of a file's permits ([`crate::data::permit`]): whether lanes may use the file by themselves.
+//! The control node's side of a file's warrants ([`crate::data::warrant`]): whether lanes may use the file by themselves.
 //!
 //! Invariants:
 //! - while the gate is open, every range that is locked or waited for in [`RangeLocks`], and every block among the
@@ -7,13 +7,13 @@
 
 use super::edges::Edges;
 use super::locks::{Blocks, RangeLocks};
-use crate::data::permit::{Claim, Claims, Gate, SLOTS, Writer};
+use crate::data::warrant::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use std::sync::Arc;
 
-/// A file is lent from this many forwarded requests on: a permit for a file that is read once is wasted.
+/// A file is lent from this many forwarded requests on: a warrant for a file that is read once is wasted.
 const LEND_AT_FORWARDS: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -68,7 +68,7 @@ impl Lending {
         self.claims.as_ref()
     }
 
-    /// Counts a forwarded request. True: a permit is worth its cost.
+    /// Counts a forwarded request. True: a warrant is worth its cost.
     pub fn is_in_demand(&mut self) -> bool {
         self.forwards = self.forwards.saturating_add(1);
         self.forwards >= LEND_AT_FORWARDS
@@ -105,7 +105,7 @@ impl Lending {
         self.is_open().then_some((gate, self.version))
     }
 
-    /// Recalls all permits. True: writes of lanes are in progress, and [`Lending::has_drained`] tells their end.
+    /// Recalls all warrants. True: writes of lanes are in progress, and [`Lending::has_drained`] tells their end.
     pub fn close(&mut self) -> bool {
         let Some(gate) = self.gate.as_ref().filter(|_| self.is_open()) else { return false };
         gate.close();
@@ -128,7 +128,7 @@ impl Lending {
         }
     }
 
-    /// True once, when the last write under a recalled permit has ended.
+    /// True once, when the last write under a recalled warrant has ended.
     pub fn has_drained(&mut self) -> bool {
         let has_drained = self.is_draining() && !self.must_wait(&(0..u64::MAX));
         if has_drained {

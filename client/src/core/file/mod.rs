@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`lease`], [`users`] | the lease; who has the file open, or waits to |
 //! | [`size`], [`growth`] | the size, and how much of it the MDS knows; order between writes that extend the file |
-//! | [`changes`], [`locks`], [`lending`] | operations in progress; order between overlapping changes; permits of lanes |
+//! | [`changes`], [`locks`], [`lending`] | operations in progress; order between overlapping changes; warrants of lanes |
 //! | [`edges`] | blocks that are kept for writes of parts of them |
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |
@@ -55,7 +55,7 @@ pub use users::Opener;
 
 use super::namespace::{LIFE, PRIVILEGES};
 use super::requests::RequestId;
-use crate::data::permit::LentMap;
+use crate::data::warrant::LentMap;
 use shards::{BLOCK_BYTES, Timestamp};
 use std::ops::Range;
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};

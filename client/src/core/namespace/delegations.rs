@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{ChunkMap, Delegated, FileAttr, FileKind, MdsRequest, ReleasedLease, mode_bits};
-use wire::{FeatureLevel, FileId, LeaseId};
+use wire::{Feature, FeatureLevel, FileId, LeaseId};
 
 /// A directory is requested after this many names were made or removed in a row, with shorter pauses than this.
 const ROW: u32 = 4;
@@ -245,7 +245,7 @@ impl Delegations {
         let above = names.recent.delegated(parent)?;
         // The MDS refuses other names, and passes ACLs on.
         let is_valid =
-            wire::name::is_valid(&new.name) && (level >= FeatureLevel::L4 || !new.name.contains('\0'));
+            wire::name::is_valid(&new.name) && (level.has(Feature::Posix) || !new.name.contains('\0'));
         if !is_valid
             || above.mode & mode_bits::DEFAULT_ACL != 0
             || names.recent.name(parent, &new.name).is_some()
@@ -431,7 +431,7 @@ impl Delegations {
     /// Servers of feature level 1 may not.
     pub fn keeps(&self, dentry: &Dentry, level: FeatureLevel, now: Timestamp) -> bool {
         let mut checks = self.held.values().filter_map(|held| held.checked_at(dentry));
-        checks.any(|checked| level >= FeatureLevel::L2 || now.since(checked) < LIFE)
+        checks.any(|checked| level.has(Feature::DelegatedPaths) || now.since(checked) < LIFE)
     }
 
     pub fn keep_in(&mut self, ledger: Arc<Ledger>) {

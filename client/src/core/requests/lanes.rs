@@ -11,17 +11,17 @@ use crate::core::file::Need;
 use crate::core::namespace::PRIVILEGES;
 use crate::core::transfers;
 use crate::data::attempt::{End, Loss, Report};
-use crate::data::permit::{Permit, Terms, Writer};
 use crate::data::request::{BEYOND_END, Op, Ticket, ToControl, ToLane};
+use crate::data::warrant::{Terms, Warrant, Writer};
 use crate::data::{Outcome, Request as LaneRequest};
 use crate::error::Result;
 use shards::{Buf, Timestamp};
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::mds_api::{DelayCause, LeaseMode, MdsRequest};
-use wire::{FeatureLevel, FileId};
+use wire::{Feature, FileId};
 
-/// A permit brings the known maps among this many chunks around the one that a lane has missed.
+/// A warrant brings the known maps among this many chunks around the one that a lane has missed.
 const MAPS_AT_ONCE: u32 = 16;
 
 /// Handles the next report or message of lane 0. False: there is none.
@@ -47,12 +47,12 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
         ToControl::NewLane { done } => done(cx.lanes.new_lane(cx.config)),
         ToControl::Started { post } => cx.lanes.lane_started(post),
         ToControl::Perform { op, done } => serve(cx, Perform::new(op, None), done),
-        ToControl::Forward { ticket, op, wants_permit } => {
-            // A permit would not have helped a write that extends the file, and won't help the next one.
+        ToControl::Forward { ticket, op, wants_warrant } => {
+            // A warrant would not have helped a write that extends the file, and won't help the next one.
             let is_within = |bytes: &Range<u64>| bytes.end <= cx.files.size_of(op.handle.file);
-            let permit_at =
-                op.request.bytes().filter(|bytes| wants_permit && is_within(bytes)).map(|bytes| bytes.start);
-            spawn(cx, Perform { permit_at, ..Perform::new(op, Some(ticket)) });
+            let warrant_at =
+                op.request.bytes().filter(|bytes| wants_warrant && is_within(bytes)).map(|bytes| bytes.start);
+            spawn(cx, Perform { warrant_at, ..Perform::new(op, Some(ticket)) });
         }
         ToControl::Resume { ticket, handle, offset, began, report } => {
             spawn(
@@ -103,8 +103,8 @@ pub struct Perform {
     op: Option<Op>,
     is_write: bool,
     pub(super) ticket: Option<Ticket>,
-    /// The lane could have served it with a permit for the chunk at this offset.
-    permit_at: Option<u64>,
+    /// The lane could have served it with a warrant for the chunk at this offset.
+    warrant_at: Option<u64>,
 }
 
 #[derive(Clone, Copy, IntoStaticStr)]
@@ -122,7 +122,7 @@ impl Perform {
     fn new(op: Op, ticket: Option<Ticket>) -> Perform {
         let (Handle { file, losses }, is_write) =
             (op.handle, matches!(op.request, LaneRequest::Write { .. }));
-        Perform { file, losses, op: Some(op), is_write, ticket, permit_at: None }
+        Perform { file, losses, op: Some(op), is_write, ticket, warrant_at: None }
     }
 }
 
@@ -177,11 +177,11 @@ impl Kind for Perform {
 
     fn end(&mut self, cx: &mut Context, task: &mut Task, result: &mut Result<Value>) {
         let Some(ticket) = self.ticket else { return };
-        if let Some(offset) = self.permit_at.filter(|_| result.is_ok())
-            && let Some(permit) =
+        if let Some(offset) = self.warrant_at.filter(|_| result.is_ok())
+            && let Some(warrant) =
                 lend(cx, ticket.lane, Handle { file: self.file, losses: self.losses }, offset, self.is_write)
         {
-            cx.lanes.send(cx.io, ticket.lane, ToLane::Permit(Box::new(permit)));
+            cx.lanes.send(cx.io, ticket.lane, ToLane::Warrant(Box::new(warrant)));
         }
         let cause = cx.volumes.ended(task.id(), cx.io.now().since(task.began()));
         answer(cx, ticket, result, cause);
@@ -194,11 +194,12 @@ fn answer(cx: &mut Context, ticket: Ticket, result: &mut Result<Value>, cause: O
     cx.lanes.send(cx.io, ticket.lane, ToLane::Done { request: ticket.request, result, cause });
 }
 
-/// A permit with the map of the chunk at `offset`, if the lane may have one.
-fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bool) -> Option<Permit> {
+/// A warrant with the map of the chunk at `offset`, if the lane may have one.
+fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bool) -> Option<Warrant> {
     // The read cache and the tracer must see every request. An older shard takes one connection of each client.
-    let may =
-        !cx.cache.exists() && !cx.traces.is_on() && (lane == 0 || cx.session.level() >= FeatureLevel::L3);
+    let may = !cx.cache.exists()
+        && !cx.traces.is_on()
+        && (lane == 0 || cx.session.level().has(Feature::LaneConnections));
     let f = cx
         .files
         .get_mut(handle.file)
@@ -224,7 +225,7 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     let replaced_seen = gate.replaced.count();
     let terms =
         Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, cipher, meter };
-    Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps, replaced_seen })
+    Some(Warrant { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps, replaced_seen })
 }
 
 /// Goes on with a lane's request as if its failed attempt had been the control node's. It takes no lock: the lane's claim

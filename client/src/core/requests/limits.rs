@@ -5,9 +5,9 @@ use super::{metadata, spawn};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use wire::Feature;
+use wire::FileId;
 use wire::mds_api::MdsRequest;
 use wire::usage::{AllLimits, FileCounts, MAX_FILES, Throughput, UsageRequest};
-use wire::{FeatureLevel, FileId};
 
 /// Waits until the file's limits allow a request of so many bytes.
 pub fn await_turn<W>(cx: &mut Context, task: &Task, file: FileId, bytes: u64, wait: W) -> Step<W> {
@@ -78,7 +78,7 @@ pub fn report_loads(cx: &mut Context) {
     maps::report_writing(cx, &loads);
     let (interval_ms, files) = cx.throttles.report(loads, cx.io.now(), |file| cx.files.get(file).is_some());
     if let Some(client) =
-        cx.session.client().filter(|_| cx.session.level() >= FeatureLevel::L4 && !files.is_empty())
+        cx.session.client().filter(|_| cx.session.level().has(Feature::FileLoads) && !files.is_empty())
     {
         cx.session
             .tell(cx.io, &MdsRequest::Usage(Box::new(UsageRequest::Report { client, interval_ms, files })));

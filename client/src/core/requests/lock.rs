@@ -13,11 +13,11 @@ use shards::sabotage::{Sabotage, on};
 use strum::IntoStaticStr;
 use wire::mds_api::{Holding, LockRequest, RangeLock};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{FeatureLevel, FileId, Status};
+use wire::{Feature, FileId, Status};
 
 /// Below feature level 4 the MDS knows no such locks, and they hold within this host.
 fn are_shared(cx: &Context) -> bool {
-    cx.session.level() >= FeatureLevel::L4
+    cx.session.level().has(Feature::SharedLocks)
 }
 
 fn check(cx: &mut Context, file: FileId, lock: &RangeLock) -> Result<()> {

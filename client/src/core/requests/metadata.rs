@@ -12,7 +12,7 @@ use shards::sabotage::{Sabotage, on};
 use strum::IntoStaticStr;
 use wire::mds_api::NO_XATTRS;
 use wire::mds_api::{MdsReply, MdsRequest, ReleasedLease};
-use wire::{FeatureLevel, FileId, LeaseId, Status};
+use wire::{Feature, FileId, LeaseId, Status};
 
 pub struct Metadata {
     /// Until it is sent.
@@ -249,9 +249,9 @@ impl Kind for AwaitSession {
     }
 }
 
-pub fn lacks_level_4(cx: &Context, what: &str) -> ClientError {
+pub fn needs_posix(cx: &Context, what: &str) -> ClientError {
     ClientError::refused(
         Status::NotSupported,
-        wire::level::needs_level(what, FeatureLevel::L4, cx.session.level()),
+        wire::level::needs_level(what, Feature::Posix.level(), cx.session.level()),
     )
 }

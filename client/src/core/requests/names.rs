@@ -14,7 +14,7 @@ use strum::IntoStaticStr;
 use wire::mds_api::mode_bits;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest, PosixChange};
 use wire::usage::UsageRequest;
-use wire::{FeatureLevel, FileId, Status};
+use wire::{Feature, FileId, Status};
 
 /// Entries of a directory that are requested at once. With a quarter of it, 1,000 files are listed an eighth slower on two
 /// busy cores.
@@ -153,7 +153,7 @@ fn create_request(
     let NewFile { uid, gid, exclusive, .. } = *new;
     // Below level 4 the MDS would store the umask.
     let mode =
-        if cx.session.level() < FeatureLevel::L4 { mode_bits::apply_umask(new.mode) } else { new.mode };
+        if cx.session.level().has(Feature::Posix) { new.mode } else { mode_bits::apply_umask(new.mode) };
     let (client, name) = (Default::default(), new.name.clone());
     MdsRequest::Create { client, parent, name, kind, mode, uid, gid, symlink_target, exclusive, open }
 }
@@ -164,7 +164,7 @@ pub fn make(cx: &Context, parent: FileId, new: &NewFile, kind: FileKind, target:
         return Err(ClientError::Invalid("empty name"));
     }
     // An older MDS would store the escapes, and older mounts would show them.
-    if cx.session.level() < FeatureLevel::L4 && wire::name::is_escaped(&target) {
+    if !cx.session.level().has(Feature::Posix) && wire::name::is_escaped(&target) {
         return Err(ClientError::Invalid("link targets must be UTF-8 below feature level 4"));
     }
     Ok(AttrCall::new(create_request(cx, parent, new, kind, target, false)))
@@ -412,10 +412,10 @@ impl Kind for RawCall {
     type Wait = ChangeWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let is_below_4 = cx.session.level() < FeatureLevel::L4;
+        let lacks_posix = !cx.session.level().has(Feature::Posix);
         match self.0.as_deref().expect("it starts once") {
-            MdsRequest::SetXattr { name, .. } if is_below_4 && wire::mds_api::is_acl(name) => {
-                return Err(metadata::lacks_level_4(cx, "an ACL"));
+            MdsRequest::SetXattr { name, .. } if lacks_posix && wire::mds_api::is_acl(name) => {
+                return Err(metadata::needs_posix(cx, "an ACL"));
             }
             // Writes take capabilities away.
             MdsRequest::SetXattr { file, .. } => {
@@ -428,7 +428,7 @@ impl Kind for RawCall {
             {
                 release::lingering(cx);
             }
-            MdsRequest::Usage(usage) if is_below_4 && matches!(**usage, UsageRequest::Space { .. }) => {
+            MdsRequest::Usage(usage) if lacks_posix && matches!(**usage, UsageRequest::Space { .. }) => {
                 return task.ask(cx, MdsRequest::StatFs, ChangeWait::Answer);
             }
             _ => {}

@@ -12,7 +12,7 @@ use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::extents::{EXTENT_BYTES, Listing};
 use wire::{BlockCrc, ChunkId};
-use wire::{FeatureLevel, FileId};
+use wire::{Feature, FileId};
 
 /// Chunks whose maps are looked at in one step.
 const CHUNKS_AT_ONCE: u32 = 256;
@@ -141,8 +141,8 @@ impl Kind for Extents {
     type Wait = Answer;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if cx.session.level() < FeatureLevel::L4 {
-            return Err(metadata::lacks_level_4(cx, "listing the extents of a file"));
+        if !cx.session.level().has(Feature::Posix) {
+            return Err(metadata::needs_posix(cx, "listing the extents of a file"));
         }
         task.hold(cx, self.file)?;
         // The answer covers the whole chunk. The length is what the request costs in a shard's fair queue.

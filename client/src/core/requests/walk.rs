@@ -22,7 +22,7 @@ use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::ROOT;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
-use wire::{FeatureLevel, FileId, LeaseId, Status};
+use wire::{Feature, FileId, LeaseId, Status};
 
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a name is looked up again because its file was gone before it could be opened.
@@ -42,14 +42,14 @@ fn checks_for(cx: &Context, path: &[Dentry]) -> Vec<CheckName> {
         let is_delegated = |directory: FileId| cx.names.recent().delegated(directory).is_some();
         // A directory is delegated only if its ctime shows that it was never renamed.
         is_delegated(dentry.parent)
-            || level >= FeatureLevel::L2 && is_delegated(dentry.file)
+            || level.has(Feature::DelegatedPaths) && is_delegated(dentry.file)
             || cx.delegations.keeps(dentry, level, cx.io.now())
     };
     let check = |request, file| CheckName { request: Some(Box::new(request)), file };
     let unsure: Vec<usize> = (0..path.len()).filter(|at| !(is_sure && is_ours(&path[*at]))).collect();
     if let [deepest, _, ..] = unsure[..]
         && !cx.delegations.holds(path[deepest].parent)
-        && (!cx.session.is_confined() || level >= FeatureLevel::L3)
+        && (!cx.session.is_confined() || level.has(Feature::NodeRights))
         && let Some(absolute) = absolute(&path[deepest..])
     {
         return vec![check(MdsRequest::Resolve { path: absolute }, path[deepest].file)];

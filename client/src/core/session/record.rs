@@ -10,9 +10,8 @@ use shards::sabotage::{Sabotage, on};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::level::needs_level;
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClientId, ClusterId, ClusterStamp, FeatureLevel};
+use wire::{ClientId, ClusterId, ClusterStamp, Feature, FeatureLevel};
 
 const SESSION_WORDS: usize = 6;
 
@@ -25,12 +24,8 @@ pub(crate) fn known_servers(ledger: &Ledger) -> Vec<SocketAddr> {
 
 /// Fails if the cluster's metadata servers can't let a process adopt the session.
 pub(crate) fn check_level(ledger: &Ledger) -> std::result::Result<(), String> {
-    match FeatureLevel(ledger.only(Kind::Session).map_or(1, |session| session.word(1) as u16)) {
-        level if level < FeatureLevel::L4 => {
-            Err(needs_level("replacing a mount's process", FeatureLevel::L4, level))
-        }
-        _ => Ok(()),
-    }
+    let level = FeatureLevel(ledger.only(Kind::Session).map_or(1, |session| session.word(1) as u16));
+    Ok(level.require(Feature::SessionAdoption)?)
 }
 
 pub struct StoredSession {

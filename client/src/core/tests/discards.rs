@@ -47,7 +47,7 @@ fn a_chunk_that_the_master_has_left_in_the_file_is_zeroed() {
 }
 
 #[test]
-fn a_drop_recalls_all_permits() {
+fn a_drop_recalls_all_warrants() {
     let mut rig = rig_with_chunk();
     assert!((0..2).any(|_| rig.file().changes.lend(true).is_some()));
     discard(&mut rig, 0, SIZE);

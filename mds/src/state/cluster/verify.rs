@@ -4,11 +4,11 @@ use super::Cluster;
 use crate::state::config;
 use crate::state::verify::{ID_WAS_GIVEN, Report, require};
 use shards::sorted::SortedSet;
-use wire::{CsId, FeatureLevel, NodeId};
+use wire::{CsId, Feature, NodeId};
 
 pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     let level = cluster.level();
-    let is_stamped = cluster.stamp.id.is_some() == (level > FeatureLevel::L1);
+    let is_stamped = cluster.stamp.id.is_some() == level.has(Feature::ClusterIdentity);
     require!(report, is_stamped, "a cluster has an identity from level 2 on", "level {level}");
     for (cs, record) in cluster.cs_list() {
         require!(report, cs.0 < cluster.next_cs, ID_WAS_GIVEN, "CS#{cs}");

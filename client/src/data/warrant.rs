@@ -1,7 +1,7 @@
 //! What lanes and the control node share. It is all atomic words, and nobody ever waits on one.
 //!
-//! The control node lends a file to a lane with a [`Permit`]: lease, size and chunk maps, valid while the file's
-//! [`Gate`] shows the permit's version. Closing the gate recalls all permits at once, without a message.
+//! The control node lends a file to a lane with a [`Warrant`]: lease, size and chunk maps, valid while the file's
+//! [`Gate`] shows the warrant's version. Closing the gate recalls all warrants at once, without a message.
 //!
 //! A writer publishes its blocks in its own row of the file's [`Claims`], and then reads the other rows. A sequentially
 //! consistent fence lies between, so of two overlapping writers at least one sees the other. A lane that sees another
@@ -102,9 +102,9 @@ fn raise(word: &AtomicU64, to: u64) {
 
 #[derive(Default)]
 pub(crate) struct Gate {
-    /// The version of a file's valid permits; 0 while there are none.
+    /// The version of a file's valid warrants; 0 while there are none.
     version: AtomicU64,
-    /// The maps in those permits that are valid no longer.
+    /// The maps in those warrants that are valid no longer.
     pub replaced: Replaced,
 }
 
@@ -118,7 +118,7 @@ impl Gate {
     }
 }
 
-/// What is the same in all permits of one version.
+/// What is the same in all warrants of one version.
 #[derive(Clone)]
 pub(crate) struct Terms {
     pub handle: Handle,
@@ -146,7 +146,7 @@ impl Terms {
     }
 }
 
-pub(crate) struct Permit {
+pub(crate) struct Warrant {
     pub terms: Terms,
     /// The MDS has committed at least this size.
     pub size: u64,
@@ -258,7 +258,7 @@ impl Default for Claims {
 }
 
 impl Claims {
-    /// Called before `writer` gets its permit.
+    /// Called before `writer` gets its warrant.
     pub fn admit(&self, writer: Writer) {
         self.writers.fetch_max(writer.0 + 1, SeqCst);
     }
