@@ -8,7 +8,7 @@ use super::command::{Command, Internal, Op};
 use crate::state::cluster::MdsRecord;
 use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
-use crate::state::ops::{Committed, NewFile, Rebirth, nanoseconds, parse_attribute};
+use crate::state::ops::{Committed, NewFile, Rebirth, Tables, nanoseconds, parse_attribute};
 use crate::state::{ops, queries};
 use wire::FileId;
 use wire::mds_api::MdsReply;
@@ -53,6 +53,11 @@ impl State {
         Outcome { reply, effects, changes: super::Changes { schedules, space } }
     }
 
+    pub(super) fn tables<'a>(&'a mut self, effects: &'a mut Vec<Effect>) -> Tables<'a> {
+        let State { namespace, chunks, leases, snapshots, cluster, recoveries, usages, .. } = self;
+        Tables { namespace, chunks, leases, snapshots, cluster, recoveries, usages, effects }
+    }
+
     fn sort_sharers(&mut self) {
         self.chunks.sort_sharers(|file| self.snapshots.policy_of(&self.namespace, file));
     }
@@ -73,11 +78,9 @@ impl State {
             next_lease: committed.leases.next_id(),
             chunks: &committed.chunks,
         };
-        let State { namespace, chunks, leases, snapshots, cluster, recoveries, .. } = self;
-        let me = ops::begin_recovery(
-            namespace, chunks, leases, snapshots, cluster, recoveries, rebirth, &committed,
-        );
-        self.quotas.update(namespace, chunks, leases, snapshots);
+        // No server is there to carry out effects.
+        let me = ops::begin_recovery(&mut self.tables(&mut Vec::new()), rebirth, &committed);
+        self.quotas.update(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
         me
     }
 
@@ -140,39 +143,39 @@ impl State {
         op: &Op,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Refusal> {
-        let State { namespace, chunks, leases, snapshots, cluster, recoveries, usages, .. } = self;
+        let tables = &mut self.tables(effects);
         let now = nanoseconds(now_ms);
-        leases.check_not_fenced(client)?;
-        ops::check_allowed(namespace, leases, client, op)?;
+        tables.leases.check_not_fenced(client)?;
+        ops::check_allowed(tables.namespace, tables.leases, client, op)?;
         let reply = match op {
             Op::OpenSession { host, mount_point, nonce } => {
-                Ok(ops::session_reply(cluster, leases.open_session(host, mount_point, *nonce)?))
+                Ok(ops::session_reply(tables.cluster, tables.leases.open_session(host, mount_point, *nonce)?))
             }
             Op::CloseSession => {
-                ops::end_session(namespace, chunks, leases, snapshots, cluster, client, false, effects);
+                ops::end_session(tables, client, false);
                 Ok(MdsReply::Done)
             }
-            Op::Adopt { keep } => {
-                ops::adopt(namespace, chunks, leases, snapshots, cluster, client, keep, effects)
+            Op::Adopt { keep } => ops::adopt(tables, client, keep),
+            Op::Open { file, mode, reclaim } => ops::open_file(tables, client, *file, *mode, *reclaim),
+            Op::Release { leases: released } => ops::release_leases(tables, client, released),
+            Op::Extend { file, lease, size_bytes, mtime_ns } => ops::extend_file(
+                tables.namespace,
+                tables.leases,
+                client,
+                *file,
+                *lease,
+                *size_bytes,
+                *mtime_ns,
+            ),
+            Op::Settle { lease } => ops::settle(tables.namespace, tables.leases, client, lease),
+            Op::Share { file, lease, lock } => {
+                tables.leases.share(tables.namespace, client, *file, *lease, *lock)
             }
-            Op::Open { file, mode, reclaim } => ops::open_file(
-                namespace, leases, cluster, recoveries, client, *file, *mode, *reclaim, effects,
-            ),
-            Op::Release { leases: released } => ops::release_leases(
-                namespace, chunks, leases, snapshots, cluster, recoveries, client, released, effects,
-            ),
-            Op::Extend { file, lease, size_bytes, mtime_ns } => {
-                ops::extend_file(namespace, leases, client, *file, *lease, *size_bytes, *mtime_ns)
-            }
-            Op::Settle { lease } => ops::settle(namespace, leases, client, lease),
-            Op::Share { file, lease, lock } => leases.share(namespace, client, *file, *lease, *lock),
-            Op::Revoke { file } => ops::revoke(namespace, leases, *file, effects),
-            Op::Locks(op) => ops::lock_op(namespace, chunks, leases, snapshots, cluster, client, op, effects),
-            Op::Owner(op) => ops::owner_op(
-                namespace, chunks, leases, snapshots, cluster, recoveries, client, now_ms, op, effects,
-            ),
+            Op::Revoke { file } => ops::revoke(tables.namespace, tables.leases, *file, tables.effects),
+            Op::Locks(op) => ops::lock_op(tables, client, op),
+            Op::Owner(op) => ops::owner_op(tables, client, now_ms, op),
             Op::Attachment { file, change } => {
-                ops::change_attachment(namespace, leases, client, now_ms, *file, change)
+                ops::change_attachment(tables.namespace, tables.leases, client, now_ms, *file, change)
             }
 
             &Op::Create {
@@ -189,193 +192,168 @@ impl State {
             } => {
                 let new =
                     NewFile { parent, name, kind, mode, uid, gid, symlink_target, exclusive, open, first };
-                ops::create_file(namespace, chunks, leases, snapshots, cluster, client, new, now, effects)
+                ops::create_file(tables, client, new, now)
             }
-            Op::Unlink { parent, name, directory } => ops::unlink(
-                namespace, chunks, leases, snapshots, cluster, *parent, name, *directory, now, effects,
-            ),
-            Op::Rename { .. } => {
-                ops::rename_op(namespace, chunks, leases, snapshots, cluster, op, now, effects)
-            }
-            Op::Clone { file, parent, name } => {
-                ops::clone_file(namespace, chunks, leases, *file, *parent, name, now, effects)
-                    .map(MdsReply::Attr)
-            }
-            Op::SetAttr { file, change } => ops::set_attr(
-                namespace, chunks, leases, snapshots, cluster, client, *file, change, now, effects,
-            ),
+            Op::Unlink { parent, name, directory } => ops::unlink(tables, *parent, name, *directory, now),
+            Op::Rename { .. } => ops::rename_op(tables, op, now),
+            Op::Clone { file, parent, name } => ops::clone_file(
+                tables.namespace,
+                tables.chunks,
+                tables.leases,
+                *file,
+                *parent,
+                name,
+                now,
+                tables.effects,
+            )
+            .map(MdsReply::Attr),
+            Op::SetAttr { file, change } => ops::set_attr(tables, client, *file, change, now),
             Op::SetXattr { file, name, value, create_only, replace_only } => {
-                ops::set_xattr(namespace, *file, name, value, *create_only, *replace_only, now)
+                ops::set_xattr(tables.namespace, *file, name, value, *create_only, *replace_only, now)
             }
-            Op::RemoveXattr { file, name } => ops::remove_xattr(namespace, *file, name, now),
-            Op::Rewrap(records) => ops::rewrap(namespace, records),
-            Op::Delegate { directory, replicas } => ops::delegate(
-                namespace, chunks, leases, snapshots, cluster, client, *directory, replicas, effects,
-            ),
-            Op::Enter { directory, changes, times_ns } => ops::enter_changes(
-                namespace, chunks, leases, snapshots, cluster, client, *directory, changes, *times_ns, now,
-                effects,
-            ),
-            Op::Posix(change) => {
-                ops::posix_op(namespace, chunks, leases, snapshots, cluster, client, now, change, effects)
+            Op::RemoveXattr { file, name } => ops::remove_xattr(tables.namespace, *file, name, now),
+            Op::Rewrap(records) => ops::rewrap(tables.namespace, records),
+            Op::Delegate { directory, replicas } => ops::delegate(tables, client, *directory, replicas),
+            Op::Enter { directory, changes, times_ns } => {
+                ops::enter_changes(tables, client, *directory, changes, *times_ns, now)
             }
-            Op::Tenant(op) => {
-                ops::tenant_op(namespace, chunks, leases, snapshots, cluster, client, now, op, effects)
-            }
-            Op::Trash(op) => {
-                ops::trash_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
-            }
-            Op::Frozen(op) => {
-                ops::frozen_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
-            }
-            Op::Mirror(op) => {
-                ops::mirror_op(namespace, chunks, leases, snapshots, cluster, client, now_ms, op, effects)
-            }
+            Op::Posix(change) => ops::posix_op(tables, client, now, change),
+            Op::Tenant(op) => ops::tenant_op(tables, client, now, op),
+            Op::Trash(op) => ops::trash_op(tables, now_ms, op),
+            Op::Frozen(op) => ops::frozen_op(tables, now_ms, op),
+            Op::Mirror(op) => ops::mirror_op(tables, client, now_ms, op),
             Op::Allocate { file, lease, first, count, placements } => {
-                let newest = chunks.newest();
-                let views = ops::allocate(
-                    namespace, chunks, leases, snapshots, cluster, client, *file, *lease, *first, *count,
-                    placements, effects,
-                )?;
+                let newest = tables.chunks.newest();
+                let views = ops::allocate(tables, client, *file, *lease, *first, *count, placements)?;
                 let new = views.iter().filter(|view| view.chunk > newest);
-                effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
+                tables.effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
                 return Ok(Reply::Maps(views));
             }
-            Op::ReturnChunks { file, lease, chunks: returned } => ops::return_chunks(
-                namespace, chunks, leases, snapshots, cluster, client, *file, *lease, returned, effects,
-            ),
+            Op::ReturnChunks { file, lease, chunks: returned } => {
+                ops::return_chunks(tables, client, *file, *lease, returned)
+            }
 
             Op::Account(files) => {
                 for &(file, figures) in files {
-                    ops::record(namespace, snapshots, usages, now_ms, file, Some(figures));
+                    ops::record(
+                        tables.namespace,
+                        tables.snapshots,
+                        tables.usages,
+                        now_ms,
+                        file,
+                        Some(figures),
+                    );
                 }
                 Ok(MdsReply::Done)
             }
-            Op::SetProperty(set) => ops::set_property(namespace, set, effects),
+            Op::SetProperty(set) => ops::set_property(tables.namespace, set, tables.effects),
             Op::SetPolicy { file, name, value, recursive } => ops::set_policy(
-                namespace,
-                chunks,
-                snapshots,
+                tables.namespace,
+                tables.chunks,
+                tables.snapshots,
                 *file,
                 parse_attribute(name, value)?,
                 *recursive,
-                effects,
+                tables.effects,
             ),
             Op::SetPolicyBelow { name, value, directories, after } => Ok(ops::set_policy_below(
-                namespace,
-                chunks,
-                snapshots,
+                tables.namespace,
+                tables.chunks,
+                tables.snapshots,
                 parse_attribute(name, value)?,
                 directories,
                 after,
-                effects,
+                tables.effects,
             )),
-            Op::NewCs { nonce, host } => cluster.new_cs(*nonce, host).map(|cs| MdsReply::NewCs { cs }),
-            Op::AddMds { addr, raft_addr } => cluster.add_mds(now_ms, *addr, *raft_addr, effects),
-            Op::RemoveMds { id } => cluster.remove_mds(now_ms, *id, effects),
-            Op::SetConfig { key, value } => cluster.set_config(now_ms, key, value, effects),
-            Op::LoadLicense { license, renew } => cluster.load_license(now_ms, license, *renew, effects),
-            Op::AddNode(new) => ops::add_node(cluster, now_ms, new, effects)
-                .and_then(|node| ops::admitted(cluster, node, new)),
-            Op::SetPassword(digest) => ops::change_password(cluster, now_ms, digest, effects),
-            Op::ChangeKey(step) => ops::change_cluster_key(cluster, now_ms, step, effects),
-            Op::TakeOut { node } => ops::take_out_node(cluster, now_ms, *node, effects),
-            Op::Rights(op) => {
-                ops::rights_op(namespace, chunks, leases, snapshots, cluster, now_ms, op, effects)
+            Op::NewCs { nonce, host } => tables.cluster.new_cs(*nonce, host).map(|cs| MdsReply::NewCs { cs }),
+            Op::AddMds { addr, raft_addr } => {
+                tables.cluster.add_mds(now_ms, *addr, *raft_addr, tables.effects)
             }
+            Op::RemoveMds { id } => tables.cluster.remove_mds(now_ms, *id, tables.effects),
+            Op::SetConfig { key, value } => tables.cluster.set_config(now_ms, key, value, tables.effects),
+            Op::LoadLicense { license, renew } => {
+                tables.cluster.load_license(now_ms, license, *renew, tables.effects)
+            }
+            Op::AddNode(new) => ops::add_node(tables.cluster, now_ms, new, tables.effects)
+                .and_then(|node| ops::admitted(tables.cluster, node, new)),
+            Op::SetPassword(digest) => ops::change_password(tables.cluster, now_ms, digest, tables.effects),
+            Op::ChangeKey(step) => ops::change_cluster_key(tables.cluster, now_ms, step, tables.effects),
+            Op::TakeOut { node } => ops::take_out_node(tables.cluster, now_ms, *node, tables.effects),
+            Op::Rights(op) => ops::rights_op(tables, now_ms, op),
             Op::Admin(op) => return self.internal(now_ms, op, effects),
         }?;
-        ops::confine_leases(namespace, chunks, leases, snapshots, cluster, op, &reply, effects);
+        ops::confine_leases(tables, op, &reply);
         Ok(Reply::Wire(reply))
     }
 
     fn internal(&mut self, now: u64, op: &Internal, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
-        let State { namespace, chunks, leases, snapshots, cluster, recoveries, usages, .. } = self;
+        let tables = &mut self.tables(effects);
         match op {
             Internal::Noop => {}
-            Internal::Space(op) => ops::space_op(namespace, chunks, snapshots, usages, now, op),
+            Internal::Space(op) => ops::space_op(tables, now, op),
             Internal::ChangeSets { changes } => {
-                let outcomes = changes
-                    .iter()
-                    .map(|change| ops::change_set(namespace, chunks, snapshots, cluster, change, effects));
+                let outcomes = changes.iter().map(|change| ops::change_set(tables, change));
                 return Ok(Reply::Sets(outcomes.collect()));
             }
-            Internal::Forked { cs, to, sequence } => {
-                ops::forked(namespace, chunks, snapshots, cluster, *cs, *to, *sequence, effects)
-            }
-            Internal::Deleted { cs, chunks: ids } => chunks.end_deletions(*cs, ids),
+            Internal::Forked { cs, to, sequence } => ops::forked(tables, *cs, *to, *sequence),
+            Internal::Deleted { cs, chunks: ids } => tables.chunks.end_deletions(*cs, ids),
             Internal::DeleteStrays { cs, chunks: ids } => {
-                ops::delete_strays(chunks, cluster, *cs, ids, effects)
+                ops::delete_strays(tables.chunks, tables.cluster, *cs, ids, tables.effects)
             }
-            Internal::BlocksGone { cs, chunk, first_block, blocks } => ops::lose_blocks(
-                namespace,
-                chunks,
-                snapshots,
-                cluster,
-                now,
-                *cs,
-                *chunk,
-                *first_block,
-                *blocks,
-                effects,
-            ),
+            Internal::BlocksGone { cs, chunk, first_block, blocks } => {
+                ops::lose_blocks(tables, now, *cs, *chunk, *first_block, *blocks)
+            }
             Internal::StillLost { chunk, epoch, lost } => {
-                ops::replace_lost(chunks, cluster, now, *chunk, *epoch, lost, effects)
+                ops::replace_lost(tables.chunks, tables.cluster, now, *chunk, *epoch, lost, tables.effects)
             }
-            Internal::Coding(op) => ops::coding_op(namespace, chunks, snapshots, cluster, op, effects),
-            Internal::Salvage(op) => {
-                ops::salvage_op(namespace, chunks, leases, snapshots, cluster, now, op, effects)?
-            }
-            Internal::Recovery(step) => ops::recovery_step(
-                namespace, chunks, leases, snapshots, cluster, recoveries, now, step, effects,
-            )?,
+            Internal::Coding(op) => ops::coding_op(tables, op),
+            Internal::Salvage(op) => ops::salvage_op(tables, now, op)?,
+            Internal::Recovery(step) => ops::recovery_step(tables, now, step)?,
 
-            Internal::EndRevoked { leases: ids } => {
-                ops::end_revoked(namespace, chunks, leases, snapshots, cluster, ids, effects)
-            }
-            Internal::Fence(op) => {
-                ops::fence_op(namespace, chunks, leases, snapshots, cluster, now, op, effects)?
-            }
+            Internal::EndRevoked { leases: ids } => ops::end_revoked(tables, ids),
+            Internal::Fence(op) => ops::fence_op(tables, now, op)?,
             Internal::ExpireClients { clients } => {
                 for client in clients {
-                    ops::end_session(namespace, chunks, leases, snapshots, cluster, *client, true, effects);
+                    ops::end_session(tables, *client, true);
                 }
             }
             Internal::SetExports { export, started, stopped } => {
-                ops::set_exports(namespace, export, started, stopped)
+                ops::set_exports(tables.namespace, export, started, stopped)
             }
 
             Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
-                cluster.register_cs(*cs, *host_id, host, location, *tier, *shards)?
+                tables.cluster.register_cs(*cs, *host_id, host, location, *tier, *shards)?
             }
             Internal::DrainCs { cs, draining } => {
-                ops::drain_cs(chunks, cluster, now, *cs, *draining, effects)?
+                ops::drain_cs(tables.chunks, tables.cluster, now, *cs, *draining, tables.effects)?
             }
-            Internal::DropCs { cs, force } => {
-                ops::drop_cs(namespace, chunks, snapshots, cluster, recoveries, now, *cs, *force, effects)?
+            Internal::DropCs { cs, force } => ops::drop_cs(tables, now, *cs, *force)?,
+            Internal::SetDrives { cs, drives } => tables.cluster.drives_mut().set(*cs, (**drives).clone()),
+            Internal::JournalsAt { journals } => tables.cluster.note_journals(journals),
+            Internal::Stamped { cs } => tables.cluster.note_stamped(cs),
+            &Internal::SetMds { id, addr, raft_addr } => {
+                tables.cluster.set_mds(id, MdsRecord { addr, raft_addr })
             }
-            Internal::SetDrives { cs, drives } => cluster.drives_mut().set(*cs, (**drives).clone()),
-            Internal::JournalsAt { journals } => cluster.note_journals(journals),
-            Internal::Stamped { cs } => cluster.note_stamped(cs),
-            &Internal::SetMds { id, addr, raft_addr } => cluster.set_mds(id, MdsRecord { addr, raft_addr }),
-            Internal::StartMaintenance(host) => cluster.start_maintenance(now, host, effects),
+            Internal::StartMaintenance(host) => tables.cluster.start_maintenance(now, host, tables.effects),
             Internal::EndMaintenance { host, until_ms } => {
-                cluster.end_maintenance(now, host, *until_ms, effects)
+                tables.cluster.end_maintenance(now, host, *until_ms, tables.effects)
             }
-            Internal::Found(foundation) => cluster.nodes_mut().found(now, foundation),
-            Internal::Renewed { generation, nodes } => cluster.nodes_mut().note_renewed(*generation, nodes),
-            Internal::BelievedTimeout { timeout_ms } => cluster.set_believed_timeout(*timeout_ms),
+            Internal::Found(foundation) => tables.cluster.nodes_mut().found(now, foundation),
+            Internal::Renewed { generation, nodes } => {
+                tables.cluster.nodes_mut().note_renewed(*generation, nodes)
+            }
+            Internal::BelievedTimeout { timeout_ms } => tables.cluster.set_believed_timeout(*timeout_ms),
             Internal::RaiseLevel { level, id } => ops::raise_level(
-                namespace,
-                chunks,
-                cluster,
+                tables.namespace,
+                tables.chunks,
+                tables.cluster,
                 now,
                 FeatureLevel(*level),
                 ClusterId(*id),
-                effects,
+                tables.effects,
             ),
             Internal::Event { system, severity, message } => {
-                cluster.log(now, system, *severity, message.clone(), effects)
+                tables.cluster.log(now, system, *severity, message.clone(), tables.effects)
             }
         }
         Ok(Reply::Wire(MdsReply::Done))

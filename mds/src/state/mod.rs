@@ -20,7 +20,7 @@
 //! | around them | job |
 //! |---|---|
 //! | `command`, `answer` | log entries; their replies and effects |
-//! | `apply`, `ops` | the dispatch; a function for each log entry, whose arguments name the parts that it uses |
+//! | `apply`, `ops` | the dispatch; a function for each log entry, which takes the parts that it uses |
 //! | `queries` | what is read from several tables |
 //! | `quotas` | what the directories with a quota use, derived from the parts |
 //! | `verify` | the check of all tables against each other |

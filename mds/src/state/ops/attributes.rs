@@ -1,14 +1,10 @@
 //! Changes the size, the times, the owner and the extended attributes of a file.
 
-use super::Answered;
 use super::chunks::give_up_chunks;
-use crate::state::answer::{Effect, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
+use super::{Answered, Tables};
+use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
 use crate::state::queries::mark_of;
-use crate::state::snapshots::Snapshots;
 use wire::mds_api::{AttrChange, FileKind, MdsReply};
 use wire::{ChunkId, ClientId, Feature, FileId, Status};
 
@@ -17,24 +13,19 @@ const MOST_XATTR_BYTES: usize = 64 << 10;
 const MOST_XATTRS_BYTES: usize = 1 << 20;
 
 pub(in crate::state) fn set_attr(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     file: FileId,
     change: &AttrChange,
     now: i64,
-    effects: &mut Vec<Effect>,
 ) -> Answered {
-    let cuts = change.size_bytes.is_some() && namespace.inode(file)?.kind() == FileKind::File;
+    let cuts = change.size_bytes.is_some() && tables.namespace.inode(file)?.kind() == FileKind::File;
     // A client may repeat this after its session has ended: it must not cut off what others wrote since.
-    if cuts && !leases.writes(namespace, client, file) {
+    if cuts && !tables.leases.writes(tables.namespace, client, file) {
         return refuse(Status::LeaseLost, format!("file {file} is not open for writing"));
     }
-    let has_posix = namespace.has(Feature::Posix);
-    let inode = namespace.inode_mut(file)?;
+    let has_posix = tables.namespace.has(Feature::Posix);
+    let inode = tables.namespace.inode_mut(file)?;
     if change.size_bytes.is_some() && inode.kind() != FileKind::File {
         let status =
             if inode.kind() == FileKind::Directory { Status::IsDirectory } else { Status::InvalidArgument };
@@ -64,8 +55,8 @@ pub(in crate::state) fn set_attr(
     }
     inode.mtime_ns = change.mtime_ns.unwrap_or(inode.mtime_ns);
     inode.atime_ns = change.atime_ns.unwrap_or(inode.atime_ns);
-    give_up_chunks(namespace, chunks, snapshots, cluster, file, &dropped, effects);
-    Ok(MdsReply::Attr(namespace.attr(file)?))
+    give_up_chunks(tables, file, &dropped);
+    Ok(MdsReply::Attr(tables.namespace.attr(file)?))
 }
 
 pub(in crate::state) fn set_xattr(

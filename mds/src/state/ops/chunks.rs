@@ -1,5 +1,6 @@
 //! Gives a file new chunks, and deletes those that no file has any more.
 
+use super::Tables;
 use super::coding::put_base;
 use super::forks::{begin_fork, cancel_fork, cancel_forks_of};
 use super::sets::policy_changed;
@@ -7,32 +8,25 @@ use crate::state::answer::{ChunkView, Effect, Refusal, refuse};
 use crate::state::chunks::{ChunkRecord, Chunks, IdleFile, RemovedChunk, Replicas};
 use crate::state::cluster::Cluster;
 use crate::state::command::Placement;
-use crate::state::leases::Leases;
-use crate::state::namespace::{Body, Namespace};
+use crate::state::namespace::Body;
 use crate::state::queries::{chunk_map, is_written, missing_chunks};
-use crate::state::snapshots::Snapshots;
 use shards::sorted::SortedMap;
 use wire::mds_api::MdsReply;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Status};
 
 pub(in crate::state) fn allocate(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     file: FileId,
     lease: LeaseId,
     first: u32,
     count: u32,
     placements: &[Placement],
-    effects: &mut Vec<Effect>,
 ) -> Result<Vec<ChunkView>, Refusal> {
-    let missing = missing_chunks(namespace, leases, client, file, lease, first, count)?;
-    let minimum = usize::from(namespace.inode(file)?.policy.minimum);
+    let missing = missing_chunks(tables.namespace, tables.leases, client, file, lease, first, count)?;
+    let minimum = usize::from(tables.namespace.inode(file)?.policy.minimum);
     // A server may have left the cluster since it was chosen. If too few remain, the client asks again.
-    let stays = |cs: &CsId| cluster.cs(*cs).is_none_or(|record| !record.dropped);
+    let stays = |cs: &CsId| tables.cluster.cs(*cs).is_none_or(|record| !record.dropped);
     let there = |p: &Placement| p.replicas.iter().copied().filter(stays).collect::<Vec<CsId>>();
     let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || there(p).len() >= minimum;
     let placed: SortedMap<u32, Vec<CsId>> =
@@ -42,52 +36,34 @@ pub(in crate::state) fn allocate(
         return refuse(Status::Busy, format!("chunk {index} of file {file} vanished meanwhile"));
     }
     for index in missing {
-        let chunk = chunks.take_ids(1);
+        let chunk = tables.chunks.take_ids(1);
         let replicas = Replicas::in_sync(&placed[&index]);
-        chunks.insert(chunk, ChunkRecord { file, index, epoch: Epoch(1), replicas });
-        if let Body::File { chunks: runs, .. } = &mut namespace.inode_mut(file)?.body {
+        tables.chunks.insert(chunk, ChunkRecord { file, index, epoch: Epoch(1), replicas });
+        if let Body::File { chunks: runs, .. } = &mut tables.namespace.inode_mut(file)?.body {
             runs.insert(index, chunk);
         }
     }
-    begin_fork(namespace, chunks, snapshots, cluster, file, first, effects);
-    chunk_map(namespace, chunks, snapshots, file, first, count)
+    begin_fork(tables, file, first);
+    chunk_map(tables.namespace, tables.chunks, tables.snapshots, file, first, count)
 }
 
 /// Removes chunks from a file. Those that no other file shares are deleted.
-pub(super) fn give_up_chunks(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    ids: &[ChunkId],
-    effects: &mut Vec<Effect>,
-) {
-    let forks = chunks.forks().matching(|fork| fork.file == file && ids.contains(&fork.from));
-    forks.into_iter().for_each(|to| cancel_fork(chunks, cluster, to, effects));
-    if chunks.sharer_count() == 0 {
-        return delete_chunks(chunks, cluster, ids, effects);
+pub(super) fn give_up_chunks(tables: &mut Tables, file: FileId, ids: &[ChunkId]) {
+    let forks = tables.chunks.forks().matching(|fork| fork.file == file && ids.contains(&fork.from));
+    forks.into_iter().for_each(|to| cancel_fork(tables.chunks, tables.cluster, to, tables.effects));
+    if tables.chunks.sharer_count() == 0 {
+        return delete_chunks(tables.chunks, tables.cluster, ids, tables.effects);
     }
-    let unshared: Vec<ChunkId> = ids
-        .iter()
-        .copied()
-        .filter(|chunk| !leave_chunk(namespace, chunks, snapshots, cluster, file, *chunk, effects))
-        .collect();
-    delete_chunks(chunks, cluster, &unshared, effects);
+    let unshared: Vec<ChunkId> =
+        ids.iter().copied().filter(|chunk| !leave_chunk(tables, file, *chunk)).collect();
+    delete_chunks(tables.chunks, tables.cluster, &unshared, tables.effects);
 }
 
 /// Returns false if the file is the only one that has the chunk. If one other file remains, it may write to the
 /// chunk from now on. A fork would lack that: forks are cancelled. And nobody else may read it by a map from before:
 /// the epoch grows. The primary hears of that from the first writer, as most chunks are never written to again.
-pub(super) fn leave_chunk(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    chunk: ChunkId,
-    effects: &mut Vec<Effect>,
-) -> bool {
+pub(super) fn leave_chunk(tables: &mut Tables, file: FileId, chunk: ChunkId) -> bool {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     if !chunks.unshare(chunk, file) {
         return false;
     }
@@ -156,24 +132,21 @@ pub(in crate::state) fn delete_strays(
 
 /// Makes holes of those of the chunks that the file still has at these indexes. Its writer has never written to them.
 pub(in crate::state) fn return_chunks(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     file: FileId,
     lease: LeaseId,
     returned: &[(u32, ChunkId)],
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    if !leases.holds(namespace, client, file, lease) || !leases.writes(namespace, client, file) {
+    if !tables.leases.holds(tables.namespace, client, file, lease)
+        || !tables.leases.writes(tables.namespace, client, file)
+    {
         return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));
     }
     if returned.len() > 1024 {
         return refuse(Status::InvalidArgument, "at most 1,024 chunks at once");
     }
-    let Body::File { chunks: runs, .. } = &mut namespace.inode_mut(file)?.body else {
+    let Body::File { chunks: runs, .. } = &mut tables.namespace.inode_mut(file)?.body else {
         return refuse(Status::IsDirectory, format!("file {file} has no chunks"));
     };
     let mut dropped = Vec::new();
@@ -183,6 +156,6 @@ pub(in crate::state) fn return_chunks(
             dropped.push(chunk);
         }
     }
-    give_up_chunks(namespace, chunks, snapshots, cluster, file, &dropped, effects);
+    give_up_chunks(tables, file, &dropped);
     Ok(MdsReply::Done)
 }

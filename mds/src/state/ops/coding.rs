@@ -7,14 +7,13 @@
 //!   may have copied the header of that stage;
 //! - a fragment leaves a server only when it is complete on another one, or with its base.
 
+use super::Tables;
 use super::chunks::must_delete;
 use super::forks::cancel_forks_of;
 use crate::state::answer::Effect;
 use crate::state::chunks::{BaseRecord, Chunks, Fragment, Link, NO_SERVER, Sealed, Stage, Usage};
 use crate::state::cluster::Cluster;
-use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::{ChunkId, CsId, Epoch};
 
@@ -75,73 +74,64 @@ pub enum FragmentStep {
     Found { on: CsId },
 }
 
-pub(in crate::state) fn coding_op(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    op: &CodingOp,
-    effects: &mut Vec<Effect>,
-) {
+pub(in crate::state) fn coding_op(tables: &mut Tables, op: &CodingOp) {
     match *op {
         CodingOp::Chunk { chunk, epoch, ref step } => {
-            if chunks.get(chunk).is_some_and(|record| record.epoch == epoch && !record.replicas.is_waiting())
+            if tables
+                .chunks
+                .get(chunk)
+                .is_some_and(|record| record.epoch == epoch && !record.replicas.is_waiting())
             {
-                chunk_step(namespace, chunks, snapshots, cluster, chunk, step, effects);
+                chunk_step(tables, chunk, step);
             }
         }
         CodingOp::Sealed { chunk, base, ref sealed } => {
-            if chunks
+            if tables
+                .chunks
                 .coded()
                 .base_link(chunk)
                 .is_some_and(|link| (link.base, link.stage) == (base, Stage::Sealing))
             {
                 let record = BaseRecord {
                     sealed: sealed.clone(),
-                    ..chunks.coded().base(base).expect("a link has its base").clone()
+                    ..tables.chunks.coded().base(base).expect("a link has its base").clone()
                 };
-                put_base(chunks, cluster, base, Some(record), effects);
-                enter_stage(
-                    namespace,
-                    chunks,
-                    snapshots,
-                    cluster,
-                    chunk,
-                    sealed.as_ref().map(|_| new_link(base, Stage::Attaching)),
-                    effects,
-                );
+                put_base(tables.chunks, tables.cluster, base, Some(record), tables.effects);
+                enter_stage(tables, chunk, sealed.as_ref().map(|_| new_link(base, Stage::Attaching)));
             }
         }
-        CodingOp::Fragment { fragment, step } => fragment_step(chunks, cluster, fragment, step, effects),
+        CodingOp::Fragment { fragment, step } => {
+            fragment_step(tables.chunks, tables.cluster, fragment, step, tables.effects)
+        }
         CodingOp::Lose { cs, ref fragments } => {
             for &fragment in fragments {
-                if chunks.coded().has_fragment(cs, fragment)
-                    && !chunks.coded().is_needed(cs, fragment, &|_| true)
+                if tables.chunks.coded().has_fragment(cs, fragment)
+                    && !tables.chunks.coded().is_needed(cs, fragment, &|_| true)
                 {
-                    lose_fragment(chunks, cluster, cs, fragment, effects);
+                    lose_fragment(tables.chunks, tables.cluster, cs, fragment, tables.effects);
                 }
             }
         }
     }
 }
 
-fn chunk_step(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    chunk: ChunkId,
-    step: &ChunkStep,
-    effects: &mut Vec<Effect>,
-) {
-    let next = match (step, chunks.coded().base_link(chunk)) {
-        (ChunkStep::Seal { parity, servers }, None) if servers.iter().all(|cs| cluster.is_member(*cs)) => {
-            let base = chunks.take_ids(servers.len() as u64);
-            put_base(chunks, cluster, base, Some(BaseRecord::new(*parity, servers, None)), effects);
+fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep) {
+    let next = match (step, tables.chunks.coded().base_link(chunk)) {
+        (ChunkStep::Seal { parity, servers }, None)
+            if servers.iter().all(|cs| tables.cluster.is_member(*cs)) =>
+        {
+            let base = tables.chunks.take_ids(servers.len() as u64);
+            put_base(
+                tables.chunks,
+                tables.cluster,
+                base,
+                Some(BaseRecord::new(*parity, servers, None)),
+                tables.effects,
+            );
             Some(new_link(base, Stage::Sealing))
         }
         (&ChunkStep::Share { base }, None)
-            if chunks.coded().base(base).is_some_and(|record| record.sealed.is_some()) =>
+            if tables.chunks.coded().base(base).is_some_and(|record| record.sealed.is_some()) =>
         {
             Some(new_link(base, Stage::Attaching))
         }
@@ -149,43 +139,37 @@ fn chunk_step(
             Some(Link { stage: Stage::Coded, usage, ..link })
         }
         (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Coded, .. })) => {
-            chunks.coded_mut().put_link(chunk, Some(Link { usage, ..link }));
-            return effects.push(Effect::BaseChanged { base: link.base });
+            tables.chunks.coded_mut().put_link(chunk, Some(Link { usage, ..link }));
+            return tables.effects.push(Effect::BaseChanged { base: link.base });
         }
         (
             &ChunkStep::Thaw { is_outgrown },
             Some(link @ Link { stage: Stage::Attaching | Stage::Coded, .. }),
         ) => {
             if is_outgrown {
-                chunks.coded_mut().note_outgrown(chunk, link.base);
+                tables.chunks.coded_mut().note_outgrown(chunk, link.base);
             }
             Some(Link { stage: Stage::Thawing, ..link })
         }
         (ChunkStep::Thawed, Some(Link { stage: Stage::Thawing, .. }))
         | (ChunkStep::Confirm(None), Some(Link { stage: Stage::Unconfirmed, .. })) => None,
         (ChunkStep::Confirm(Some((base, record, usage))), Some(Link { stage: Stage::Unconfirmed, .. })) => {
-            if chunks.coded().base(*base).is_none() {
+            if tables.chunks.coded().base(*base).is_none() {
                 let mut record = record.clone();
-                let left = record.fragments.iter_mut().filter(|fragment| !cluster.is_member(fragment.cs));
+                let left =
+                    record.fragments.iter_mut().filter(|fragment| !tables.cluster.is_member(fragment.cs));
                 left.for_each(|fragment| fragment.cs = NO_SERVER);
-                put_base(chunks, cluster, *base, Some(record), effects);
+                put_base(tables.chunks, tables.cluster, *base, Some(record), tables.effects);
             }
             Some(Link { base: *base, stage: Stage::Coded, usage: *usage })
         }
         _ => return,
     };
-    enter_stage(namespace, chunks, snapshots, cluster, chunk, next, effects);
+    enter_stage(tables, chunk, next);
 }
 
-fn enter_stage(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    chunk: ChunkId,
-    link: Option<Link>,
-    effects: &mut Vec<Effect>,
-) {
+fn enter_stage(tables: &mut Tables, chunk: ChunkId, link: Option<Link>) {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     if let Some(unused) = chunks.coded_mut().put_link(chunk, link) {
         put_base(chunks, cluster, unused, None, effects);
     }

@@ -3,30 +3,17 @@
 //! Invariant: a confined node holds no valid lease on a file outside its subtree, and a read-only node no write lease. The
 //! command that would make it so revokes the lease.
 
+use super::Tables;
 use super::locks::put_holding;
-use crate::state::answer::Effect;
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::command::Op;
-use crate::state::leases::{Holder, Leases};
-use crate::state::namespace::Namespace;
-use crate::state::snapshots::Snapshots;
+use crate::state::leases::Holder;
 use wire::mds_api::{LeaseMode, MdsReply};
 use wire::rights::{Rights, Roles};
 use wire::{FileId, ROOT};
 
 /// Keeps the invariant on leases after a command of a session.
-pub(in crate::state) fn confine_leases(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    op: &Op,
-    reply: &MdsReply,
-    effects: &mut Vec<Effect>,
-) {
-    if !cluster.rights().limits_any_node() {
+pub(in crate::state) fn confine_leases(tables: &mut Tables, op: &Op, reply: &MdsReply) {
+    if !tables.cluster.rights().limits_any_node() {
         return;
     }
     match (op, reply) {
@@ -36,109 +23,76 @@ pub(in crate::state) fn confine_leases(
         ) => {
             // After an exchange both names have moved.
             for (parent, name) in [(from_parent, from_name), (to_parent, to_name)] {
-                let Ok(Some(moved)) = namespace.entry(*parent, name) else { continue };
-                revoke_out_of_reach(
-                    namespace,
-                    chunks,
-                    leases,
-                    snapshots,
-                    cluster,
-                    (!namespace.is_directory(moved)).then_some(moved),
-                    effects,
-                );
+                let Ok(Some(moved)) = tables.namespace.entry(*parent, name) else { continue };
+                revoke_out_of_reach(tables, (!tables.namespace.is_directory(moved)).then_some(moved));
             }
         }
         // The master has checked the request before a command that was ahead of it in the log.
         (_, MdsReply::Opened { attr, .. } | MdsReply::Created { attr, lease: Some(_), .. }) => {
-            revoke_out_of_reach(namespace, chunks, leases, snapshots, cluster, Some(attr.file), effects);
+            revoke_out_of_reach(tables, Some(attr.file));
         }
-        (Op::Locks(op), _) => {
-            end_holdings_out_of_reach(namespace, chunks, leases, snapshots, cluster, Some(op.file()), effects)
-        }
-        (Op::Delegate { directory, .. }, _) => {
-            revoke_out_of_reach(namespace, chunks, leases, snapshots, cluster, Some(*directory), effects)
-        }
+        (Op::Locks(op), _) => end_holdings_out_of_reach(tables, Some(op.file())),
+        (Op::Delegate { directory, .. }, _) => revoke_out_of_reach(tables, Some(*directory)),
         _ => {}
     }
 }
 
 /// Keeps the invariant on leases after a file has gained or lost one of its names.
-pub(super) fn confine_leases_of(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    effects: &mut Vec<Effect>,
-) {
-    if cluster.rights().limits_any_node() {
-        revoke_out_of_reach(namespace, chunks, leases, snapshots, cluster, Some(file), effects);
+pub(super) fn confine_leases_of(tables: &mut Tables, file: FileId) {
+    if tables.cluster.rights().limits_any_node() {
+        revoke_out_of_reach(tables, Some(file));
     }
 }
 
 /// Revokes the leases that their holders' rights don't cover: on one file, or on all.
-pub(super) fn revoke_out_of_reach(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    only: Option<FileId>,
-    effects: &mut Vec<Effect>,
-) {
-    end_holdings_out_of_reach(namespace, chunks, leases, snapshots, cluster, only, effects);
+pub(super) fn revoke_out_of_reach(tables: &mut Tables, only: Option<FileId>) {
+    end_holdings_out_of_reach(tables, only);
     let rights_in = |client| {
-        cluster.rights().node_of_session(client).map_or(Rights::ALL, |node| cluster.rights().rights_of(node))
+        tables
+            .cluster
+            .rights()
+            .node_of_session(client)
+            .map_or(Rights::ALL, |node| tables.cluster.rights().rights_of(node))
     };
     let files: Vec<FileId> = match only {
         Some(file) => vec![file],
         None => {
-            let limited = leases.session_ids().filter(|client| !rights_in(*client).is_admin());
-            limited.flat_map(|client| leases.leased_by(client)).collect()
+            let limited = tables.leases.session_ids().filter(|client| !rights_in(*client).is_admin());
+            limited.flat_map(|client| tables.leases.leased_by(client)).collect()
         }
     };
     let mut lost = Vec::new();
     for file in files {
-        let Some(inode) = namespace.get(file) else { continue };
+        let Some(inode) = tables.namespace.get(file) else { continue };
         for lease in inode.leases() {
             let rights = rights_in(lease.client);
             let is_nameless = inode.parent == FileId(0) && file != ROOT;
-            let is_inside = rights.root == ROOT || is_nameless || namespace.lies_in(file, rights.root);
+            let is_inside = rights.root == ROOT || is_nameless || tables.namespace.lies_in(file, rights.root);
             if !rights.has(Roles::CLIENT) || !is_inside || rights.read_only && lease.mode == LeaseMode::Write
             {
                 lost.push((file, *lease));
             }
         }
     }
-    leases.begin_revoking(lost, effects);
+    tables.leases.begin_revoking(lost, tables.effects);
 }
 
 /// Ends the holdings of files that have left their nodes' subtrees, of one file or of all. Otherwise such a node would
 /// see the file again once it is removed.
-fn end_holdings_out_of_reach(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    only: Option<FileId>,
-    effects: &mut Vec<Effect>,
-) {
+fn end_holdings_out_of_reach(tables: &mut Tables, only: Option<FileId>) {
     let mut ended = Vec::new();
-    for (file, &Holder { client, .. }) in leases.holdings().iter(only) {
-        let root = cluster
+    for (file, &Holder { client, .. }) in tables.leases.holdings().iter(only) {
+        let root = tables
+            .cluster
             .rights()
             .node_of_session(client)
-            .map_or(ROOT, |node| cluster.rights().rights_of(node).root);
+            .map_or(ROOT, |node| tables.cluster.rights().rights_of(node).root);
         if root != ROOT
-            && namespace.inode(file).is_ok_and(|inode| inode.is_named(file))
-            && !namespace.lies_in(file, root)
+            && tables.namespace.inode(file).is_ok_and(|inode| inode.is_named(file))
+            && !tables.namespace.lies_in(file, root)
         {
             ended.push((client, file));
         }
     }
-    ended.into_iter().for_each(|(client, file)| {
-        put_holding(namespace, chunks, leases, snapshots, cluster, client, file, None, effects)
-    });
+    ended.into_iter().for_each(|(client, file)| put_holding(tables, client, file, None));
 }

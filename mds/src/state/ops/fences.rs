@@ -4,13 +4,11 @@
 //! - from `Begin` on, no entry of the host's sessions changes anything, and the host gets no new session;
 //! - the sessions keep other hosts from their files until `Complete`, or until their time is over.
 
+use super::Tables;
 use super::sessions::end_session;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::leases::{Fence, Leases};
 use crate::state::namespace::Namespace;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 use wire::mds_api::{ClientNote, FileKind, LeaseMode, Severity};
@@ -33,46 +31,43 @@ pub enum FenceOp {
     },
 }
 
-pub(in crate::state) fn fence_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    now_ms: u64,
-    op: &FenceOp,
-    effects: &mut Vec<Effect>,
-) -> Result<(), Refusal> {
+pub(in crate::state) fn fence_op(tables: &mut Tables, now_ms: u64, op: &FenceOp) -> Result<(), Refusal> {
     let (FenceOp::Begin { host, .. } | FenceOp::Complete { host, .. } | FenceOp::End { host, .. }) = op;
-    match (op, leases.fences().of(host).cloned()) {
+    match (op, tables.leases.fences().of(host).cloned()) {
         (FenceOp::Begin { by, .. }, None) => {
             // Of two hosts that fence each other, one must survive.
-            leases.fences().check(by)?;
-            let revoked = revoke_writes(namespace, leases, host, effects);
-            let number = leases.take_id().0;
+            tables.leases.fences().check(by)?;
+            let revoked = revoke_writes(tables.namespace, tables.leases, host, tables.effects);
+            let number = tables.leases.take_id().0;
             let fence =
                 Fence { number, since_ms: now_ms, by: by.clone(), leases: revoked, is_complete: false };
-            leases.fences_mut().set(host, fence);
+            tables.leases.fences_mut().set(host, fence);
         }
         (FenceOp::Complete { number, .. }, Some(fence)) if fence.number == *number && !fence.is_complete => {
-            for client in leases.sessions_on(host) {
-                end_session(namespace, chunks, leases, snapshots, cluster, client, true, effects);
+            for client in tables.leases.sessions_on(host) {
+                end_session(tables, client, true);
             }
-            cluster.log(
+            tables.cluster.log(
                 now_ms,
                 "MDS",
                 Severity::Warn,
                 format!("Host {host} was fenced by {}", fence.by),
-                effects,
+                tables.effects,
             );
-            leases.fences_mut().set(host, Fence { is_complete: true, ..fence });
+            tables.leases.fences_mut().set(host, Fence { is_complete: true, ..fence });
         }
         (FenceOp::End { .. }, Some(fence)) if !fence.is_complete => {
             return refuse(Status::Busy, format!("{host} is being fenced: try again"));
         }
         (FenceOp::End { by, .. }, Some(_)) => {
-            leases.fences_mut().remove(host);
-            cluster.log(now_ms, "MDS", Severity::Info, format!("Host {host} was unfenced by {by}"), effects);
+            tables.leases.fences_mut().remove(host);
+            tables.cluster.log(
+                now_ms,
+                "MDS",
+                Severity::Info,
+                format!("Host {host} was unfenced by {by}"),
+                tables.effects,
+            );
         }
         // A repetition.
         _ => {}

@@ -3,13 +3,13 @@
 //! the original in the file when all of them have reported it, at the same sequence. Its id belongs to the same shard
 //! as the original's on each of these servers.
 
+use super::Tables;
 use super::chunks::{delete_strays, leave_chunk, must_delete};
 use crate::state::answer::Effect;
 use crate::state::chunks::{Chunks, Fork};
 use crate::state::cluster::Cluster;
-use crate::state::namespace::{Body, Inode, Namespace};
+use crate::state::namespace::{Body, Inode};
 use crate::state::queries::{awaits_whole_replica, chunk_to_fork, chunk_view};
-use crate::state::snapshots::Snapshots;
 use shards::sorted::SortedSet;
 use wire::{ChunkId, CsId, Epoch, Feature, FileId, Sequence, shard_of};
 
@@ -20,15 +20,8 @@ const USUAL_SHARDS: u16 = 240;
 /// Finding an id takes as many tries as there are shards.
 const MAX_SHARDS: u32 = 20_000;
 
-pub(super) fn begin_fork(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    index: u32,
-    effects: &mut Vec<Effect>,
-) {
+pub(super) fn begin_fork(tables: &mut Tables, file: FileId, index: u32) {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     let Some(from) = chunk_to_fork(namespace, chunks, snapshots, file, index) else { return };
     let Some(view) = chunk_view(namespace, chunks, snapshots, from) else { return };
     let asked: Vec<CsId> = view.in_sync().collect();
@@ -62,81 +55,63 @@ fn common_shards(cluster: &Cluster, servers: &[CsId]) -> Option<u16> {
 }
 
 /// A chunk server has made its part of a fork, or can't (`None`).
-pub(in crate::state) fn forked(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    cs: CsId,
-    to: ChunkId,
-    sequence: Option<Sequence>,
-    effects: &mut Vec<Effect>,
-) {
-    if chunks.forks().get(to).is_none() {
+pub(in crate::state) fn forked(tables: &mut Tables, cs: CsId, to: ChunkId, sequence: Option<Sequence>) {
+    if tables.chunks.forks().get(to).is_none() {
         // The fork was completed or cancelled, perhaps without this server.
-        return delete_strays(chunks, cluster, cs, &[to], effects);
+        return delete_strays(tables.chunks, tables.cluster, cs, &[to], tables.effects);
     }
-    let Some(sequence) = sequence else { return cancel_fork(chunks, cluster, to, effects) };
-    chunks.forks_mut().note_made(to, cs, sequence);
-    end_fork(namespace, chunks, snapshots, cluster, to, effects);
+    let Some(sequence) = sequence else {
+        return cancel_fork(tables.chunks, tables.cluster, to, tables.effects);
+    };
+    tables.chunks.forks_mut().note_made(to, cs, sequence);
+    end_fork(tables, to);
 }
 
 /// The set of a chunk has changed: its forks may not have to wait any more.
-pub(super) fn look_at_forks_of(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    chunk: ChunkId,
-    effects: &mut Vec<Effect>,
-) {
-    let forks = chunks.forks().matching(|fork| fork.from == chunk);
-    forks.into_iter().for_each(|to| end_fork(namespace, chunks, snapshots, cluster, to, effects));
+pub(super) fn look_at_forks_of(tables: &mut Tables, chunk: ChunkId) {
+    let forks = tables.chunks.forks().matching(|fork| fork.from == chunk);
+    forks.into_iter().for_each(|to| end_fork(tables, to));
 }
 
 /// Puts a fork into its file if all servers that have the original in sync have made it.
-fn end_fork(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    to: ChunkId,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(fork) = chunks.forks().get(to).cloned() else { return };
-    let Some(view) = chunk_view(namespace, chunks, snapshots, fork.from)
-        .filter(|_| !awaits_whole_replica(namespace, chunks, snapshots, fork.file, fork.from))
-    else {
-        return cancel_fork(chunks, cluster, to, effects);
+fn end_fork(tables: &mut Tables, to: ChunkId) {
+    let Some(fork) = tables.chunks.forks().get(to).cloned() else { return };
+    let Some(view) = chunk_view(tables.namespace, tables.chunks, tables.snapshots, fork.from).filter(|_| {
+        !awaits_whole_replica(tables.namespace, tables.chunks, tables.snapshots, fork.file, fork.from)
+    }) else {
+        return cancel_fork(tables.chunks, tables.cluster, to, tables.effects);
     };
     let servers: Vec<CsId> = view.in_sync().filter(|cs| fork.asked.contains(cs)).collect();
     // Who has left does not count again: it may have deleted the original, and then takes it for never written.
-    chunks.forks_mut().insert(to, Fork { asked: servers.clone(), ..fork.clone() });
+    tables.chunks.forks_mut().insert(to, Fork { asked: servers.clone(), ..fork.clone() });
     for cs in fork.asked.iter().filter(|cs| !servers.contains(cs)) {
-        must_delete(chunks, cluster, *cs, vec![to], effects);
+        must_delete(tables.chunks, tables.cluster, *cs, vec![to], tables.effects);
     }
     let of = |cs: &CsId| fork.done.iter().find(|(known, _)| known == cs).map(|(_, sequence)| *sequence);
     let sequences: SortedSet<Option<Sequence>> = servers.iter().map(of).collect();
     if servers.is_empty() || sequences.len() > 1 && !sequences.contains(&None) {
         // A late write has reached one of them in between, or no server is left: the fork begins anew.
-        return cancel_fork(chunks, cluster, to, effects);
+        return cancel_fork(tables.chunks, tables.cluster, to, tables.effects);
     }
     // A server that has not reported comes first.
     let Some(&Some(sequence)) = sequences.iter().next() else { return };
     let Fork { file, index, .. } = fork;
     let epoch = Epoch(view.epoch.0 + 1);
-    chunks.complete_fork(to, epoch, sequence, cluster.level());
+    tables.chunks.complete_fork(to, epoch, sequence, tables.cluster.level());
     if servers.len() < usize::from(view.policy.minimum) {
         // The original has lost replicas: writes wait here too.
-        chunks.history_mut().set_below_minimum(to, Some(epoch));
-        chunks.history_mut().set_had_in_sync(to, Some(view.policy.minimum));
+        tables.chunks.history_mut().set_below_minimum(to, Some(epoch));
+        tables.chunks.history_mut().set_had_in_sync(to, Some(view.policy.minimum));
     }
-    if let Ok(Inode { body: Body::File { chunks: runs, .. }, .. }) = namespace.inode_mut(file) {
+    if let Ok(Inode { body: Body::File { chunks: runs, .. }, .. }) = tables.namespace.inode_mut(file) {
         runs.replace(index, to);
     }
-    leave_chunk(namespace, chunks, snapshots, cluster, file, fork.from, effects);
-    effects.push(Effect::ChunkBound { chunk: to });
-    effects.extend(chunk_view(namespace, chunks, snapshots, to).map(|view| Effect::SetChanged { view }));
+    leave_chunk(tables, file, fork.from);
+    tables.effects.push(Effect::ChunkBound { chunk: to });
+    tables.effects.extend(
+        chunk_view(tables.namespace, tables.chunks, tables.snapshots, to)
+            .map(|view| Effect::SetChanged { view }),
+    );
 }
 
 pub(super) fn cancel_forks_of(

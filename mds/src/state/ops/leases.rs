@@ -1,32 +1,25 @@
 //! Opens and closes files: grants, settles, releases and revokes leases.
 
-use super::Answered;
 use super::chunks::give_up_chunks;
 use super::owners::{note_writer, revoke_generation, suspend_generation, suspension_ahead};
 use super::reclaim::drop_if_unused;
+use super::{Answered, Tables};
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, LeaseRecord, Namespace};
 use crate::state::queries::{check_not_mirror_copy, refuse_while_suspended, standby_against, suspension};
-use crate::state::recovery::Recoveries;
-use crate::state::snapshots::Snapshots;
 use shards::sabotage::{Sabotage, on};
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
-use wire::{ClientId, FileId, LeaseId, Status};
+use wire::{ClientId, Feature, FileId, LeaseId, Status};
 
 pub(in crate::state) fn open_file(
-    namespace: &mut Namespace,
-    leases: &mut Leases,
-    cluster: &Cluster,
-    recoveries: &Recoveries,
+    tables: &mut Tables,
     client: ClientId,
     file: FileId,
     mode: LeaseMode,
     reclaim: LeaseId,
-    effects: &mut Vec<Effect>,
 ) -> Answered {
+    let Tables { namespace, leases, cluster, recoveries, effects, .. } = tables;
     check_reclaim(namespace, leases, file, reclaim)?;
     match namespace.inode(file)?.kind() {
         FileKind::File => {}
@@ -179,98 +172,70 @@ pub(in crate::state) fn settle(
 }
 
 pub(in crate::state) fn release_leases(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    recoveries: &Recoveries,
+    tables: &mut Tables,
     client: ClientId,
     held: &[ReleasedLease],
-    effects: &mut Vec<Effect>,
 ) -> Answered {
     for ReleasedLease { file, lease, size_bytes, mtime_ns } in held {
         let changed = size_bytes.is_some() || mtime_ns.is_some();
-        let is_valid = leases.holds(namespace, client, *file, *lease);
+        let is_valid = tables.leases.holds(tables.namespace, client, *file, *lease);
         if changed && is_valid {
-            note_written(namespace, *file, size_bytes.unwrap_or(0), *mtime_ns)?;
+            note_written(tables.namespace, *file, size_bytes.unwrap_or(0), *mtime_ns)?;
         }
         let is_his = |held: &LeaseRecord| (held.id, held.client) == (*lease, client);
-        let was_writer =
-            namespace.inode(*file).is_ok_and(|i| i.last_writer == *lease && i.leases().iter().any(is_his));
-        release(namespace, chunks, leases, snapshots, cluster, client, *file, *lease, effects);
+        let was_writer = tables
+            .namespace
+            .inode(*file)
+            .is_ok_and(|i| i.last_writer == *lease && i.leases().iter().any(is_his));
+        release(tables, client, *file, *lease);
         // Not when a reader closes the file, or the lease has ended before: a writer that was cut off may come back,
         // and may have written more than it has reported.
-        if was_writer && let Some(inode) = namespace.get_mut(*file) {
+        if was_writer && let Some(inode) = tables.namespace.get_mut(*file) {
             inode.change_extras(|extras| extras.reclaimed = LeaseId(0));
             // A recovered file may have data behind the size that its copy knew.
-            if recoveries.changes_of(*file) != 0 {
+            if tables.recoveries.changes_of(*file) != 0 {
                 continue;
             }
-            drop_unwritten(namespace, chunks, snapshots, cluster, *file, effects);
+            drop_unwritten(tables, *file);
             // The size that comes with a revoked lease is ignored. A server of 0.1 would keep the chunks.
-            if is_valid && cluster.level() >= wire::FeatureLevel::L2 {
-                drop_allocated_ahead(namespace, chunks, snapshots, cluster, *file, effects);
+            if is_valid && tables.cluster.level().has(Feature::DropAhead) {
+                drop_allocated_ahead(tables, *file);
             }
         }
     }
     Ok(MdsReply::Done)
 }
 
-pub(super) fn release(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    client: ClientId,
-    file: FileId,
-    lease: LeaseId,
-    effects: &mut Vec<Effect>,
-) {
-    if namespace.leases_of_file(file).iter().any(|held| (held.id, held.client) == (lease, client)) {
-        leases.end_lease(namespace, client, file);
-        if namespace.leases_of_file(file).is_empty() {
-            effects.push(Effect::GivenBack { file });
+pub(super) fn release(tables: &mut Tables, client: ClientId, file: FileId, lease: LeaseId) {
+    if tables.namespace.leases_of_file(file).iter().any(|held| (held.id, held.client) == (lease, client)) {
+        tables.leases.end_lease(tables.namespace, client, file);
+        if tables.namespace.leases_of_file(file).is_empty() {
+            tables.effects.push(Effect::GivenBack { file });
         }
     }
-    drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+    drop_if_unused(tables, file);
 }
 
 /// Deletes the chunk that a file was created with if the file is empty and nobody has it open.
-pub(super) fn drop_unwritten(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(inode) = namespace.get_mut(file).filter(|i| i.leases().is_empty()) else { return };
+pub(super) fn drop_unwritten(tables: &mut Tables, file: FileId) {
+    let Some(inode) = tables.namespace.get_mut(file).filter(|i| i.leases().is_empty()) else { return };
     if let Body::File { size_bytes: 0, chunks: runs } = &mut inode.body
         && !runs.is_empty()
     {
         let unwritten = runs.split_off(0);
-        give_up_chunks(namespace, chunks, snapshots, cluster, file, &unwritten, effects);
+        give_up_chunks(tables, file, &unwritten);
     }
 }
 
 /// Deletes the chunks beyond the end of a closed file, which a sequential writer allocated ahead and never reached.
-fn drop_allocated_ahead(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(inode) = namespace.get_mut(file).filter(|i| i.leases().is_empty()) else { return };
+fn drop_allocated_ahead(tables: &mut Tables, file: FileId) {
+    let Some(inode) = tables.namespace.get_mut(file).filter(|i| i.leases().is_empty()) else { return };
     if let Body::File { size_bytes, chunks: runs } = &mut inode.body
         && let Ok(first_unused) = u32::try_from(size_bytes.div_ceil(u64::from(inode.chunk_bytes)))
     {
         let unused = runs.split_off(first_unused);
         if !unused.is_empty() {
-            give_up_chunks(namespace, chunks, snapshots, cluster, file, &unused, effects);
+            give_up_chunks(tables, file, &unused);
         }
     }
 }
@@ -290,20 +255,12 @@ pub(in crate::state) fn revoke(
     Ok(leases.revoke_stat(file, &held))
 }
 
-pub(in crate::state) fn end_revoked(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    held: &[LeaseId],
-    effects: &mut Vec<Effect>,
-) {
+pub(in crate::state) fn end_revoked(tables: &mut Tables, held: &[LeaseId]) {
     for lease in held {
-        let Some(file) = leases.file_of_revoked(*lease) else { continue };
-        let holder = namespace.leases_of_file(file).iter().find(|l| l.id == *lease).map(|l| l.client);
+        let Some(file) = tables.leases.file_of_revoked(*lease) else { continue };
+        let holder = tables.namespace.leases_of_file(file).iter().find(|l| l.id == *lease).map(|l| l.client);
         if let Some(holder) = holder {
-            release(namespace, chunks, leases, snapshots, cluster, holder, file, *lease, effects);
+            release(tables, holder, file, *lease);
         }
     }
 }

@@ -1,15 +1,11 @@
 //! Sets and ends a session's locks on ranges of bytes, and the files that it keeps open without a lease.
 
+use super::Tables;
 use super::reclaim::drop_if_unused;
 use crate::state::answer::{Effect, Refusal};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::format::stored;
 use crate::state::format::stored::As;
-use crate::state::leases::Leases;
-use crate::state::namespace::Namespace;
 use crate::state::queries::may_hold;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{Holding, LockRequest, MdsReply};
 use wire::{ClientId, FileId};
@@ -43,51 +39,24 @@ impl LockOp {
 }
 
 pub(in crate::state) fn lock_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     op: &LockOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    leases.check_session(client)?;
+    tables.leases.check_session(client)?;
     match op {
         LockOp::Set { file, holding } => {
-            may_hold(namespace, leases, client, *file, holding)?;
-            put_holding(
-                namespace,
-                chunks,
-                leases,
-                snapshots,
-                cluster,
-                client,
-                *file,
-                Some(holding.clone()),
-                effects,
-            );
+            may_hold(tables.namespace, tables.leases, client, *file, holding)?;
+            put_holding(tables, client, *file, Some(holding.clone()));
         }
-        LockOp::Drop { file } => {
-            put_holding(namespace, chunks, leases, snapshots, cluster, client, *file, None, effects)
-        }
+        LockOp::Drop { file } => put_holding(tables, client, *file, None),
     }
     Ok(MdsReply::Done)
 }
 
-pub(super) fn put_holding(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    client: ClientId,
-    file: FileId,
-    new: Option<Holding>,
-    effects: &mut Vec<Effect>,
-) {
-    if let Some(Holding::Delegation(_)) = leases.holdings_mut().replace(client, file, new) {
-        effects.push(Effect::GivenBack { file });
+pub(super) fn put_holding(tables: &mut Tables, client: ClientId, file: FileId, new: Option<Holding>) {
+    if let Some(Holding::Delegation(_)) = tables.leases.holdings_mut().replace(client, file, new) {
+        tables.effects.push(Effect::GivenBack { file });
     }
-    drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+    drop_if_unused(tables, file);
 }

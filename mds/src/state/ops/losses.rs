@@ -1,5 +1,6 @@
 //! Records the blocks that no replica holds any more (docs/internals/damage.md).
 
+use super::Tables;
 use crate::state::answer::Effect;
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
@@ -11,20 +12,17 @@ use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, Epoch};
 
 pub(in crate::state) fn lose_blocks(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
+    tables: &mut Tables,
     now: u64,
     cs: CsId,
     chunk: ChunkId,
     first_block: u32,
     blocks: u32,
-    effects: &mut Vec<Effect>,
 ) {
-    if chunks.contains(chunk) && chunks.losses_mut().add(chunk, first_block, blocks) {
-        let message = gone_text(namespace, chunks, snapshots, cs, chunk, first_block, blocks);
-        cluster.log(now, "CS", Severity::Err, message, effects);
+    if tables.chunks.contains(chunk) && tables.chunks.losses_mut().add(chunk, first_block, blocks) {
+        let message =
+            gone_text(tables.namespace, tables.chunks, tables.snapshots, cs, chunk, first_block, blocks);
+        tables.cluster.log(now, "CS", Severity::Err, message, tables.effects);
     }
 }
 

@@ -2,14 +2,13 @@
 //!
 //! Invariant: the order of the walk never changes. It decides the ids of new inodes, and so what a log entry does.
 
+use super::Tables;
 use super::files::unlinked;
 use super::rollback::{create_like, restore_chunks, restore_inode};
 use super::saved_attributes::{check_keeps_restraints, restore_attributes, restores_attributes};
 use super::tenants::restrain_copy;
 use super::trash::keep_in_trash;
-use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
+use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
 use crate::state::queries::{is_live_within, path_below, placement_policy, salt_of};
@@ -24,32 +23,25 @@ pub(super) enum Progress {
 }
 
 pub(super) fn advance_merge(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     merge: &mut Merge,
     mut budget: usize,
-    effects: &mut Vec<Effect>,
 ) -> Result<Progress, Refusal> {
     while budget > 0 {
         let work = match merge.phase() {
-            MergePhase::Pairing => pair_next(namespace, leases, snapshots, merge)?,
-            MergePhase::Removing => {
-                remove_next(namespace, chunks, leases, snapshots, cluster, merge, effects)
-            }
+            MergePhase::Pairing => pair_next(tables.namespace, tables.leases, tables.snapshots, merge)?,
+            MergePhase::Removing => remove_next(tables, merge),
             MergePhase::Adding => {
-                if let Some(work) = add_next(namespace, chunks, leases, snapshots, merge, effects) {
+                if let Some(work) = add_next(tables, merge) {
                     budget = budget.saturating_sub(work);
                     continue;
                 }
-                if restore_chunks(namespace, chunks, snapshots, cluster, merge.pair(), budget, effects) {
+                if restore_chunks(tables, merge.pair(), budget) {
                     break;
                 }
-                let work = restore_pair(namespace, chunks, leases, snapshots, cluster, merge, effects);
+                let work = restore_pair(tables, merge);
                 let Some(next) = merge.pop() else { return Ok(Progress::Done) };
-                let is_directory = namespace.is_directory(next.1);
+                let is_directory = tables.namespace.is_directory(next.1);
                 merge.enter(if is_directory { MergePhase::Removing } else { MergePhase::Adding }, next);
                 work
             }
@@ -117,25 +109,16 @@ fn check_keeps_snapshots(namespace: &Namespace, snapshots: &Snapshots, merge: &M
     refuse(Status::Denied, why)
 }
 
-fn remove_next(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    merge: &mut Merge,
-    effects: &mut Vec<Effect>,
-) -> usize {
+fn remove_next(tables: &mut Tables, merge: &mut Merge) -> usize {
     let now = merge.now();
-    if let Some(work) =
-        step_removal(namespace, chunks, leases, snapshots, cluster, merge.removal_mut(), now, effects)
-    {
+    if let Some(work) = step_removal(tables, merge.removal_mut(), now) {
         return work;
     }
     let (live, frozen) = merge.pair();
-    match merge.next_entry(live, namespace) {
+    match merge.next_entry(live, tables.namespace) {
         Some((name, child)) => {
-            if merge.kept_as(child).is_none_or(|like| namespace.entry(frozen, &name) != Ok(Some(like))) {
+            if merge.kept_as(child).is_none_or(|like| tables.namespace.entry(frozen, &name) != Ok(Some(like)))
+            {
                 *merge.removal_mut() = Removal::of(live, name, child);
             }
         }
@@ -145,35 +128,20 @@ fn remove_next(
 }
 
 /// Descends or removes a name. Returns the work done, or `None` if the tree is gone.
-pub(super) fn step_removal(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    removal: &mut Removal,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) -> Option<usize> {
-    let RemovalStep::Leaf(directory, name, file) = removal.step(namespace)? else { return Some(1) };
-    let work = 1 + namespace.chunk_count_of(file) as usize;
-    if namespace.entry(directory, &name) == Ok(Some(file)) {
-        keep_in_trash(namespace, file, directory, &name, now);
-        namespace.remove_name(directory, &name, now);
-        unlinked(namespace, chunks, leases, snapshots, cluster, file, now, effects);
+pub(super) fn step_removal(tables: &mut Tables, removal: &mut Removal, now: i64) -> Option<usize> {
+    let RemovalStep::Leaf(directory, name, file) = removal.step(tables.namespace)? else { return Some(1) };
+    let work = 1 + tables.namespace.chunk_count_of(file) as usize;
+    if tables.namespace.entry(directory, &name) == Ok(Some(file)) {
+        keep_in_trash(tables.namespace, file, directory, &name, now);
+        tables.namespace.remove_name(directory, &name, now);
+        unlinked(tables, file, now);
     }
     Some(work)
 }
 
 /// Returns the work done, or `None` if the frozen inode has no further entry.
-fn add_next(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &Leases,
-    snapshots: &mut Snapshots,
-    merge: &mut Merge,
-    effects: &mut Vec<Effect>,
-) -> Option<usize> {
+fn add_next(tables: &mut Tables, merge: &mut Merge) -> Option<usize> {
+    let Tables { namespace, chunks, leases, snapshots, effects, .. } = tables;
     let (live, frozen) = merge.pair();
     let now = merge.now();
     let entry = namespace.is_directory(live).then(|| merge.next_entry(frozen, namespace));
@@ -202,31 +170,12 @@ fn add_next(
     Some(1 + restore_attributes(namespace, leases, snapshots, merge, (file, child), &name, known.is_none()))
 }
 
-fn restore_pair(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    merge: &Merge,
-    effects: &mut Vec<Effect>,
-) -> usize {
+fn restore_pair(tables: &mut Tables, merge: &Merge) -> usize {
     let (live, frozen) = merge.pair();
-    let count = namespace.chunk_count_of(live).max(namespace.chunk_count_of(frozen));
+    let count = tables.namespace.chunk_count_of(live).max(tables.namespace.chunk_count_of(frozen));
     // A step must not panic, whatever has got past the master: every server would, at each start.
-    if namespace.inode(live).is_ok() && namespace.inode(frozen).is_ok() {
-        restore_inode(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            live,
-            frozen,
-            merge.version(),
-            merge.now(),
-            effects,
-        );
+    if tables.namespace.inode(live).is_ok() && tables.namespace.inode(frozen).is_ok() {
+        restore_inode(tables, live, frozen, merge.version(), merge.now());
     }
     1 + count as usize
 }

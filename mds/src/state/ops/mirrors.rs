@@ -8,12 +8,11 @@
 
 use super::files::{NewFile, create_file};
 use super::merge::step_removal;
-use super::nanoseconds;
 use super::rollback::{begin_rollback, step_rollback};
 use super::snapshots::{FrozenOp, Stride, frozen_op, step_snapshots};
 use super::sweep::delete_tree;
+use super::{Tables, nanoseconds};
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
@@ -58,15 +57,10 @@ impl MirrorOp {
 }
 
 pub(in crate::state) fn mirror_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
+    tables: &mut Tables,
     client: ClientId,
     now_ms: u64,
     op: &MirrorOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
     let now = nanoseconds(now_ms);
     match op {
@@ -74,49 +68,40 @@ pub(in crate::state) fn mirror_op(
             if let Some(to) = *contents {
                 let mirror = Some((expected.clone(), new.clone()));
                 let rollback = NewRollback { mirror, ..NewRollback::plain(*directory, to) };
-                begin_rollback(
-                    namespace,
-                    chunks,
-                    leases,
-                    snapshots,
-                    cluster,
-                    &rollback,
-                    usize::MAX,
-                    now,
-                    effects,
-                )?;
+                begin_rollback(tables, &rollback, usize::MAX, now)?;
             } else {
                 check_mirror_change(
-                    namespace,
-                    leases,
-                    snapshots,
+                    tables.namespace,
+                    tables.leases,
+                    tables.snapshots,
                     *directory,
                     expected.as_deref(),
                     new.as_deref(),
                 )?;
                 set_mirror(
-                    namespace,
-                    cluster,
+                    tables.namespace,
+                    tables.cluster,
                     *directory,
                     expected.as_deref(),
                     new.as_deref(),
                     now_ms,
-                    effects,
+                    tables.effects,
                 );
             }
         }
         MirrorOp::Stage { parent, name, like, is_kept } => {
             if !is_kept {
-                leases.check_session(client)?;
+                tables.leases.check_session(client)?;
             }
             // Any other directory of this name may be a user's, who could change what is received.
-            if let Some(there) = namespace.entry(*parent, name)?
+            if let Some(there) = tables.namespace.entry(*parent, name)?
                 && *is_kept
-                && namespace.properties().own(there, STAGING) == Some("0")
+                && tables.namespace.properties().own(there, STAGING) == Some("0")
             {
-                return namespace.attr(there).map(MdsReply::Attr);
+                return tables.namespace.attr(there).map(MdsReply::Attr);
             }
-            let (policy, chunk_bytes) = namespace.inode(*like).map(|like| (like.policy, like.chunk_bytes))?;
+            let (policy, chunk_bytes) =
+                tables.namespace.inode(*like).map(|like| (like.policy, like.chunk_bytes))?;
             let new = NewFile {
                 parent: *parent,
                 name,
@@ -129,27 +114,28 @@ pub(in crate::state) fn mirror_op(
                 open: false,
                 first: &[],
             };
-            let created =
-                create_file(namespace, chunks, leases, snapshots, cluster, client, new, now, effects)?;
-            let staging = namespace.child(*parent, name)?;
-            let inode = namespace.inode_mut(staging)?;
+            let created = create_file(tables, client, new, now)?;
+            let staging = tables.namespace.child(*parent, name)?;
+            let inode = tables.namespace.inode_mut(staging)?;
             (inode.policy, inode.chunk_bytes) = (policy, chunk_bytes);
-            namespace.properties_mut().set(
+            tables.namespace.properties_mut().set(
                 staging,
                 STAGING,
                 Some(&if *is_kept { 0 } else { client.0 }.to_string()),
             );
             return Ok(created);
         }
-        MirrorOp::Hold { root, is_held } => set_hold(namespace, leases, snapshots, client, *root, *is_held)?,
+        MirrorOp::Hold { root, is_held } => {
+            set_hold(tables.namespace, tables.leases, tables.snapshots, client, *root, *is_held)?
+        }
         MirrorOp::Discard { parent, name } => {
-            let Some(file) = namespace.entry(*parent, name)? else { return Ok(MdsReply::Done) };
-            if namespace.properties().own(file, STAGING).is_none()
-                && namespace.property(*parent, STAGING).is_none()
+            let Some(file) = tables.namespace.entry(*parent, name)? else { return Ok(MdsReply::Done) };
+            if tables.namespace.properties().own(file, STAGING).is_none()
+                && tables.namespace.property(*parent, STAGING).is_none()
             {
                 return refuse(Status::Denied, format!("'{name}' is not in a staging directory"));
             }
-            discard(namespace, chunks, leases, snapshots, cluster, *parent, name.into(), file, now, effects);
+            discard(tables, *parent, name.into(), file, now);
         }
     }
     Ok(MdsReply::Done)
@@ -235,92 +221,66 @@ fn set_hold(
     Ok(())
 }
 
-fn discard(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    parent: FileId,
-    name: SmolStr,
-    file: FileId,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) {
-    if !cluster.level().has(Feature::SteppedRollbacks) {
-        return discard_at_once(
-            namespace, chunks, leases, snapshots, cluster, parent, name, file, now, effects,
-        );
+fn discard(tables: &mut Tables, parent: FileId, name: SmolStr, file: FileId, now: i64) {
+    if !tables.cluster.level().has(Feature::SteppedRollbacks) {
+        return discard_at_once(tables, parent, name, file, now);
     }
     // A rollback of a tree around it may count on this name.
-    let is_in_use = |rollback: &NewRollback| namespace.lies_in(parent, rollback.file);
-    if snapshots.being_rolled_back().is_some_and(is_in_use) {
-        step_rollback(namespace, chunks, leases, snapshots, cluster, usize::MAX, effects);
-        if namespace.entry(parent, &name) != Ok(Some(file)) {
+    let is_in_use = |rollback: &NewRollback| tables.namespace.lies_in(parent, rollback.file);
+    if tables.snapshots.being_rolled_back().is_some_and(is_in_use) {
+        step_rollback(tables, usize::MAX);
+        if tables.namespace.entry(parent, &name) != Ok(Some(file)) {
             return;
         }
     }
-    delete_tree(namespace, chunks, leases, snapshots, cluster, parent, &name, file, now, effects);
+    delete_tree(tables, parent, &name, file, now);
 }
 
-fn discard_at_once(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    parent: FileId,
-    name: SmolStr,
-    file: FileId,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) {
+fn discard_at_once(tables: &mut Tables, parent: FileId, name: SmolStr, file: FileId, now: i64) {
     // A snapshot that is being created may have yet to copy these files.
-    while snapshots.being_created().is_some() {
-        step_snapshots(namespace, chunks, leases, snapshots, cluster, Stride::Full, now, effects);
+    while tables.snapshots.being_created().is_some() {
+        step_snapshots(tables, Stride::Full, now);
     }
     let mut doomed = Vec::new();
-    for owner in snapshots
-        .owners_near(namespace, file)
+    for owner in tables
+        .snapshots
+        .owners_near(tables.namespace, file)
         .into_iter()
-        .filter(|owner| is_live_within(namespace, snapshots, *owner, file))
+        .filter(|owner| is_live_within(tables.namespace, tables.snapshots, *owner, file))
     {
-        doomed.extend(snapshots.of(owner).iter().map(|taken| (owner, taken.id)));
+        doomed.extend(tables.snapshots.of(owner).iter().map(|taken| (owner, taken.id)));
     }
     for (owner, id) in doomed {
         let delete = FrozenOp::Delete { file: owner, id };
-        frozen_op(namespace, chunks, leases, snapshots, cluster, (now / 1_000_000) as u64, &delete, effects)
-            .expect("it is listed");
+        frozen_op(tables, (now / 1_000_000) as u64, &delete).expect("it is listed");
     }
     let mut removal = Removal::of(parent, name, file);
-    while step_removal(namespace, chunks, leases, snapshots, cluster, &mut removal, now, effects).is_some() {}
+    while step_removal(tables, &mut removal, now).is_some() {}
 }
 
 /// Removes the staging directories whose sessions have ended.
-pub(super) fn discard_abandoned(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    effects: &mut Vec<Effect>,
-) {
-    let has_ended = |session: u64| session != 0 && !leases.session_exists(ClientId(session));
-    let abandoned = namespace
+pub(super) fn discard_abandoned(tables: &mut Tables) {
+    let has_ended = |session: u64| session != 0 && !tables.leases.session_exists(ClientId(session));
+    let abandoned = tables
+        .namespace
         .properties()
         .files_with(STAGING)
         .filter(|(_, session)| session.parse().is_ok_and(has_ended));
     for staging in abandoned.map(|(staging, _)| staging).collect::<Vec<FileId>>() {
-        let Ok((parent, ctime_ns)) = namespace.inode(staging).map(|inode| (inode.parent, inode.ctime_ns))
+        let Ok((parent, ctime_ns)) =
+            tables.namespace.inode(staging).map(|inode| (inode.parent, inode.ctime_ns))
         else {
             continue;
         };
-        let name =
-            namespace.entries(parent, "").find(|(_, file)| *file == staging).map(|(name, _)| name.clone());
+        let name = tables
+            .namespace
+            .entries(parent, "")
+            .find(|(_, file)| *file == staging)
+            .map(|(name, _)| name.clone());
         if let Some(name) = name {
             // The end of a session has no time of its own.
-            let now = namespace.inode(parent).map_or(ctime_ns, |parent| parent.mtime_ns.max(ctime_ns));
-            discard(namespace, chunks, leases, snapshots, cluster, parent, name, staging, now, effects);
+            let now = tables.namespace.inode(parent).map_or(ctime_ns, |parent| parent.mtime_ns.max(ctime_ns));
+            discard(tables, parent, name, staging, now);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What the log entries do. The arguments of a function name the parts that it reads, and those that it changes.
+//! What the log entries do. A function that needs four or more parts takes [`Tables`]. The arguments of any other name
+//! the parts that it reads, and those that it changes.
 //!
 //! Invariant: the meaning of an entry never changes (`command`). That includes the order in which it takes ids, and the
 //! order of its effects.
@@ -97,14 +98,31 @@ pub use trash::TrashOp;
 pub(super) use trash::keep_in_trash;
 pub(super) use trash::trash_op;
 
-use crate::state::answer::Refusal;
+use crate::state::answer::{Effect, Refusal};
+use crate::state::chunks::Chunks;
+use crate::state::cluster::Cluster;
 use crate::state::command::Op;
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
+use crate::state::recovery::Recoveries;
+use crate::state::snapshots::Snapshots;
+use crate::state::usage::Usages;
 use immutable::check_mutable;
 use keys::check_keys;
 use wire::ClientId;
 use wire::mds_api::MdsReply;
+
+/// The parts of the state, and the effects that the log entry has had so far. The tables of each part stay private to it.
+pub(in crate::state) struct Tables<'a> {
+    pub namespace: &'a mut Namespace,
+    pub chunks: &'a mut Chunks,
+    pub leases: &'a mut Leases,
+    pub snapshots: &'a mut Snapshots,
+    pub cluster: &'a mut Cluster,
+    pub recoveries: &'a mut Recoveries,
+    pub usages: &'a mut Usages,
+    pub effects: &'a mut Vec<Effect>,
+}
 
 type Answered = Result<MdsReply, Refusal>;
 

@@ -9,10 +9,10 @@
 //! - a record that a write lease has removed comes back only if its holder says that it has changed nothing;
 //! - while a session that exists has reserved a file, no other gets its write lease, and it is not rolled back.
 
+use super::Tables;
 use super::attachments::announcement_for;
 use super::leases::release;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::format::stored;
 use crate::state::format::stored::As;
@@ -22,8 +22,6 @@ use crate::state::queries::{
     check_claim, check_generation, check_inheritance, holder_of, judged_claim, ownership, standbys,
     suspension,
 };
-use crate::state::recovery::Recoveries;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, OwnerAction, OwnerClaim};
@@ -37,92 +35,83 @@ pub struct OwnerOp {
 }
 
 pub(in crate::state) fn owner_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    recoveries: &Recoveries,
+    tables: &mut Tables,
     client: ClientId,
     now_ms: u64,
     &OwnerOp { file, action }: &OwnerOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    leases.check_session(client)?;
-    ownership(namespace, leases, recoveries, file)?;
+    tables.leases.check_session(client)?;
+    ownership(tables.namespace, tables.leases, tables.recoveries, file)?;
     match action {
         OwnerAction::Get => {}
-        OwnerAction::Join => _ = join(leases, file),
+        OwnerAction::Join => _ = join(tables.leases, file),
         OwnerAction::StandBy(claim) => {
-            stand_by(namespace, leases, file, Standby { client, claim, is_announced: false })?
+            stand_by(tables.namespace, tables.leases, file, Standby { client, claim, is_announced: false })?
         }
         OwnerAction::StandByAsTarget(generation) => {
             let claim = OwnerClaim::Successor(generation);
-            stand_by(namespace, leases, file, Standby { client, claim, is_announced: true })?
+            stand_by(tables.namespace, tables.leases, file, Standby { client, claim, is_announced: true })?
         }
-        OwnerAction::Arrive => arrive(namespace, leases, client, now_ms, file)?,
+        OwnerAction::Arrive => arrive(tables.namespace, tables.leases, client, now_ms, file)?,
         OwnerAction::Inherit(generation) => {
-            check_claim(namespace, leases, recoveries, client, file, OwnerClaim::Successor(generation))?;
-            check_inheritance(namespace, leases, client, file)?;
-            leases.set_reservation(file, Some(client));
+            check_claim(
+                tables.namespace,
+                tables.leases,
+                tables.recoveries,
+                client,
+                file,
+                OwnerClaim::Successor(generation),
+            )?;
+            check_inheritance(tables.namespace, tables.leases, client, file)?;
+            tables.leases.set_reservation(file, Some(client));
         }
         OwnerAction::Unchanged(lease) => {
-            if resume_generation(namespace, leases, client, file, lease) {
-                release(namespace, chunks, leases, snapshots, cluster, client, file, lease, effects);
+            if resume_generation(tables.namespace, tables.leases, client, file, lease) {
+                release(tables, client, file, lease);
             }
         }
-        OwnerAction::Take(claim) => take_file(
-            namespace, chunks, leases, snapshots, cluster, recoveries, client, file, claim, effects,
-        )?,
-        OwnerAction::Confirm { .. } | OwnerAction::Offer if !leases.writes(namespace, client, file) => {
+        OwnerAction::Take(claim) => take_file(tables, client, file, claim)?,
+        OwnerAction::Confirm { .. } | OwnerAction::Offer
+            if !tables.leases.writes(tables.namespace, client, file) =>
+        {
             return refuse(Status::LeaseLost, format!("the write lease of file {file}"));
         }
         OwnerAction::Confirm { advance } => {
-            let current = leases.begin_generation(file).current;
-            leases.claimants_mut().overtake(file, client, current);
-            leases.claimants_mut().remove_standby(file, client);
-            leases.set_reservation(file, None);
+            let current = tables.leases.begin_generation(file).current;
+            tables.leases.claimants_mut().overtake(file, client, current);
+            tables.leases.claimants_mut().remove_standby(file, client);
+            tables.leases.set_reservation(file, None);
             if advance && !on(Sabotage::HandoverKeepsGeneration) {
-                leases.advance_generation(file);
+                tables.leases.advance_generation(file);
             }
         }
-        OwnerAction::Offer => leases.set_reservation(file, Some(client)),
+        OwnerAction::Offer => tables.leases.set_reservation(file, Some(client)),
         OwnerAction::Withdraw => {
-            let has_reserved = leases.reserved_by(file) == Some(client);
+            let has_reserved = tables.leases.reserved_by(file) == Some(client);
             if has_reserved {
-                leases.set_reservation(file, None);
+                tables.leases.set_reservation(file, None);
             }
-            if leases.claimants_mut().remove_standby(file, client) || has_reserved {
-                effects.push(Effect::GivenBack { file });
+            if tables.leases.claimants_mut().remove_standby(file, client) || has_reserved {
+                tables.effects.push(Effect::GivenBack { file });
             }
         }
     }
-    ownership(namespace, leases, recoveries, file).map(MdsReply::Ownership)
+    ownership(tables.namespace, tables.leases, tables.recoveries, file).map(MdsReply::Ownership)
 }
 
-fn take_file(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    recoveries: &Recoveries,
-    client: ClientId,
-    file: FileId,
-    claim: OwnerClaim,
-    effects: &mut Vec<Effect>,
-) -> Result<(), Refusal> {
-    check_claim(namespace, leases, recoveries, client, file, claim)?;
-    let writer = namespace.leases_of_file(file).iter().find(|lease| lease.excludes(client, LeaseMode::Read));
+fn take_file(tables: &mut Tables, client: ClientId, file: FileId, claim: OwnerClaim) -> Result<(), Refusal> {
+    check_claim(tables.namespace, tables.leases, tables.recoveries, client, file, claim)?;
+    let writer =
+        tables.namespace.leases_of_file(file).iter().find(|lease| lease.excludes(client, LeaseMode::Read));
     match (writer.copied(), claim) {
         (None, _) => {}
         (Some(lease), OwnerClaim::Restarted(_)) => {
-            release(namespace, chunks, leases, snapshots, cluster, lease.client, file, lease.id, effects);
-            leases.note_revoked(vec![(lease.id, lease.client)], effects);
+            release(tables, lease.client, file, lease.id);
+            tables.leases.note_revoked(vec![(lease.id, lease.client)], tables.effects);
         }
-        (Some(lease), _) => return refuse(Status::FileBusy, leases.describe_holder(&lease)),
+        (Some(lease), _) => return refuse(Status::FileBusy, tables.leases.describe_holder(&lease)),
     }
-    leases.set_reservation(file, Some(client));
+    tables.leases.set_reservation(file, Some(client));
     Ok(())
 }
 

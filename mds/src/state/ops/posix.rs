@@ -1,18 +1,17 @@
 //! Runs a [`PosixChange`] (docs/internals/posix.md).
 
+use super::Tables;
 use super::confinement::confine_leases_of;
 use super::files::{changed_directory, nested_rename};
 use super::immutable::set_immutable;
 use super::keys::inherit_key;
 use super::leases::open_lease;
 use super::ranges::share_chunks;
-use crate::state::answer::{Effect, Refusal, refuse, refuse_name};
-use crate::state::chunks::Chunks;
+use crate::state::answer::{Refusal, refuse, refuse_name};
 use crate::state::cluster::Cluster;
 use crate::state::command::Op;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, FILL_XATTR, Inode, Namespace, Runs, acl};
-use crate::state::snapshots::Snapshots;
 use wire::mds_api::{FULL, FileKind, LeaseMode, MdsReply, PosixChange, Special};
 use wire::{ClientId, FileId, LeaseId, Status};
 
@@ -21,77 +20,66 @@ const SET_GROUP_ID: u32 = 0o2000;
 const MAX_LINKS: u32 = 65_000;
 
 pub(in crate::state) fn posix_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     now: i64,
     change: &PosixChange,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
     match *change {
-        PosixChange::Link { file, parent, ref name } => {
-            link(namespace, chunks, leases, snapshots, cluster, client, file, (parent, name), now, effects)
-        }
-        PosixChange::CreateUnnamed { parent, mode, uid, gid } => {
-            create_unnamed(namespace, leases, cluster, client, parent, (mode, uid, gid), now)
-        }
+        PosixChange::Link { file, parent, ref name } => link(tables, client, file, (parent, name), now),
+        PosixChange::CreateUnnamed { parent, mode, uid, gid } => create_unnamed(
+            tables.namespace,
+            tables.leases,
+            tables.cluster,
+            client,
+            parent,
+            (mode, uid, gid),
+            now,
+        ),
         PosixChange::RenameWhiteout { from_parent, ref from_name, uid, gid, .. } => {
             let rename = change.as_rename(client).as_ref().and_then(Op::from_request);
             let (_, rename) = rename.expect("a whiteout comes with a rename");
-            let mut reply =
-                nested_rename(namespace, chunks, leases, snapshots, cluster, client, &rename, now, effects)?;
+            let mut reply = nested_rename(tables, client, &rename, now)?;
             if let MdsReply::Renamed { from, .. } = &mut reply {
                 let body = Body::Special(Special::CharacterDevice { device: 0 });
-                let whiteout = new_inode(namespace, cluster, from_parent, body, (0, uid, gid), now)?;
-                namespace.link_into(whiteout, from_parent, from_name, now);
-                from.attr = namespace.attr(from_parent)?;
+                let whiteout =
+                    new_inode(tables.namespace, tables.cluster, from_parent, body, (0, uid, gid), now)?;
+                tables.namespace.link_into(whiteout, from_parent, from_name, now);
+                from.attr = tables.namespace.attr(from_parent)?;
             }
             Ok(reply)
         }
         PosixChange::SetImmutable { file, is_immutable } => {
-            set_immutable(namespace, leases, client, file, is_immutable, now)
+            set_immutable(tables.namespace, tables.leases, client, file, is_immutable, now)
         }
-        PosixChange::SetFill { file, lease, fill } => set_fill(namespace, leases, client, file, lease, fill),
-        PosixChange::ShareChunks { from, to, lease, size_bytes, offset, end } => share_chunks(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            client,
-            from,
-            (to, lease, size_bytes),
-            offset..end,
-            effects,
-        ),
+        PosixChange::SetFill { file, lease, fill } => {
+            set_fill(tables.namespace, tables.leases, client, file, lease, fill)
+        }
+        PosixChange::ShareChunks { from, to, lease, size_bytes, offset, end } => {
+            share_chunks(tables, client, from, (to, lease, size_bytes), offset..end)
+        }
     }
 }
 
 fn link(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     file: FileId,
     (parent, name): (FileId, &str),
     now: i64,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    namespace.check_new_name(name)?;
-    namespace.check_directory(parent)?;
-    if namespace.entry(parent, name)?.is_some() {
+    tables.namespace.check_new_name(name)?;
+    tables.namespace.check_directory(parent)?;
+    if tables.namespace.entry(parent, name)?.is_some() {
         return refuse_name(Status::Exists, name);
     }
-    if namespace.inode(file)?.kind() == FileKind::Directory {
+    if tables.namespace.inode(file)?.kind() == FileKind::Directory {
         return refuse(Status::NotPermitted, "a directory can't have a second name");
     }
-    match namespace.link_count(file) {
-        0 if !leases.writes(namespace, client, file) || namespace.trash().contains(file) => {
+    match tables.namespace.link_count(file) {
+        0 if !tables.leases.writes(tables.namespace, client, file)
+            || tables.namespace.trash().contains(file) =>
+        {
             return refuse(Status::NotFound, "the file was removed");
         }
         MAX_LINKS.. => {
@@ -99,12 +87,12 @@ fn link(
         }
         _ => {}
     }
-    let ctime_was_ns = namespace.link_into(file, parent, name, now);
-    namespace.inode_mut(file)?.changed(now);
+    let ctime_was_ns = tables.namespace.link_into(file, parent, name, now);
+    tables.namespace.inode_mut(file)?.changed(now);
     // An unnamed file was within reach of all who had it open.
-    confine_leases_of(namespace, chunks, leases, snapshots, cluster, file, effects);
-    let directory = Some(changed_directory(namespace, parent, ctime_was_ns)?);
-    Ok(MdsReply::Created { attr: namespace.attr(file)?, lease: None, first: None, directory })
+    confine_leases_of(tables, file);
+    let directory = Some(changed_directory(tables.namespace, parent, ctime_was_ns)?);
+    Ok(MdsReply::Created { attr: tables.namespace.attr(file)?, lease: None, first: None, directory })
 }
 
 /// Makes a file without a name, with what it inherits from a directory.

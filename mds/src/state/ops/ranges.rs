@@ -7,14 +7,11 @@
 //! - the target's writer needs a new lease afterwards: chunk servers refuse one that is older than the last to write the
 //!   chunk.
 
+use super::Tables;
 use super::chunks::give_up_chunks;
 use super::leases::settle;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
-use crate::state::namespace::{Body, FILL_XATTR, Inode, Namespace, Runs};
-use crate::state::snapshots::Snapshots;
+use crate::state::namespace::{Body, FILL_XATTR, Inode, Runs};
 use std::ops::Range;
 use wire::mds_api::{ClientNote, LeaseMode, MAX_SHARED_CHUNKS, MdsReply, ReleasedLease};
 use wire::{ChunkId, ClientId, FileId, LeaseId, Status};
@@ -67,36 +64,36 @@ impl Exchange {
 }
 
 pub(super) fn share_chunks(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     from: FileId,
     (to, lease, size): (FileId, LeaseId, u64),
     bytes: Range<u64>,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    if !leases.holds(namespace, client, to, lease) || !leases.writes(namespace, client, to) {
+    if !tables.leases.holds(tables.namespace, client, to, lease)
+        || !tables.leases.writes(tables.namespace, client, to)
+    {
         return refuse(Status::LeaseLost, format!("lease {lease} of file {to}"));
     }
-    let source = namespace.inode(from)?;
-    let Exchange { dropped, gained } = Exchange::plan(source, namespace.inode(to)?, size, bytes)
+    let source = tables.namespace.inode(from)?;
+    let Exchange { dropped, gained } = Exchange::plan(source, tables.namespace.inode(to)?, size, bytes)
         .or_else(|why| refuse(Status::NotSupported, why))?;
     if dropped.is_empty() && gained.is_empty() {
         return Ok(MdsReply::Done);
     }
     if let Some(writer) = source.leases().iter().find(|lease| lease.mode == LeaseMode::Write) {
         if !writer.settled {
-            effects
+            tables
+                .effects
                 .push(Effect::TellClient { client: writer.client, note: ClientNote::Settle { file: from } });
             return refuse(Status::FileBusy, format!("client {} has not paused its writes", writer.client));
         }
-        effects.push(Effect::TellClient { client: writer.client, note: ClientNote::GoOn { file: from } });
+        tables
+            .effects
+            .push(Effect::TellClient { client: writer.client, note: ClientNote::GoOn { file: from } });
     }
     let fill = source.xattr(FILL_XATTR).cloned();
-    let target = namespace.inode_mut(to)?;
+    let target = tables.namespace.inode_mut(to)?;
     // The best estimate until the writer has measured the target.
     if let Some(fill) = fill {
         target.change_extras(|extras| extras.xattrs.insert(FILL_XATTR.into(), fill));
@@ -104,9 +101,9 @@ pub(super) fn share_chunks(
     let Body::File { chunks: runs, .. } = &mut target.body else { unreachable!("the plan has looked at it") };
     dropped.iter().for_each(|(index, _)| runs.remove(*index));
     gained.iter().for_each(|(index, chunk)| runs.insert(*index, *chunk));
-    chunks.share_with(to, gained.into_iter().map(|(_, chunk)| chunk));
+    tables.chunks.share_with(to, gained.into_iter().map(|(_, chunk)| chunk));
     let dropped: Vec<ChunkId> = dropped.into_iter().map(|(_, chunk)| chunk).collect();
-    give_up_chunks(namespace, chunks, snapshots, cluster, to, &dropped, effects);
-    settle(namespace, leases, client, &ReleasedLease::unchanged(to, lease))?;
-    namespace.attr(to).map(MdsReply::Attr)
+    give_up_chunks(tables, to, &dropped);
+    settle(tables.namespace, tables.leases, client, &ReleasedLease::unchanged(to, lease))?;
+    tables.namespace.attr(to).map(MdsReply::Attr)
 }

@@ -1,19 +1,18 @@
 //! Turns a copy of the state into that of a recovered cluster (docs/internals/recovery.md).
 
+use super::Tables;
 use super::servers::raise_level;
 use super::sessions::end_session;
 use super::snapshots::complete_snapshot;
 use crate::state::chunks::Chunks;
-use crate::state::cluster::{Cluster, MdsRecord};
-use crate::state::leases::Leases;
-use crate::state::namespace::{Body, Namespace};
+use crate::state::cluster::MdsRecord;
+use crate::state::namespace::Body;
 use crate::state::queries::{KNOWS_DELETIONS, knows_deletions};
 use crate::state::recovery::{Recoveries, Recovery};
-use crate::state::snapshots::Snapshots;
 use std::net::SocketAddr;
 use wire::mds_api::{LeaseMode, Severity};
 use wire::recovery::change;
-use wire::{ChunkId, ClientId, ClusterId, FeatureLevel, FileId, LeaseId, MdsId, ROOT};
+use wire::{ChunkId, ClientId, ClusterId, Feature, FileId, LeaseId, MdsId, ROOT};
 
 /// Numbers of servers and nodes are typed by people. They skip so many, and one more for each minute that the copy is old.
 const SKIPPED_NUMBERS: u64 = 1000;
@@ -42,50 +41,45 @@ pub(in crate::state) struct Committed<'a> {
 
 /// Returns the number of the one metadata server that is left.
 pub(in crate::state) fn begin_recovery(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
+    tables: &mut Tables,
     rebirth: &Rebirth,
     committed: &Committed<'_>,
 ) -> MdsId {
     let Rebirth { addr, raft_addr, now_ms, copy_time_ms, .. } = *rebirth;
-    let effects = &mut Vec::new();
-    complete_snapshot(namespace, chunks, leases, snapshots, cluster, now_ms);
+    complete_snapshot(tables, now_ms);
     raise_level(
-        namespace,
-        chunks,
-        cluster,
+        tables.namespace,
+        tables.chunks,
+        tables.cluster,
         now_ms,
-        FeatureLevel::L3,
+        Feature::Recovery.level(),
         ClusterId::of_upgraded_cluster(rebirth.random),
-        effects,
+        tables.effects,
     );
-    let has_archive = rebirth.knows_deletions && (recoveries.open().is_none() || knows_deletions(namespace));
-    namespace.properties_mut().set(ROOT, KNOWS_DELETIONS, has_archive.then_some(""));
-    let mut open = first_record(chunks, recoveries, copy_time_ms, committed);
+    let has_archive =
+        rebirth.knows_deletions && (tables.recoveries.open().is_none() || knows_deletions(tables.namespace));
+    tables.namespace.properties_mut().set(ROOT, KNOWS_DELETIONS, has_archive.then_some(""));
+    let mut open = first_record(tables.chunks, tables.recoveries, copy_time_ms, committed);
 
-    chunks.unconfirm_all(committed.chunks);
-    end_all_sessions(namespace, chunks, leases, snapshots, cluster, recoveries);
-    leases.end_all_generations(); // The copy may not know the last owners.
-    open.waiting_chunks = chunks.waiting_count();
+    tables.chunks.unconfirm_all(committed.chunks);
+    end_all_sessions(tables);
+    tables.leases.end_all_generations(); // The copy may not know the last owners.
+    open.waiting_chunks = tables.chunks.waiting_count();
 
-    let elapsed_ms = recoveries.advance_generation(now_ms);
-    namespace.skip_ids_below(recoveries.first_new_id());
-    chunks.skip_ids_below(recoveries.first_new_id());
-    leases.skip_ids_below(recoveries.first_new_id());
+    let elapsed_ms = tables.recoveries.advance_generation(now_ms);
+    tables.namespace.skip_ids_below(tables.recoveries.first_new_id());
+    tables.chunks.skip_ids_below(tables.recoveries.first_new_id());
+    tables.leases.skip_ids_below(tables.recoveries.first_new_id());
     let skipped = SKIPPED_NUMBERS + now_ms.saturating_sub(copy_time_ms) / 60_000;
-    open.first_new_cs = cluster.skip_lost_history(elapsed_ms, skipped);
-    let (me, others) = cluster.replace_quorum(rebirth.id, MdsRecord { addr, raft_addr });
-    recoveries.begin(open, others.into_iter().map(|(id, record)| (id, record.raft_addr, now_ms)));
-    chunks.keep_below(recoveries.first_new_chunk());
+    open.first_new_cs = tables.cluster.skip_lost_history(elapsed_ms, skipped);
+    let (me, others) = tables.cluster.replace_quorum(rebirth.id, MdsRecord { addr, raft_addr });
+    tables.recoveries.begin(open, others.into_iter().map(|(id, record)| (id, record.raft_addr, now_ms)));
+    tables.chunks.keep_below(tables.recoveries.first_new_chunk());
     let message = format!(
         "The metadata was recovered from a copy, and MDS#{me} at {addr} is the only metadata server: see \
          'pstorage recovery'"
     );
-    cluster.log(now_ms, "MDS", Severity::Warn, message, effects);
+    tables.cluster.log(now_ms, "MDS", Severity::Warn, message, tables.effects);
     me
 }
 
@@ -113,27 +107,21 @@ fn first_record(
     }
 }
 
-fn end_all_sessions(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
-) {
-    let deletes = chunks.deletions().clone();
-    let clients: Vec<ClientId> = leases.session_ids().collect();
+fn end_all_sessions(tables: &mut Tables) {
+    let deletes = tables.chunks.deletions().clone();
+    let clients: Vec<ClientId> = tables.leases.session_ids().collect();
     for client in clients {
-        for file in leases.leased_by(client) {
+        for file in tables.leases.leased_by(client) {
             let is_written =
-                namespace.leases_of_file(file).iter().any(|lease| lease.mode == LeaseMode::Write);
-            if is_written && namespace.inode(file).is_ok_and(|inode| matches!(inode.body, Body::File { .. }))
+                tables.namespace.leases_of_file(file).iter().any(|lease| lease.mode == LeaseMode::Write);
+            if is_written
+                && tables.namespace.inode(file).is_ok_and(|inode| matches!(inode.body, Body::File { .. }))
             {
-                recoveries.note_change(file, change::WRITTEN);
+                tables.recoveries.note_change(file, change::WRITTEN);
             }
         }
-        end_session(namespace, chunks, leases, snapshots, cluster, client, true, &mut Vec::new());
+        end_session(tables, client, true);
     }
     // A file without a name ends with its session, but it may have got one since: its chunks stay as unknown ones.
-    *chunks.deletions_mut() = deletes;
+    *tables.chunks.deletions_mut() = deletes;
 }

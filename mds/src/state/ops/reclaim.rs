@@ -5,59 +5,44 @@
 //!
 //! Invariant: such an inode has no name and no lease, and stays only because its chunks name it.
 
+use super::Tables;
 use super::chunks::give_up_chunks;
 use super::saved_attributes::save_at_deletion;
-use crate::state::answer::Effect;
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
-use crate::state::namespace::Namespace;
 use crate::state::queries::start_of_step;
-use crate::state::snapshots::Snapshots;
 use wire::{ChunkId, Feature, FileId};
 
-pub(super) fn drop_if_unused(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    effects: &mut Vec<Effect>,
-) {
+pub(super) fn drop_if_unused(tables: &mut Tables, file: FileId) {
     let is_unused =
-        namespace.get(file).is_some_and(|inode| !inode.is_named(file) && inode.leases().is_empty());
-    if !is_unused || !leases.holdings().holders(file).is_empty() || namespace.trash().contains(file) {
+        tables.namespace.get(file).is_some_and(|inode| !inode.is_named(file) && inode.leases().is_empty());
+    if !is_unused
+        || !tables.leases.holdings().holders(file).is_empty()
+        || tables.namespace.trash().contains(file)
+    {
         return;
     }
-    leases.forget_file(file);
-    if cluster.level().has(Feature::SteppedDeletions) && start_of_step(namespace, chunks, file).is_some() {
-        return namespace.set_reclaiming(file, true);
+    tables.leases.forget_file(file);
+    if tables.cluster.level().has(Feature::SteppedDeletions)
+        && start_of_step(tables.namespace, tables.chunks, file).is_some()
+    {
+        return tables.namespace.set_reclaiming(file, true);
     }
-    save_at_deletion(namespace, snapshots, file);
-    chunks.forget_policies(snapshots.frozen_of(file).chain([file]));
-    chunks.note_disk_changed(snapshots.counterpart_of(file));
-    snapshots.forget_inode(file);
-    if let Some(runs) = namespace.remove(file) {
+    save_at_deletion(tables.namespace, tables.snapshots, file);
+    tables.chunks.forget_policies(tables.snapshots.frozen_of(file).chain([file]));
+    tables.chunks.note_disk_changed(tables.snapshots.counterpart_of(file));
+    tables.snapshots.forget_inode(file);
+    if let Some(runs) = tables.namespace.remove(file) {
         let all: Vec<ChunkId> = runs.chunks().collect();
-        give_up_chunks(namespace, chunks, snapshots, cluster, file, &all, effects);
+        give_up_chunks(tables, file, &all);
     }
 }
 
-pub(super) fn reclaim_step(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(file) = namespace.next_to_reclaim() else { return };
-    let first = start_of_step(namespace, chunks, file).unwrap_or(0);
-    if let Some(runs) = namespace.runs_mut(file) {
+pub(super) fn reclaim_step(tables: &mut Tables) {
+    let Some(file) = tables.namespace.next_to_reclaim() else { return };
+    let first = start_of_step(tables.namespace, tables.chunks, file).unwrap_or(0);
+    if let Some(runs) = tables.namespace.runs_mut(file) {
         let last = runs.split_off(first);
-        give_up_chunks(namespace, chunks, snapshots, cluster, file, &last, effects);
+        give_up_chunks(tables, file, &last);
     }
-    namespace.set_reclaiming(file, false);
-    drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+    tables.namespace.set_reclaiming(file, false);
+    drop_if_unused(tables, file);
 }

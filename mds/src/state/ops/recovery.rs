@@ -4,6 +4,7 @@
 //! - the epoch and the set of a waiting chunk stay as they were in the copy: they are evidence;
 //! - while a recovery is open, no replica from before it is deleted for being unknown.
 
+use super::Tables;
 use super::attributes::add_mark;
 use super::chunks::{delete_chunks, leave_chunk};
 use super::coding::doubt_base;
@@ -12,20 +13,18 @@ use super::servers::{drop_cs, raise_level};
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::{ChunkRecord, Chunks, LostFile, MOST_CS, Replicas};
 use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
 use crate::state::namespace::{Body, Namespace};
 use crate::state::queries::{
     KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
     lacks_binding, may_add_lost_files,
 };
 use crate::state::recovery::Recoveries;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::plural;
 use wire::data::MAX_REPLICAS;
 use wire::mds_api::{Severity, doubt};
 use wire::recovery::change;
-use wire::{ChunkId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Role, Status};
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, LeaseId, Role, Status};
 
 /// The lost servers may have given epochs that no replica has adopted yet.
 pub const SKIPPED_EPOCHS: u32 = 1 << 16;
@@ -84,47 +83,36 @@ pub struct Resolution {
 }
 
 pub(in crate::state) fn recovery_step(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
+    tables: &mut Tables,
     now: u64,
     step: &RecoveryStep,
-    effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
-    let lacks_bases = *step == RecoveryStep::Finish && chunks.coded().chunks_without_base().next().is_some();
+    let lacks_bases =
+        *step == RecoveryStep::Finish && tables.chunks.coded().chunks_without_base().next().is_some();
     if let RecoveryStep::BackedUp { time_ms } = step {
-        recoveries.note_backup(now.min(*time_ms));
+        tables.recoveries.note_backup(now.min(*time_ms));
         return Ok(());
     }
-    let open = recoveries.count_step()?;
+    let open = tables.recoveries.count_step()?;
     match step {
         RecoveryStep::Servers { added, retired } => {
             open.added.extend(added);
             open.retired.extend(retired);
-            enter_servers(namespace, chunks, snapshots, cluster, recoveries, now, added, retired, effects);
+            enter_servers(tables, now, added, retired);
         }
-        RecoveryStep::Bind(bindings) => {
-            bind(namespace, chunks, leases, snapshots, cluster, recoveries, bindings, effects)
-        }
-        RecoveryStep::Resolve(resolutions) => resolutions
-            .iter()
-            .for_each(|r| resolve_chunk(namespace, chunks, snapshots, cluster, recoveries, now, r, effects)),
+        RecoveryStep::Bind(bindings) => bind(tables, bindings),
+        RecoveryStep::Resolve(resolutions) => resolutions.iter().for_each(|r| resolve_chunk(tables, now, r)),
         RecoveryStep::Mark(findings) => {
-            findings.iter().for_each(|finding| note_finding(namespace, recoveries, finding))
+            findings.iter().for_each(|finding| note_finding(tables.namespace, tables.recoveries, finding))
         }
-        RecoveryStep::Adopt(files) => {
-            adopt_orphans(namespace, chunks, snapshots, cluster, now, files, effects)
-        }
+        RecoveryStep::Adopt(files) => adopt_orphans(tables, now, files),
         RecoveryStep::Uncertain(files) => {
-            files.iter().for_each(|file| recoveries.note_change(*file, change::UNCERTAIN));
+            files.iter().for_each(|file| tables.recoveries.note_change(*file, change::UNCERTAIN));
             let message = format!(
                 "A chunk server that came late holds newer data of {}: see 'pstorage recovery'",
                 plural(files.len(), "file")
             );
-            cluster.log(now, "MDS", Severity::Err, message, effects);
+            tables.cluster.log(now, "MDS", Severity::Err, message, tables.effects);
         }
         RecoveryStep::Serve => {
             open.is_serving = true;
@@ -135,7 +123,7 @@ pub(in crate::state) fn recovery_step(
                     plural(n, "chunk")
                 ),
             };
-            cluster.log(now, "MDS", Severity::Info, message, effects);
+            tables.cluster.log(now, "MDS", Severity::Info, message, tables.effects);
         }
         RecoveryStep::Finish if open.waiting_chunks > 0 || lacks_bases || !open.is_serving => {
             let why = "chunks wait for their servers: start these, or delete the files that 'recovery' lists as \
@@ -143,12 +131,12 @@ pub(in crate::state) fn recovery_step(
             return refuse(Status::Busy, why);
         }
         RecoveryStep::Finish => {
-            recoveries.finish();
-            chunks.keep_below(None);
-            namespace.properties_mut().set(wire::ROOT, KNOWS_DELETIONS, None);
-            effects.push(Effect::RecoveryFinished);
+            tables.recoveries.finish();
+            tables.chunks.keep_below(None);
+            tables.namespace.properties_mut().set(wire::ROOT, KNOWS_DELETIONS, None);
+            tables.effects.push(Effect::RecoveryFinished);
             let message = "The recovery is finished: chunks that no file has are deleted".into();
-            cluster.log(now, "MDS", Severity::Info, message, effects);
+            tables.cluster.log(now, "MDS", Severity::Info, message, tables.effects);
         }
         RecoveryStep::BackedUp { .. } => {}
     }
@@ -177,15 +165,8 @@ fn note_finding(
     }
 }
 
-fn adopt_orphans(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    files: &[LostFile],
-    effects: &mut Vec<Effect>,
-) {
+fn adopt_orphans(tables: &mut Tables, now: u64, files: &[LostFile]) {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     let mut adopted = 0;
     for lost in files {
         // Otherwise the master looks again.
@@ -208,88 +189,68 @@ fn add_waiting(chunks: &mut Chunks, chunk: ChunkId, file: FileId, index: u32) {
     chunks.insert(chunk, ChunkRecord { file, index, epoch: Epoch(0), replicas: Replicas::new(&[]) });
 }
 
-fn enter_servers(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
-    now: u64,
-    added: &[CsId],
-    retired: &[CsId],
-    effects: &mut Vec<Effect>,
-) {
+fn enter_servers(tables: &mut Tables, now: u64, added: &[CsId], retired: &[CsId]) {
     for cs in added.iter().chain(retired).filter(|cs| cs.0 < MOST_CS - 1) {
-        cluster.insert_cs(*cs, [0; 16], "");
+        tables.cluster.insert_cs(*cs, [0; 16], "");
     }
     for cs in retired {
         // Refused if the server has turned out to hold the only good replica of a chunk.
-        let _ = drop_cs(namespace, chunks, snapshots, cluster, recoveries, now, *cs, true, effects);
+        let _ = drop_cs(tables, now, *cs, true);
     }
 }
 
 /// Makes a hole of a chunk in all its files.
-fn unbind(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    cluster: &Cluster,
-    recoveries: &mut Recoveries,
-    chunk: ChunkId,
-    changes: u8,
-) {
-    let Some(index) = chunks.get(chunk).map(|record| record.index) else { return };
-    for file in chunks.files_of(chunk) {
-        if let Ok(Body::File { chunks: runs, .. }) = namespace.inode_mut(file).map(|inode| &mut inode.body) {
+fn unbind(tables: &mut Tables, chunk: ChunkId, changes: u8) {
+    let Some(index) = tables.chunks.get(chunk).map(|record| record.index) else { return };
+    for file in tables.chunks.files_of(chunk) {
+        if let Ok(Body::File { chunks: runs, .. }) =
+            tables.namespace.inode_mut(file).map(|inode| &mut inode.body)
+        {
             runs.remove(index);
         }
-        recoveries.note_change(file, changes);
+        tables.recoveries.note_change(file, changes);
     }
-    forget_chunk(chunks, cluster, chunk);
+    forget_chunk(tables.chunks, tables.cluster, chunk);
 }
 
-fn bind(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    recoveries: &mut Recoveries,
-    bindings: &[(ChunkId, FileId, u32)],
-    effects: &mut Vec<Effect>,
-) {
+fn bind(tables: &mut Tables, bindings: &[(ChunkId, FileId, u32)]) {
     let mut bound = Vec::new();
     for &(chunk, file, index) in bindings {
-        if contradicts_binding(chunks, recoveries, chunk, file, index) {
-            unbind(namespace, chunks, cluster, recoveries, chunk, change::UNCERTAIN);
+        if contradicts_binding(tables.chunks, tables.recoveries, chunk, file, index) {
+            unbind(tables, chunk, change::UNCERTAIN);
         }
-        if !lacks_binding(namespace, chunks, recoveries, chunk, file, index) {
+        if !lacks_binding(tables.namespace, tables.chunks, tables.recoveries, chunk, file, index) {
             continue;
         }
         // A server has come late, and a client has relied on what the file holds.
-        if is_used_since_recovery(namespace, recoveries, file) {
-            recoveries.note_change(file, change::UNCERTAIN);
+        if is_used_since_recovery(tables.namespace, tables.recoveries, file) {
+            tables.recoveries.note_change(file, change::UNCERTAIN);
             continue;
         }
-        if let Some(old) = chunk_map(namespace, chunks, snapshots, file, index, 1).unwrap_or_default().pop()
-            && !leave_chunk(namespace, chunks, snapshots, cluster, file, old.chunk, effects)
+        if let Some(old) = chunk_map(tables.namespace, tables.chunks, tables.snapshots, file, index, 1)
+            .unwrap_or_default()
+            .pop()
+            && !leave_chunk(tables, file, old.chunk)
         {
-            forget_chunk(chunks, cluster, old.chunk); // A clone that the copy does not know has it, or it was deleted.
+            forget_chunk(tables.chunks, tables.cluster, old.chunk); // A clone that the copy does not know has it, or it was deleted.
         }
-        if let Ok(Body::File { chunks: runs, .. }) = namespace.inode_mut(file).map(|inode| &mut inode.body) {
+        if let Ok(Body::File { chunks: runs, .. }) =
+            tables.namespace.inode_mut(file).map(|inode| &mut inode.body)
+        {
             runs.replace(index, chunk);
         }
-        add_waiting(chunks, chunk, file, index);
-        recoveries.note_change(file, change::REBOUND);
+        add_waiting(tables.chunks, chunk, file, index);
+        tables.recoveries.note_change(file, change::REBOUND);
         bound.push(file);
     }
     // Clients may have cached the holes: the files get another version.
-    if recoveries.open().is_some_and(|open| open.is_serving) {
-        let version = leases.take_id();
+    if tables.recoveries.open().is_some_and(|open| open.is_serving) {
+        let version = tables.leases.take_id();
         for file in bound {
-            if let Some(inode) = namespace.get_mut(file) {
+            if let Some(inode) = tables.namespace.get_mut(file) {
                 inode.last_writer = version;
             }
-            leases.end_generation(file);
+            tables.leases.end_generation(file);
         }
     }
 }
@@ -301,22 +262,13 @@ fn forget_chunk(chunks: &mut Chunks, cluster: &Cluster, chunk: ChunkId) {
     *chunks.deletions_mut() = deletes;
 }
 
-fn resolve_chunk(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
-    now: u64,
-    resolution: &Resolution,
-    effects: &mut Vec<Effect>,
-) {
+fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     let Resolution { chunk, epoch, lease, changes, .. } = *resolution;
-    let Some(record) = chunks.get(chunk).filter(|r| r.replicas.is_waiting()).cloned() else {
+    let Some(record) = tables.chunks.get(chunk).filter(|r| r.replicas.is_waiting()).cloned() else {
         return;
     };
     let members = |servers: &[CsId], role| -> Vec<(CsId, Role)> {
-        let exists = |cs: &&CsId| cluster.is_member(**cs);
+        let exists = |cs: &&CsId| tables.cluster.is_member(**cs);
         servers.iter().filter(exists).map(|cs| (*cs, role)).collect()
     };
     let mut set = members(&resolution.in_sync, Role::InSync);
@@ -326,34 +278,44 @@ fn resolve_chunk(
     }
     set.extend(members(&resolution.stale, Role::Stale));
     set.truncate(MAX_REPLICAS);
-    let files = chunks.files_of(chunk);
-    files.iter().for_each(|file| recoveries.note_change(*file, changes));
+    let files = tables.chunks.files_of(chunk);
+    files.iter().for_each(|file| tables.recoveries.note_change(*file, changes));
     if in_sync == 0 {
-        return unbind(namespace, chunks, cluster, recoveries, chunk, 0);
+        return unbind(tables, chunk, 0);
     }
     // Of two clients that both held a lease once, only the later one may repeat its writes.
-    if let ([file], true) = (&files[..], recoveries.predates(lease.0))
-        && let Some(inode) = namespace.get_mut(*file)
+    if let ([file], true) = (&files[..], tables.recoveries.predates(lease.0))
+        && let Some(inode) = tables.namespace.get_mut(*file)
     {
         inode.last_writer = inode.last_writer.max(lease);
     }
     let epoch = Epoch(epoch.max(record.epoch).0.saturating_add(SKIPPED_EPOCHS));
-    let policy = chunk_policy(namespace, chunks, snapshots, chunk, record.file);
-    let had = chunks.history().had_in_sync(chunk);
+    let policy = chunk_policy(tables.namespace, tables.chunks, tables.snapshots, chunk, record.file);
+    let had = tables.chunks.history().had_in_sync(chunk);
     let had = had.max(set.len().max(record.replicas.iter().count()) as u8).min(policy.normal);
-    chunks.history_mut().set_had_in_sync(chunk, (in_sync < usize::from(had)).then_some(had));
+    tables.chunks.history_mut().set_had_in_sync(chunk, (in_sync < usize::from(had)).then_some(had));
     if in_sync < usize::from(had.min(policy.minimum)) {
-        chunks.history_mut().set_below_minimum(chunk, Some(epoch));
+        tables.chunks.history_mut().set_below_minimum(chunk, Some(epoch));
     }
-    chunks.set_replicas(chunk, epoch, Replicas::new(&set));
+    tables.chunks.set_replicas(chunk, epoch, Replicas::new(&set));
     if epoch.may_have_base() {
         // The copy may be older than the cluster's level.
-        let id = cluster.stamp().id.expect("a recovered cluster has an identity");
-        raise_level(namespace, chunks, cluster, now, FeatureLevel::L5, id, effects);
-        doubt_base(chunks, chunk);
+        let id = tables.cluster.stamp().id.expect("a recovered cluster has an identity");
+        raise_level(
+            tables.namespace,
+            tables.chunks,
+            tables.cluster,
+            now,
+            Feature::ErasureCoding.level(),
+            id,
+            tables.effects,
+        );
+        doubt_base(tables.chunks, chunk);
     }
     if in_sync < usize::from(policy.normal) || in_sync < set.len() {
-        effects
-            .extend(chunk_view(namespace, chunks, snapshots, chunk).map(|view| Effect::SetChanged { view }));
+        tables.effects.extend(
+            chunk_view(tables.namespace, tables.chunks, tables.snapshots, chunk)
+                .map(|view| Effect::SetChanged { view }),
+        );
     }
 }

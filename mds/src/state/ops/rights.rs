@@ -1,16 +1,14 @@
 //! Gives nodes their rights: by a token, by the password, or at the administrator's word.
 
+use super::Tables;
 use super::confinement::revoke_out_of_reach;
 use super::nodes::{add_node, admitted};
 use super::sessions::session_reply;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
 use crate::state::cluster::{Cluster, ServerId, TokenRecord};
 use crate::state::format::stored;
 use crate::state::format::stored::As;
-use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{MdsReply, NewNode, RightsChange, Severity};
 use wire::rights::Rights;
@@ -45,46 +43,37 @@ pub enum RightsOp {
     },
 }
 
-pub(in crate::state) fn rights_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    op: &RightsOp,
-    effects: &mut Vec<Effect>,
-) -> Result<MdsReply, Refusal> {
+pub(in crate::state) fn rights_op(tables: &mut Tables, now: u64, op: &RightsOp) -> Result<MdsReply, Refusal> {
     match op {
         RightsOp::OpenSession { node, host, mount_point, nonce } => {
-            let client = leases.open_session(host, mount_point, *nonce)?;
-            if cluster.rights_mut().claim_session(client, *node) != *node {
+            let client = tables.leases.open_session(host, mount_point, *nonce)?;
+            if tables.cluster.rights_mut().claim_session(client, *node) != *node {
                 return refuse(Status::Denied, "this is the session of another node");
             }
-            Ok(session_reply(cluster, client))
+            Ok(session_reply(tables.cluster, client))
         }
         RightsOp::NewCs { node, nonce, host } => {
-            let cs = cluster.new_cs(*nonce, host)?;
-            cluster.rights_mut().claim_server(ServerId::Cs(cs), *node);
+            let cs = tables.cluster.new_cs(*nonce, host)?;
+            tables.cluster.rights_mut().claim_server(ServerId::Cs(cs), *node);
             Ok(MdsReply::NewCs { cs })
         }
-        RightsOp::AddNode { new, token } => admit(namespace, cluster, now, new, *token, effects),
+        RightsOp::AddNode { new, token } => {
+            admit(tables.namespace, tables.cluster, now, new, *token, tables.effects)
+        }
         RightsOp::Change(change) => {
-            if cluster.nodes().password().is_none() {
+            if tables.cluster.nodes().password().is_none() {
                 let why = "this cluster has no password, so every host that reaches it has all rights";
                 return refuse(Status::NotSupported, why);
             }
-            if let Some(message) =
-                change_rights(namespace, chunks, leases, snapshots, cluster, now, change, effects)?
-            {
-                cluster.log(now, "MDS", Severity::Info, message, effects);
+            if let Some(message) = change_rights(tables, now, change)? {
+                tables.cluster.log(now, "MDS", Severity::Info, message, tables.effects);
             }
             Ok(MdsReply::Done)
         }
         RightsOp::Owners { servers, sessions } => {
-            cluster.rights_mut().assign_servers(servers.iter().copied());
-            let open = sessions.iter().filter(|(client, _)| leases.session_exists(*client));
-            cluster.rights_mut().assign_sessions(open.copied());
+            tables.cluster.rights_mut().assign_servers(servers.iter().copied());
+            let open = sessions.iter().filter(|(client, _)| tables.leases.session_exists(*client));
+            tables.cluster.rights_mut().assign_sessions(open.copied());
             Ok(MdsReply::Done)
         }
     }
@@ -123,73 +112,60 @@ fn admit(
 }
 
 /// Returns the message for the event log, unless the change is a repetition.
-fn change_rights(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    change: &RightsChange,
-    effects: &mut Vec<Effect>,
-) -> Result<Option<String>, Refusal> {
+fn change_rights(tables: &mut Tables, now: u64, change: &RightsChange) -> Result<Option<String>, Refusal> {
     match *change {
         RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes } => {
-            let granted = check_rights(namespace, rights)?;
+            let granted = check_rights(tables.namespace, rights)?;
             let expires_ms = now.saturating_add(lifetime_s.saturating_mul(1000));
             let token = TokenRecord { id, digest, rights, expires_ms, nodes: Vec::new(), max_nodes };
-            let is_new = cluster.rights_mut().add_token(token, now)?;
+            let is_new = tables.cluster.rights_mut().add_token(token, now)?;
             Ok(is_new.then(|| format!("Token {id} was created: it grants {granted}")))
         }
         RightsChange::RevokeToken { id } => {
-            Ok(cluster.rights_mut().remove_token(id).then(|| format!("Token {id} was revoked")))
+            Ok(tables.cluster.rights_mut().remove_token(id).then(|| format!("Token {id} was revoked")))
         }
         RightsChange::SetPassword { rights } => {
-            let granted = check_rights(namespace, rights)?;
-            cluster.rights_mut().set_password_rights(rights);
+            let granted = check_rights(tables.namespace, rights)?;
+            tables.cluster.rights_mut().set_password_rights(rights);
             Ok(Some(format!("The cluster's password grants {granted} from now on")))
         }
         RightsChange::SetNode { node, rights, ref cs, ref mds } => {
             let cs = cs.iter().copied().map(ServerId::Cs);
             let servers: Vec<ServerId> = cs.chain(mds.iter().copied().map(ServerId::Mds)).collect();
-            set_rights(namespace, chunks, leases, snapshots, cluster, node, rights, &servers, effects)
-                .map(Some)
+            set_rights(tables, node, rights, &servers).map(Some)
         }
     }
 }
 
 fn set_rights(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
+    tables: &mut Tables,
     node: NodeId,
     rights: Rights,
     servers: &[ServerId],
-    effects: &mut Vec<Effect>,
 ) -> Result<String, Refusal> {
-    let granted = check_rights(namespace, rights)?;
-    if cluster.nodes().iter().all(|(known, _)| known != node) || cluster.nodes().taken_out().contains(&node) {
+    let granted = check_rights(tables.namespace, rights)?;
+    if tables.cluster.nodes().iter().all(|(known, _)| known != node)
+        || tables.cluster.nodes().taken_out().contains(&node)
+    {
         return refuse(
             Status::NotFound,
             format!("node {node} does not exist or was revoked: see list-nodes"),
         );
     }
-    if let Some(unknown) = servers.iter().find(|server| !cluster.has_server(**server)) {
+    if let Some(unknown) = servers.iter().find(|server| !tables.cluster.has_server(**server)) {
         return refuse(Status::NotFound, format!("there is no {unknown}"));
     }
-    let known = cluster.rights().servers_on(node).filter(|server| cluster.has_server(*server));
+    let known = tables.cluster.rights().servers_on(node).filter(|server| tables.cluster.has_server(*server));
     if let Some(server) = known.chain(servers.iter().copied()).find(|server| !rights.has(server.role())) {
         let role = server.role();
         let why =
             format!("{server} runs on node {node}: leave it the role '{role}', or remove that server first");
         return refuse(Status::InvalidArgument, why);
     }
-    cluster.rights_mut().assign_servers(servers.iter().map(|server| (*server, node)));
-    if cluster.rights().rights_of(node) != rights {
-        cluster.rights_mut().reassign(node, rights);
-        revoke_out_of_reach(namespace, chunks, leases, snapshots, cluster, None, effects);
+    tables.cluster.rights_mut().assign_servers(servers.iter().map(|server| (*server, node)));
+    if tables.cluster.rights().rights_of(node) != rights {
+        tables.cluster.rights_mut().reassign(node, rights);
+        revoke_out_of_reach(tables, None);
     }
     Ok(format!("Node {node} has {granted} from now on"))
 }

@@ -9,12 +9,12 @@
 //! - a rollback that has changed anything is completed, by whichever master;
 //! - until then its snapshot and the top of its tree stay, and the master lets no request into the tree.
 
+use super::Tables;
 use super::chunks::give_up_chunks;
 use super::merge::{Progress, advance_merge};
 use super::mirrors::{check_mirror_change, set_mirror};
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, Inode, Namespace, Runs};
 use crate::state::queries::{
@@ -69,78 +69,45 @@ fn check_rollback_now(
 
 /// Does as much as the budget allows, and leaves the rest to [`step_rollback`].
 pub(in crate::state) fn begin_rollback(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
+    tables: &mut Tables,
     new: &NewRollback,
     budget: usize,
     now: i64,
-    effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
-    check_rollback_now(namespace, leases, snapshots, new)?;
-    if advance_rollback(
-        namespace,
-        chunks,
-        leases,
-        snapshots,
-        cluster,
-        Merge::new(new.clone(), now),
-        budget,
-        effects,
-    )? == Progress::Unfinished
-    {
-        effects.push(Effect::RollbackBegun);
+    check_rollback_now(tables.namespace, tables.leases, tables.snapshots, new)?;
+    if advance_rollback(tables, Merge::new(new.clone(), now), budget)? == Progress::Unfinished {
+        tables.effects.push(Effect::RollbackBegun);
     }
     Ok(())
 }
 
 /// A refusal is that of the whole rollback, which has changed nothing then.
-pub(in crate::state) fn step_rollback(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    budget: usize,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(merge) = snapshots.take_rollback() else { return };
+pub(in crate::state) fn step_rollback(tables: &mut Tables, budget: usize) {
+    let Some(merge) = tables.snapshots.take_rollback() else { return };
     let (client, request) = merge.request();
-    let refusal =
-        match advance_rollback(namespace, chunks, leases, snapshots, cluster, merge, budget, effects) {
-            Ok(Progress::Unfinished) => return,
-            Ok(Progress::Done) => None,
-            Err(refusal) => Some(refusal),
-        };
+    let refusal = match advance_rollback(tables, merge, budget) {
+        Ok(Progress::Unfinished) => return,
+        Ok(Progress::Done) => None,
+        Err(refusal) => Some(refusal),
+    };
     if let Some(refusal) = &refusal {
-        leases.revise_answer(client, request, refusal);
+        tables.leases.revise_answer(client, request, refusal);
     }
-    effects.push(Effect::RollbackEnded { refusal });
+    tables.effects.push(Effect::RollbackEnded { refusal });
 }
 
-fn advance_rollback(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    mut merge: Merge,
-    budget: usize,
-    effects: &mut Vec<Effect>,
-) -> Result<Progress, Refusal> {
-    let progress = advance_merge(namespace, chunks, leases, snapshots, cluster, &mut merge, budget, effects)?;
+fn advance_rollback(tables: &mut Tables, mut merge: Merge, budget: usize) -> Result<Progress, Refusal> {
+    let progress = advance_merge(tables, &mut merge, budget)?;
     match (progress, merge.rollback()) {
-        (Progress::Unfinished, _) => snapshots.put_job(Job::RollingBack(merge)),
+        (Progress::Unfinished, _) => tables.snapshots.put_job(Job::RollingBack(merge)),
         (Progress::Done, NewRollback { file, mirror: Some((expected, new)), .. }) => set_mirror(
-            namespace,
-            cluster,
+            tables.namespace,
+            tables.cluster,
             *file,
             expected.as_deref(),
             new.as_deref(),
             merge.time_ms(),
-            effects,
+            tables.effects,
         ),
         (Progress::Done, _) => {}
     }
@@ -160,33 +127,27 @@ pub(in crate::state) fn create_like(namespace: &mut Namespace, frozen: FileId, n
 }
 
 /// Restores so many chunks of a file if more differ, and returns whether it did. [`restore_inode`] does the rest.
-pub(super) fn restore_chunks(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    (live, frozen): (FileId, FileId),
-    most: usize,
-    effects: &mut Vec<Effect>,
-) -> bool {
-    let (Some(old), Some(new)) = (namespace.runs_of(live), namespace.runs_of(frozen)) else { return false };
+pub(super) fn restore_chunks(tables: &mut Tables, (live, frozen): (FileId, FileId), most: usize) -> bool {
+    let (Some(old), Some(new)) = (tables.namespace.runs_of(live), tables.namespace.runs_of(frozen)) else {
+        return false;
+    };
     let mut first = Vec::new();
     let mut work = 0;
     let end = old.differences(new).find_map(|(index, both)| {
         if work >= most {
             return Some(index);
         }
-        work += both[0].map_or(1, |chunk| chunks.coded().deletion_weight(chunk));
+        work += both[0].map_or(1, |chunk| tables.chunks.coded().deletion_weight(chunk));
         first.push((index, both));
         None
     });
     let Some(end) = end else { return false };
     let new = new.clone();
-    if let Some(runs) = namespace.runs_mut(live) {
+    if let Some(runs) = tables.namespace.runs_mut(live) {
         runs.take_before(end, &new);
     }
-    let left = share_gained(chunks, live, first.into_iter());
-    give_up_chunks(namespace, chunks, snapshots, cluster, live, &left, effects);
+    let left = share_gained(tables.chunks, live, first.into_iter());
+    give_up_chunks(tables, live, &left);
     true
 }
 
@@ -206,19 +167,14 @@ fn share_gained(
 
 /// Gives one inode the data and the attributes of a frozen one.
 pub(in crate::state) fn restore_inode(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     live: FileId,
     frozen: FileId,
     version: LeaseId,
     now: i64,
-    effects: &mut Vec<Effect>,
 ) {
-    let like = namespace.get(frozen).expect("it has a name").clone();
-    let before = namespace.get(live).expect("it has a name").clone();
+    let like = tables.namespace.get(frozen).expect("it has a name").clone();
+    let before = tables.namespace.get(live).expect("it has a name").clone();
     let mut inode = Inode {
         mode: like.mode,
         uid: like.uid,
@@ -237,7 +193,7 @@ pub(in crate::state) fn restore_inode(
     if let (Body::File { chunks: old, .. }, Body::File { chunks: new, .. }) = (&before.body, &like.body)
         && (before.body != like.body || before.chunk_bytes != like.chunk_bytes)
     {
-        left = share_gained(chunks, live, old.differences(new));
+        left = share_gained(tables.chunks, live, old.differences(new));
         (inode.body, inode.chunk_bytes) = (like.body.clone(), like.chunk_bytes);
     }
     if inode != before {
@@ -248,8 +204,8 @@ pub(in crate::state) fn restore_inode(
         inode.set_version(version);
     }
     if !on(Sabotage::RollbackKeepsGeneration) {
-        leases.end_generation(live);
+        tables.leases.end_generation(live);
     }
-    namespace.update_inode(live, |old| *old = inode).expect("it has a name");
-    give_up_chunks(namespace, chunks, snapshots, cluster, live, &left, effects);
+    tables.namespace.update_inode(live, |old| *old = inode).expect("it has a name");
+    give_up_chunks(tables, live, &left);
 }

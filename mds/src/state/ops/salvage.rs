@@ -5,14 +5,13 @@
 //!
 //! Invariant: an abandoned chunk is in no file, and no replica of it is deleted for being unknown.
 
+use super::Tables;
 use super::attributes::add_mark;
 use super::chunks::delete_chunks;
 use super::forks::cancel_forks_of;
 use super::lost_found::add_lost_file;
 use crate::state::answer::{ChunkView, Effect, Refusal, refuse};
 use crate::state::chunks::{AbandonedChunk, ChunkRecord, Chunks, LostFile, Replicas};
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
 use crate::state::queries::{chunk_map, chunk_policy, chunk_view, is_written, may_add_lost_files};
 use crate::state::snapshots::Snapshots;
@@ -43,23 +42,12 @@ pub struct Replacement {
     pub keepers: Vec<CsId>,
 }
 
-pub(in crate::state) fn salvage_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    op: &SalvageOp,
-    effects: &mut Vec<Effect>,
-) -> Result<(), Refusal> {
+pub(in crate::state) fn salvage_op(tables: &mut Tables, now: u64, op: &SalvageOp) -> Result<(), Refusal> {
     match op {
-        SalvageOp::Replace(replacement) => {
-            replace_chunk(namespace, chunks, leases, snapshots, cluster, now, replacement, effects)?
+        SalvageOp::Replace(replacement) => replace_chunk(tables, now, replacement)?,
+        SalvageOp::Reclaim(ids) => {
+            ids.iter().for_each(|(chunk, cs)| reclaim_abandoned(tables, now, *chunk, *cs))
         }
-        SalvageOp::Reclaim(ids) => ids.iter().for_each(|(chunk, cs)| {
-            reclaim_abandoned(namespace, chunks, snapshots, cluster, now, *chunk, *cs, effects)
-        }),
     }
     Ok(())
 }
@@ -89,16 +77,8 @@ fn check_replacement(
     }
 }
 
-fn replace_chunk(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    replacement: &Replacement,
-    effects: &mut Vec<Effect>,
-) -> Result<(), Refusal> {
+fn replace_chunk(tables: &mut Tables, now: u64, replacement: &Replacement) -> Result<(), Refusal> {
+    let Tables { namespace, chunks, leases, snapshots, cluster, effects, .. } = tables;
     let new = check_replacement(namespace, chunks, snapshots, replacement)?;
     let &Replacement { chunk, copy, old_blocks, lost_blocks, ref keepers, .. } = replacement;
     let old = chunk_view(namespace, chunks, snapshots, chunk).expect("it was checked");
@@ -203,16 +183,8 @@ fn require_minimum(namespace: &Namespace, chunks: &mut Chunks, snapshots: &Snaps
     }
 }
 
-fn reclaim_abandoned(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    now: u64,
-    chunk: ChunkId,
-    first: Option<CsId>,
-    effects: &mut Vec<Effect>,
-) {
+fn reclaim_abandoned(tables: &mut Tables, now: u64, chunk: ChunkId, first: Option<CsId>) {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     let Some(AbandonedChunk { epoch, mut servers, file }) = chunks.abandoned_chunk(chunk).cloned() else {
         return;
     };

@@ -1,5 +1,6 @@
 //! Takes chunk servers out of the cluster, and raises its feature level.
 
+use super::Tables;
 use super::coding::lose_fragments;
 use super::sets::change_set;
 use crate::state::answer::{Effect, Refusal, refuse};
@@ -8,8 +9,7 @@ use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
 use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
-use crate::state::recovery::{Recoveries, Recovery};
-use crate::state::snapshots::Snapshots;
+use crate::state::recovery::Recovery;
 use shards::plural;
 use wire::mds_api::Severity;
 use wire::{ChunkId, ClusterId, CsId, Feature, FeatureLevel, Role, Status};
@@ -40,28 +40,22 @@ pub(in crate::state) fn drain_cs(
 }
 
 /// Refused while the server holds in-sync replicas, or with `force` while it holds the only one of a chunk.
-pub(in crate::state) fn drop_cs(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &mut Cluster,
-    recoveries: &mut Recoveries,
-    now: u64,
-    cs: CsId,
-    force: bool,
-    effects: &mut Vec<Effect>,
-) -> Result<(), Refusal> {
-    let waits =
-        |open: &Recovery| open.waiting_chunks > 0 || chunks.coded().chunks_without_base().next().is_some();
-    if !force && recoveries.open().is_some_and(waits) {
+pub(in crate::state) fn drop_cs(tables: &mut Tables, now: u64, cs: CsId, force: bool) -> Result<(), Refusal> {
+    let waits = |open: &Recovery| {
+        open.waiting_chunks > 0 || tables.chunks.coded().chunks_without_base().next().is_some()
+    };
+    if !force && tables.recoveries.open().is_some_and(waits) {
         let detail = format!("CS#{cs} may hold chunks that the recovery waits for; nothing was dropped");
         return refuse(Status::InvalidArgument, detail);
     }
-    let there: Vec<ChunkId> = chunks.on_server(cs, ChunkId(0)).collect();
-    let needed = there.iter().filter_map(|c| chunk_view(namespace, chunks, snapshots, *c)).filter(|view| {
-        let in_sync = |other: CsId| view.role_of(other) == Some(Role::InSync);
-        in_sync(cs) && (!force || view.in_sync().all(|other| other == cs))
-    });
+    let there: Vec<ChunkId> = tables.chunks.on_server(cs, ChunkId(0)).collect();
+    let needed = there
+        .iter()
+        .filter_map(|c| chunk_view(tables.namespace, tables.chunks, tables.snapshots, *c))
+        .filter(|view| {
+            let in_sync = |other: CsId| view.role_of(other) == Some(Role::InSync);
+            in_sync(cs) && (!force || view.in_sync().all(|other| other == cs))
+        });
     let needed = needed.count();
     if needed > 0 {
         let detail = match force {
@@ -75,11 +69,11 @@ pub(in crate::state) fn drop_cs(
         };
         return refuse(Status::InvalidArgument, detail);
     }
-    let is_needed = |fragment: &ChunkId| chunks.coded().is_needed(cs, *fragment, &|_| true);
+    let is_needed = |fragment: &ChunkId| tables.chunks.coded().is_needed(cs, *fragment, &|_| true);
     let bases = if force {
-        chunks.coded().fragments_on(cs).filter(is_needed).count() as u64
+        tables.chunks.coded().fragments_on(cs).filter(is_needed).count() as u64
     } else {
-        chunks.coded().fragment_count(cs)
+        tables.chunks.coded().fragment_count(cs)
     };
     if bases > 0 {
         let detail = format!(
@@ -88,26 +82,22 @@ pub(in crate::state) fn drop_cs(
         );
         return refuse(Status::InvalidArgument, detail);
     }
-    cluster.set_dropped(cs)?;
-    recoveries.note_lost(cs);
-    lose_fragments(chunks, cluster, cs, effects);
+    tables.cluster.set_dropped(cs)?;
+    tables.recoveries.note_lost(cs);
+    lose_fragments(tables.chunks, tables.cluster, cs, tables.effects);
     for chunk in there {
-        let Some(view) = chunk_view(namespace, chunks, snapshots, chunk) else { continue };
+        let Some(view) = chunk_view(tables.namespace, tables.chunks, tables.snapshots, chunk) else {
+            continue;
+        };
         let action = SetAction::Remove { cs, force: true };
-        change_set(
-            namespace,
-            chunks,
-            snapshots,
-            cluster,
-            &SetChange { chunk, epoch: view.epoch, action },
-            effects,
-        );
+        change_set(tables, &SetChange { chunk, epoch: view.epoch, action });
     }
-    let most = if cluster.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
-    let deletes: Vec<ChunkId> = chunks.deletions().on_server(cs).take(most).collect();
-    chunks.end_deletions(cs, &deletes);
-    effects.push(Effect::CsDropped { cs });
-    cluster.log(now, "MDS", Severity::Info, format!("CS#{cs} was dropped"), effects);
+    let most =
+        if tables.cluster.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
+    let deletes: Vec<ChunkId> = tables.chunks.deletions().on_server(cs).take(most).collect();
+    tables.chunks.end_deletions(cs, &deletes);
+    tables.effects.push(Effect::CsDropped { cs });
+    tables.cluster.log(now, "MDS", Severity::Info, format!("CS#{cs} was dropped"), tables.effects);
     Ok(())
 }
 

@@ -4,17 +4,15 @@
 //! - a file that the new process keeps is never without the session's lease, so no other host can write in between;
 //! - no write lease of the old process is used again: chunk servers refuse the writes that are still on their way.
 
+use super::Tables;
 use super::leases::release;
 use super::locks::put_holding;
 use super::mirrors::discard_abandoned;
 use super::reclaim::drop_if_unused;
 use crate::state::answer::{Effect, Refusal};
-use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::config;
-use crate::state::leases::Leases;
-use crate::state::namespace::{LeaseRecord, Namespace};
-use crate::state::snapshots::Snapshots;
+use crate::state::namespace::LeaseRecord;
 use shards::sabotage::{Sabotage, on};
 use std::collections::BTreeSet;
 use wire::mds_api::{LeaseMode, MdsReply};
@@ -30,52 +28,38 @@ pub(in crate::state) fn session_reply(cluster: &Cluster, client: ClientId) -> Md
 }
 
 /// Ends a session; with `revoke` its leases are revoked (it may still be writing somewhere).
-pub(in crate::state) fn end_session(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    client: ClientId,
-    revoke: bool,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(files) = leases.remove_session(client) else { return };
-    cluster.rights_mut().forget_node_of(client);
-    for file in leases.holdings().files_held_by(client) {
-        put_holding(namespace, chunks, leases, snapshots, cluster, client, file, None, effects);
+pub(in crate::state) fn end_session(tables: &mut Tables, client: ClientId, revoke: bool) {
+    let Some(files) = tables.leases.remove_session(client) else { return };
+    tables.cluster.rights_mut().forget_node_of(client);
+    for file in tables.leases.holdings().files_held_by(client) {
+        put_holding(tables, client, file, None);
     }
     let mut ended = Vec::new();
     for file in files {
-        ended.extend(leases.end_lease(namespace, client, file).map(|lease| (lease, client)));
-        drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+        ended.extend(tables.leases.end_lease(tables.namespace, client, file).map(|lease| (lease, client)));
+        drop_if_unused(tables, file);
     }
     if revoke && !on(Sabotage::KeepSilentLeases) {
-        leases.note_revoked(ended, effects);
+        tables.leases.note_revoked(ended, tables.effects);
     }
-    discard_abandoned(namespace, chunks, leases, snapshots, cluster, effects);
-    effects.push(Effect::SessionEnded { client });
+    discard_abandoned(tables);
+    tables.effects.push(Effect::SessionEnded { client });
 }
 
 /// Ends the session's leases on all files but those to `keep`. Their write leases are settled, so that the next
 /// `Open` replaces each with a larger one.
 pub(in crate::state) fn adopt(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     keep: &[FileId],
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
-    leases.check_session(client)?;
-    let all: Vec<FileId> = leases.leased_by(client).collect();
+    tables.leases.check_session(client)?;
+    let all: Vec<FileId> = tables.leases.leased_by(client).collect();
     let keep: BTreeSet<&FileId> = keep.iter().collect();
-    leases.claimants_mut().adopt(client, |file| keep.contains(file));
+    tables.leases.claimants_mut().adopt(client, |file| keep.contains(file));
     let mut fenced = Vec::new();
     for file in all {
-        let own = namespace.leases_of_file(file).iter().find(|lease| lease.client == client).copied();
+        let own = tables.namespace.leases_of_file(file).iter().find(|lease| lease.client == client).copied();
         let Some(LeaseRecord { id, mode, .. }) = own else { continue };
         let is_fenced = mode == LeaseMode::Write && !on(Sabotage::PredecessorIsNotFenced);
         if is_fenced {
@@ -83,11 +67,11 @@ pub(in crate::state) fn adopt(
             fenced.push((id, ClientId(0)));
         }
         if !keep.contains(&file) {
-            release(namespace, chunks, leases, snapshots, cluster, client, file, id, effects);
+            release(tables, client, file, id);
         } else if is_fenced {
-            leases.set_settled(namespace, file, id)?;
+            tables.leases.set_settled(tables.namespace, file, id)?;
         }
     }
-    leases.note_revoked(fenced, effects);
+    tables.leases.note_revoked(fenced, tables.effects);
     Ok(MdsReply::Done)
 }

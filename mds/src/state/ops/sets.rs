@@ -1,10 +1,10 @@
 //! Changes the replica set of a chunk (docs/internals/replication.md).
 
+use super::Tables;
 use super::chunks::must_delete;
 use super::forks::look_at_forks_of;
 use crate::state::answer::{ChunkView, Effect, SetOutcome};
 use crate::state::chunks::{Chunks, Replicas};
-use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
 use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
@@ -15,37 +15,24 @@ use wire::{ChunkId, CsId, Epoch, Role};
 
 const ORDER: [Role; 3] = [Role::InSync, Role::Learner, Role::Stale];
 
-pub(in crate::state) fn change_set(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    change: &SetChange,
-    effects: &mut Vec<Effect>,
-) -> SetOutcome {
-    let outcome = try_change(namespace, chunks, snapshots, cluster, change, effects);
+pub(in crate::state) fn change_set(tables: &mut Tables, change: &SetChange) -> SetOutcome {
+    let outcome = try_change(tables, change);
     if outcome == SetOutcome::Changed {
         // A primary activates a chunk when it is told its set, and leads move by the thousand. So it learns of these
         // from the writer's next request, and gets no work faster than it answers.
         if !matches!(change.action, SetAction::Lead { .. }) {
-            effects.extend(
-                chunk_view(namespace, chunks, snapshots, change.chunk)
+            tables.effects.extend(
+                chunk_view(tables.namespace, tables.chunks, tables.snapshots, change.chunk)
                     .map(|view| Effect::SetChanged { view }),
             );
         }
-        look_at_forks_of(namespace, chunks, snapshots, cluster, change.chunk, effects);
+        look_at_forks_of(tables, change.chunk);
     }
     outcome
 }
 
-fn try_change(
-    namespace: &Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    cluster: &Cluster,
-    change: &SetChange,
-    effects: &mut Vec<Effect>,
-) -> SetOutcome {
+fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
+    let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     let Some(view) = chunk_view(namespace, chunks, snapshots, change.chunk) else { return SetOutcome::Gone };
     if view.epoch != change.epoch && !on(Sabotage::StaleSetChanges) {
         return SetOutcome::OtherEpoch;

@@ -3,15 +3,13 @@
 //! The first entry is the snapshot's moment. It copies the files that are open for writing, and their writers resume.
 //! Later entries walk the tree and copy the rest, which the master keeps from changing meanwhile.
 
-use super::nanoseconds;
 use super::reclaim::{drop_if_unused, reclaim_step};
 use super::rollback::{ROLLBACK_STEP, begin_rollback, step_rollback};
 use super::saved_attributes::save_at_snapshot;
 use super::sweep::{delete_snapshot, sweep};
+use super::{Tables, nanoseconds};
 use crate::state::answer::{Effect, Refusal};
 use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
 use crate::state::namespace::{Body, Inode, Namespace};
 use crate::state::queries::{check_snapshot_now, leases_within, shown_in};
 use crate::state::snapshots::{Copying, Job, NewRollback, NewSnapshot, Snapshots, Taken};
@@ -62,98 +60,41 @@ pub(super) enum Stride {
 }
 
 pub(in crate::state) fn frozen_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
+    tables: &mut Tables,
     now_ms: u64,
     op: &FrozenOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
     let now = nanoseconds(now_ms);
     match op {
-        FrozenOp::Create(new) => begin_snapshot(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            new,
-            Stride::Full,
-            false,
-            now_ms,
-            effects,
-        )?,
-        FrozenOp::Begin(new) => begin_snapshot(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            new,
-            Stride::Short,
-            false,
-            now_ms,
-            effects,
-        )?,
-        FrozenOp::BeginForTenant(new) => begin_snapshot(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            new,
-            Stride::Short,
-            true,
-            now_ms,
-            effects,
-        )?,
-        FrozenOp::Step if snapshots.being_rolled_back().is_some() => {
-            step_rollback(namespace, chunks, leases, snapshots, cluster, ROLLBACK_STEP, effects)
+        FrozenOp::Create(new) => begin_snapshot(tables, new, Stride::Full, false, now_ms)?,
+        FrozenOp::Begin(new) => begin_snapshot(tables, new, Stride::Short, false, now_ms)?,
+        FrozenOp::BeginForTenant(new) => begin_snapshot(tables, new, Stride::Short, true, now_ms)?,
+        FrozenOp::Step if tables.snapshots.being_rolled_back().is_some() => {
+            step_rollback(tables, ROLLBACK_STEP)
         }
-        FrozenOp::Step if !snapshots.is_walking_tree() && !snapshots.is_deleting() => {
-            reclaim_step(namespace, chunks, leases, snapshots, cluster, effects)
+        FrozenOp::Step if !tables.snapshots.is_walking_tree() && !tables.snapshots.is_deleting() => {
+            reclaim_step(tables)
         }
-        FrozenOp::Step => {
-            step_snapshots(namespace, chunks, leases, snapshots, cluster, Stride::Full, now, effects)
+        FrozenOp::Step => step_snapshots(tables, Stride::Full, now),
+        FrozenOp::Rollback { file, to } => {
+            begin_rollback(tables, &NewRollback::plain(*file, *to), usize::MAX, now)?
         }
-        FrozenOp::Rollback { file, to } => begin_rollback(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            &NewRollback::plain(*file, *to),
-            usize::MAX,
-            now,
-            effects,
-        )?,
-        FrozenOp::BeginRollback(new) => {
-            begin_rollback(namespace, chunks, leases, snapshots, cluster, new, ROLLBACK_STEP, now, effects)?
-        }
-        FrozenOp::Delete { file, id } => {
-            delete_snapshot(namespace, chunks, leases, snapshots, cluster, *file, *id, now, effects)?
-        }
+        FrozenOp::BeginRollback(new) => begin_rollback(tables, new, ROLLBACK_STEP, now)?,
+        FrozenOp::Delete { file, id } => delete_snapshot(tables, *file, *id, now)?,
     }
     Ok(MdsReply::Done)
 }
 
 fn begin_snapshot(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     new: &NewSnapshot,
     stride: Stride,
     is_by_tenant: bool,
     now_ms: u64,
-    effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
-    check_snapshot_now(namespace, leases, snapshots, new)?;
+    check_snapshot_now(tables.namespace, tables.leases, tables.snapshots, new)?;
     let now = nanoseconds(now_ms);
-    let mut writers = leases_within(namespace, leases, snapshots, new.source);
+    let mut writers = leases_within(tables.namespace, tables.leases, tables.snapshots, new.source);
     writers.retain(|(_, lease)| lease.mode == LeaseMode::Write);
     let mut taken = Taken {
         name: new.name.clone(),
@@ -165,20 +106,25 @@ fn begin_snapshot(
         files: 0,
         size_bytes: 0,
     };
-    taken.root = freeze(namespace, chunks, snapshots, new.source, new.owner, &mut taken);
+    taken.root = freeze(tables.namespace, tables.chunks, tables.snapshots, new.source, new.owner, &mut taken);
     if is_by_tenant {
-        snapshots.note_frozen(taken.root, new.source, true);
+        tables.snapshots.note_frozen(taken.root, new.source, true);
     }
     for (file, lease) in writers {
         if file != new.source {
-            let copy = freeze(namespace, chunks, snapshots, file, FileId(0), &mut taken);
-            snapshots.note_copy(file, copy);
+            let copy = freeze(tables.namespace, tables.chunks, tables.snapshots, file, FileId(0), &mut taken);
+            tables.snapshots.note_copy(file, copy);
         }
-        effects.push(Effect::TellClient { client: lease.client, note: ClientNote::GoOn { file } });
+        tables.effects.push(Effect::TellClient { client: lease.client, note: ClientNote::GoOn { file } });
     }
     let directories = vec![(new.source, taken.root)];
-    snapshots.put_job(Job::Creating(Copying { new: new.clone(), taken, directories, after: String::new() }));
-    step_snapshots(namespace, chunks, leases, snapshots, cluster, stride, now, effects);
+    tables.snapshots.put_job(Job::Creating(Copying {
+        new: new.clone(),
+        taken,
+        directories,
+        after: String::new(),
+    }));
+    step_snapshots(tables, stride, now);
     Ok(())
 }
 
@@ -226,34 +172,31 @@ fn name_frozen(namespace: &mut Namespace, directory: FileId, name: &str, copy: F
     (inode.mtime_ns, inode.ctime_ns) = (mtime_ns, ctime_ns);
 }
 
-pub(super) fn step_snapshots(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    stride: Stride,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) {
-    let Some(mut copying) = snapshots.take_creation() else {
-        return sweep(namespace, chunks, leases, snapshots, cluster, now, effects);
+pub(super) fn step_snapshots(tables: &mut Tables, stride: Stride, now: i64) {
+    let Some(mut copying) = tables.snapshots.take_creation() else {
+        return sweep(tables, now);
     };
     let mut budget = if stride == Stride::Short { SHORT_STEP } else { STEP };
     while let Some((directory, copy)) = copying.directories.last().copied() {
         if budget == 0 {
-            return snapshots.put_job(Job::Creating(copying));
+            return tables.snapshots.put_job(Job::Creating(copying));
         }
         budget -= 1;
-        let next =
-            namespace.entries(directory, &copying.after).next().map(|(name, file)| (name.clone(), file));
+        let next = tables
+            .namespace
+            .entries(directory, &copying.after)
+            .next()
+            .map(|(name, file)| (name.clone(), file));
         let Some((name, file)) = next else {
             copying.directories.pop();
             copying.after.clear();
             continue;
         };
-        let copied = snapshots.copy_of(file);
-        if stride == Stride::Short && copied.is_none() && namespace.chunk_count_of(file) > budget as u64 {
+        let copied = tables.snapshots.copy_of(file);
+        if stride == Stride::Short
+            && copied.is_none()
+            && tables.namespace.chunk_count_of(file) > budget as u64
+        {
             budget = 0;
             continue;
         }
@@ -261,50 +204,41 @@ pub(super) fn step_snapshots(
         let child = match copied {
             Some(child) => child,
             None => {
-                budget = budget.saturating_sub(namespace.chunk_count_of(file) as usize);
-                let child = freeze(namespace, chunks, snapshots, file, FileId(0), &mut copying.taken);
-                if namespace.is_linked(file) {
-                    snapshots.note_copy(file, child);
+                budget = budget.saturating_sub(tables.namespace.chunk_count_of(file) as usize);
+                let child = freeze(
+                    tables.namespace,
+                    tables.chunks,
+                    tables.snapshots,
+                    file,
+                    FileId(0),
+                    &mut copying.taken,
+                );
+                if tables.namespace.is_linked(file) {
+                    tables.snapshots.note_copy(file, child);
                 }
                 child
             }
         };
-        name_frozen(namespace, copy, &name, child);
-        if namespace.is_directory(child) {
+        name_frozen(tables.namespace, copy, &name, child);
+        if tables.namespace.is_directory(child) {
             copying.directories.insert(copying.directories.len() - 1, (file, child));
         }
     }
-    for copy in snapshots.take_copies() {
-        drop_if_unused(namespace, chunks, leases, snapshots, cluster, copy, effects);
+    for copy in tables.snapshots.take_copies() {
+        drop_if_unused(tables, copy);
     }
     // A client that knows all names of the directory learns from its ctime that there is one more.
-    if let Ok(directory) = namespace.inode_mut(shown_in(namespace, copying.new.owner)) {
+    if let Ok(directory) = tables.namespace.inode_mut(shown_in(tables.namespace, copying.new.owner)) {
         directory.changed(now);
     }
-    snapshots.publish(namespace, copying);
+    tables.snapshots.publish(tables.namespace, copying);
 }
 
 /// Completes the snapshot or rollback in progress, before a recovery changes the files that it has yet to visit.
-pub(super) fn complete_snapshot(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &mut Cluster,
-    now_ms: u64,
-) {
-    step_rollback(namespace, chunks, leases, snapshots, cluster, usize::MAX, &mut Vec::new());
-    while snapshots.being_created().is_some() {
-        step_snapshots(
-            namespace,
-            chunks,
-            leases,
-            snapshots,
-            cluster,
-            Stride::Full,
-            nanoseconds(now_ms),
-            &mut Vec::new(),
-        );
+pub(super) fn complete_snapshot(tables: &mut Tables, now_ms: u64) {
+    step_rollback(tables, usize::MAX);
+    while tables.snapshots.being_created().is_some() {
+        step_snapshots(tables, Stride::Full, nanoseconds(now_ms));
     }
-    chunks.enter_sharers(u64::MAX);
+    tables.chunks.enter_sharers(u64::MAX);
 }

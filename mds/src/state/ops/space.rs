@@ -1,6 +1,7 @@
 //! The counts of chunks, their sums for files, and the usage records.
 
-use crate::state::chunks::{Chunks, StoredCount};
+use super::Tables;
+use crate::state::chunks::StoredCount;
 use crate::state::namespace::{Namespace, StoredSpace};
 use crate::state::queries::is_live_file;
 use crate::state::snapshots::Snapshots;
@@ -26,14 +27,8 @@ pub enum SpaceOp {
     },
 }
 
-pub(in crate::state) fn space_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    snapshots: &Snapshots,
-    usages: &mut Usages,
-    now_ms: u64,
-    op: &SpaceOp,
-) {
+pub(in crate::state) fn space_op(tables: &mut Tables, now_ms: u64, op: &SpaceOp) {
+    let Tables { namespace, chunks, snapshots, usages, .. } = tables;
     match op {
         SpaceOp::Counts(counts) => counts.iter().for_each(|(chunk, count)| chunks.set_count(*chunk, *count)),
         SpaceOp::Sums(sums) => {

@@ -1,106 +1,83 @@
 //! Deletes snapshots and staging directories in steps.
 
+use super::Tables;
 use super::files::unlinked;
 use super::reclaim::drop_if_unused;
 use super::snapshots::STEP;
-use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
-use crate::state::namespace::Namespace;
-use crate::state::snapshots::Snapshots;
+use crate::state::answer::{Refusal, refuse};
 use wire::{FileId, Status};
 
 /// The files of a snapshot that are open stay until they are closed, like all removed files.
 pub(super) fn delete_snapshot(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     owner: FileId,
     id: [u8; 16],
     now: i64,
-    effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
-    let Some(at) = snapshots.of(owner).iter().position(|taken| taken.id == id) else {
+    let Some(at) = tables.snapshots.of(owner).iter().position(|taken| taken.id == id) else {
         return refuse(Status::NotFound, "it has no such snapshot");
     };
-    let source = snapshots.being_rolled_back().and_then(|rollback| snapshots.root_of(namespace, rollback.to));
-    if source == Some(snapshots.of(owner)[at].root) {
-        return snapshots.check_no_rollback();
+    let source = tables
+        .snapshots
+        .being_rolled_back()
+        .and_then(|rollback| tables.snapshots.root_of(tables.namespace, rollback.to));
+    if source == Some(tables.snapshots.of(owner)[at].root) {
+        return tables.snapshots.check_no_rollback();
     }
-    snapshots.unlist(namespace, owner, |taken| taken.id == id);
-    sweep(namespace, chunks, leases, snapshots, cluster, now, effects);
+    tables.snapshots.unlist(tables.namespace, owner, |taken| taken.id == id);
+    sweep(tables, now);
     Ok(())
 }
 
 /// Removes a name, and deletes its tree in steps: with the snapshots in it, and without the trash.
-pub(super) fn delete_tree(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    parent: FileId,
-    name: &str,
-    top: FileId,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) {
-    let is_directory = namespace.is_directory(top);
+pub(super) fn delete_tree(tables: &mut Tables, parent: FileId, name: &str, top: FileId, now: i64) {
+    let is_directory = tables.namespace.is_directory(top);
     if is_directory {
-        snapshots.doom(top);
-    } else if !namespace.is_linked(top) {
-        snapshots.unlist(namespace, top, |_| true);
+        tables.snapshots.doom(top);
+    } else if !tables.namespace.is_linked(top) {
+        tables.snapshots.unlist(tables.namespace, top, |_| true);
     }
-    namespace.remove_name(parent, name, now);
+    tables.namespace.remove_name(parent, name, now);
     if !is_directory {
-        unlinked(namespace, chunks, leases, snapshots, cluster, top, now, effects);
+        unlinked(tables, top, now);
     }
-    sweep(namespace, chunks, leases, snapshots, cluster, now, effects);
+    sweep(tables, now);
 }
 
-pub(super) fn sweep(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    now: i64,
-    effects: &mut Vec<Effect>,
-) {
+pub(super) fn sweep(tables: &mut Tables, now: i64) {
     let mut budget = STEP;
     while budget > 0
-        && let Some(file) = snapshots.next_doomed()
+        && let Some(file) = tables.snapshots.next_doomed()
     {
         // The walk may have yet to come to this tree, or read a snapshot of it.
-        let is_read = snapshots.being_rolled_back().is_some_and(|rollback| rollback.to == file);
-        if is_read || !snapshots.is_frozen(file) && snapshots.is_walking_tree() {
+        let is_read = tables.snapshots.being_rolled_back().is_some_and(|rollback| rollback.to == file);
+        if is_read || !tables.snapshots.is_frozen(file) && tables.snapshots.is_walking_tree() {
             return;
         }
         budget -= 1;
-        if snapshots.unlist(namespace, file, |_| true) {
+        if tables.snapshots.unlist(tables.namespace, file, |_| true) {
             continue;
         }
-        let first = namespace.entries(file, "").next().map(|(name, child)| (name.clone(), child));
+        let first = tables.namespace.entries(file, "").next().map(|(name, child)| (name.clone(), child));
         if let Some((name, child)) = first {
-            if !namespace.is_linked(child) && snapshots.unlist(namespace, child, |_| true) {
+            if !tables.namespace.is_linked(child)
+                && tables.snapshots.unlist(tables.namespace, child, |_| true)
+            {
                 continue;
             }
-            let is_directory = namespace.is_directory(child);
-            namespace.remove_name(file, &name, now);
+            let is_directory = tables.namespace.is_directory(child);
+            tables.namespace.remove_name(file, &name, now);
             if is_directory {
-                snapshots.doom(child);
+                tables.snapshots.doom(child);
             } else {
-                budget = budget.saturating_sub(namespace.chunk_count_of(child) as usize);
-                unlinked(namespace, chunks, leases, snapshots, cluster, child, now, effects);
+                budget = budget.saturating_sub(tables.namespace.chunk_count_of(child) as usize);
+                unlinked(tables, child, now);
             }
             continue;
         }
-        snapshots.pop_doomed();
-        budget = budget.saturating_sub(namespace.chunk_count_of(file) as usize);
-        namespace.detach(file);
-        drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+        tables.snapshots.pop_doomed();
+        budget = budget.saturating_sub(tables.namespace.chunk_count_of(file) as usize);
+        tables.namespace.detach(file);
+        drop_if_unused(tables, file);
     }
 }

@@ -1,18 +1,16 @@
 //! The commands of a *tenant*, a node that is confined to a directory, which differ from an administrator's: they keep
-//! what the administrator has set (docs/internals/limits.md). The master refuses the others ([`crate::master::tenants`]).
+//! what the administrator has set (docs/internals/limits.md). The master refuses the others ([`crate::master::files::tenants`]).
 //!
 //! Invariant: a property is the administrator's unless its file also has the row `tenant:NAME`.
 
-use super::check_allowed;
 use super::clones::clone_file;
 use super::files::nested_rename;
 use super::policies::{SetProperty, set_attribute, set_property};
 use super::ranges::share_chunks;
+use super::{Tables, check_allowed};
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
 use crate::state::command::Op;
-use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
 use crate::state::queries::{
     RATES, Restraints, administrators_property, is_tighter, marker, own_or_saved, restraints_of,
@@ -75,52 +73,74 @@ pub struct SharedCopy {
 }
 
 pub(in crate::state) fn tenant_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     client: ClientId,
     now: i64,
     op: &TenantOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
     match op.clone() {
         TenantOp::Clone { file, parent, name } => {
-            check_allowed(namespace, leases, client, &Op::Clone { file, parent, name: name.clone() })?;
-            let clone = clone_file(namespace, chunks, leases, file, parent, &name, now, effects)?;
-            restrain_copy(namespace, chunks, snapshots, clone.file, file, effects);
-            let restrained = namespace.attr(clone.file)?;
-            effects.extend((restrained.replicas != clone.replicas).then_some(Effect::PolicyChanged));
+            check_allowed(
+                tables.namespace,
+                tables.leases,
+                client,
+                &Op::Clone { file, parent, name: name.clone() },
+            )?;
+            let clone = clone_file(
+                tables.namespace,
+                tables.chunks,
+                tables.leases,
+                file,
+                parent,
+                &name,
+                now,
+                tables.effects,
+            )?;
+            restrain_copy(
+                tables.namespace,
+                tables.chunks,
+                tables.snapshots,
+                clone.file,
+                file,
+                tables.effects,
+            );
+            let restrained = tables.namespace.attr(clone.file)?;
+            tables.effects.extend((restrained.replicas != clone.replicas).then_some(Effect::PolicyChanged));
             Ok(MdsReply::Attr(restrained))
         }
         TenantOp::Rename { from_parent, from_name, to_parent, to_name } => {
             let regular = |parent, name| {
-                let file = namespace.entry(parent, name).ok()??;
-                (namespace.inode(file).ok()?.kind() == FileKind::File).then_some(file)
+                let file = tables.namespace.entry(parent, name).ok()??;
+                (tables.namespace.inode(file).ok()?.kind() == FileKind::File).then_some(file)
             };
             let taken_over =
                 regular(from_parent, &from_name).zip(regular(to_parent, &to_name)).map(|(file, over)| {
                     // A placement of its own is the administrator's too.
-                    let is_ordinary = namespace.policy(file) == namespace.policy(from_parent);
+                    let is_ordinary = tables.namespace.policy(file) == tables.namespace.policy(from_parent);
                     (
                         file,
-                        restraints_of(namespace, over),
-                        namespace.policy(over).ok().filter(|_| is_ordinary),
+                        restraints_of(tables.namespace, over),
+                        tables.namespace.policy(over).ok().filter(|_| is_ordinary),
                     )
                 });
             let rename =
                 Op::Rename { from_parent, from_name, to_parent, to_name, no_replace: false, exchange: false };
-            let reply =
-                nested_rename(namespace, chunks, leases, snapshots, cluster, client, &rename, now, effects)?;
+            let reply = nested_rename(tables, client, &rename, now)?;
             if let (MdsReply::Renamed { .. }, Some((file, restraints, policy))) = (&reply, taken_over) {
-                if impose(namespace, file, restraints) {
-                    effects.push(Effect::LimitsChanged { below: file });
+                if impose(tables.namespace, file, restraints) {
+                    tables.effects.push(Effect::LimitsChanged { below: file });
                 }
-                if policy
-                    .is_some_and(|policy| replace_policy(namespace, chunks, snapshots, file, policy, effects))
-                {
-                    effects.push(Effect::PolicyChanged);
+                if policy.is_some_and(|policy| {
+                    replace_policy(
+                        tables.namespace,
+                        tables.chunks,
+                        tables.snapshots,
+                        file,
+                        policy,
+                        tables.effects,
+                    )
+                }) {
+                    tables.effects.push(Effect::PolicyChanged);
                 }
             }
             Ok(reply)
@@ -128,34 +148,23 @@ pub(in crate::state) fn tenant_op(
         TenantOp::ShareChunks(copy) => {
             let SharedCopy { from, to, lease, size_bytes, end } = *copy;
             let change = PosixChange::ShareChunks { from, to, lease, size_bytes, offset: 0, end };
-            check_allowed(namespace, leases, client, &Op::Posix(Box::new(change)))?;
-            let reply = share_chunks(
-                namespace,
-                chunks,
-                leases,
-                snapshots,
-                cluster,
-                client,
-                from,
-                (to, lease, size_bytes),
-                0..end,
-                effects,
-            )?;
-            let source = snapshots.limited_like(namespace, from);
-            let mut rates = restraints_of(namespace, source).rates;
+            check_allowed(tables.namespace, tables.leases, client, &Op::Posix(Box::new(change)))?;
+            let reply = share_chunks(tables, client, from, (to, lease, size_bytes), 0..end)?;
+            let source = tables.snapshots.limited_like(tables.namespace, from);
+            let mut rates = restraints_of(tables.namespace, source).rates;
             // A directory's limit stays behind, as it does when `cp` reads and writes.
             for (rate, (limit, _)) in rates.iter_mut().zip(RATES) {
-                rate.0 = own_or_saved(namespace, source, limit).map_or(0, |_| rate.0);
+                rate.0 = own_or_saved(tables.namespace, source, limit).map_or(0, |_| rate.0);
             }
-            if impose(namespace, to, Restraints { rates, own_encoding: None }) {
-                effects.push(Effect::LimitsChanged { below: to });
+            if impose(tables.namespace, to, Restraints { rates, own_encoding: None }) {
+                tables.effects.push(Effect::LimitsChanged { below: to });
             }
             Ok(reply)
         }
         TenantOp::SetProperty(set) => {
-            check_tenant_may_set(namespace, &set)?;
-            let reply = set_property(namespace, &set, effects)?;
-            mark_as_tenants(namespace, set.file, &set.name, set.value.is_some());
+            check_tenant_may_set(tables.namespace, &set)?;
+            let reply = set_property(tables.namespace, &set, tables.effects)?;
+            mark_as_tenants(tables.namespace, set.file, &set.name, set.value.is_some());
             Ok(reply)
         }
     }

@@ -2,14 +2,10 @@
 
 use super::confinement::confine_leases_of;
 use super::immutable::check_not_immutable;
-use super::nanoseconds;
 use super::reclaim::drop_if_unused;
-use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::chunks::Chunks;
-use crate::state::cluster::Cluster;
-use crate::state::leases::Leases;
+use super::{Tables, nanoseconds};
+use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::{Namespace, Trashed};
-use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::mds_api::{FileKind, MAX_TRASH_BATCH, MdsReply, TrashRequest};
 use wire::property::TRASH;
@@ -65,14 +61,9 @@ pub(in crate::state) fn keep_in_trash(
 }
 
 pub(in crate::state) fn trash_op(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     now_ms: u64,
     op: &TrashOp,
-    effects: &mut Vec<Effect>,
 ) -> Result<MdsReply, Refusal> {
     let too_many = || refuse(Status::InvalidArgument, format!("at most {MAX_TRASH_BATCH} entries at once"));
     match op {
@@ -81,29 +72,26 @@ pub(in crate::state) fn trash_op(
         TrashOp::Restore(entries) => {
             let now = nanoseconds(now_ms);
             for (file, directory, name) in entries {
-                restore_entry(
-                    namespace, chunks, leases, snapshots, cluster, *file, *directory, name, now, effects,
-                )?;
+                restore_entry(tables, *file, *directory, name, now)?;
             }
         }
         TrashOp::Purge(files) => {
             for file in files {
-                if namespace.trash().removed_from(*file).next().is_none() {
-                    purge(namespace, chunks, leases, snapshots, cluster, *file, effects);
+                if tables.namespace.trash().removed_from(*file).next().is_none() {
+                    purge(tables, *file);
                 }
             }
         }
         TrashOp::Expire { until_ms } => {
             let mut count = 0;
             let mut bytes = 0u64;
-            while let Some((expires_ms, file)) = namespace.trash().first_to_expire()
+            while let Some((expires_ms, file)) = tables.namespace.trash().first_to_expire()
                 && expires_ms <= *until_ms
                 && count < EXPIRED_AT_ONCE
                 && bytes < EXPIRED_BYTES
             {
                 count += 1;
-                bytes =
-                    bytes.saturating_add(purge(namespace, chunks, leases, snapshots, cluster, file, effects));
+                bytes = bytes.saturating_add(purge(tables, file));
             }
         }
     }
@@ -111,47 +99,34 @@ pub(in crate::state) fn trash_op(
 }
 
 /// Returns the bytes that the entry has used.
-fn purge(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
-    file: FileId,
-    effects: &mut Vec<Effect>,
-) -> u64 {
-    let Some(record) = namespace.trash_mut().remove(file) else { return 0 };
-    drop_if_unused(namespace, chunks, leases, snapshots, cluster, file, effects);
+fn purge(tables: &mut Tables, file: FileId) -> u64 {
+    let Some(record) = tables.namespace.trash_mut().remove(file) else { return 0 };
+    drop_if_unused(tables, file);
     record.used_bytes
 }
 
 fn restore_entry(
-    namespace: &mut Namespace,
-    chunks: &mut Chunks,
-    leases: &mut Leases,
-    snapshots: &mut Snapshots,
-    cluster: &Cluster,
+    tables: &mut Tables,
     file: FileId,
     directory: FileId,
     name: &str,
     now: i64,
-    effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
-    namespace.check_new_name(name)?;
-    check_not_immutable(namespace, directory)?;
-    match namespace.entry(directory, name)? {
+    tables.namespace.check_new_name(name)?;
+    check_not_immutable(tables.namespace, directory)?;
+    match tables.namespace.entry(directory, name)? {
         // Commands have no session that would remember the answer to a repeated request.
         Some(there) if there == file => return Ok(()),
         Some(_) => return refuse(Status::Exists, format!("'{name}' exists by now")),
-        None => namespace.check_directory(directory)?,
+        None => tables.namespace.check_directory(directory)?,
     }
-    if !namespace.trash().contains(file) || namespace.inode(file)?.is_named(file) {
+    if !tables.namespace.trash().contains(file) || tables.namespace.inode(file)?.is_named(file) {
         return refuse(Status::NotFound, format!("'{name}' is no longer in the trash"));
     }
-    namespace.trash_mut().remove(file);
-    namespace.insert_name(directory, name, file, now);
-    namespace.inode_mut(file)?.changed(now);
+    tables.namespace.trash_mut().remove(file);
+    tables.namespace.insert_name(directory, name, file, now);
+    tables.namespace.inode_mut(file)?.changed(now);
     // Without a name the file was within reach of all who had it open.
-    confine_leases_of(namespace, chunks, leases, snapshots, cluster, file, effects);
+    confine_leases_of(tables, file);
     Ok(())
 }

@@ -571,21 +571,9 @@ fn state_at_level_3() -> State {
         ],
     );
     state.chunks.keep_below(state.recoveries.first_new_chunk());
-    rights_ops().iter().for_each(|op| {
-        drop(
-            ops::rights_op(
-                &mut state.namespace,
-                &mut state.chunks,
-                &mut state.leases,
-                &mut state.snapshots,
-                &mut state.cluster,
-                9,
-                op,
-                &mut Vec::new(),
-            )
-            .unwrap(),
-        )
-    });
+    rights_ops()
+        .iter()
+        .for_each(|op| drop(ops::rights_op(&mut state.tables(&mut Vec::new()), 9, op).unwrap()));
     state
 }
 

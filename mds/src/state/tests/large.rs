@@ -21,21 +21,8 @@ impl Bench {
         let lease = self.state.namespace().leases_of_file(file)[0].id;
         for &index in indexes {
             let placements = [Placement { index, replicas: SERVERS.to_vec() }];
-            ops::allocate(
-                &mut self.state.namespace,
-                &mut self.state.chunks,
-                &self.state.leases,
-                &self.state.snapshots,
-                &self.state.cluster,
-                ME,
-                file,
-                lease,
-                index,
-                1,
-                &placements,
-                &mut Vec::new(),
-            )
-            .unwrap();
+            ops::allocate(&mut self.state.tables(&mut Vec::new()), ME, file, lease, index, 1, &placements)
+                .unwrap();
             // No two are a run.
             self.state.chunks.take_ids(1);
         }
@@ -134,16 +121,7 @@ fn stir(b: &mut Bench, step: usize, rng: &mut Rng) {
             run(b, op);
             for to in b.state.chunks().forks().ids().collect::<Vec<_>>() {
                 SERVERS.into_iter().for_each(|cs| {
-                    ops::forked(
-                        &mut b.state.namespace,
-                        &mut b.state.chunks,
-                        &b.state.snapshots,
-                        &b.state.cluster,
-                        cs,
-                        to,
-                        Some(wire::Sequence(1)),
-                        &mut Vec::new(),
-                    )
+                    ops::forked(&mut b.state.tables(&mut Vec::new()), cs, to, Some(wire::Sequence(1)))
                 });
             }
             run(b, Op::Release { leases: vec![ReleasedLease::unchanged(file, lease)] });
@@ -234,16 +212,7 @@ impl Bench {
                 CodingOp::Chunk { chunk, epoch, step },
                 CodingOp::Sealed { chunk, base, sealed: Some(sealed.clone()) },
             ];
-            ops.iter().for_each(|op| {
-                ops::coding_op(
-                    &self.state.namespace,
-                    &mut self.state.chunks,
-                    &self.state.snapshots,
-                    &self.state.cluster,
-                    op,
-                    &mut Vec::new(),
-                )
-            });
+            ops.iter().for_each(|op| ops::coding_op(&mut self.state.tables(&mut Vec::new()), op));
         }
     }
 

@@ -112,16 +112,7 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
                 if below.is_empty() {
                     ops::keep_in_trash(&mut state.namespace, file, parent, &name, now);
                     state.namespace.remove_name(parent, &name, now);
-                    ops::unlinked(
-                        &mut state.namespace,
-                        &mut state.chunks,
-                        &mut state.leases,
-                        &mut state.snapshots,
-                        &state.cluster,
-                        file,
-                        now,
-                        effects,
-                    );
+                    ops::unlinked(&mut state.tables(effects), file, now);
                 } else {
                     doomed.push((parent, name, file));
                     doomed.extend(below.into_iter().map(|(name, child)| (file, name, child)));
@@ -139,18 +130,7 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
             }
             pairs.push((file, child));
         }
-        ops::restore_inode(
-            &mut state.namespace,
-            &mut state.chunks,
-            &mut state.leases,
-            &state.snapshots,
-            &state.cluster,
-            live,
-            frozen,
-            version,
-            now,
-            effects,
-        );
+        ops::restore_inode(&mut state.tables(effects), live, frozen, version, now);
     }
 }
 
@@ -175,48 +155,18 @@ fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
         if level == FeatureLevel::L7 {
             roll_back_as_released(&mut expected, top, to, 7);
         } else {
-            let State { namespace, chunks, leases, snapshots, cluster, .. } = &mut expected;
             let whole = NewRollback::plain(top, to);
-            ops::begin_rollback(
-                namespace,
-                chunks,
-                leases,
-                snapshots,
-                cluster,
-                &whole,
-                usize::MAX,
-                7,
-                &mut Vec::new(),
-            )
-            .unwrap();
+            ops::begin_rollback(&mut expected.tables(&mut Vec::new()), &whole, usize::MAX, 7).unwrap();
         }
-        ops::begin_rollback(
-            &mut b.state.namespace,
-            &mut b.state.chunks,
-            &mut b.state.leases,
-            &mut b.state.snapshots,
-            &mut b.state.cluster,
-            &NewRollback::plain(top, to),
-            1,
-            7,
-            &mut Vec::new(),
-        )
-        .unwrap();
+        ops::begin_rollback(&mut b.state.tables(&mut Vec::new()), &NewRollback::plain(top, to), 1, 7)
+            .unwrap();
         while b.state.snapshots().being_rolled_back().is_some() {
             // Quotas are charged after a command, and these steps are none.
             b.state.advance_backlogs();
             if rng.one_in(4) {
                 b.state = restored(&b.state);
             }
-            ops::step_rollback(
-                &mut b.state.namespace,
-                &mut b.state.chunks,
-                &mut b.state.leases,
-                &mut b.state.snapshots,
-                &mut b.state.cluster,
-                1 + rng.below(8) as usize,
-                &mut Vec::new(),
-            );
+            ops::step_rollback(&mut b.state.tables(&mut Vec::new()), 1 + rng.below(8) as usize);
         }
         assert_eq!(b.tree("/d"), b.tree("/d@s"), "seed {seed}");
         assert_eq!(b.state.digest(), expected.digest(), "seed {seed}");
