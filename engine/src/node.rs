@@ -3,9 +3,9 @@
 //!
 //! | file | subject |
 //! |---|---|
-//! | `session` | the session with the master MDS |
+//! | `session`, `peers`, `accepted` | three parts with private state, whose events this file routes: the session with the master MDS, the links to other shards, and the accepted connections |
+//! | `master` | what the master's commands and answers do |
 //! | `heartbeats` | the heartbeat that the shards of a server share |
-//! | `peers` | connections to other shards |
 //! | `progress`, `disk_watch`, `probes` | what is overdue here, and the probes that the master asks for |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
@@ -22,6 +22,7 @@
 //! - a request to the metadata service that must not be lost (Suspect, Joined, Deleted …) is repeated to every new
 //!   master until it is answered.
 
+mod accepted;
 mod access;
 mod coding;
 mod counts;
@@ -31,6 +32,7 @@ mod fairness;
 mod heartbeats;
 mod ledger;
 mod level;
+mod master;
 mod peers;
 mod permits;
 mod probes;
@@ -48,21 +50,22 @@ use crate::metrics::ShardFigures;
 use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_kind};
 use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
+use accepted::{Connections, Sender};
 pub use heartbeats::HeartbeatBoard;
-use shards::numbers::ByNumber;
-use shards::sorted::{SortedMap, SortedSet};
-use shards::{Channel, ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
-use std::collections::VecDeque;
+use peers::{LinkEvent, Links};
+use session::{Session, SessionEvent};
+use shards::sorted::SortedSet;
+use shards::{ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
+use std::cell::LazyCell;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::auth::{Certificate, Credentials, Member};
 use wire::cs_api::{CsRequest, Load, Space};
-use wire::dialer::{Callee, Caller, Dialer};
-use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, refusal};
+use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::hello::{Peer, Rules};
 use wire::mds_api::Severity;
-use wire::rights::Rights;
-use wire::{ChunkId, ClientId, CsId, Feature, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
+use wire::{ChunkId, ClientId, CsId, Feature, FeatureLevel, Frame, Kind, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -186,127 +189,6 @@ pub struct Backlog {
     pub remembered: usize,
 }
 
-/// An accepted connection.
-enum Accepted {
-    /// `replaced_by`: the nodes that have opened a newer connection as the peer that this one claims to be.
-    Greeting {
-        acceptor: Box<Acceptor>,
-        since: Timestamp,
-        replaced_by: Vec<Option<NodeId>>,
-    },
-    Known {
-        peer: Peer,
-        member: Option<Member>,
-        version: u16,
-        rights: Rights,
-    },
-}
-
-impl Accepted {
-    /// The client at the other end, once its handshake has ended.
-    fn client(&self) -> Option<ClientId> {
-        if let Accepted::Known { peer: Peer::Client { client, .. }, .. } = self {
-            Some(*client)
-        } else {
-            None
-        }
-    }
-
-    /// Who is at the other end, or claims to be.
-    fn peer(&self) -> Option<Peer> {
-        match self {
-            Accepted::Greeting { acceptor, .. } => acceptor.claimed(),
-            Accepted::Known { peer, .. } => Some(*peer),
-        }
-    }
-}
-
-/// A connection to another shard.
-#[derive(Default)]
-struct Link {
-    dialer: Option<Dialer>,
-    waiting: Vec<Frame>,
-    retry_at: Timestamp,
-    was_down: bool,
-    /// Its last connection fell silent, as one does that loses large packets.
-    was_silent: bool,
-    /// The last tick at which an answer was awaited.
-    awaited_at: Option<Timestamp>,
-    /// It fell silent. Until this time it is tried in the background, and nothing waits for it.
-    silent_until: Timestamp,
-}
-
-impl Link {
-    fn conn(&self) -> Option<ConnId> {
-        self.dialer.as_ref().map(Dialer::conn)
-    }
-
-    fn is_open(&self) -> bool {
-        self.dialer.as_ref().is_some_and(Dialer::is_open)
-    }
-
-    /// The node at the other end, as its handshake proved.
-    fn member(&self) -> Option<&Member> {
-        self.dialer.as_ref().filter(|dialer| dialer.is_open())?.member()
-    }
-}
-
-/// The session with the master.
-#[derive(Default)]
-struct Session {
-    dialer: Option<Dialer>,
-    /// Where `dialer` leads.
-    addr: Option<SocketAddr>,
-    registered: bool,
-    /// Metadata servers as the master last named them; empty before it did.
-    servers: Vec<SocketAddr>,
-    mds_list: discovery::mds_list::Writer,
-    /// Which of the known servers to try next.
-    next: usize,
-    redirect: Option<SocketAddr>,
-    /// The last redirect since this shard was registered, and how often the present server has refused to register it.
-    followed: Option<SocketAddr>,
-    refusals: u32,
-    retry_at: Timestamp,
-    /// The generation with which `dialer` has begun.
-    generation: u64,
-    /// When this shard sends its own heartbeat, unless the master vouches for it by then.
-    heartbeat_at: Timestamp,
-    heartbeats_sent: u64,
-    /// When shard 0 reports the host's clock next.
-    clock_at: Timestamp,
-    /// The request id of the last command, and the CRC of the last settings.
-    last_command: u64,
-    settings_crc: u32,
-    /// Reports of the journal position without an answer.
-    journals_unanswered: u32,
-    next_request: u64,
-    /// Unanswered, by request id.
-    pending: SortedMap<u64, CsRequest>,
-    /// When the registrations and heartbeats without an answer were sent.
-    asked_at: VecDeque<Timestamp>,
-    /// Chunks that are yet to be reported, and whether the last report has no answer yet.
-    unreported: Vec<ChunkId>,
-    is_reporting: bool,
-    /// When new chunks are reported next.
-    report_at: Timestamp,
-    /// Chunks whose deletion is yet to be reported, and when that is due.
-    deleted: Vec<ChunkId>,
-    report_deleted_at: Timestamp,
-    /// The last journal position that was sent to this metadata server.
-    told_batches: Option<u64>,
-    /// The connection on which a recovered master waits for the inventory.
-    inventory_for: Option<ConnId>,
-    /// When to try again to save a renewed certificate.
-    renew_at: Timestamp,
-}
-
-impl Session {
-    fn conn(&self) -> Option<ConnId> {
-        self.dialer.as_ref().map(Dialer::conn)
-    }
-}
-
 pub struct CsShard {
     config: CsShardConfig,
     /// Decides what may be sent and stored. Only rises.
@@ -319,18 +201,18 @@ pub struct CsShard {
     store: Option<Store>,
     replication: Replication,
     coding: Coding,
-    accepted: ByNumber<ConnId, Accepted>,
+    accepted: Connections,
     /// Frames received before the MDS confirmed that our data is not an old copy. `None` afterwards.
     early: Option<Vec<(ConnId, Frame)>>,
     rules: Rules,
     access: access::Access,
     fairness: fairness::Fairness,
-    links: ByNumber<SocketAddr, Link>,
-    link_of: ByNumber<ConnId, SocketAddr>,
+    links: Links,
     relays: relay::Relays,
     progress: progress::Progress,
     session: Session,
-    rounds: Option<heartbeats::Rounds>,
+    /// When to try again to save a renewed certificate.
+    renew_at: Timestamp,
     /// A peer with outstanding work that is silent for longer has failed.
     silence_timeout: Duration,
     ticked_at: Timestamp,
@@ -368,20 +250,21 @@ impl CsShard {
             archive: ArchiveFiles::new(&config.store.dir),
             drives: drives::DriveReport::default(),
             count_reports: counts::CountReports::default(),
-            rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
+            session: Session::new(
+                config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
+            ),
             progress: progress::Progress::new(&config),
             config,
             store: None,
             replication,
             coding: Coding::default(),
-            accepted: ByNumber::default(),
+            accepted: Connections::default(),
             rules: Rules::default(),
             access: access::Access::default(),
             fairness: fairness::Fairness::default(),
-            links: ByNumber::default(),
-            link_of: ByNumber::default(),
+            links: Links::default(),
             relays: relay::Relays::default(),
-            session: Session::default(),
+            renew_at: Timestamp(0),
             silence_timeout: wire::SILENCE_TIMEOUT,
             ticked_at: Timestamp(0),
             addr: None,
@@ -398,14 +281,13 @@ impl CsShard {
 
     /// Makes this shard divide the share of copies with the others on its disk, which must have the same clock.
     pub fn sharing(mut self, disk: crate::disk_time::DiskTime) -> CsShard {
-        self.replication.share_disk(disk.clone());
-        self.coding.share_disk(disk);
+        self.replication.share_disk(disk);
         self
     }
 
     /// Keeps this host's list of metadata servers current.
     pub fn with_mds_list(mut self, writer: discovery::mds_list::Writer) -> CsShard {
-        self.session.mds_list = writer;
+        self.session.keep_list(writer);
         self
     }
 
@@ -436,7 +318,7 @@ impl CsShard {
 
     /// Its own and those for its whole server; for checkers in tests.
     pub fn heartbeats_sent(&self) -> u64 {
-        self.session.heartbeats_sent
+        self.session.heartbeats_sent()
     }
 
     /// Counters, for checkers in tests.
@@ -446,14 +328,12 @@ impl CsShard {
 
     /// For checkers in tests: stays bounded, and is zero when all is quiet.
     pub fn backlog(&self) -> Backlog {
-        let frames: usize = self.links.values().map(|l| l.waiting.len()).sum();
         Backlog {
             requests: self.replication.queue_depth() + self.fairness.waiting(),
             remembered: self.replication.remembered()
                 + self.coding.remembered()
-                + frames
-                + self.session.pending.len()
-                + self.session.deleted.len().div_ceil(session::DELETED_PAGE),
+                + self.links.waiting_frames()
+                + self.session.backlog(),
         }
     }
 
@@ -574,7 +454,7 @@ impl CsShard {
 
     /// Saves this node's certificate, signed with newer keys of the cluster.
     fn renew(&mut self, io: &mut dyn Io, certificate: &Certificate) {
-        match self.config.credentials.try_renew(certificate, io.now(), &mut self.session.renew_at) {
+        match self.config.credentials.try_renew(certificate, io.now(), &mut self.renew_at) {
             Ok(true) => self.certificate_renewed(io),
             Ok(false) => {}
             Err(why) => tracing::error!(why, "certificate_not_renewed"),
@@ -586,97 +466,161 @@ impl CsShard {
         self.close_unadmitted(io, false);
     }
 
-    fn is_admitted(&self, member: Option<&Member>) -> bool {
-        is_admitted(&self.rules, &self.config.credentials, member)
-    }
-
     /// Closes connections that the rules now forbid. Peers that are still admitted get new ones.
     fn close_unadmitted(&mut self, io: &mut dyn Io, plain_ends: bool) {
-        let is_forbidden = |conn: &ConnId, accepted: &Accepted| {
-            let member = if let Accepted::Known { member, .. } = accepted { member.as_ref() } else { None };
-            !self.is_admitted(member) || plain_ends && io.channel(*conn) == Channel::Plain
-        };
-        let forbidden: Vec<ConnId> = self
-            .accepted
-            .iter()
-            .filter(|(conn, accepted)| is_forbidden(conn, accepted))
-            .map(|(conn, _)| *conn)
-            .collect();
-        for conn in forbidden {
-            // Without a word, a primary would take this for a crash, and report our replicas.
-            let status = match self.accepted.remove(&conn) {
-                Some(Accepted::Known { peer: Peer::CsShard { .. }, .. }) => Some(Status::Busy),
-                Some(Accepted::Greeting { .. }) if plain_ends => Some(Status::NotEncrypted),
-                _ => None,
-            };
-            if let Some(status) = status {
-                io.send(conn, refusal(status, "the cluster's security settings have changed").into_raw());
-            }
-            io.close(conn);
+        let is_admitted =
+            |member: Option<&Member>| is_admitted(&self.rules, &self.config.credentials, member);
+        self.accepted.close_unadmitted(io, is_admitted, plain_ends);
+        for addr in self.links.unadmitted(is_admitted) {
+            let event = self.links.expel(io, addr, &self.rules);
+            self.on_link_event(io, addr, event);
         }
-        let is_outside = |link: &Link| !self.is_admitted(link.member());
-        let outside: Vec<SocketAddr> =
-            self.links.iter().filter(|(_, link)| is_outside(link)).map(|(addr, _)| *addr).collect();
-        for addr in outside {
-            let Some(Link { dialer: Some(dialer), .. }) = self.links.get(&addr) else { continue };
-            if self.rules.admit(dialer.member()).is_ok() {
-                self.reconnect(io, addr); // It may have the new keys too.
-            } else {
-                io.close(dialer.conn());
-                self.link_lost(io, addr, "its node was revoked");
+    }
+
+    // ---- the session with the master ----
+
+    fn watch_session(&mut self, io: &mut dyn Io) {
+        if self.session.is_registered() && self.level.has(Feature::ServerHeartbeats) {
+            self.share_heartbeat(io);
+        }
+        let may_dial = self.addr.is_some() && self.stopping_since.is_none();
+        let event = self.session.watch(io, &self.config.mds, may_dial);
+        self.on_session_event(io, event);
+    }
+
+    #[cold]
+    fn session_frame(&mut self, io: &mut dyn Io, frame: Frame) {
+        let event = self.session.on_frame(io, frame, &self.rules);
+        self.on_session_event(io, event);
+    }
+
+    fn on_session_event(&mut self, io: &mut dyn Io, event: Option<SessionEvent>) {
+        let Some(event) = event else { return };
+        match event {
+            SessionEvent::Dial(addr) => {
+                let dialer = self.dial(io, addr, Callee::Mds);
+                self.session.attach(dialer, addr, self.generation);
+            }
+            SessionEvent::Opened(stamp) => {
+                self.stamping.offered = stamp;
+                self.register(io);
+            }
+            SessionEvent::Refused { failed, foreign } => {
+                foreign.into_iter().for_each(|addr| self.met_foreign(io, addr, &failed.reason));
+                if failed.status == Status::WrongPassword && self.config.credentials.reload() {
+                    self.certificate_renewed(io);
+                }
+            }
+            SessionEvent::RegisterAgain => self.register(io),
+            SessionEvent::Alive => self.keep_session(io),
+            SessionEvent::Reply(id, reply) => self.mds_reply(io, id, reply),
+            SessionEvent::Frame(conn, frame) => self.master_frame(io, conn, frame),
+            SessionEvent::Lost => {
+                self.coding.session_lost();
+                self.access.offered = Default::default();
             }
         }
     }
 
-    /// Closes accepted connections whose handshake takes too long.
-    fn watch_accepted(&mut self, io: &mut dyn Io) {
-        let now = io.now();
-        let overdue = |accepted: &Accepted| match accepted {
-            Accepted::Greeting { since, .. } => now.since(*since) > GREETING_TIMEOUT,
-            Accepted::Known { .. } => false,
-        };
-        let late: Vec<ConnId> =
-            self.accepted.iter().filter(|(_, accepted)| overdue(accepted)).map(|(conn, _)| *conn).collect();
-        for conn in late {
-            self.accepted.remove(&conn);
-            io.close(conn);
+    // ---- links to other shards ----
+
+    #[inline]
+    fn send_peer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
+        match self.links.open_conn(addr) {
+            Some(conn) => io.send(conn, frame.into_raw()),
+            None => self.send_when_connected(io, addr, frame),
         }
     }
 
     #[cold]
-    fn accept(&mut self, io: &mut dyn Io, conn: ConnId) {
-        let strangers = self.accepted.iter().filter_map(|(conn, accepted)| match accepted {
-            Accepted::Greeting { since, .. } => Some((*since, *conn)),
-            Accepted::Known { .. } => None,
-        });
-        if let Some(oldest) = wire::hello::makes_room(strangers, MAX_GREETING) {
-            self.accepted.remove(&oldest);
-            io.close(oldest);
+    fn send_when_connected(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
+        let event = self.links.queue(addr, frame, io.now());
+        self.on_link_event(io, addr, event);
+    }
+
+    fn link_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
+        let frame = match self.links.on_frame(io, addr, frame, &self.rules) {
+            Dialed::Frame(frame) => frame,
+            other => return self.link_handshake(io, addr, other),
+        };
+        let Some(frame) = self.coding.on_answer(Some(addr), frame, io.now()) else { return self.act(io) };
+        match (frame.head.kind, self.store.as_mut()) {
+            (Kind::SumsDone, _) => self.checksums_told(io, &frame),
+            // The scrub reads only to have a chunk reconciled.
+            (Kind::ReadDone, _) | (_, None) => {}
+            (_, Some(store)) => {
+                self.replication.on_peer(addr, frame, store, io);
+                self.act(io);
+            }
         }
-        let me = self.me();
-        let acceptor = Acceptor::new(self.config.credentials.clone(), &self.config.cluster, me, io.nonce());
-        self.accepted.insert(
-            conn,
-            Accepted::Greeting { acceptor: Box::new(acceptor), since: io.now(), replaced_by: Vec::new() },
-        );
+    }
+
+    #[cold]
+    fn link_handshake(&mut self, io: &mut dyn Io, addr: SocketAddr, dialed: Dialed) {
+        let is_admitted =
+            |member: Option<&Member>| is_admitted(&self.rules, &self.config.credentials, member);
+        let event = self.links.on_handshake(io, addr, dialed, is_admitted);
+        self.on_link_event(io, addr, event);
+    }
+
+    fn on_link_event(&mut self, io: &mut dyn Io, addr: SocketAddr, event: Option<LinkEvent>) {
+        let Some(event) = event else { return };
+        match event {
+            LinkEvent::Dial => return self.dial_peer(io, addr),
+            LinkEvent::Reconnect => {
+                self.dial_peer(io, addr);
+                self.coding.peer_down(addr, io.now());
+                self.store.iter_mut().for_each(|store| self.replication.peer_reconnects(addr, store, io));
+            }
+            LinkEvent::Up => {
+                self.store.iter_mut().for_each(|store| self.replication.peer_up(addr, store, io))
+            }
+            LinkEvent::Down(why) => {
+                self.coding.peer_down(addr, io.now());
+                self.store.iter_mut().for_each(|store| self.replication.peer_down(addr, &why, store, io));
+            }
+        }
+        self.act(io);
+    }
+
+    fn dial_peer(&mut self, io: &mut dyn Io, addr: SocketAddr) {
+        let dialer = self.dial(io, addr, Callee::AnyServer);
+        self.links.attach(io, addr, dialer);
+    }
+
+    fn watch_links(&mut self, io: &mut dyn Io) {
+        let now = io.now();
+        let awaited = self.replication.awaited_peers().chain(self.coding.awaited_peers());
+        let silent =
+            self.links.watch(io, self.silence_timeout, awaited, |addr| self.progress.peer_is_overdue(addr));
+        for (addr, conn) in silent {
+            io.close(conn);
+            let event = self.links.lose(addr, "silent for too long", now);
+            self.on_link_event(io, addr, event);
+        }
+        let wanted = LazyCell::new(|| self.replication.wanted_peers());
+        let due = self.links.due(now, |addr| wanted.contains(&addr));
+        due.into_iter().for_each(|addr| self.dial_peer(io, addr));
     }
 
     // ---- accepted connections ----
 
+    #[cold]
+    fn accept(&mut self, io: &mut dyn Io, conn: ConnId) {
+        let me = self.me();
+        self.accepted.accept(io, conn, &self.config.credentials, &self.config.cluster, me);
+    }
+
     /// Finds what a frame's connection is for.
     #[inline(always)]
     fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
-        match self.accepted.get(&conn) {
-            Some(&Accepted::Known { rights, member: Some(Member { node, .. }), .. })
-                if !rights.is_admin() =>
-            {
-                self.limited_request(io, conn, node, rights, frame)
-            }
-            Some(known @ Accepted::Known { .. }) => self.request_of(io, known.client(), conn, frame),
-            Some(Accepted::Greeting { .. }) => self.greeting_frame(io, conn, frame),
-            None => match self.link_of.get(&conn) {
-                Some(&addr) => self.link_frame(io, addr, frame),
-                None if self.session.conn() == Some(conn) => self.session_frame(io, conn, frame),
+        match self.accepted.sender(conn) {
+            Some(Sender::Limited(node, rights)) => self.limited_request(io, conn, node, rights, frame),
+            Some(Sender::Trusted(client)) => self.request_of(io, client, conn, frame),
+            Some(Sender::Stranger) => self.greeting_frame(io, conn, frame),
+            None => match self.links.addr_of(conn) {
+                Some(addr) => self.link_frame(io, addr, frame),
+                None if self.session.conn() == Some(conn) => self.session_frame(io, frame),
                 None if self.relays.leads_to_target(conn) => {
                     self.relays.on_target_frame(conn, frame, &self.rules, io)
                 }
@@ -698,41 +642,11 @@ impl CsShard {
             }
             return;
         }
-        let Some(Accepted::Greeting { acceptor, .. }) = self.accepted.get_mut(&conn) else { return };
-        let version = acceptor.version();
-        match acceptor.on_frame(&frame, io.channel(conn), &self.rules) {
-            Ok(Step::Send(reply)) => io.send(conn, reply.encode()),
-            // The keys have changed since it was accepted.
-            Ok(Step::Finished { member, .. }) if !self.is_admitted(member.as_ref()) => {
-                self.accepted.remove(&conn);
-                io.close(conn);
-            }
-            Ok(Step::Finished { send, peer, member, .. }) => {
-                let rights = match self.let_in(io, conn, &peer, member.as_ref()) {
-                    Ok(rights) => rights,
-                    Err(failed) => return self.turn_away(io, conn, failed),
-                };
-                self.accepted.insert(conn, Accepted::Known { peer, member, version, rights });
-                io.trust(conn);
-                if let Some(welcome) = send {
-                    io.send(conn, welcome.encode());
-                }
-            }
-            Err(failed) => self.turn_away(io, conn, failed),
-        }
-    }
-
-    fn turn_away(&mut self, io: &mut dyn Io, conn: ConnId, failed: HandshakeFailed) {
-        tracing::debug!(reason = %failed.reason, "refused a connection");
-        if let Some(reply) = failed.reply {
-            io.send(conn, reply.encode());
-        }
-        self.accepted.remove(&conn);
-        io.close(conn);
+        self.accepted.greet(io, conn, &frame, &self.rules, &self.config.credentials, &self.access.roster);
     }
 
     fn request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
-        self.request_of(io, self.accepted.get(&conn).and_then(Accepted::client), conn, frame);
+        self.request_of(io, self.accepted.client(conn), conn, frame);
     }
 
     /// A frame that its sender has the right to send.
@@ -776,8 +690,8 @@ impl CsShard {
         match frame.head.kind {
             _ if self.relays.serves(conn) => self.relays.on_client_frame(conn, frame, io),
             Kind::Relay => {
-                if let Some(Accepted::Known { member, .. }) = self.accepted.get(&conn) {
-                    self.relays.open(conn, *member, &frame, &self.config, &self.rules, io);
+                if let Some(member) = self.accepted.member(conn) {
+                    self.relays.open(conn, member, &frame, &self.config, &self.rules, io);
                 }
             }
             // A large ping also tests the way back.
@@ -850,12 +764,12 @@ impl CsShard {
     #[cold]
     fn pass_to_mds(&mut self, io: &mut dyn Io, request: CsRequest) {
         match request {
-            CsRequest::Deleted { chunks } => self.session.deleted.extend(chunks),
+            CsRequest::Deleted { chunks } => self.session.note_deleted(chunks),
             // The next master asks again, or can't read it.
-            CsRequest::DataEnd { .. } => self.send_mds(io, 0, &request),
-            CsRequest::ForksMade(_) if self.session.registered => self.send_mds(io, 0, &request),
+            CsRequest::DataEnd { .. } => self.session.send(io, 0, &request),
+            CsRequest::ForksMade(_) if self.session.is_registered() => self.session.send(io, 0, &request),
             CsRequest::ForksMade(_) => {} // The master asks again.
-            _ => self.ask_mds(io, request),
+            _ => self.session.ask(io, request),
         }
     }
 
@@ -869,7 +783,7 @@ impl CsShard {
     #[inline(never)]
     fn serve_in_turn(&mut self, io: &mut dyn Io) {
         while let Some((conn, frame)) = self.fairness.next(io.now()) {
-            match self.accepted.contains_key(&conn) {
+            match self.accepted.has(conn) {
                 true => self.serve(io, conn, frame),
                 // A newer connection has fenced this one meanwhile.
                 false => self.fairness.ended(conn, &frame.head, io.now()),
@@ -897,14 +811,14 @@ impl CsShard {
                     tracing::error!(%error, "chunk store broken");
                     // Tell the master why: queued frames are still sent before the node ends.
                     let message = format!("has failed and stops: {error}");
-                    self.ask_mds(io, CsRequest::Event { severity: Severity::Err, message });
+                    self.session.ask(io, CsRequest::Event { severity: Severity::Err, message });
                     return io.stop(Err(self.last_words(error)));
                 }
                 Outcome::Ready => ready = true,
                 Outcome::CacheLost(why) => {
                     tracing::warn!(why, "cache_lost");
                     let message = format!("shard {}: {why}", self.config.shard);
-                    self.ask_mds(io, CsRequest::Event { severity: Severity::Warn, message });
+                    self.session.ask(io, CsRequest::Event { severity: Severity::Warn, message });
                 }
                 Outcome::DiskFull => {
                     tracing::warn!(
@@ -913,13 +827,13 @@ impl CsShard {
                     );
                     let message =
                         "has a full file system: free some space there, as writes wait for it".into();
-                    self.ask_mds(io, CsRequest::Event { severity: Severity::Err, message });
+                    self.session.ask(io, CsRequest::Event { severity: Severity::Err, message });
                 }
                 Outcome::Repaired(file) => {
                     tracing::error!(file, "damage_mended");
                     self.scrub.count_damage();
                     let message = format!("has found damage in {file}: it is rewritten, nothing is lost");
-                    self.ask_mds(io, CsRequest::Event { severity: Severity::Warn, message });
+                    self.session.ask(io, CsRequest::Event { severity: Severity::Warn, message });
                 }
                 Outcome::Damaged { .. } | Outcome::Finished { .. } => {}
             }
@@ -938,14 +852,16 @@ impl CsShard {
 
     #[cold]
     fn closed(&mut self, io: &mut dyn Io, conn: ConnId, why: &str) {
-        self.accepted.remove(&conn);
+        self.accepted.forget(conn);
         self.relays.closed(conn, io);
         self.progress.probes.closed(conn);
         self.early.iter_mut().for_each(|early| early.retain(|(from, _)| *from != conn));
         if self.session.conn() == Some(conn) {
-            self.session_lost(io, why);
-        } else if let Some(addr) = self.link_of.get(&conn).copied() {
-            self.link_lost(io, addr, why);
+            let event = self.session.lose(why, io.now());
+            self.on_session_event(io, Some(event));
+        } else if let Some(addr) = self.links.addr_of(conn) {
+            let event = self.links.lose(addr, why, io.now());
+            self.on_link_event(io, addr, event);
         }
     }
 
@@ -955,7 +871,10 @@ impl CsShard {
         io.set_timer(now.after(TICK_EVERY), TICK);
         let pause = now.since(std::mem::replace(&mut self.ticked_at, now).after(TICK_EVERY));
         if pause > self.silence_timeout / 4 {
-            self.stood_still(pause, now);
+            // What arrived while this shard stood still has not been read yet, so nobody was silent.
+            self.links.paused(pause, now);
+            self.session.paused(pause, now);
+            self.replication.stood_still(pause, now);
             self.progress.paused(io);
         }
         if let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) {
@@ -968,13 +887,13 @@ impl CsShard {
             self.watch_session(io);
             self.report_progress(io);
             self.scrub_on(io);
-            self.report(io);
-            self.report_deleted(io);
+            self.store.iter_mut().for_each(|store| self.session.report(io, store));
+            self.session.report_deleted(io);
             self.report_counts(io);
             self.send_inventory(io);
             self.ledger.tick(io);
         }
-        self.watch_accepted(io);
+        self.accepted.watch(io);
         self.watch_permits(io);
         self.relays.watch(|member| is_admitted(&self.rules, &self.config.credentials, member), io);
         self.stop_when_quiet(io);
@@ -983,8 +902,8 @@ impl CsShard {
     fn report_progress(&mut self, io: &mut dyn Io) {
         let Some(store) = &self.store else { return };
         let messages = self.progress.tick(io, store, &self.replication, self.silence_timeout);
-        if self.session.registered && self.level.has(Feature::ProgressReports) {
-            messages.iter().for_each(|message| self.send_mds(io, 0, message));
+        if self.session.is_registered() && self.level.has(Feature::ProgressReports) {
+            messages.iter().for_each(|message| self.session.send(io, 0, message));
         }
     }
 
@@ -1024,9 +943,7 @@ impl Node for CsShard {
             Event::Accepted { conn, .. } => self.accept(io, conn),
             Event::Connected { conn } => {
                 self.progress.probes.connected(conn, io.now());
-                if let Some(dialer) = self.session.dialer.as_mut().filter(|dialer| dialer.conn() == conn) {
-                    dialer.restart_silence(io.now());
-                }
+                self.session.connected(conn, io.now());
             }
             Event::Message(ShardMessage::Figures(request)) => self.tell_figures(request, io),
             Event::Message(ShardMessage::Drives(drives)) => self.drives.update(drives),
@@ -1038,7 +955,7 @@ impl Node for CsShard {
             Event::Frame { conn, frame } => match Frame::decode(frame) {
                 Ok(frame) => self.on_frame(io, conn, frame),
                 Err(error) => {
-                    if !matches!(self.accepted.get(&conn), Some(Accepted::Greeting { .. })) {
+                    if !matches!(self.accepted.sender(conn), Some(Sender::Stranger)) {
                         tracing::warn!(conn = conn.0, %error, "closing connection: bad frame");
                     }
                     io.close(conn);
@@ -1068,6 +985,12 @@ impl Node for CsShard {
                 }
             }
             Event::Timer { id } if id == TICK => self.tick(io),
+            Event::Timer { id: crate::disk_time::TURN_TIMER } => {
+                if let Some(store) = self.store.as_mut() {
+                    self.replication.on_turn(store, io);
+                    self.act(io);
+                }
+            }
             Event::Timer { id } => {
                 if let Some(store) = self.store.as_mut() {
                     store.on_timer(io, id);
@@ -1139,7 +1062,9 @@ fn load(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
+    use wire::hello::Step;
 
     fn shard() -> CsShard {
         CsShard::new(CsShardConfig { credentials: Credentials::for_test(1, 1), ..CsShardConfig::for_test() })
@@ -1164,7 +1089,7 @@ mod tests {
         let (conn, proof) = greeting(&mut shard, &mut io, Peer::Tool);
         shard.config.credentials = Credentials::for_test(2, 1);
         shard.on_frame(&mut io, conn, proof);
-        assert!(shard.accepted.is_empty());
+        assert!(!shard.accepted.has(conn));
     }
 
     /// Old writes follow its proof.
@@ -1175,6 +1100,6 @@ mod tests {
         let [old, new] = [1, 2].map(|generation| greeting(&mut shard, &mut io, client(generation)));
         shard.on_frame(&mut io, new.0, new.1);
         shard.on_frame(&mut io, old.0, old.1);
-        assert_eq!(shard.accepted.keys().collect::<Vec<_>>(), [&new.0]);
+        assert_eq!([old.0, new.0].map(|conn| shard.accepted.has(conn)), [false, true]);
     }
 }

@@ -1,69 +1,25 @@
-//! The rights of accepted connections ([`wire::rights`]): what a peer may call itself, whose connections it replaces,
-//! and which frames it may send. An administrator's node, and every peer in a cluster without a password, passes none of
-//! this after its handshake.
+//! The rights of accepted connections ([`wire::rights`]): which frames a peer may send. An administrator's node, and every
+//! peer in a cluster without a password, passes none of this.
 
+use super::CsShard;
 use super::permits::{Permits, Verdict};
-use super::{Accepted, CsShard};
 use crate::replication::done_kind;
 use shards::{ConnId, Io};
-use wire::auth::Member;
 use wire::cs_api::Permit;
-use wire::hello::{HandshakeFailed, Peer, check_claim, refusal};
+use wire::hello::refusal;
 use wire::relay::Relay;
-use wire::rights::{Rights, RightsRoster, Roles};
+use wire::rights::{Rights, RightsRoster};
 use wire::{Frame, Kind, NodeId, Status, decode};
 
 #[derive(Default)]
 pub(super) struct Access {
-    roster: RightsRoster,
+    pub roster: RightsRoster,
     /// The roster of the metadata server at the other end of the session, which may not be the master.
     pub offered: RightsRoster,
     permits: Permits,
 }
 
 impl CsShard {
-    /// Ends the handshake of an accepted connection: closes those that it replaces, and returns its rights.
-    pub(super) fn let_in(
-        &mut self,
-        io: &mut dyn Io,
-        conn: ConnId,
-        peer: &Peer,
-        member: Option<&Member>,
-    ) -> Result<Rights, HandshakeFailed> {
-        let (roster, node) = (&self.access.roster, member.map(|member| member.node));
-        let rights = roster.rights_of(member);
-        check_claim(&rights, peer)?;
-        if let Some(Accepted::Greeting { replaced_by, .. }) = self.accepted.get(&conn)
-            && replaced_by.contains(&node)
-        {
-            return Err(HandshakeFailed::new(Status::Busy, "replaced by a newer connection".into()));
-        }
-        // A client's connection may come from its own node or through a relay. Any other claim counts only against the
-        // node's own connections.
-        let is_proved = rights.is_admin()
-            || rights.has(Roles::CS) && matches!(peer, Peer::Client { .. })
-            || node.is_some_and(|node| roster.is_session_of(node, peer));
-        // Also those that still greet: a client sends its writes right behind its proof, and both may arrive long after
-        // it has given that connection up.
-        self.accepted.retain(|old_conn, old| {
-            let ends = old.peer().is_some_and(|old| peer.replaces(&old))
-                && match old {
-                    _ if is_proved => true,
-                    Accepted::Known { member, .. } => member.map(|member| member.node) == node,
-                    Accepted::Greeting { replaced_by, .. } => {
-                        replaced_by.retain(|known| *known != node);
-                        replaced_by.push(node);
-                        false
-                    }
-                };
-            if ends {
-                io.close(*old_conn);
-            }
-            !ends
-        });
-        Ok(rights)
-    }
-
     /// A frame of a node that is no administrator.
     pub(super) fn limited_request(
         &mut self,
@@ -105,19 +61,18 @@ impl CsShard {
     fn shut_out(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
         tracing::warn!(why, "access_denied");
         io.send(conn, refusal(Status::Denied, why).into_raw());
-        self.accepted.remove(&conn);
-        io.close(conn);
+        self.accepted.close(io, conn);
     }
 
     fn carry_out(&mut self, io: &mut dyn Io, verdict: Verdict) {
         match verdict {
             // While the request waited, a newer connection of its client may have replaced this one.
-            Verdict::Pass(conn, _) if !self.accepted.contains_key(&conn) => {}
+            Verdict::Pass(conn, _) if !self.accepted.has(conn) => {}
             Verdict::Pass(conn, frame) => self.request(io, conn, frame),
             // As for a target that can't be reached: the client tries another relay.
             Verdict::Refuse(conn, head, status) if head.kind == Kind::Relay => {
                 tracing::warn!(%status, chunk = head.chunk.0, "relay_without_permit");
-                self.accepted.remove(&conn);
+                self.accepted.forget(conn);
                 self.relays.closed(conn, io);
                 io.close(conn);
             }
@@ -130,9 +85,9 @@ impl CsShard {
     /// Without a master the question is lost, and times out.
     fn ask_for_permits(&mut self, io: &mut dyn Io, node: NodeId) {
         if let Some((id, question)) = self.access.permits.next_question(node, io.now())
-            && self.session.registered
+            && self.session.is_registered()
         {
-            self.send_mds(io, id, &question);
+            self.session.send(io, id, &question);
         }
     }
 
@@ -153,7 +108,7 @@ impl CsShard {
 
     /// Adopts the roster of the master, also for connections that are open.
     pub(super) fn follow_roster(&mut self, io: &mut dyn Io) {
-        if !self.session.registered || self.access.roster == self.access.offered {
+        if !self.session.is_registered() || self.access.roster == self.access.offered {
             return;
         }
         let Access { roster, offered, permits } = &mut self.access;
@@ -162,11 +117,7 @@ impl CsShard {
         for (node, rights) in &roster.reassigned {
             permits.reassign(*node, *rights, &mut verdicts);
         }
-        for accepted in self.accepted.values_mut() {
-            if let Accepted::Known { member, rights, .. } = accepted {
-                *rights = roster.rights_of(member.as_ref());
-            }
-        }
+        self.accepted.set_rights(roster);
         verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
     }
 }
@@ -178,7 +129,8 @@ mod tests {
     use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
     use wire::auth::Credentials;
-    use wire::hello::{Initiator, Step};
+    use wire::hello::{Initiator, Peer, Step};
+    use wire::rights::Roles;
     use wire::{ClientId, CsId, FileId, Head};
 
     const TENANT: Rights = Rights { roles: Roles::CLIENT, root: FileId(5), read_only: false };
@@ -245,12 +197,8 @@ mod tests {
                 let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
                 shard.on_frame(&mut io, conn, Frame::bare(Head::new(kind, 1)));
                 let expected = of_all.contains(&kind) || allowed.contains(&kind);
-                assert_eq!(
-                    shard.accepted.remove(&conn).is_some(),
-                    expected,
-                    "{kind:?} from {}",
-                    rights.roles
-                );
+                assert_eq!(shard.accepted.has(conn), expected, "{kind:?} from {}", rights.roles);
+                shard.accepted.forget(conn);
             }
         }
     }
@@ -274,11 +222,7 @@ mod tests {
                 let frame = Relay { cs: CsId(cs), addr, client: session(10) }.frame(wire::ChunkId(chunk));
                 shard.on_frame(&mut io, conn, frame);
                 shard.permits_told(&mut io, 1 << 62, vec![permit.clone()]);
-                assert_eq!(
-                    shard.accepted.contains_key(&conn),
-                    is_allowed,
-                    "CS#{cs} at {addr}, chunk {chunk}"
-                );
+                assert_eq!(shard.accepted.has(conn), is_allowed, "CS#{cs} at {addr}, chunk {chunk}");
             }
         }
     }
@@ -289,7 +233,7 @@ mod tests {
         let server = Peer::CsShard { cs: CsId(2), shard: wire::ShardIndex(0), generation: 1 };
         for roles in [Roles::CLIENT, Roles::MDS, Roles::CS] {
             let conn = connect(&mut shard, &mut io, 2, Rights::of(roles), server);
-            assert_eq!(shard.accepted.contains_key(&conn), roles == Roles::CS);
+            assert_eq!(shard.accepted.has(conn), roles == Roles::CS);
         }
     }
 
@@ -300,24 +244,21 @@ mod tests {
         let (greeting, proof) = greet(&mut shard, &mut io, 2, TENANT, session(2));
         let (own_old, own_proof) = greet(&mut shard, &mut io, 3, TENANT, session(3));
         connect(&mut shard, &mut io, 3, TENANT, session(9));
-        assert!(shard.accepted.contains_key(&open));
+        assert!(shard.accepted.has(open));
         shard.on_frame(&mut io, greeting, proof);
         shard.on_frame(&mut io, own_old, own_proof);
-        assert_eq!(
-            [open, greeting, own_old].map(|conn| shard.accepted.contains_key(&conn)),
-            [false, true, false]
-        );
+        assert_eq!([open, greeting, own_old].map(|conn| shard.accepted.has(conn)), [false, true, false]);
 
         // Nor through a relay. The session's own node replaces a relayed connection, and is replaced by one.
         for (node, may_relay) in [(3, false), (2, true)] {
             let conn = connect(&mut shard, &mut io, node, TENANT, Peer::Tool);
             let relay = Relay { cs: CsId(2), addr: ([127, 0, 0, 1], 20_000).into(), client: session(10) };
             shard.on_frame(&mut io, conn, relay.frame(wire::ChunkId(8)));
-            assert_eq!(shard.accepted.contains_key(&conn), may_relay);
+            assert_eq!(shard.accepted.has(conn), may_relay);
         }
         let relayed = connect(&mut shard, &mut io, 4, Rights::of(Roles::CS), session(10));
-        assert!(!shard.accepted.contains_key(&greeting));
+        assert!(!shard.accepted.has(greeting));
         connect(&mut shard, &mut io, 2, TENANT, session(11));
-        assert!(!shard.accepted.contains_key(&relayed));
+        assert!(!shard.accepted.has(relayed));
     }
 }

@@ -46,8 +46,11 @@ impl CsShard {
                     self.replication.on_request(conn, frame, store, io)
                 }
                 Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
-                Action::ToMds(request) => self.ask_mds(io, request),
+                Action::ToMds(request) => self.session.ask(io, request),
             }
+        }
+        if let Some(at) = self.coding.take_timer() {
+            io.set_timer(at, crate::disk_time::TURN_TIMER);
         }
     }
 
@@ -69,7 +72,7 @@ impl CsShard {
                     (chunk, store.chunk(chunk).map_or(Sequence(0), |info| info.last_sequence))
                 };
                 let report = CodingReport::Surveyed(chunks.into_iter().map(sequence).collect());
-                self.send_mds(io, 0, &CsRequest::Coding(Box::new(report)));
+                self.session.send(io, 0, &CsRequest::Coding(Box::new(report)));
                 None
             }
             CodingCommand::Convert { job, set, conversion } => {

@@ -32,7 +32,8 @@ impl CountReports {
 
 impl CsShard {
     pub(super) fn report_counts(&mut self, io: &mut dyn Io) {
-        let is_on = self.level.has(Feature::SpaceCounts) && self.session.registered && self.early.is_none();
+        let is_on =
+            self.level.has(Feature::SpaceCounts) && self.session.is_registered() && self.early.is_none();
         let Some(store) = self.store.as_mut().filter(|_| is_on) else { return };
         let (has_news, is_complete) = store.count_extents(io);
         let reports = &mut self.count_reports;
@@ -43,7 +44,7 @@ impl CsShard {
         }
         if let Some(report) = reports.to_repeat.take().or_else(|| store.take_count_report().map(Box::new)) {
             reports.is_wanted = false;
-            self.ask_mds(io, CsRequest::Counts(report));
+            self.session.ask(io, CsRequest::Counts(report));
         }
     }
 

@@ -1,12 +1,15 @@
-//! Connections to other shards: opened when there is something to send, and monitored while an answer is awaited.
+//! Connections to other shards: opened when there is something to send, and monitored while an answer is awaited. The node
+//! dials, and tells its other parts what a [`LinkEvent`] means for them.
 
-use super::{CsShard, RETRY_EVERY};
+use super::RETRY_EVERY;
+use shards::numbers::ByNumber;
 use shards::{Channel, ConnId, Io, Timestamp};
-use std::cell::LazyCell;
 use std::net::SocketAddr;
 use std::time::Duration;
+use wire::auth::Member;
 use wire::cs_api::ChunkSet;
-use wire::dialer::{Callee, Dialed};
+use wire::dialer::{Dialed, Dialer};
+use wire::hello::Rules;
 use wire::progress::overdue_after;
 use wire::{Frame, Kind, Role, Status};
 
@@ -14,156 +17,228 @@ use wire::{Frame, Kind, Role, Status};
 /// have its replicas.
 const TRY_SILENT_FOR: Duration = Duration::from_secs(24 * 3600);
 
-impl CsShard {
-    #[inline]
-    pub(super) fn send_peer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        match self.links.get(&addr).and_then(|link| link.dialer.as_ref()) {
-            Some(dialer) if dialer.is_open() => io.send(dialer.conn(), frame.into_raw()),
-            _ => self.send_when_connected(io, addr, frame),
-        }
+/// What the node has to do for a link.
+pub(super) enum LinkEvent {
+    /// Open a connection, and hand it to [`Links::attach`].
+    Dial,
+    /// The rules of this side or of the other no longer allow the connection. That is no failure, unless a new one is
+    /// not allowed either.
+    Reconnect,
+    Up,
+    /// The frames for the peer are lost, for this reason.
+    Down(String),
+}
+
+/// A connection to another shard.
+#[derive(Default)]
+struct Link {
+    dialer: Option<Dialer>,
+    waiting: Vec<Frame>,
+    retry_at: Timestamp,
+    was_down: bool,
+    /// Its last connection fell silent, as one does that loses large packets.
+    was_silent: bool,
+    /// The last tick at which an answer was awaited.
+    awaited_at: Option<Timestamp>,
+    /// It fell silent. Until this time it is tried in the background, and nothing waits for it.
+    silent_until: Timestamp,
+}
+
+impl Link {
+    fn conn(&self) -> Option<ConnId> {
+        self.dialer.as_ref().map(Dialer::conn)
     }
 
-    #[cold]
-    fn send_when_connected(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        let link = self.links.entry(addr).or_default();
+    fn is_open(&self) -> bool {
+        self.dialer.as_ref().is_some_and(Dialer::is_open)
+    }
+
+    /// The node at the other end, as its handshake proved.
+    fn member(&self) -> Option<&Member> {
+        self.dialer.as_ref().filter(|dialer| dialer.is_open())?.member()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Links {
+    by_addr: ByNumber<SocketAddr, Link>,
+    addr_of: ByNumber<ConnId, SocketAddr>,
+}
+
+impl Links {
+    #[inline(always)]
+    pub fn addr_of(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.addr_of.get(&conn).copied()
+    }
+
+    /// The connection to a peer, if its handshake has ended.
+    #[inline(always)]
+    pub fn open_conn(&self, addr: SocketAddr) -> Option<ConnId> {
+        self.by_addr.get(&addr)?.dialer.as_ref().filter(|dialer| dialer.is_open()).map(Dialer::conn)
+    }
+
+    pub fn waiting_frames(&self) -> usize {
+        self.by_addr.values().map(|link| link.waiting.len()).sum()
+    }
+
+    fn matching(&self, is_meant: impl Fn(SocketAddr, &Link) -> bool) -> Vec<SocketAddr> {
+        self.by_addr.iter().filter(|(addr, link)| is_meant(**addr, link)).map(|(addr, _)| *addr).collect()
+    }
+
+    /// The peers that have a connection, open or not.
+    pub fn dialled(&self) -> Vec<SocketAddr> {
+        self.matching(|_, link| link.conn().is_some())
+    }
+
+    /// The peers to [`expel`](Links::expel).
+    pub fn unadmitted(&self, is_admitted: impl Fn(Option<&Member>) -> bool) -> Vec<SocketAddr> {
+        self.matching(|_, link| !is_admitted(link.member()))
+    }
+
+    /// The lost peers that are to be dialled again.
+    pub fn due(&self, now: Timestamp, is_wanted: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+        self.matching(|addr, link| {
+            let is_lost = link.conn().is_none() && link.was_down && now >= link.retry_at;
+            // Also one that fell silent: if it came back unnoticed, it would leave the sets that are used next.
+            is_lost && (now < link.silent_until || is_wanted(addr))
+        })
+    }
+
+    /// Keeps a frame for a peer that has no open connection.
+    pub fn queue(&mut self, addr: SocketAddr, frame: Frame, now: Timestamp) -> Option<LinkEvent> {
+        let link = self.by_addr.entry(addr).or_default();
+        // A CommitNote is not worth opening a connection for.
+        if matches!(frame.head.kind, Kind::CommitNote | Kind::CommitNotes) {
+            return None;
+        }
+        // The metadata service drops the peer from the set, if the others are enough.
+        if now < link.silent_until {
+            return Some(LinkEvent::Down("silent, and tried again".into()));
+        }
+        link.waiting.push(frame);
         match link.conn() {
-            // A CommitNote is not worth opening a connection for.
-            _ if matches!(frame.head.kind, Kind::CommitNote | Kind::CommitNotes) => {}
-            // The metadata service drops it from the set, if the others are enough.
-            _ if io.now() < link.silent_until => self.peer_down(io, addr, "silent, and tried again"),
-            Some(_) => link.waiting.push(frame),
-            None => {
-                link.waiting.push(frame);
-                if io.now() >= link.retry_at {
-                    self.dial_peer(io, addr);
-                } else {
-                    // The last attempt failed a moment ago: report the same without trying again.
-                    self.link_lost(io, addr, "not reachable");
-                }
-            }
+            Some(_) => None,
+            None if now >= link.retry_at => Some(LinkEvent::Dial),
+            // The last attempt failed a moment ago: report the same without trying again.
+            None => self.lose(addr, "not reachable", now),
         }
     }
 
-    /// Opens a connection, in place of the one that there may be.
-    fn dial_peer(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        let mut dialer = self.dial(io, addr, Callee::AnyServer);
-        if self.links.get(&addr).is_some_and(|link| link.was_silent) {
+    /// Takes a new connection, in place of the one that there may be.
+    pub fn attach(&mut self, io: &mut dyn Io, addr: SocketAddr, mut dialer: Dialer) {
+        let link = self.by_addr.entry(addr).or_default();
+        if link.was_silent {
             dialer.test_large_packets();
         }
-        self.link_of.insert(dialer.conn(), addr);
-        if let Some(old) = self.links.entry(addr).or_default().dialer.replace(dialer) {
-            self.link_of.remove(&old.conn());
+        self.addr_of.insert(dialer.conn(), addr);
+        if let Some(old) = link.dialer.replace(dialer) {
+            self.addr_of.remove(&old.conn());
             io.close(old.conn());
         }
     }
 
-    /// The rules of this side or of the other no longer allow the connection. That is no failure, unless a new one is
-    /// not allowed either.
-    pub(super) fn reconnect(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        self.dial_peer(io, addr);
-        self.coding.peer_down(addr, io.now());
-        if let Some(store) = self.store.as_mut() {
-            self.replication.peer_reconnects(addr, store, io);
+    /// Any result but a [`Dialed::Frame`] is for [`Links::on_handshake`].
+    #[inline(always)]
+    pub fn on_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame, rules: &Rules) -> Dialed {
+        match self.by_addr.get_mut(&addr).and_then(|link| link.dialer.as_mut()) {
+            Some(dialer) => dialer.on_frame(io, frame, rules),
+            None => Dialed::Nothing,
         }
-        self.act(io);
     }
 
-    pub(super) fn link_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        let Some(dialer) = self.links.get_mut(&addr).and_then(|link| link.dialer.as_mut()) else { return };
-        let conn = dialer.conn();
-        let frame = match dialer.on_frame(io, frame, &self.rules) {
-            Dialed::Frame(frame) => frame,
-            Dialed::Nothing | Dialed::Proved => return,
-            Dialed::Open(_) => return self.link_opened(io, addr, conn),
-            Dialed::Failed(_) if dialer.is_open() => return self.reconnect(io, addr),
+    pub fn on_handshake(
+        &mut self,
+        io: &mut dyn Io,
+        addr: SocketAddr,
+        dialed: Dialed,
+        is_admitted: impl Fn(Option<&Member>) -> bool,
+    ) -> Option<LinkEvent> {
+        let link = self.by_addr.get_mut(&addr)?;
+        let conn = link.conn()?;
+        match dialed {
+            Dialed::Frame(_) | Dialed::Nothing | Dialed::Proved => None,
+            // The keys may have changed since it was dialled.
+            Dialed::Open(_) if !is_admitted(link.member()) => {
+                tracing::warn!(%addr, member = ?link.member(), "the chunk server's node has an old key");
+                io.close(conn);
+                self.lose(addr, "its node has an old key", io.now())
+            }
+            Dialed::Open(_) => {
+                (link.was_down, link.was_silent, link.silent_until) = (false, false, io.now());
+                std::mem::take(&mut link.waiting)
+                    .into_iter()
+                    .for_each(|frame| io.send(conn, frame.into_raw()));
+                Some(LinkEvent::Up)
+            }
+            Dialed::Failed(_) if link.is_open() => Some(LinkEvent::Reconnect),
             Dialed::Failed(failed)
                 if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain =>
             {
-                return self.dial_peer(io, addr);
+                Some(LinkEvent::Dial)
             }
             Dialed::Failed(failed) => {
                 tracing::warn!(%addr, reason = %failed.reason, "a chunk server refused us");
-                return io.close(conn);
-            }
-        };
-        let Some(frame) = self.coding.on_answer(Some(addr), frame, io.now()) else { return self.act(io) };
-        match (frame.head.kind, self.store.as_mut()) {
-            (Kind::SumsDone, _) => self.checksums_told(io, &frame),
-            // The scrub reads only to have a chunk reconciled.
-            (Kind::ReadDone, _) | (_, None) => {}
-            (_, Some(store)) => {
-                self.replication.on_peer(addr, frame, store, io);
-                self.act(io);
+                io.close(conn);
+                None
             }
         }
     }
 
-    #[cold]
-    fn link_opened(&mut self, io: &mut dyn Io, addr: SocketAddr, conn: ConnId) {
-        // The keys may have changed since it was dialled.
-        if !self.is_admitted(self.links[&addr].member()) {
-            tracing::warn!(%addr, member = ?self.links[&addr].member(), "the chunk server's node has an old key");
-            io.close(conn);
-            return self.link_lost(io, addr, "its node has an old key");
-        }
-        let link = self.links.get_mut(&addr).expect("the frame came through it");
-        (link.was_down, link.silent_until) = (false, io.now());
-        link.was_silent = false;
-        for frame in std::mem::take(&mut link.waiting) {
-            io.send(conn, frame.into_raw());
-        }
-        if let Some(store) = self.store.as_mut() {
-            self.replication.peer_up(addr, store, io);
-        }
-        self.act(io);
-    }
-
-    pub(super) fn link_lost(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
-        let Some(link) = self.links.get_mut(&addr) else { return };
-        if let Some(conn) = link.dialer.take().map(|dialer| dialer.conn()) {
-            self.link_of.remove(&conn);
-            link.retry_at = io.now().after(RETRY_EVERY);
+    pub fn lose(&mut self, addr: SocketAddr, why: &str, now: Timestamp) -> Option<LinkEvent> {
+        let link = self.by_addr.get_mut(&addr)?;
+        if let Some(dialer) = link.dialer.take() {
+            self.addr_of.remove(&dialer.conn());
+            link.retry_at = now.after(RETRY_EVERY);
         }
         link.waiting.clear();
         link.was_down = true;
-        self.peer_down(io, addr, why);
+        Some(LinkEvent::Down(why.into()))
     }
 
-    fn peer_down(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
-        self.coding.peer_down(addr, io.now());
-        if let Some(store) = self.store.as_mut() {
-            self.replication.peer_down(addr, why, store, io);
+    /// Gives up a connection whose peer is not admitted any more.
+    pub fn expel(&mut self, io: &mut dyn Io, addr: SocketAddr, rules: &Rules) -> Option<LinkEvent> {
+        let dialer = self.by_addr.get(&addr)?.dialer.as_ref()?;
+        if rules.admit(dialer.member()).is_ok() {
+            return Some(LinkEvent::Reconnect); // It may have the new keys too.
         }
-        self.act(io);
+        io.close(dialer.conn());
+        self.lose(addr, "its node was revoked", io.now())
     }
 
     /// The metadata service hears these learners: they are dialled anew, and waited for.
-    pub(super) fn expect_learners(&mut self, io: &mut dyn Io, set: &ChunkSet) {
+    pub fn expect_learners(&mut self, io: &mut dyn Io, set: &ChunkSet) {
         let now = io.now();
         for replica in set.grant.replicas.iter().filter(|r| r.role == Role::Learner) {
-            let link = self.links.get_mut(&replica.addr);
+            let link = self.by_addr.get_mut(&replica.addr);
             let Some(link) = link.filter(|l| !l.is_open() && now < l.silent_until) else { continue };
             (link.silent_until, link.retry_at) = (now, now);
             if let Some(conn) = link.dialer.take().map(|dialer| dialer.conn()) {
-                self.link_of.remove(&conn);
+                self.addr_of.remove(&conn);
                 io.close(conn);
             }
         }
     }
 
-    /// What arrived while this shard stood still has not been read yet, so nobody was silent.
-    pub(super) fn stood_still(&mut self, pause: Duration, now: Timestamp) {
-        let dialers = self.links.values_mut().map(|link| &mut link.dialer).chain([&mut self.session.dialer]);
-        dialers.flatten().for_each(|dialer| dialer.paused(pause, now));
-        self.replication.stood_still(pause, now);
+    pub fn paused(&mut self, pause: Duration, now: Timestamp) {
+        self.by_addr
+            .values_mut()
+            .flat_map(|link| &mut link.dialer)
+            .for_each(|dialer| dialer.paused(pause, now));
     }
 
-    pub(super) fn watch_links(&mut self, io: &mut dyn Io) {
-        let (now, limit) = (io.now(), self.silence_timeout);
+    /// Pings the `awaited` peers, names those that are overdue, and returns those that are silent for longer than `limit`.
+    pub fn watch(
+        &mut self,
+        io: &mut dyn Io,
+        limit: Duration,
+        awaited: impl Iterator<Item = SocketAddr>,
+        mut note_overdue: impl FnMut(SocketAddr),
+    ) -> Vec<(SocketAddr, ConnId)> {
+        let now = io.now();
         // Deep queues name the same peers again and again.
-        let mut unmarked = self.links.len();
-        for addr in self.replication.awaited_peers().chain(self.coding.awaited_peers()) {
-            if let Some(link) = self.links.get_mut(&addr) {
+        let mut unmarked = self.by_addr.len();
+        for addr in awaited {
+            if let Some(link) = self.by_addr.get_mut(&addr) {
                 unmarked -= usize::from(link.awaited_at.replace(now) != Some(now));
             }
             if unmarked == 0 {
@@ -171,7 +246,7 @@ impl CsShard {
             }
         }
         let mut silent = Vec::new();
-        for (&addr, link) in &mut self.links {
+        for (&addr, link) in &mut self.by_addr {
             let Some(dialer) = &mut link.dialer else { continue };
             if link.awaited_at != Some(now) && dialer.is_open() {
                 dialer.restart_silence(now);
@@ -185,31 +260,22 @@ impl CsShard {
             } else {
                 dialer.ping_if_silent(io, limit / 4);
                 if link.awaited_at == Some(now) && dialer.silent_for(now) >= overdue_after(limit) {
-                    self.progress.peer_is_overdue(addr);
+                    note_overdue(addr);
                 }
             }
         }
-        for (addr, conn) in silent {
-            io.close(conn);
-            self.link_lost(io, addr, "silent for too long");
-        }
-        let wanted = LazyCell::new(|| self.replication.wanted_peers());
-        let lost = self.links.iter().filter(|(_, l)| l.conn().is_none() && l.was_down && now >= l.retry_at);
-        // Also one that fell silent: if it came back unnoticed, it would leave the sets that are used next.
-        let again = lost.filter(|(addr, l)| now < l.silent_until || wanted.contains(*addr));
-        let again: Vec<SocketAddr> = again.map(|(addr, _)| *addr).collect();
-        again.into_iter().for_each(|addr| self.dial_peer(io, addr));
+        silent
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::CsShardConfig;
+    use crate::{CsShard, CsShardConfig};
     use shards::sim::{NetAsk, TestIo};
     use wire::Head;
     use wire::auth::Credentials;
-    use wire::hello::{Acceptor, Peer, Rules, Step};
+    use wire::hello::{Acceptor, Peer, Step};
 
     #[test]
     fn nothing_waits_for_a_silent_peer_and_all_for_one_that_restarts() {
@@ -217,16 +283,17 @@ mod tests {
         let [silent, restarts] = [1, 2].map(|n| SocketAddr::from(([10, 0, 0, n], 20_000)));
         let waiting = |shard: &mut CsShard, io: &mut TestIo, addr| {
             shard.send_peer(io, addr, Frame::bare(Head::new(Kind::Prepare, 1)));
-            shard.links[&addr].waiting.len()
+            shard.links.by_addr[&addr].waiting.len()
         };
         assert_eq!(waiting(&mut shard, &mut io, silent), 1, "nothing is known of it");
         io.advance(wire::SILENCE_TIMEOUT * 2);
         shard.watch_links(&mut io);
         assert_eq!(waiting(&mut shard, &mut io, restarts), 1);
-        shard.link_lost(&mut io, restarts, "closed");
+        let conn = shard.links.by_addr[&restarts].conn().expect("it is dialled");
+        shard.closed(&mut io, conn, "closed");
         io.advance(RETRY_EVERY);
         shard.watch_links(&mut io);
-        assert!(shard.links[&silent].conn().is_some(), "it is tried again");
+        assert!(shard.links.by_addr[&silent].conn().is_some(), "it is tried again");
         assert_eq!([silent, restarts].map(|addr| waiting(&mut shard, &mut io, addr)), [0, 1]);
     }
 
@@ -247,6 +314,6 @@ mod tests {
             };
             shard.link_frame(&mut io, addr, answer);
         }
-        assert!(!shard.links[&addr].is_open());
+        assert!(!shard.links.by_addr[&addr].is_open());
     }
 }

@@ -22,8 +22,9 @@ impl CsShard {
     pub(super) fn scrub_on(&mut self, io: &mut dyn Io) {
         let now = io.now();
         // Servers of release 0.1 don't tell their versions.
-        let compares =
-            self.level.has(Feature::ReplicaComparison) && self.session.registered && self.early.is_none();
+        let compares = self.level.has(Feature::ReplicaComparison)
+            && self.session.is_registered()
+            && self.early.is_none();
         for (piece, scrubbed) in self.replication.take_scrubbed() {
             if !self.comparison.is_busy() {
                 self.scrub.done(piece, matches!(scrubbed, Scrubbed::Damaged));
@@ -64,9 +65,9 @@ impl CsShard {
             if let Some(age) = self
                 .scrub
                 .overdue()
-                .filter(|_| self.level.has(Feature::HealthReports) && self.session.registered)
+                .filter(|_| self.level.has(Feature::HealthReports) && self.session.is_registered())
             {
-                self.ask_mds(io, wire::cs_api::CsRequest::ScrubOverdue { age_s: age.as_secs() });
+                self.session.ask(io, wire::cs_api::CsRequest::ScrubOverdue { age_s: age.as_secs() });
             }
         }
     }
@@ -95,7 +96,7 @@ impl CsShard {
                         "and CS#{other} have different data in block {block} of chunk {chunk}, at the same version: \
                          nothing was changed. Run 'pstorage check'"
                     );
-                    self.ask_mds(io, CsRequest::Event { severity: Severity::Err, message });
+                    self.session.ask(io, CsRequest::Event { severity: Severity::Err, message });
                 }
             }
         }

@@ -4,7 +4,8 @@
 //! - a shard takes a stamp only from a master that has registered it, so a server of another cluster stays as it is;
 //! - the master hears that the stamp is recorded only when it is durable: from then on it requires the identity.
 
-use super::{Accepted, CsShard};
+use super::CsShard;
+use super::peers::LinkEvent;
 use crate::control::{STAMP_FILE, parse_stamp, stamp_text};
 use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
@@ -51,7 +52,7 @@ impl CsShard {
     /// Takes the stamp that the master has shown, records it, and tells the master when that is done. A write that has
     /// failed is repeated by the next call.
     pub(super) fn follow_stamp(&mut self, io: &mut dyn Io) {
-        let Some(session) = self.session.conn().filter(|_| self.session.registered) else { return };
+        let Some(session) = self.session.conn().filter(|_| self.session.is_registered()) else { return };
         self.stamping.foreign.clear();
         let merged = self.rules.stamp.merge(self.stamping.offered).filter(|stamp| stamp.check().is_ok());
         let stamp = merged.unwrap_or(self.rules.stamp);
@@ -59,7 +60,8 @@ impl CsShard {
             tracing::info!(level = %stamp.level, id = ?stamp.id, "feature_level_raised");
             let is_recovered = self.rules.stamp.is_superseded_by(stamp);
             (self.level, self.rules.stamp) = (stamp.level, stamp);
-            self.close_outdated(io);
+            // Peers that are too old for the level learn why when they connect again.
+            self.accepted.close_known(io, |version| check_protocol(stamp.level, version).is_err());
             if is_recovered {
                 self.close_all_peers(io);
             }
@@ -91,37 +93,17 @@ impl CsShard {
 
     /// Clients and other shards may still obey the quorum that a recovery has replaced. The next handshake tells.
     fn close_all_peers(&mut self, io: &mut dyn Io) {
-        self.accepted.retain(|conn, accepted| {
-            let is_known = matches!(accepted, Accepted::Known { .. });
-            if is_known {
-                io.close(*conn);
-            }
-            !is_known
-        });
-        let linked = self.links.iter().filter(|(_, link)| link.conn().is_some());
-        for addr in linked.map(|(addr, _)| *addr).collect::<Vec<_>>() {
-            self.reconnect(io, addr);
+        self.accepted.close_known(io, |_| true);
+        for addr in self.links.dialled() {
+            self.on_link_event(io, addr, Some(LinkEvent::Reconnect));
         }
-    }
-
-    /// Closes connections of peers that are too old for the level. They learn why when they connect again.
-    fn close_outdated(&mut self, io: &mut dyn Io) {
-        let level = self.level;
-        self.accepted.retain(|conn, accepted| {
-            let is_outdated =
-                matches!(accepted, Accepted::Known { version, .. } if check_protocol(level, *version).is_err());
-            if is_outdated {
-                io.close(*conn);
-            }
-            !is_outdated
-        });
     }
 
     /// The metadata server at `addr` belongs to another cluster. One that is left over from an earlier cluster must not
     /// stop this server, so it exits only if that holds for most of those that it knows.
     pub(super) fn met_foreign(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
         self.stamping.foreign.insert(addr);
-        let known = if self.session.servers.is_empty() { &self.config.mds } else { &self.session.servers };
+        let known = self.session.known(&self.config.mds);
         if 2 * known.iter().filter(|addr| self.stamping.foreign.contains(addr)).count() > known.len() {
             io.stop(Err(format!(
                 "this chunk server does not belong to the cluster '{}' at {addr}: {why}. Nothing was changed. Correct \
