@@ -1,13 +1,26 @@
-//! The time of a chunk server's disk, of which the copies of all its shards get one share while clients use any of them.
-//! Shards touch it at their ticks and for each piece of a copy, never for a client's request.
+//! How copies get the time of disks (docs/internals/placement.md, "The share of a copy"). A copy takes what clients leave,
+//! and at least its [`Share`]. Backfills and the rebuilds of fragments follow the [`Turns`] that the disks give them, and
+//! `replication/pace.rs` is a disk's side of that.
 
-use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
+use shards::{TimerId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use wire::turn::CopyTurn;
 
-/// What a copy may take of the disks that clients use.
+/// The time between a shard's ticks.
+pub const TICK: Duration = Duration::from_millis(20);
+/// Wakes the copies whose turn comes before the next tick.
+pub const TURN_TIMER: TimerId = TimerId(0x04 << 56 | 1);
+/// For a turn that no passing of time brings.
+pub const NEVER: Timestamp = Timestamp(u64::MAX);
+/// No copy waits longer for another server's disk.
+pub const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// A round trip counts for no more: a disk that hangs for a moment must not stop a repair.
+const LONGEST_TRIP: Duration = Duration::from_millis(50);
+
+/// What a copy gets at least of the disks that clients use. It is also its rank.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
     pub percent: u8,
@@ -35,12 +48,81 @@ impl Share {
     }
 }
 
+/// Stands in for the turn that no disk tells below feature level 9: beside clients, a copy gets only its share.
+pub fn untold_turn(clients_work: bool, round_trip: Duration) -> CopyTurn {
+    let wait = if clients_work { LONGEST_PAUSE } else { Duration::ZERO };
+    CopyTurn { wait, piece: round_trip.min(LONGEST_TRIP) }
+}
+
+/// When one copy may begin its pieces. Each answer brings a turn for another piece, and a disk with time to spare gives
+/// two, so that the pieces in flight come to cover the network.
+#[derive(Default)]
+pub struct Turns {
+    /// The earliest first.
+    given: Vec<Timestamp>,
+    /// As the last answer has told it.
+    piece: Option<Duration>,
+    began: Timestamp,
+}
+
+impl Turns {
+    /// When the next piece may begin.
+    pub fn next(&self, share: Share, in_flight: usize, now: Timestamp) -> Timestamp {
+        if !share.yields() {
+            return now;
+        }
+        let interval = |piece| (share.interval(piece) * u32::from(share.copies)).min(LONGEST_PAUSE);
+        let by_share = self.piece.map_or(NEVER, |piece| self.began.after(interval(piece)));
+        // The first piece has no turn, and neither has one that follows a piece without an answer.
+        let given = self.given.first().copied().unwrap_or(if in_flight == 0 { now } else { NEVER });
+        given.min(by_share)
+    }
+
+    pub fn begin(&mut self, now: Timestamp) {
+        self.began = now;
+        if !self.given.is_empty() {
+            self.given.remove(0);
+        }
+    }
+
+    /// `at_once`: how many pieces the copy can have in flight.
+    pub fn answered(&mut self, turn: CopyTurn, at_once: usize, now: Timestamp) {
+        // A disk tells no longer wait than the longest pause, so only fewer turns can lower the rate further.
+        if turn.wait >= LONGEST_PAUSE / 2 {
+            self.given.clear();
+        }
+        self.given.extend(std::iter::repeat_n(now.after(turn.wait), if turn.wait.is_zero() { 2 } else { 1 }));
+        self.given.sort_unstable();
+        self.given.truncate(at_once);
+        self.piece = Some(turn.piece);
+    }
+}
+
+/// When [`TURN_TIMER`] fires next.
+#[derive(Default)]
+pub struct Alarm(Timestamp);
+
+impl Alarm {
+    /// Whether the timer must be set for this turn. A tick or an earlier timer may come first.
+    pub fn is_needed(&mut self, turn: Timestamp, now: Timestamp) -> bool {
+        let is_needed = now < turn && turn < now.after(TICK) && (self.0 <= now || turn < self.0);
+        if is_needed {
+            self.0 = turn;
+        }
+        is_needed
+    }
+}
+
 #[derive(Default)]
 struct Times {
     clients_work_until: AtomicU64,
-    piece_began: AtomicU64,
+    clients_wait_until: AtomicU64,
+    read_began: AtomicU64,
+    booked_until: AtomicU64,
 }
 
+/// What the shards of a disk share. They touch it at their ticks and for each piece of a copy, never for a client's
+/// request. Two of them may take one turn at the same moment, which costs clients one more piece.
 #[derive(Clone, Default)]
 pub struct DiskTime(Arc<Times>);
 
@@ -53,13 +135,72 @@ impl DiskTime {
         Timestamp(self.0.clients_work_until.load(Relaxed))
     }
 
-    /// When a piece may begin that keeps this interval to the last one. So the copy with the largest share goes first.
-    pub fn next_turn(&self, interval: Duration) -> Timestamp {
-        Timestamp(self.0.piece_began.load(Relaxed)).after(interval)
+    pub fn note_waiting(&self, until: Timestamp) {
+        self.0.clients_wait_until.fetch_max(until.0, Relaxed);
     }
 
-    /// Two shards may take one turn at the same moment, which costs clients one more piece.
-    pub fn take_turn(&self, at: Timestamp) {
-        self.0.piece_began.fetch_max(at.0, Relaxed);
+    pub fn clients_wait_until(&self) -> Timestamp {
+        Timestamp(self.0.clients_wait_until.load(Relaxed))
+    }
+
+    /// When a read may begin that keeps this interval to the last one. So the copy with the largest share goes first.
+    pub fn next_read(&self, interval: Duration) -> Timestamp {
+        Timestamp(self.0.read_began.load(Relaxed)).after(interval)
+    }
+
+    pub fn note_read(&self, at: Timestamp) {
+        self.0.read_began.fetch_max(at.0, Relaxed);
+    }
+
+    /// Books this much time behind all earlier bookings, and returns the wait until it begins.
+    pub fn book(&self, time: Duration, now: Timestamp) -> Duration {
+        let begins = Timestamp(self.0.booked_until.load(Relaxed)).max(now);
+        self.0.booked_until.fetch_max(begins.after(time).min(now.after(LONGEST_PAUSE)).0, Relaxed);
+        begins.since(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = Timestamp(60_000_000_000);
+    const PIECE: Duration = Duration::from_millis(10);
+    const SHARE: Share = Share { percent: 25, copies: 5 };
+
+    fn after_answer(wait: Duration) -> Turns {
+        let mut turns = Turns::default();
+        assert_eq!(turns.next(SHARE, 0, NOW), NOW);
+        turns.begin(NOW);
+        assert_eq!(turns.next(SHARE, 1, NOW), NEVER, "nothing is known of the disk");
+        turns.answered(CopyTurn { wait, piece: PIECE }, 4, NOW);
+        turns
+    }
+
+    #[test]
+    fn a_copy_goes_on_at_its_turn_and_at_the_latest_by_its_share() {
+        assert_eq!(after_answer(3 * PIECE).next(SHARE, 0, NOW), NOW.after(3 * PIECE));
+        assert_eq!(after_answer(LONGEST_PAUSE).next(SHARE, 0, NOW), NOW.after(20 * PIECE));
+        assert_eq!(after_answer(LONGEST_PAUSE).next(Share::ALL, 3, NOW), NOW);
+    }
+
+    #[test]
+    fn a_disk_with_time_to_spare_gets_more_pieces_at_once_and_a_full_one_fewer() {
+        let mut turns = after_answer(Duration::ZERO);
+        for in_flight in 0..2 {
+            assert_eq!(turns.next(SHARE, in_flight, NOW), NOW);
+            turns.begin(NOW);
+        }
+        assert_eq!(turns.next(SHARE, 2, NOW), NOW.after(20 * PIECE));
+        (0..2).for_each(|_| turns.answered(untold_turn(true, PIECE), 4, NOW));
+        assert_eq!(turns.given, [NOW.after(LONGEST_PAUSE)]);
+    }
+
+    #[test]
+    fn only_the_earliest_turn_before_the_next_tick_needs_a_timer() {
+        let mut alarm = Alarm::default();
+        let needs =
+            [0, 30, 10, 15, 10, 5].map(|ms| alarm.is_needed(NOW.after(Duration::from_millis(ms)), NOW));
+        assert_eq!(needs, [false, false, true, false, false, true]);
     }
 }

@@ -4,8 +4,8 @@ use crate::store::EXTENT_BLOCKS;
 use std::ops::Range;
 use wire::BlockCrc;
 
-/// Maximum number of blocks to copy at once.
-const COPY_BLOCKS: u32 = 64;
+/// Blocks to copy at once, unless a backfill reads a hard disk.
+pub(super) const COPY_BLOCKS: u32 = 64;
 
 pub(super) fn overlaps(a: &Range<u32>, b: &Range<u32>) -> bool {
     a.start < b.end && b.start < a.end
@@ -45,11 +45,11 @@ pub(super) fn count(ranges: &[Range<u32>]) -> u32 {
     ranges.iter().map(|r| r.end - r.start).sum()
 }
 
-/// Splits sorted disjoint ranges into pieces of at most [`COPY_BLOCKS`].
-pub(super) fn pieces(ranges: Vec<Range<u32>>) -> Vec<Range<u32>> {
+/// Splits sorted disjoint ranges into pieces of at most `blocks`.
+pub(super) fn pieces(ranges: Vec<Range<u32>>, blocks: u32) -> Vec<Range<u32>> {
     let cut = |r: Range<u32>| {
         let end = r.end;
-        r.step_by(COPY_BLOCKS as usize).map(move |start| start..(start + COPY_BLOCKS).min(end))
+        r.step_by(blocks as usize).map(move |start| start..(start + blocks).min(end))
     };
     ranges.into_iter().flat_map(cut).collect()
 }
@@ -95,6 +95,6 @@ mod tests {
         let (held, holes) = split_held(&ranges, &[0..16, 48..64, 128..1000]);
         assert_eq!(held, [0..10, 48..64, 128..200, 300..310]);
         assert_eq!(holes, [40..48, 64..128]);
-        assert_eq!(pieces(held), [0..10, 48..64, 128..192, 192..200, 300..310]);
+        assert_eq!(pieces(held, COPY_BLOCKS), [0..10, 48..64, 128..192, 192..200, 300..310]);
     }
 }

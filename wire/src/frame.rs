@@ -66,6 +66,8 @@ pub mod flags {
     pub const BASE_MAP: u16 = 2048;
     /// Stored: this shard holds writes back to the rate of its write-back, which is no fault. Older servers ignore it.
     pub const THROTTLES: u16 = 4096;
+    /// Stored, Fetched, in answer to a request with FILL: the offset is a [`crate::turn::CopyTurn`]. Level 9.
+    pub const TURN: u16 = 1 << 13;
     /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
     pub const PARTIAL: u16 = 1 << 14;
     /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.

@@ -43,6 +43,7 @@ pub mod status;
 pub mod token;
 pub mod trace;
 pub mod tries;
+pub mod turn;
 pub mod usage;
 
 pub use data::{BlockCrc, BlockCrcs, DataMeta, Grant, Prepared, Replica, Role, TailEntry};

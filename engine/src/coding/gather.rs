@@ -60,6 +60,11 @@ impl Gathers {
         self.open.len()
     }
 
+    /// The subject of the job that waits for this read.
+    pub fn job_of(&self, id: u64) -> Option<ChunkId> {
+        if let Waiter::Job { subject, .. } = self.open.get(&id)?.waiter { Some(subject) } else { None }
+    }
+
     /// The answer has a payload that [`Table::parse`] accepts, or is an error.
     pub fn read_table(&mut self, calls: &mut Calls, waiter: Waiter, placed: &Arc<PlacedBase>) {
         let fragment = placed.places.iter().position(|place| Some(place.addr) == calls.me).unwrap_or(0);

@@ -9,7 +9,7 @@ use super::calls::{Answer, BLOCK, Blocks, Calls, Waiter, head_for, without_data}
 use super::convert::Convert;
 use super::gather::{Gathers, fetch};
 use super::overlay::{Layer, Op, Overlays};
-use super::pace::Pace;
+use super::pace::{JobPace, Pace};
 use super::reads::Reads;
 use super::rebuild::Rebuild;
 use super::seal::Seal;
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{CodingReport, Conversion, JobEnd, PlacedBase, Span};
 use wire::extents::Listing;
+use wire::turn::CopyTurn;
 use wire::{ChunkId, DataMeta, Epoch, Frame, Kind, LeaseId, Status, flags};
 
 /// A job rests for this long after a request for a fork of its chunk. The master repeats that request sooner.
@@ -196,8 +197,7 @@ enum Activity {
 struct Job {
     number: u64,
     epoch: Epoch,
-    /// `None`: no data is at risk, so it only trickles beside clients.
-    share: Option<Share>,
+    pace: JobPace,
     paused_until: Timestamp,
     work: Work,
     activity: Activity,
@@ -265,16 +265,22 @@ impl Jobs {
                 .report(CodingReport::Ended { job: number, end: JobEnd::Failed("a malformed job".into()) });
         };
         let activity = Activity::Resting { since: Timestamp(0) };
-        let share = is_urgent.then_some(Share::ALL);
+        let pace = JobPace::new(is_urgent.then_some(Share::ALL));
         self.by_subject
-            .insert(subject, Job { number, epoch, share, paused_until: Timestamp(0), work, activity });
+            .insert(subject, Job { number, epoch, pace, paused_until: Timestamp(0), work, activity });
     }
 
     pub fn set_share(&mut self, fragment: ChunkId, share: Share) {
         if let Some(job) =
             self.by_subject.get_mut(&fragment).filter(|job| matches!(job.work, Work::Rebuild(_)))
         {
-            job.share = Some(share);
+            job.pace.share = Some(share);
+        }
+    }
+
+    pub fn told_by_source(&mut self, subject: ChunkId, turn: CopyTurn, now: Timestamp) {
+        if let Some(job) = self.by_subject.get_mut(&subject) {
+            job.pace.told_there(turn, now);
         }
     }
 
@@ -300,16 +306,14 @@ impl Jobs {
         let is_alone = self.by_subject.values().all(|job| matches!(job.activity, Activity::Resting { .. }));
         let may_go_on = |(subject, job): (&ChunkId, &Job)| match job.activity {
             Activity::Resting { since }
-                if now >= job.paused_until && self.pace.may_begin(job.share, is_alone, now) =>
+                if now >= job.paused_until && self.pace.may_begin(&job.pace, is_alone, now) =>
             {
                 Some((since, *subject))
             }
             _ => None,
         };
         let Some((_, subject)) = self.by_subject.iter().filter_map(may_go_on).min() else { return false };
-        if self.by_subject[&subject].share.is_some() {
-            self.pace.disk.take_turn(now);
-        }
+        self.by_subject.get_mut(&subject).expect("just seen").pace.turns.begin(now);
         self.step(&mut tools, subject, now, 0, Vec::new());
         true
     }
@@ -328,6 +332,9 @@ impl Jobs {
         let Activity::Waiting { piece_began, bytes, answers } = &mut job.activity else {
             unreachable!("a job rests before all its calls are answered")
         };
+        if let Some(turn) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head)) {
+            job.pace.told_here(turn, tools.calls.now);
+        }
         answers[part] = Some(answer);
         if answers.iter().all(Option::is_some) {
             let (began, bytes, answers) = (*piece_began, *bytes, answers.drain(..).flatten().collect());
@@ -366,7 +373,7 @@ impl Jobs {
             Next::Rest => {
                 assert_eq!(step.calls, 0, "a job rests with calls in progress");
                 job.activity = Activity::Resting { since: now };
-                self.pace.piece_ended(piece_began, step.bytes, now);
+                self.pace.piece_ended(&mut job.pace, piece_began, step.bytes, now);
             }
             Next::End(end) => {
                 tools.calls.report(CodingReport::Ended { job: job.number, end });

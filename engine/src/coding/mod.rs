@@ -32,7 +32,7 @@ pub use calls::{Action, OWN};
 pub use stats::{CodingStats, JobStep};
 pub use table::Table as BaseTable;
 
-use crate::disk_time::{DiskTime, Share};
+use crate::disk_time::Share;
 use bases::Bases;
 use calls::{Calls, Waiter};
 use gather::Gathers;
@@ -42,6 +42,7 @@ use reads::Reads;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::coding::{Conversion, PlacedBase};
+use wire::turn::CopyTurn;
 use wire::{ChunkId, Epoch, Frame, Head};
 
 #[derive(Default)]
@@ -68,8 +69,9 @@ impl Coding {
         self.calls.stats.direct_reads += 1;
     }
 
-    pub fn share_disk(&mut self, disk: DiskTime) {
-        self.jobs.pace.disk = disk;
+    /// When [`crate::disk_time::TURN_TIMER`] must fire, if that has changed.
+    pub fn take_timer(&mut self) -> Option<Timestamp> {
+        self.jobs.pace.timer.take()
     }
 
     pub fn set_share(&mut self, fragment: ChunkId, share: Share) {
@@ -180,6 +182,11 @@ impl Coding {
                 }
                 Some((Waiter::Table { chunk }, answer)) => bases.on_table(calls, chunk, answer),
                 Some((Waiter::Gather { id, fragment }, answer)) => {
+                    if let Some(turn) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head))
+                        && let Some(subject) = gathers.job_of(id)
+                    {
+                        jobs.told_by_source(subject, turn, now);
+                    }
                     gathers.on_answer(calls, id, fragment, answer)
                 }
                 Some((Waiter::Job { subject, number, part }, answer)) => {

@@ -13,7 +13,7 @@ use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::set::ReplicaSet;
 use super::sharing::Offer;
-use crate::disk_time::Share;
+use crate::disk_time::{Share, Turns, untold_turn};
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::Timestamp;
@@ -21,7 +21,8 @@ use shards::sabotage::{Sabotage, on};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, ChunkId, CsId, FeatureLevel, Prepared, Role, Sequence, TailEntry};
+use wire::turn::CopyTurn;
+use wire::{BLOCK_BYTES, ChunkId, CsId, Feature, Head, Prepared, Role, Sequence, TailEntry, flags};
 
 /// How a learner is backfilled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +58,11 @@ pub(super) const EVERYTHING: Range<u32> = 0..(MAX_CHUNK_BYTES / BLOCK_BYTES as u
 /// A learner that was emptied and not completely backfilled since has a tail that covers the whole chunk.
 pub(super) fn was_emptied(learner: &Prepared) -> bool {
     learner.tail.iter().map(TailEntry::blocks).any(|t| t.start == 0 && t.end >= EVERYTHING.end)
+}
+
+/// Below the minimum, writes wait until one more replica is in sync.
+pub(super) fn share_of(set: &ReplicaSet) -> Share {
+    if set.lacks_minimum() { Share::ALL } else { set.share }
 }
 
 impl Plan {
@@ -117,7 +123,8 @@ pub(super) struct Backfill {
     is_blocked: bool,
     /// The sequence of the stamp that follows the last piece.
     stamp: Option<u64>,
-    last_turn: Timestamp,
+    /// Boxed, because most chunks have no learner.
+    turns: Option<Box<Turns>>,
 }
 
 impl Backfill {
@@ -189,7 +196,9 @@ impl Backfill {
             let Plan { kind, clear, copy } =
                 match Plan::new(written, missed_nothing, &answers.answer_of(to).state, allocated) {
                     // A server of release 0.1 gets rid of an unreadable map page only by a discard of all its blocks.
-                    Plan { kind: BackfillKind::Overwrite, .. } if cx.rules.level < FeatureLevel::L2 => {
+                    Plan { kind: BackfillKind::Overwrite, .. }
+                        if !cx.rules.level.has(Feature::OverwritingBackfills) =>
+                    {
                         Plan::emptied(allocated)
                     }
                     plan => plan,
@@ -203,7 +212,8 @@ impl Backfill {
             );
             clear.into_iter().for_each(|blocks| reconciliation.clear(blocks, smallvec![to]));
             if !on(Sabotage::JoinUnfilled) {
-                self.pieces.extend(pieces(copy).into_iter().map(|blocks| Piece { blocks, to }));
+                let pieces = pieces(copy, cx.pace.piece_blocks(cx.store.is_flash()));
+                self.pieces.extend(pieces.into_iter().map(|blocks| Piece { blocks, to }));
             }
             *planned = kind;
             match kind {
@@ -246,9 +256,11 @@ impl Backfill {
         let mut in_flight = flights.values().filter(|flight| flight.is_backfill()).count();
         while let Some(next) = self.pieces.last().filter(|_| in_flight < COPIES_AT_ONCE) {
             let now = cx.io.now();
-            // Below the minimum, writes wait until one more replica is in sync.
-            let share = if set.lacks_minimum() { Share::ALL } else { set.share };
-            if !self.is_blocked && !cx.pace.may_copy(share, self.last_turn, now) {
+            let share = share_of(set);
+            let turns = self.turns.get_or_insert_default();
+            let turn = turns.next(share, in_flight, now);
+            let load = cx.disk_load();
+            if !self.is_blocked && !cx.pace.may_read(share, turn, load, cx.io) {
                 cx.agenda.paced.insert(set.chunk);
                 return false;
             }
@@ -258,8 +270,8 @@ impl Backfill {
             }
             assert!(self.stamp.is_none(), "a piece follows the stamp of its backfill");
             let Piece { blocks, to } = self.pieces.pop().expect("just seen");
-            self.last_turn =
-                cx.pace.copied(blocks.len() as u64 * BLOCK_BYTES as u64, share, self.last_turn, now);
+            turns.begin(now);
+            cx.pace.read_begins(blocks.len() as u64 * BLOCK_BYTES as u64, now);
             copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill { began: now });
             in_flight += 1;
         }
@@ -273,6 +285,14 @@ impl Backfill {
                 false
             }
         }
+    }
+
+    /// A learner has stored a piece that began at this time.
+    #[cold]
+    pub fn answered(&mut self, answer: &Head, began: Timestamp, now: Timestamp) {
+        let turn = CopyTurn::of(answer)
+            .unwrap_or_else(|| untold_turn(answer.has(flags::CLIENTS_WORK), now.since(began)));
+        self.turns.iter_mut().for_each(|turns| turns.answered(turn, COPIES_AT_ONCE, now));
     }
 
     /// A piece has turned out to contain holes. `runs`: its parts, and whether each is a hole.

@@ -4,7 +4,7 @@ use super::chain::Chains;
 use super::flights::SpareFlights;
 use super::leases::Leases;
 use super::outbox::Outbox;
-use super::pace::Pace;
+use super::pace::{DiskLoad, Pace};
 use super::rows::RowSet;
 use super::set::ReplicaSet;
 use super::slow::SlowWatch;
@@ -20,7 +20,7 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{Io, Timestamp};
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, flags};
+use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, Head, flags};
 
 /// Who this server is, and what its cluster allows.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +88,23 @@ impl Context<'_> {
     pub fn note_write(&mut self, chunk: ChunkId, epoch: Epoch, blocks: &Range<u32>) {
         self.written.note(chunk, epoch, blocks);
         self.verify.overwritten(chunk, blocks);
+    }
+
+    pub fn disk_load(&self) -> DiskLoad {
+        self.out.disk_load(self.store.is_flash())
+    }
+
+    /// Completes the answer to a piece of a copy, which the store was given at `began`.
+    #[cold]
+    pub fn tell_pace(&mut self, answer: &mut Head, began: Timestamp) {
+        let now = self.io.now();
+        if self.pace.clients_work_here(now) {
+            answer.flags |= flags::CLIENTS_WORK;
+        }
+        if self.rules.level.has(Feature::CopyTurns) {
+            let load = self.disk_load();
+            self.pace.give_turn(began, load, now).put_into(answer);
+        }
     }
 
     /// See [`Verify::met_damage`].

@@ -12,7 +12,7 @@ use shards::Buf;
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::cs_api::CsRequest;
-use wire::{BlockCrc, BlockCrcs, DataMeta, FeatureLevel, Frame, Kind, Sequence, flags};
+use wire::{BlockCrc, BlockCrcs, DataMeta, Feature, Frame, Kind, Sequence, flags};
 
 /// Copies in flight at once in a chunk, for reconciliation and for learners.
 pub(super) const COPIES_AT_ONCE: usize = 4;
@@ -40,7 +40,8 @@ pub(super) fn start(
         failed: None,
     };
     let (sequence, give_up) = (flights.start(flight), cx.verify.may_give_up(set.chunk));
-    let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::ReadCopy { sequence, give_up });
+    let ticket =
+        flights.ticket(cx.out, set.chunk, PrimaryStep::ReadCopy { sequence, give_up, began: cx.io.now() });
     cx.store.copy(cx.io, ticket, set.chunk, blocks, give_up);
 }
 
@@ -130,7 +131,7 @@ fn gone_blocks(first: u32, crcs: &BlockCrcs) -> Vec<Range<u32>> {
 /// were sent.
 pub(super) fn start_stamp(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, backfill: &Backfill) {
     // At feature level 1 the discard of a hole serves as a stamp. Without a hole, the watermark must do.
-    let (kind, blocks) = match cx.rules.level >= FeatureLevel::L2 {
+    let (kind, blocks) = match cx.rules.level.has(Feature::Stamps) {
         true => (Kind::Stamp, Some(0..0)),
         false => (Kind::ForwardDiscard, unused_hole(&cx.store.allocated_ranges(set.chunk), flights)),
     };

@@ -34,10 +34,14 @@ fn answer_kind(kind: Kind) -> Kind {
     }
 }
 
+pub(super) fn is_of_client(request: &Head) -> bool {
+    request.kind != Kind::PutFragment && !request.has(flags::FILL)
+}
+
 /// A request with the epoch of fragments.
 pub(super) fn on_request(cx: &mut Context, conn: ConnId, frame: Frame) {
     let head = frame.head;
-    if head.kind != Kind::PutFragment && !head.has(flags::FILL) {
+    if is_of_client(&head) {
         cx.pace.client_works_here(cx.io.now());
     }
     if let Err(status) = start(cx, conn, frame) {
@@ -90,7 +94,9 @@ pub(super) fn done(
 ) {
     let mut reply =
         head.reply(answer_kind(head.kind), result.as_ref().map_or_else(status_of, |_| Status::Ok));
-    if cx.pace.clients_work_here(cx.io.now()) {
+    if head.has(flags::FILL) {
+        cx.tell_pace(&mut reply, began);
+    } else if cx.pace.clients_work_here(cx.io.now()) {
         reply.flags |= flags::CLIENTS_WORK;
     }
     if head.kind == Kind::Read {

@@ -93,6 +93,7 @@ use secondary::Follower;
 use shards::sorted::SortedSet;
 use shards::{ConnId, Io, Timestamp};
 use slow::SlowWatch;
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::time::Duration;
 use traces::Traces;
@@ -403,9 +404,6 @@ impl Replication {
         let (cx, chunks, head) = (context!(self, store, io), &mut self.chunks, frame.head);
         match head.kind {
             Kind::Stored => {
-                if head.has(flags::CLIENTS_WORK) {
-                    cx.pace.client_works_there(cx.io.now());
-                }
                 if let Some(primary) = chunks.primary_mut(head.chunk).filter(|p| p.set.epoch == head.epoch) {
                     primary.on_stored(cx, from, &head);
                 }
@@ -716,7 +714,7 @@ impl Replication {
     /// Called about every 20 ms. Sends watermarks to secondaries and retries stuck chunks.
     pub fn on_tick(&mut self, now: Timestamp, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
-        cx.pace.refill(now);
+        cx.pace.on_tick(cx.out.clients_wait(), now);
         slow::review(cx, chunks, now);
         let mut risen = std::mem::take(&mut cx.agenda.watermarks);
         let notes = &mut self.commit_notes;
@@ -749,6 +747,11 @@ impl Replication {
         self.follow_up(store, io);
     }
 
+    /// [`crate::disk_time::TURN_TIMER`] has fired.
+    pub fn on_turn(&mut self, store: &mut Store, io: &mut dyn Io) {
+        self.follow_up(store, io);
+    }
+
     /// Called after every event: starts whatever it has made possible. Prepares, forks, backfills, activations and
     /// repairs wait for other events. Most requests meet none of them.
     #[inline]
@@ -769,12 +772,8 @@ impl Replication {
         if !self.forks.is_empty() {
             self.forks.start(cx, chunks);
         }
-        if !cx.agenda.paced.is_empty() && cx.pace.take_retry(cx.io.now()) {
-            for chunk in std::mem::take(&mut cx.agenda.paced) {
-                if let Some(primary) = chunks.primary_mut(chunk) {
-                    primary.pump(cx);
-                }
-            }
+        if !cx.agenda.paced.is_empty() && cx.pace.take_retry(|| cx.out.clients_wait(), cx.io.now()) {
+            resume_backfills(cx, chunks);
         }
         resume_activations(cx, chunks);
         // New pieces begin only here, so that a chunk is quiet between two of them and can be activated.
@@ -783,6 +782,19 @@ impl Replication {
             if !carry_out_repairs(cx, chunks) {
                 break;
             }
+        }
+    }
+}
+
+/// The largest share goes first. Among equals the same chunk always does, so that a hard disk reads on where it is.
+fn resume_backfills(cx: &mut Context, chunks: &mut Chunks) {
+    let ranked = |chunk| Some((Reverse(backfill::share_of(&chunks.primary(chunk)?.set).percent), chunk));
+    let mut paced: Vec<(Reverse<u8>, ChunkId)> =
+        std::mem::take(&mut cx.agenda.paced).into_iter().filter_map(ranked).collect();
+    paced.sort_unstable();
+    for (_, chunk) in paced {
+        if let Some(primary) = chunks.primary_mut(chunk) {
+            primary.pump(cx);
         }
     }
 }

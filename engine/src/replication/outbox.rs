@@ -1,5 +1,7 @@
 //! What replication has asked of others: messages for the node to send, and the store's operations in progress.
 
+use super::fragments;
+use super::pace::DiskLoad;
 use crate::handle::ChunkHandle;
 use crate::records::Records;
 use crate::scrub::Piece;
@@ -8,7 +10,7 @@ use shards::{ConnId, PushInPlace, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Frame, Head, Kind, Sequence, Status};
+use wire::{ChunkId, CsId, Frame, Head, Kind, Sequence, Status, flags};
 
 /// Maximum number of chunks in one complaint about a replica, or one report of forks. The others follow in the next one.
 pub(super) const MAX_REPORTED: usize = 1000;
@@ -107,6 +109,18 @@ pub(super) enum Purpose {
     Preliminary,
 }
 
+impl Purpose {
+    fn is_of_client(&self) -> bool {
+        match self {
+            Purpose::OfPrimary { step, .. } => matches!(step, PrimaryStep::Store { .. }),
+            Purpose::Read { .. } | Purpose::SecondaryRead { .. } => true,
+            Purpose::Forwarded { head, .. } => !head.has(flags::FILL),
+            Purpose::Fragment { head, .. } => fragments::is_of_client(head),
+            _ => false,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PrimaryStep {
     RecordEpoch,
@@ -120,6 +134,7 @@ pub(super) enum PrimaryStep {
     ReadCopy {
         sequence: u64,
         give_up: bool,
+        began: Timestamp,
     },
     /// Finding the extents to offer to a learner.
     ListExtents {
@@ -145,6 +160,32 @@ impl Outbox {
 
     pub fn len(&self) -> usize {
         self.actions.len() + self.purposes.len()
+    }
+
+    fn in_progress(&self) -> impl Iterator<Item = &Purpose> {
+        self.purposes.values().take(self.purposes.len())
+    }
+
+    /// Whether the store works for a client. Copies look for that, so that clients' requests need not count themselves.
+    pub fn clients_wait(&self) -> bool {
+        self.in_progress().any(Purpose::is_of_client)
+    }
+
+    pub fn disk_load(&self, is_flash: bool) -> DiskLoad {
+        let mut load = DiskLoad { is_flash, ..DiskLoad::default() };
+        for purpose in self.in_progress() {
+            match purpose {
+                Purpose::OfPrimary { step: PrimaryStep::ReadCopy { .. }, .. } => {
+                    load.reads += 1;
+                    load.pieces += 1;
+                }
+                Purpose::Forwarded { head, .. } | Purpose::Fragment { head, .. } if head.has(flags::FILL) => {
+                    load.pieces += 1
+                }
+                other => load.clients_wait |= other.is_of_client(),
+            }
+        }
+        load
     }
 
     pub fn has_actions(&self) -> bool {

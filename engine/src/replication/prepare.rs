@@ -21,8 +21,8 @@ use std::ops::Range;
 use wire::compare::Version;
 use wire::data::{Prepared4, first_mismatch};
 use wire::{
-    BlockCrc, CsId, DataMeta, FeatureLevel, Frame, Kind, Prepared, Replica, Role, Sequence, Status,
-    TailEntry, decode, flags,
+    BlockCrc, CsId, DataMeta, Feature, Frame, Kind, Prepared, Replica, Role, Sequence, Status, TailEntry,
+    decode, flags,
 };
 
 /// Set in the request of a Fetch that an activation sends, and not a block repair.
@@ -235,7 +235,7 @@ impl Preparation {
         backfill: &Backfill,
     ) {
         // At feature level 1 a watermark may be all that a replica has recorded of some sequences.
-        let recorded = |last: Sequence, complete: Sequence| match cx.rules.level >= FeatureLevel::L2 {
+        let recorded = |last: Sequence, complete: Sequence| match cx.rules.level.has(Feature::Stamps) {
             true => last.min(complete),
             false => complete,
         };

@@ -35,8 +35,8 @@ use wire::cs_api::{BEHIND, CsRequest};
 use wire::data::CommitNote;
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, FeatureLevel, Frame, Head, Kind, LeaseId,
-    Sequence, Status, flags,
+    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, Frame, Head, Kind, LeaseId, Sequence,
+    Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -740,11 +740,13 @@ impl Primary {
     pub fn on_store(&mut self, cx: &mut Context, step: PrimaryStep, result: Result<Done, StoreError>) {
         match (step, result) {
             (PrimaryStep::Store { sequence }, result) => self.stored_here(cx, sequence, result.err()),
-            (PrimaryStep::ReadCopy { sequence, give_up }, Ok(Done::Read { data, crcs })) => {
+            (PrimaryStep::ReadCopy { sequence, give_up, began }, Ok(Done::Read { data, crcs })) => {
+                cx.pace.read_ended(began, cx.io.now());
                 self.copy_read(cx, sequence, give_up, data, crcs)
             }
             (PrimaryStep::ReadCopy { .. }, Ok(other)) => unreachable!("a copy ends with {other:?}"),
-            (PrimaryStep::ReadCopy { sequence, .. }, Err(error)) => {
+            (PrimaryStep::ReadCopy { sequence, began, .. }, Err(error)) => {
+                cx.pace.read_ended(began, cx.io.now());
                 self.copy_met_damage(cx, sequence, &error)
             }
             // A member was lost meanwhile, so the next activation lists them again.
@@ -807,6 +809,8 @@ impl Primary {
                     if head.has(flags::THROTTLES) {
                         cx.slow.note_throttling(replica.cs);
                     }
+                } else if let Cargo::Copy { reason: CopyReason::Backfill { began }, .. } = flight.cargo {
+                    self.backfill.answered(head, began, cx.io.now());
                 }
                 self.try_to_finish(cx, sequence);
             }
@@ -873,11 +877,8 @@ impl Primary {
             Cargo::Client(write) => {
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
-            Cargo::Copy { reason: CopyReason::Backfill { began }, .. } => {
-                cx.pace.took(cx.io.now().since(*began))
-            }
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
-            Cargo::Stamp if cx.rules.level < FeatureLevel::L2 => self.send_watermark(cx),
+            Cargo::Stamp if !cx.rules.level.has(Feature::Stamps) => self.send_watermark(cx),
             Cargo::Copy { .. } | Cargo::Stamp => {}
         }
         cx.spare_flights.keep(flight);

@@ -9,7 +9,7 @@ use super::context::Context;
 use super::copy::{self, COPIES_AT_ONCE};
 use super::flights::{CopyReason, Flights, Peers};
 use super::set::ReplicaSet;
-use crate::ranges::{pieces, split_held};
+use crate::ranges::{COPY_BLOCKS, pieces, split_held};
 use shards::sabotage::{Sabotage, on};
 use std::ops::Range;
 
@@ -36,7 +36,7 @@ impl Reconciliation {
         }
         let (held, holes) = split_held(tails, allocated);
         let to_clear = holes.into_iter().map(|blocks| (blocks, peers.clone())).collect();
-        Reconciliation { to_copy: pieces(held), to_clear }
+        Reconciliation { to_copy: pieces(held, COPY_BLOCKS), to_clear }
     }
 
     pub fn copy(&mut self, blocks: Range<u32>) {

@@ -296,8 +296,8 @@ pub(super) fn stored(
     let status = error.as_ref().map_or(Status::Ok, status_of);
     cx.traces.note(&head, status, began, Some((began, &[(cx.rules.me, now.since(began))])), cx.io);
     let mut reply = head.reply(Kind::Stored, status);
-    if head.has(flags::FILL) && cx.pace.clients_work_here(now) {
-        reply.flags |= flags::CLIENTS_WORK;
+    if head.has(flags::FILL) {
+        cx.tell_pace(&mut reply, began);
     }
     if cx.store.is_throttling(now) {
         reply.flags |= flags::THROTTLES;

@@ -26,7 +26,7 @@ use wire::compare::Version;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::data::first_mismatch;
 use wire::mds_api::{Ancestor, Severity};
-use wire::{BlockCrcs, ChunkId, CsId, DataMeta, FeatureLevel, Frame, Head, Kind, Role, Status};
+use wire::{BlockCrcs, ChunkId, CsId, DataMeta, Feature, Frame, Head, Kind, Role, Status};
 
 /// A chunk, and its replica set if that is known.
 type Subject<'a> = (ChunkId, Option<&'a ReplicaSet>);
@@ -475,7 +475,7 @@ impl Verify {
 /// Whether the cluster has block repair, and the chunk may have another replica.
 fn may_repair(rules: Rules, set: Option<&ReplicaSet>) -> bool {
     let has_others = |set: &ReplicaSet| set.grant.replicas.iter().any(|r| r.cs != rules.me);
-    rules.level >= FeatureLevel::L2 && set.is_none_or(has_others) && !on(Sabotage::EmptyBeforeBackfill)
+    rules.level.has(Feature::BlockRepair) && set.is_none_or(has_others) && !on(Sabotage::EmptyBeforeBackfill)
 }
 
 fn log_hard_error(out: &mut Outbox, chunk: ChunkId, error: &StoreError) {

@@ -12,7 +12,7 @@ use crate::store::{ChunkInfo, Store};
 use shards::sabotage::{Sabotage, on};
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, EMPTY};
-use wire::{ChunkId, CsId, FeatureLevel, Sequence};
+use wire::{ChunkId, CsId, Feature, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -116,7 +116,7 @@ pub enum Doubt {
 /// outdated: servers of release 0.1 don't keep the first invariant, and its master can't expel a replica.
 pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    if rules.level >= FeatureLevel::L2
+    if rules.level.has(Feature::ReplicaComparison)
         && !on(Sabotage::IgnoreVersions)
         && let Some(verdict) = find_outdated(own, standing, others, rules.doubt)
     {
@@ -189,7 +189,7 @@ mod tests {
             own,
             standing,
             others,
-            Rules { me: own.cs, level: FeatureLevel::L2, doubt: Doubt::Leads },
+            Rules { me: own.cs, level: Feature::ReplicaComparison.level(), doubt: Doubt::Leads },
         )
     }
 

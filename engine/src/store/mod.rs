@@ -1426,7 +1426,7 @@ impl Store {
             || self.writeback.meter().takes_longer(&self.chunks.backlog, CHECKPOINT_TIME)
     }
 
-    fn is_flash(&self) -> bool {
+    pub fn is_flash(&self) -> bool {
         self.disk.config.is_flash.unwrap_or_else(|| !self.writeback.meter().is_slow())
     }
 

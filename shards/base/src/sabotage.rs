@@ -39,10 +39,14 @@ pub enum Sabotage {
     TrustSmallPings,
     /// A server to which no request can be sent is not probed.
     IgnoreUnreached,
+    /// The data on a stalled server counts as available.
+    StalledServerIsUp,
     /// A disk is blamed for a stall that those of the witnesses have too.
     BlameCommonStall,
     /// A copy takes all of the time of disks that clients use.
     CopyIgnoresShare,
+    /// A copy leaves the time beyond its share unused while a disk has any client.
+    CopyTakesOnlyShare,
     /// A metadata server keeps the address that it has known of a peer at its own start.
     KeepPeerAddress,
     /// An overdue request stays with its server, although its map is outdated.

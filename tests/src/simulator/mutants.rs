@@ -80,6 +80,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (IgnoreUnreached, Quick, Scenario(super::progress::port_is_closed), 1),
     (TrustSmallPings, Quick, Scenario(super::progress::port_loses_packets), 1),
     (CopyIgnoresShare, Quick, Scenario(super::rebuild_share::rebuild_keeps_its_share), 1),
+    (CopyTakesOnlyShare, Quick, Scenario(super::rebuild_share::rebuild_takes_idle_time), 1),
     (KeepPeerAddress, Quick, Scenario(super::addresses::mds_change_addresses), 1),
     (BlameCommonStall, Quick, Scenario(super::progress::all_stall_alike), 1),
     (HoleIsDecrypted, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),

@@ -110,6 +110,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("mds-change-addresses", super::addresses::mds_change_addresses),
     ("two-disks-hang", super::progress::two_disks_hang),
     ("rebuild-keeps-its-share", super::rebuild_share::rebuild_keeps_its_share),
+    ("rebuild-takes-idle-time", super::rebuild_share::rebuild_takes_idle_time),
     ("server-is-slow", super::progress::server_is_slow),
     ("port-loses-packets", super::progress::port_loses_packets),
     ("port-is-closed", super::progress::port_is_closed),

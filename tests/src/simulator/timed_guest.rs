@@ -197,27 +197,44 @@ impl Guest {
     pub fn works_for(&mut self, time: Duration) -> Result<(), String> {
         for _ in 0..time.as_millis() / REQUEST_EVERY.as_millis() {
             self.cluster.run_for(REQUEST_EVERY)?;
-            let now = self.cluster.world.now();
-            for (chunk, block) in self.blocks.iter_mut().enumerate() {
-                let Some((began, result)) = &block.request else { continue };
-                let bound = if *began < self.settled_at { self.max_wait } else { self.max_later_wait };
-                match result.try_recv() {
-                    Ok(Ok(true)) => block.request = None,
-                    Ok(Ok(false)) => return Err(format!("a read of chunk {chunk} is wrong")),
-                    Ok(Err(why)) => return Err(format!("a request to chunk {chunk} fails: {why}")),
-                    Err(_) if now.since(*began) < bound => {}
-                    Err(_) => {
-                        return Err(format!(
-                            "a request to chunk {chunk} has waited for {bound:?} at {now:?}"
-                        ));
-                    }
-                }
-            }
-            let used = if now < self.settled_at { CHUNKS / 2 } else { CHUNKS };
+            self.check_requests()?;
+            let used = if self.cluster.world.now() < self.settled_at { CHUNKS / 2 } else { CHUNKS };
             let chunk = if self.uses_one_chunk { 0 } else { self.rng.below(used as u64) as usize };
             let writes = !self.only_reads && self.rng.one_in(2);
             if self.blocks[chunk].request.is_none() {
                 self.begin(chunk, writes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps a read of each chunk in flight.
+    pub fn floods_for(&mut self, time: Duration) -> Result<(), String> {
+        for _ in 0..time.as_millis() {
+            self.cluster.run_for(Duration::from_millis(1))?;
+            self.check_requests()?;
+            for chunk in 0..CHUNKS {
+                if self.blocks[chunk].request.is_none() {
+                    self.begin(chunk, false);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_requests(&mut self) -> Result<(), String> {
+        let now = self.cluster.world.now();
+        for (chunk, block) in self.blocks.iter_mut().enumerate() {
+            let Some((began, result)) = &block.request else { continue };
+            let bound = if *began < self.settled_at { self.max_wait } else { self.max_later_wait };
+            match result.try_recv() {
+                Ok(Ok(true)) => block.request = None,
+                Ok(Ok(false)) => return Err(format!("a read of chunk {chunk} is wrong")),
+                Ok(Err(why)) => return Err(format!("a request to chunk {chunk} fails: {why}")),
+                Err(_) if now.since(*began) < bound => {}
+                Err(_) => {
+                    return Err(format!("a request to chunk {chunk} has waited for {bound:?} at {now:?}"));
+                }
             }
         }
         Ok(())

@@ -4,9 +4,11 @@ use super::golden::{Sample, sample};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::mds_api::ClientNote;
 use crate::space::{ChunkCount, CountOrder, CountQuery, CountReport, Counted, FileSpace};
+use crate::turn::CopyTurn;
 use crate::usage::records::{Activity, RecordKey, RecordPage, RecordQuery, UsageRecord};
 use crate::usage::{AllLimits, FileCounts, Limits, Rate, Throughput, UsageReply, UsageRequest};
 use crate::*;
+use std::time::Duration;
 
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
@@ -31,6 +33,8 @@ pub(super) fn samples() -> Vec<Sample> {
         RecordPage { records: vec![record], next: Some(key.clone()), open_hour: 18, damaged_hour: Some(19) };
     let records = RecordQuery { top: FileId(20), path: "/b".into(), after: key, end_hour: 21 };
     let space = FileSpace { used_bytes: 1, own_bytes: 2, snapshots_bytes: 3 };
+    let mut stored = Head::new(Kind::Stored, 0);
+    CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
     vec![
         sample("ClusterStamp at level 9", stamp),
         sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
@@ -46,5 +50,7 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("UsageRequest::Spaces", UsageRequest::Spaces { files: vec![FileId(1)] }),
         sample("UsageReply::Records", UsageReply::Records(Box::new(page))),
         sample("UsageReply::Spaces", UsageReply::Spaces(vec![space])),
+        Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
+        Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
     ]
 }
