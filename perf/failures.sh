@@ -5,6 +5,7 @@
 #
 # As root, with fio and nft; it takes 9 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
 # Each row has a new cluster of three hosts. The guest reads and writes 4 KiB at random, 500 times a second each, at a depth of up to 16.
+# On hard disks, which limits of the control group stand for, it does so 5 times a second each.
 # SYSTEMS="pstorage ceph" and FAULTS select columns and rows. A fault lasts SECONDS_EACH=60; the image has IMAGE_MIB=1024.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set).
 set -euo pipefail
@@ -12,7 +13,7 @@ cd "$(dirname "$0")/.."
 bin=$(realpath -m "${BIN:-target/release}")
 ceph=$(realpath -m "${CEPH:-target/ceph}")
 systems=${SYSTEMS:-pstorage ceph}
-faults=${FAULTS:-none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart rebuild}
+faults=${FAULTS:-none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart rebuild rebuild_on_hard_disks}
 seconds=${SECONDS_EACH:-60}
 image_mib=${IMAGE_MIB:-1024}
 DISK_MIB=${DISK_MIB:-$((3 * image_mib))}
@@ -67,16 +68,25 @@ restart() {
     await "${system}_is_whole"
 }
 
-# limit_disk bps|iops RATE: limits the third disk for the control group; 0 ends that.
+# limit_disk bps|iops RATE [DISK]: limits a disk, by default the third, for the control group; 0 ends that.
 limit_disk() {
     local kind device
-    device=$(mountpoint --fs-devno "$work/disk3")
+    device=$(mountpoint --fs-devno "$work/disk${3:-3}")
     for kind in read write; do
         if [ -e "$group/io.max" ]; then
             echo "$device ${kind:0:1}$1=${2/#0/max}" > "$group/io.max"
         else
             echo "$device $2" > "$group/blkio.throttle.${kind}_$1_device"
         fi
+    done
+}
+
+# limit_all_disks REQUESTS BYTES, each per second
+limit_all_disks() {
+    local number
+    for number in 1 2 3; do
+        limit_disk iops "$1" "$number"
+        limit_disk bps "$2" "$number"
     done
 }
 
@@ -157,22 +167,30 @@ strike() {
         rolling_restart)
             for number in 1 2 3; do restart "$monitor${number#1}" "$number"; done
             for number in 1 2 3; do restart "$server$number" "$number"; done ;;
-        rebuild)
+        rebuild | rebuild_on_hard_disks)
             end KILL "${server}3"
             rm -r "$work/disk3/$server"
             "${system}_replace"
+            if [ "$1" = rebuild_on_hard_disks ]; then
+                limit_all_disks 120 150000000
+                for number in 1 2 3; do pid_of "$server$number" > "$group/cgroup.procs"; done
+            fi
             began=$(date +%s%3N)
-            await "${system}_is_rebuilt"
+            for _ in 1 2 3 4 5; do await "${system}_is_rebuilt" && break; done
+            "${system}_is_rebuilt"
+            limit_all_disks 0 0
             rate=$((image_mib * 1000 / ($(date +%s%3N) - began))) ;;
         *) echo "there is no fault $1"; exit 2 ;;
     esac
 }
 
 measure() {
+    local iops=500
+    [ "$1" != rebuild_on_hard_disks ] || iops=5
     "${system}_begin"
     guest+=(--name=guest --direct=1 --size="${image_mib}m" --thread)
     "${guest[@]}" --rw=write --bs=1m --iodepth=8 > /dev/null
-    "${guest[@]}" --rw=randrw --bs=4k --iodepth=16 --rate_iops=500 --time_based --runtime=1h --continue_on_error=io \
+    "${guest[@]}" --rw=randrw --bs=4k --iodepth=16 --rate_iops="$iops" --time_based --runtime=1h --continue_on_error=io \
         --write_lat_log="$guest_work/guest" --log_unix_epoch=1 \
         --lat_percentiles=1 --unified_rw_reporting=1 --output-format=json > "$work/guest.json" &
     local fio=$!
@@ -187,7 +205,7 @@ measure() {
 
 make_disks
 make_hosts
-trap 'limit_disk bps 0' EXIT
+trap 'limit_all_disks 0 0' EXIT
 [[ $systems != *ceph* ]] || prepare_ceph
 echo "| fault | system | longest wait, ms | after the first 10 s | p99, ms | errors | rebuild, MiB/s |"
 echo "|---|---|---|---|---|---|---|"
