@@ -3,13 +3,13 @@
 use super::Master;
 use super::chunks::complaints::Complaints;
 use super::chunks::forks::Report;
-use super::cluster::health::is_about_path;
 use super::cluster::upgrade;
+use super::servers::changes::Change;
 use super::servers::heartbeats;
 use super::servers::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, Liveness, SetChange, config};
+use crate::state::{Command, Internal, SetChange, config};
 use shards::plural;
 use shards::service::REMOVED;
 use std::time::Duration;
@@ -53,30 +53,22 @@ impl Master {
             }
             CsRequest::Counts(report) => self.space.on_report(asker, cs, *report, &self.registry, cx),
             CsRequest::Probed(report) => self.progress.probed(asker.conn, *report),
-            CsRequest::Suspect { chunks, cs: suspects, reason }
-                if is_about_path(&reason)
-                    && self.progress.distrusts(cs, &suspects, &self.registry, cx.now()) =>
-            {
-                self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
-            }
             CsRequest::Slow { chunks, cs: slow, .. }
-                if self.progress.distrusts(cs, &[slow], &self.registry, cx.now()) =>
+                if self.progress.distrusts(cs, &[slow], self.registry.servers(cx)) =>
             {
                 self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
             }
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
-                self.health.paths.complaint(cs, &suspects, &reason, cx.now());
                 let changes = self.complaints().suspect(cs, &chunks, &suspects, &reason, cx);
-                if let Some(report) = chunks.first().filter(|_| changes.is_empty() && is_about_path(&reason))
-                {
-                    self.progress.unreached(report.chunk, &suspects, self.registry.servers(cx));
-                }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Slow { chunks, cs: slow, takes_us, others_us } => {
-                let text = format!("its writes took {takes_us} us, those of others {others_us} us");
+                let text = format!(
+                    "its writes took {takes_us} us, those of others {others_us} us (measured by CS#{cs})"
+                );
                 let hangs = others_us == 0 || takes_us >= HANGS_US;
                 let changes = self.complaints().slow(cs, &chunks, slow, hangs, &text, cx);
+                self.announce_exclusions(cx);
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             // Until chunk servers have had time to register, those that are gone for good count as up: a damaged copy
@@ -151,7 +143,8 @@ impl Master {
     }
 
     fn complaints(&mut self) -> Complaints<'_> {
-        Complaints { registry: &mut self.registry, repair: &mut self.repair, progress: &mut self.progress }
+        let Master { registry, repair, progress, health, .. } = self;
+        Complaints { registry, repair, progress, health }
     }
 
     fn register(&mut self, asker: Asker, request: CsRequest, cx: &mut Context<'_>) {
@@ -213,7 +206,7 @@ impl Master {
 
     pub(super) fn finish_register(&mut self, asker: Asker, r: &Registration, cx: &mut Context<'_>) {
         if cx.net.addr_of(asker.conn).is_none() {
-            return; // it went away while the log was written
+            return self.topology.invalidate(); // It went away while its record was written.
         }
         let now = cx.now();
         let replaced = match self.registry.register(asker.conn, r, now) {
@@ -223,7 +216,7 @@ impl Master {
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
         self.archive.registered(r, asker.conn, now);
-        self.server_changed(r.cs);
+        self.announce(r.cs, Change::Session, cx);
         match self.registry.in_grace(now) {
             true => self.coding.meet_server(r.cs),
             false => self.coding.doubt_server(r.cs, false),
@@ -239,11 +232,6 @@ impl Master {
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
         super::chunks::salvage::fence(asker.conn, r.cs, &self.registry, cx);
-        // In the grace time all servers register: the scan after it is enough.
-        if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
-            self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
-            self.repair.look_at_server(r.cs, cx.state);
-        }
         self.retry_for_peers(cx);
     }
 

@@ -8,11 +8,10 @@ use super::chunks::repair::{Action, World};
 use super::chunks::scheduler::{Limits, Scheduler};
 use super::cluster::{access, nodes, quorum, upgrade};
 use crate::server::Context;
-use crate::state::{ChunkView, CsRecord, Liveness, SetAction, config};
+use crate::state::{ChunkView, CsRecord, SetAction, config};
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::CsCommand;
-use wire::mds_api::Severity;
 
 /// Slow work (sessions, events, pending deletions) is done this often.
 const SLOW_TICK: Duration = Duration::from_millis(500);
@@ -26,7 +25,8 @@ impl Master {
         self.fencing.tick(&self.registry, cx);
         self.topology.tick(self.registry.servers(cx));
         self.keep_silence_timeout(cx);
-        self.progress.tick(&mut self.registry, &mut self.repair, &self.sessions, cx);
+        self.progress.tick(&mut self.registry, &self.sessions, cx);
+        self.announce_exclusions(cx);
         let parked = self.waiting.take_parked();
         self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);
@@ -36,7 +36,11 @@ impl Master {
         self.limits.tick(&self.sessions, cx);
         self.space.tick(&self.registry, cx);
         self.usage.tick(cx);
-        self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
+        for (cs, change) in
+            self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx)
+        {
+            self.announce(cs, change, cx);
+        }
         self.recovery.tick(&self.registry, cx);
         self.archive.tick(self.topology.pool(), &self.registry, cx);
         self.move_data(cx);
@@ -62,7 +66,7 @@ impl Master {
         self.recovery.tell_roster(None, &self.registry, cx);
         self.tell_changes(cx);
         self.tell_health(cx);
-        self.tell_readmitted(cx);
+
         self.quorum.tell_lagging(cx);
         quorum::reconcile_members(cx);
         self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
@@ -151,32 +155,15 @@ impl Master {
         self.events.tell_replication(&self.repair, cx);
     }
 
-    /// Writes changes of chunk servers to the event log.
+    /// Announces the chunk servers that `stat` shows in another state.
     fn tell_changes(&mut self, cx: &mut Context<'_>) {
-        let (now, offline_after) = (cx.now(), self.registry.servers(cx).offline_after());
+        let offline_after = self.registry.servers(cx).offline_after;
         let is_expected = |(cs, r): &(CsId, &CsRecord)| {
             !r.dropped && r.shards > 0 && !cx.state.cluster().in_maintenance(*cs)
         };
-        let known: Vec<CsId> = cx.state.cluster().cs_list().filter(is_expected).map(|(cs, _)| cs).collect();
-        let changes = self.registry.take_changes(known.into_iter(), now, offline_after);
-        let is_new = now.since(self.since) < self.registry.grace;
-        for change in changes {
-            let cs = change.cs;
-            self.topology.invalidate();
-            let (severity, message) = match change.now {
-                Liveness::Active => (Severity::Info, format!("CS#{cs} is active")),
-                Liveness::Inactive => (Severity::Warn, silent_text(cs, change.silent_s, "inactive")),
-                Liveness::Offline => (Severity::Warn, silent_text(cs, change.silent_s, "offline")),
-            };
-            // That the servers have found a new master is no news.
-            if change.now != Liveness::Active || !is_new {
-                cx.log_event("MDS", severity, message);
-            }
-            match change.now {
-                // Chunks without a good place may have one there. Its own chunks were queued when it registered.
-                Liveness::Active => self.repair.scan_anew(cx.state),
-                _ => self.repair.look_at_server(cs, cx.state),
-            }
+        let known = cx.state.cluster().cs_list().filter(is_expected).map(|(cs, _)| cs);
+        for (cs, change) in self.registry.take_changes(known, cx.now(), offline_after) {
+            self.announce(cs, change, cx);
         }
     }
 
@@ -191,41 +178,5 @@ impl Master {
             let health = self.report(cx).health(true);
             self.health.log(&health, self.registry.servers(cx), cx);
         }
-    }
-
-    /// Servers that were excluded because they were slow, or not reached by a primary, are used again.
-    fn tell_readmitted(&mut self, cx: &mut Context<'_>) {
-        let readmitted = self.registry.take_readmitted(cx.now());
-        for cs in &readmitted {
-            self.health.paths.forget_server(*cs);
-            self.topology.invalidate();
-            self.repair.look_at_server(*cs, cx.state);
-        }
-        for cs in self.registry.take_unsuspected(cx.now()) {
-            self.repair.suspicion_ended(cs, cx.state);
-        }
-        for cs in readmitted {
-            cx.log_event("MDS", Severity::Info, format!("CS#{cs} is no longer excluded, and is tried again"));
-        }
-    }
-}
-
-/// The event for a chunk server that is down. A closed connection is noticed at once, without any period of silence.
-fn silent_text(cs: CsId, seconds: u64, state: &str) -> String {
-    match seconds {
-        0 => format!("CS#{cs} has disconnected and is marked as {state}"),
-        _ => format!("CS#{cs} has not registered during the last {seconds} sec and is marked as {state}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_closed_connection_is_not_reported_as_zero_seconds_of_silence() {
-        assert_eq!(silent_text(CsId(3), 0, "inactive"), "CS#3 has disconnected and is marked as inactive");
-        let original = "CS#3 has not registered during the last 300 sec and is marked as offline";
-        assert_eq!(silent_text(CsId(3), 300, "offline"), original);
     }
 }

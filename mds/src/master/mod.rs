@@ -6,6 +6,8 @@
 //! The master routes: [`requests`] and [`queries`] of clients, [`cs_requests`], the [`outcomes`] of applied commands, and
 //! periodic [`duties`]. Each of its parts owns one concern's state, and gets the rest as arguments.
 //!
+//! The parts are in five folders: [`servers`], [`chunks`], [`clients`], [`files`] and [`cluster`].
+//!
 //! Path of a mutation: frame → `admission` → `requests` → proposal → raft → journals of a majority → the server applies it
 //! to the state → `outcomes` replies. Path of a read: frame → `admission` → `reads` → the quorum confirms the master →
 //! `queries` replies.
@@ -44,6 +46,7 @@ use cluster::health::HealthWatch;
 use cluster::license::LicenseWatch;
 use cluster::quorum::Quorum;
 use reads::Reads;
+use servers::changes::Change;
 use servers::registry::{CsRegistry, GRACE_PER_SHARD};
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
@@ -51,7 +54,7 @@ use std::time::Duration;
 use waiting::{Deadline, Read, Waiting};
 use wire::hello::Peer;
 use wire::mds_api::Severity;
-use wire::{CsId, MdsId, Status};
+use wire::{MdsId, Status};
 
 /// Pause between entries of the event log about wrong passwords.
 const WARN_AGAIN: Duration = Duration::from_secs(1);
@@ -253,18 +256,11 @@ impl Master {
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())
         {
-            self.server_changed(cs);
+            self.announce(cs, Change::Session, cx);
             // A later master has to know the position of its journal when it returns.
             self.inventory.note_journals_soon(cx.now());
             self.retry_for_peers(cx);
         }
-    }
-
-    /// A session of a chunk server began or ended.
-    fn server_changed(&mut self, cs: CsId) {
-        self.counting.upheaval();
-        self.health.forget_server(cs);
-        self.coding.servers_changed();
     }
 
     /// A metadata server reports all others to which it has no connection.

@@ -4,6 +4,7 @@ use super::Master;
 use super::chunks::forks;
 use super::chunks::sets::Group;
 use super::clients::{delegations, leases};
+use super::servers::changes::Change;
 use crate::server::{Context, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
@@ -211,8 +212,7 @@ impl Master {
             }
             Effect::CsDropped { cs } => {
                 self.registry.dropped(cs, cx.now());
-                self.server_changed(cs);
-                self.repair.forget_server(cs);
+                self.announce(cs, Change::Dropped, cx);
                 self.expel(cs, &format!("the chunk server {REMOVED}"), cx);
                 self.recovery.tell_roster(None, &self.registry, cx);
             }

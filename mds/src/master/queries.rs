@@ -56,8 +56,9 @@ impl Master {
                 Request::Cs(CsRequest::MayGiveUp { chunk, epoch }) => {
                     let Some((cs, _)) = self.registry.shard_at(read.asker.conn) else { continue };
                     let servers = self.registry.servers(cx);
-                    let verdict =
-                        queries::may_give_up(cx.state, cs, *chunk, *epoch, &|cs| servers.liveness(cs));
+                    let verdict = queries::may_give_up(cx.state, cs, *chunk, *epoch, &|cs| {
+                        servers.fitness(cs).of_data()
+                    });
                     self.repair.may_give_up(*chunk, *epoch, verdict.is_ok(), cx.state);
                     ancestors::offer_as_donors(*chunk, read.asker.conn, &self.registry, cx);
                     match verdict {

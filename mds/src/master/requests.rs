@@ -356,19 +356,19 @@ impl Master {
             return self.read(asker, request, deadline, cx);
         };
         // A complaint counts only if this server can't reach the CS either. A dead primary is dropped without one.
-        let primary = view.primary();
-        let gone = |cs: &CsId| self.registry.is_gone(*cs, chunk, now);
-        let suspects =
-            |cs: &CsId| unreachable.contains(cs) || Some(*cs) == primary || self.registry.is_stalled(*cs);
-        let failed: Vec<CsId> = view.in_sync().filter(suspects).filter(gone).collect();
+        let servers = self.registry.servers(cx);
+        let suspects = |cs: CsId| {
+            unreachable.contains(&cs) || Some(cs) == view.primary() || servers.fitness(cs).must_leave_sets()
+        };
+        let failed = view.in_sync().filter(|cs| suspects(*cs) && servers.fitness(*cs).fails_chunk(chunk));
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
-        let change = leave_out(&view, failed, &self.registry, || &[], now);
+        let change = leave_out(&view, failed.collect(), servers, || &[]);
         if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
             return self.sets.ask(asker, vec![chunk], vec![change]);
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         if complains && deadline.is_over(now) {
-            self.progress.unreached(chunk, &unreachable, self.registry.servers(cx));
+            self.progress.unreached(chunk, &unreachable, servers);
         }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {

@@ -96,7 +96,7 @@ impl Report<'_, '_> {
             FragmentInfo {
                 fragment: id,
                 is_parity: nth >= record.encoding().data.into(),
-                state: fragment_state(record, fragment, &|cs| self.servers.liveness(cs)),
+                state: fragment_state(record, fragment, &|cs| self.servers.fitness(cs).of_data()),
                 cs: Some(fragment.cs).filter(|cs| *cs != NO_SERVER),
                 host: state.cluster().cs(fragment.cs).map_or_else(String::new, |server| server.host.clone()),
                 addr: self.servers.registry.addr_of(fragment.cs, id),

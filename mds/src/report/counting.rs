@@ -127,7 +127,7 @@ impl Report<'_, '_> {
         of(&Surroundings {
             servers: &servers,
             tiers: placement::tiers(&servers),
-            live: &|cs| self.servers.liveness(cs),
+            live: &|cs| self.servers.fitness(cs).of_data(),
             stage: &|chunk| self.repair.stage(chunk),
             has_gone: &|chunk| self.cx.state.chunks().losses().of(chunk).next().is_some(),
             base: &|chunk| {

@@ -36,8 +36,8 @@ impl Report<'_, '_> {
                 around,
                 away: &|cs| registry.away(cs, now),
                 addr: &|cs, chunk| registry.addr_of(cs, chunk),
-                is_slow: &|cs| registry.is_slow(cs, now),
-                offline_after: self.servers.offline_after(),
+                is_excluded: &|cs| self.servers.fitness(cs).is_excluded(),
+                offline_after: self.servers.offline_after,
                 may_place: self.servers.may_place(),
                 waiting: self.repair.stat(now).waiting,
             })

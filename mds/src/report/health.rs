@@ -46,6 +46,7 @@ impl Report<'_, '_> {
             for_repair: view.room_for(Claim::Repair),
             for_duplicates: view.room_for(Claim::Duplicate),
         };
+        let accepts = |view: &&CsView| servers.fitness(view.cs).takes_new_chunks() && view.room_bytes() > 0;
         let waiting = watch.waits.all();
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
@@ -67,11 +68,11 @@ impl Report<'_, '_> {
             cs_paths: watch.paths.between_cs(servers),
             client_paths: watch.paths.of_clients(servers),
             hosts: views.values().map(placed).collect(),
-            slow: views.keys().copied().filter(|cs| registry.is_slow(*cs, now)).collect(),
-            causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusion(*cs)?.cause))).collect(),
+            slow: views.keys().copied().filter(|cs| servers.fitness(*cs).is_excluded()).collect(),
+            causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusions.cause(*cs)?))).collect(),
             drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
-            accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
+            accepting: Some(views.values().filter(accepts).count()),
             rooms: views.values().map(|view| (view.cs, room(view))).collect(),
             policies: watch.policies.in_use(cx.state, shows_paths),
             sharing_chunks: counts.sharing,
@@ -149,7 +150,7 @@ impl Report<'_, '_> {
                 && !servers.state.cluster().in_maintenance(cs.cs)
         });
         let longest = awaited.filter_map(|cs| servers.registry.away(cs.cs, servers.now)).max()?;
-        Some(servers.offline_after().saturating_sub(longest))
+        Some(servers.offline_after.saturating_sub(longest))
     }
 
     fn notable_drives(&self, stat: &ClusterStat) -> Vec<(CsId, ServerDrives)> {
@@ -157,7 +158,7 @@ impl Report<'_, '_> {
             let drives =
                 self.cx.state.cluster().drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
             let has_warnings = drives.all().any(|drive| !drive.warnings().is_empty());
-            let is_excluded = self.servers.registry.exclusion(cs.cs).is_some();
+            let is_excluded = self.servers.registry.exclusions.cause(cs.cs).is_some();
             (has_warnings || is_excluded || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
         };
         stat.cs.iter().filter_map(notable).collect()

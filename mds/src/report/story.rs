@@ -19,7 +19,7 @@ pub struct Teller<'a> {
     /// How long a server has been away.
     pub away: &'a dyn Fn(CsId) -> Option<Duration>,
     pub addr: &'a dyn Fn(CsId, ChunkId) -> SocketAddr,
-    pub is_slow: &'a dyn Fn(CsId) -> bool,
+    pub is_excluded: &'a dyn Fn(CsId) -> bool,
     pub offline_after: Duration,
     /// False while too many hosts are offline.
     pub may_place: bool,
@@ -43,7 +43,8 @@ impl Teller<'_> {
     }
 
     fn status(&self, cs: CsId) -> CsStatus {
-        self.state.cluster().cs(cs).map_or(CsStatus::Dropped, |record| record.status(self.live(cs)))
+        let shown = (self.away)(cs).map_or(Liveness::Active, |_| self.live(cs));
+        self.state.cluster().cs(cs).map_or(CsStatus::Dropped, |record| record.status(shown))
     }
 
     fn those(&self, view: &ChunkView, role: Role, is_there: bool) -> Vec<CsId> {
@@ -102,9 +103,9 @@ impl Teller<'_> {
         if self.live(cs) != Liveness::Active {
             says += &match (self.away)(cs) {
                 Some(time) => format!("; its server has been down for {} s", time.as_secs()),
-                None => "; its server is down".into(),
+                None => "; its server makes no progress".into(),
             };
-        } else if (self.is_slow)(cs) {
+        } else if (self.is_excluded)(cs) {
             says += "; its server was slow, and is avoided for a while";
         }
         ReplicaStory {
@@ -316,7 +317,7 @@ impl Teller<'_> {
                 why.push("The server was removed from the cluster; its directory can be deleted.".into());
             }
         }
-        if (self.is_slow)(cs) {
+        if (self.is_excluded)(cs) {
             wrong.push("The server was much slower than the others.".into());
             next.push(
                 "The server gets no new replicas for a while (mds.wd.slow_tout); then it is tried again."
@@ -399,7 +400,7 @@ mod tests {
                 around: &around,
                 away: &|cs| away.contains(&cs.0).then_some(Duration::from_secs(12)),
                 addr: &|_, _| crate::master::servers::registry::UNKNOWN_ADDR,
-                is_slow: &|_| false,
+                is_excluded: &|_| false,
                 offline_after: Duration::from_secs(300),
                 may_place: true,
                 waiting: 5,

@@ -130,7 +130,7 @@ impl<'a> Planner<'a> {
     }
 
     fn outlook(&self, cs: CsId) -> Outlook {
-        match self.servers.liveness(cs) {
+        match self.servers.fitness(cs).of_data() {
             _ if cs == NO_SERVER || self.lost.contains(&cs) => Outlook::Lost,
             _ if self.added.contains(&cs) => Outlook::Up,
             Liveness::Active => Outlook::Up,
@@ -146,7 +146,9 @@ impl<'a> Planner<'a> {
     fn is_rebuild_paused(&self) -> bool {
         let state = self.servers.state;
         let is_missed = |view: &&CsView| {
-            !self.stays(view.cs) && !view.leaving && state.chunks().replica_count(view.cs) > 0
+            let is_offline =
+                self.lost.contains(&view.cs) || self.servers.fitness(view.cs).shown() == Liveness::Offline;
+            is_offline && !view.leaving && state.chunks().replica_count(view.cs) > 0
         };
         let hosts: SortedSet<[u8; 16]> =
             self.pool.servers().values().filter(is_missed).map(|view| view.host_id).collect();

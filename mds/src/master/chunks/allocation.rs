@@ -2,7 +2,6 @@
 
 use super::placement::{self, CsView, Pool};
 use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
-use crate::master::servers::last_resorts;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::topology::Topology;
 use crate::server::{Asker, Context};
@@ -49,8 +48,7 @@ fn place_on_last_resorts(
     if lacking == 0 || registry.in_grace(cx.now()) || registry.is_old_copy() {
         return None;
     }
-    let servers = registry.servers(cx);
-    let spare = last_resorts(servers, pool, &|cs| servers.liveness(cs));
+    let spare = registry.servers(cx).last_resorts(pool);
     let open: Vec<&CsView> = pool.candidates().collect();
     let added = placement::choose(&spare, policy, lacking, lacking, &open, &mut || cx.io.random())?;
     Some(open.iter().map(|view| view.cs).chain(added).collect())
@@ -79,7 +77,8 @@ pub fn refuse(
              chunk servers are available"
         )
     };
-    let states: Vec<_> = views.values().map(|view| (servers.liveness(view.cs), Room::of(view))).collect();
+    let states: Vec<_> =
+        views.values().map(|view| (servers.fitness(view.cs).shown(), Room::of(view))).collect();
     let status = refusal_status(&states, policy.minimum.into());
     if let Some(path) = &path {
         cx.log_event("MDS", Severity::Warn, message(path));

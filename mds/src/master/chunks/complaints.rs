@@ -3,22 +3,45 @@
 
 use super::repair::Repair;
 use super::sets::{leave_out, leave_outdated};
+use crate::master::cluster::health::HealthWatch;
 use crate::master::servers::progress::ProgressWatch;
-use crate::master::servers::registry::{CsRegistry, SlowVerdict};
+use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
-use crate::state::{ChunkView, SetAction, SetChange, State, config};
+use crate::state::{ChunkView, SetAction, SetChange, State};
 use shards::sabotage::{Sabotage, on};
 use std::cell::LazyCell;
-use std::time::Duration;
 use wire::cs_api::{BEHIND, ChunkReport, EMPTY};
 use wire::mds_api::Severity;
-use wire::{CsId, Role};
+use wire::{CsId, Role, Status};
+
+/// Why a primary suspects a replica. The wire carries a text, so the wording of some texts is part of the protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Reason {
+    /// The replica lacks writes.
+    Outdated,
+    /// The replica has answered with a status.
+    Refused,
+    /// Any other text: the network may be the cause.
+    Path,
+}
+
+impl Reason {
+    fn parse(text: &str) -> Reason {
+        let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
+        match text {
+            BEHIND | EMPTY => Reason::Outdated,
+            _ if statuses.any(|status| status.text() == text) => Reason::Refused,
+            _ => Reason::Path,
+        }
+    }
+}
 
 /// The parts of the master that a complaint changes.
 pub struct Complaints<'a> {
     pub registry: &'a mut CsRegistry,
     pub repair: &'a mut Repair,
     pub progress: &'a mut ProgressWatch,
+    pub health: &'a mut HealthWatch,
 }
 
 impl Complaints<'_> {
@@ -28,12 +51,21 @@ impl Complaints<'_> {
         primary: CsId,
         chunks: &[ChunkReport],
         suspects: &[CsId],
-        reason: &str,
+        text: &str,
         cx: &mut Context<'_>,
     ) -> Vec<SetChange> {
-        tracing::warn!(by = primary.0, ?suspects, chunks = chunks.len(), reason, "replicas_suspected");
-        if let (&[outdated], BEHIND | EMPTY) = (suspects, reason) {
-            return self.drop_outdated(primary, outdated, chunks, reason, cx);
+        let reason = Reason::parse(text);
+        let servers = self.registry.servers(cx);
+        let now = servers.now;
+        if reason == Reason::Path {
+            if self.progress.distrusts(primary, suspects, servers) {
+                return Vec::new();
+            }
+            self.health.paths.complaint(primary, suspects, now);
+        }
+        tracing::warn!(by = primary.0, ?suspects, chunks = chunks.len(), reason = text, "replicas_suspected");
+        if let (&[outdated], Reason::Outdated) = (suspects, reason) {
+            return self.drop_outdated(primary, outdated, chunks, text, cx);
         }
         if suspects == [primary] {
             let change = |r: &ChunkReport| {
@@ -42,9 +74,8 @@ impl Complaints<'_> {
             };
             return chunks.iter().map(change).collect();
         }
-        let now = cx.now();
         // Computed only if a needed suspect is gone: primaries repeat their complaints several times a second.
-        let candidates = LazyCell::new(|| self.registry.servers(cx).candidates());
+        let candidates = LazyCell::new(|| servers.candidates());
         let mut changes = Vec::new();
         for report in chunks {
             let Some(view) = cx.state.chunk(report.chunk) else { continue };
@@ -52,26 +83,25 @@ impl Complaints<'_> {
                 suspects.iter().copied().filter(|cs| *cs != primary && view.role_of(*cs).is_some()).collect();
             // Only the current primary may change the set; others are answered with the current one.
             if view.epoch == report.epoch && view.primary() == Some(primary) {
-                changes.extend(leave_out(&view, cs, self.registry, || &candidates, now));
+                changes.extend(leave_out(&view, cs, servers, || &candidates));
             }
         }
         drop(candidates);
+        if let Some(report) = chunks.first().filter(|_| changes.is_empty() && reason == Reason::Path) {
+            self.progress.unreached(report.chunk, suspects, servers);
+        }
         // A suspect that must stay is reported again and again: marked each time, it would never get repairs again.
-        if !changes.is_empty() {
-            for cs in suspects {
-                let is_learner = |report: &&ChunkReport| {
-                    let view = cx.state.chunk(report.chunk);
-                    view.is_some_and(|view| view.role_of(*cs) == Some(Role::Learner))
-                };
-                // Counted once for all chunks that fail together.
-                if !self.registry.is_suspected(*cs, now)
-                    && let Some(report) = chunks.iter().find(is_learner)
-                    && !self.registry.is_gone(*cs, report.chunk, now)
-                {
-                    self.repair.could_not_fill(primary, *cs, now);
-                }
+        for &cs in suspects.iter().filter(|_| !changes.is_empty()) {
+            let is_learner = |report: &&ChunkReport| {
+                cx.state.chunk(report.chunk).is_some_and(|view| view.role_of(cs) == Some(Role::Learner))
+            };
+            // Counted once for all chunks that fail together.
+            if self.registry.exclusions.suspect(cs, now)
+                && let Some(report) = chunks.iter().find(is_learner)
+                && !self.registry.servers(cx).fitness(cs).fails_chunk(report.chunk)
+            {
+                self.repair.could_not_fill(primary, cs, now);
             }
-            suspects.iter().for_each(|cs| self.registry.suspect(*cs, now));
         }
         changes
     }
@@ -111,35 +141,25 @@ impl Complaints<'_> {
         text: &str,
         cx: &mut Context<'_>,
     ) -> Vec<SetChange> {
-        let now = cx.now();
-        let is_there = |cs, chunk| self.registry.is_there(cs, chunk, now);
+        let servers = self.registry.servers(cx);
         let change = |report: &ChunkReport| {
             let view = cx.state.chunk(report.chunk)?;
-            let left = view.in_sync().filter(|cs| *cs != slow && is_there(*cs, report.chunk)).count();
+            let left = view
+                .in_sync()
+                .filter(|cs| *cs != slow && servers.fitness(*cs).serves_chunk(report.chunk))
+                .count();
             let spared = left >= usize::from(view.policy.minimum.max(1)) && view.role_of(slow).is_some();
             let told = view.epoch == report.epoch && view.primary() == Some(primary);
             let action = SetAction::Drop { cs: vec![slow], force: false };
             (spared && told).then_some(SetChange { chunk: report.chunk, epoch: report.epoch, action })
         };
-        let mut changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
-        let period = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
-        if !changes.is_empty() {
-            match self.registry.found_slow(slow, period, now) {
-                SlowVerdict::AlreadyExcluded => {}
-                // It is dropped nevertheless, as all requests would wait for it.
-                SlowVerdict::Needed if hangs => self.registry.suspect(slow, cx.now()),
-                SlowVerdict::Needed => changes.clear(),
-                SlowVerdict::Excluded(period) => {
-                    // Its other chunks would be slow too.
-                    self.repair.look_at_server(slow, cx.state);
-                    self.progress.announce(slow, now);
-                    let message = format!(
-                        "CS#{slow} is slow: {text} (measured by CS#{primary}). Where possible, it is not used for {} sec",
-                        period.as_secs()
-                    );
-                    cx.log_event("MDS", Severity::Warn, message);
-                }
+        let changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
+        if !changes.is_empty() && !self.registry.exclusions.complained(slow, text, cx.state, cx.now()) {
+            if !hangs {
+                return Vec::new();
             }
+            // It is dropped nevertheless, as all requests would wait for it.
+            self.registry.exclusions.suspect(slow, cx.now());
         }
         changes
     }
@@ -153,13 +173,13 @@ impl Complaints<'_> {
         cx: &Context<'_>,
     ) -> Vec<SetChange> {
         tracing::warn!(cs = cs.0, chunks = chunks.len(), reason, "replicas_damaged");
-        let now = cx.now();
-        let is_there = |cs, chunk| self.registry.is_there(cs, chunk, now);
+        let servers = self.registry.servers(cx);
         // A stale copy is damaged whatever the epoch; any other may have been filled since the report.
         let change = |report: &ChunkReport| {
             let view = cx.state.chunk(report.chunk)?;
             // If no other in-sync replica is up, a copy with a damaged block is better than none.
-            let spared = view.in_sync().any(|other| other != cs && is_there(other, report.chunk));
+            let spared =
+                view.in_sync().any(|other| other != cs && servers.fitness(other).serves_chunk(report.chunk));
             let concerned = match view.role_of(cs) {
                 Some(Role::Stale) => true,
                 Some(Role::InSync) => view.epoch == report.epoch && spared,
@@ -182,4 +202,33 @@ pub fn joined(primary: CsId, report: ChunkReport, learner: CsId, state: &State) 
     let is_of_now = |v: &ChunkView| v.epoch == epoch && v.primary() == Some(primary);
     let view = state.chunk(chunk).filter(|v| is_of_now(v) || on(Sabotage::StaleSetChanges));
     view.map(|_| SetChange { chunk, epoch, action: SetAction::Joined { cs: learner } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Chunk servers of earlier releases send these texts. With another wording, their complaints would blame the network.
+    #[test]
+    fn the_texts_of_complaints_keep_their_meaning() {
+        let outdated =
+            ["its version is behind that of another replica", "it was empty, and another replica was not"];
+        let refused = [
+            "the chunk's replica set has changed",
+            "this chunk server is not the primary of the chunk",
+            "the chunk is not ready",
+            "the file's lease was lost to another client or revoked",
+            "stored data does not match its checksum",
+            "malformed request",
+            "no space left",
+            "input/output error on the server's disk",
+            "no such chunk here",
+            "the replica already holds the chunk",
+            "the server is shutting down",
+            "the data is damaged, and no other replica of it is left",
+        ];
+        assert_eq!(outdated.map(Reason::parse), [Reason::Outdated; 2]);
+        assert_eq!(refused.map(Reason::parse), [Reason::Refused; 12]);
+        assert_eq!(["connecting: timed out", "connection reset", ""].map(Reason::parse), [Reason::Path; 3]);
+    }
 }

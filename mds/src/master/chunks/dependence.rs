@@ -4,7 +4,7 @@
 use super::coding::needs::Needs;
 use crate::master::servers::Servers;
 use crate::server::Pace;
-use crate::state::{ChunkView, Liveness, State};
+use crate::state::{ChunkView, State};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Dependence {
             return;
         }
         let others = || view.in_sync().filter(|cs| !all.contains(cs));
-        let up = || others().filter(|cs| servers.liveness(*cs) == Liveness::Active);
+        let up = || others().filter(|cs| servers.fitness(*cs).serves());
         let serving = up().filter(|cs| !servers.state.cluster().in_maintenance(*cs)).count();
         for (is_so, chunks) in [
             (others().next().is_none(), &mut self.last),

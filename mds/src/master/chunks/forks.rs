@@ -146,14 +146,14 @@ pub fn send_repair(
 /// Neither a fork nor a write waits for a server that is gone: the server is dropped from the set of the original
 /// if the set can spare it. In the grace time it may be on its way back, also if this master has closed its session.
 fn leave_out_who_is_gone(view: &ChunkView, awaited: &[CsId], registry: &CsRegistry, cx: &mut Context<'_>) {
-    let now = cx.now();
-    if registry.in_grace(now) {
+    let servers = registry.servers(cx);
+    if registry.in_grace(servers.now) {
         return;
     }
-    let is_dead = |cs: &CsId| registry.is_gone(*cs, view.chunk, now);
+    let is_dead = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
     // One that was found slow may hang, if others have made the fork. (Repair relieves slow primaries.)
     let is_late = view.in_sync().any(|cs| !awaited.contains(&cs)) && !view.in_sync().any(|cs| is_dead(&cs));
-    let hangs = |cs: &CsId| is_late && view.primary() != Some(*cs) && registry.is_slow(*cs, now);
+    let hangs = |cs: &CsId| is_late && view.primary() != Some(*cs) && servers.fitness(*cs).is_excluded();
     let is_gone = |cs: &CsId| is_dead(cs) || hangs(cs);
     // Others also wait for the watermark of the primary, even if that has made the fork.
     let is_awaited = |cs: &CsId| awaited.contains(cs) || view.primary() == Some(*cs);
@@ -161,7 +161,7 @@ fn leave_out_who_is_gone(view: &ChunkView, awaited: &[CsId], registry: &CsRegist
     if cs.is_empty() {
         return;
     }
-    let candidates = registry.servers(cx).candidates();
-    let Some(change) = leave_out(view, cs, registry, || &candidates, now) else { return };
+    let candidates = servers.candidates();
+    let Some(change) = leave_out(view, cs, servers, || &candidates) else { return };
     cx.propose_own(Internal::ChangeSets { changes: vec![change] });
 }

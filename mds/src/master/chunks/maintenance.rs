@@ -11,8 +11,9 @@ use super::dependence::{Chunks, DependenceScans};
 use super::repair::{Repair, evacuation};
 use crate::master::clients::sessions::Sessions;
 use crate::master::servers::Servers;
+use crate::master::servers::changes::Change;
 use crate::server::{Asker, Context, Pace};
-use crate::state::{Internal, Liveness, Maintenance, Refusal, no_such_mds};
+use crate::state::{Internal, Maintenance, Refusal, no_such_mds};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -48,27 +49,24 @@ pub struct Evacuations {
 }
 
 impl Evacuations {
+    /// Returns the servers whose maintenance has begun or ended.
     pub fn tick(
         &mut self,
         servers: Servers<'_>,
         repair: &mut Repair,
         sessions: &Sessions,
         cx: &mut Context<'_>,
-    ) {
+    ) -> Vec<(CsId, Change)> {
         let state = servers.state;
-        for ended in self
-            .servers
-            .extract_if(.., |server| !state.cluster().maintenance().iter().any(|host| server.is_of(host)))
-        {
-            repair.look_at_server(ended.cs, state);
-            repair.scan_anew(state); // Chunks without a place may have one there.
-        }
-        if state.cluster().maintenance().is_empty() {
-            return;
+        let hosts = state.cluster().maintenance();
+        let ended = self.servers.extract_if(.., |server| !hosts.iter().any(|host| server.is_of(host)));
+        let mut changes = Vec::from_iter(ended.map(|server| (server.cs, Change::MaintenanceEnded)));
+        if hosts.is_empty() {
+            return changes;
         }
         if servers.now >= self.retry_at {
             let now_ms = cx.wall_ms();
-            let expired = state.cluster().maintenance().iter().find(|host| host.until_ms <= now_ms);
+            let expired = hosts.iter().find(|host| host.until_ms <= now_ms);
             if let Some(Maintenance { host, until_ms, .. }) = expired {
                 cx.propose_own(Internal::EndMaintenance { host: host.clone(), until_ms: *until_ms });
                 self.retry_at = servers.now.after(RETRY_AFTER);
@@ -77,18 +75,13 @@ impl Evacuations {
             {
                 // The replicas are left to the next master: clients need one when their sets change.
                 self.retry_at = servers.now.after(RETRY_AFTER);
-                return;
+                return changes;
             }
         }
         if servers.registry.in_grace(servers.now) {
-            return;
+            return changes;
         }
-        for (cs, until_ms) in state
-            .cluster()
-            .maintenance()
-            .iter()
-            .flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms)))
-        {
+        for (cs, until_ms) in hosts.iter().flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms))) {
             if self.servers.iter().all(|server| server.cs != cs) {
                 let left = state.chunks().replica_count(cs) - state.chunks().coded().fragment_count(cs);
                 self.servers.push(Evacuation {
@@ -99,7 +92,7 @@ impl Evacuations {
                     left,
                     needed: 0,
                 });
-                repair.look_at_server(cs, state);
+                changes.push((cs, Change::MaintenanceBegan));
             }
         }
         if let Some(server) = self.servers.iter_mut().find(|server| server.after.is_some())
@@ -108,6 +101,7 @@ impl Evacuations {
             let note = ClientNote::Evacuated { cs: server.cs };
             state.leases().clients().iter().for_each(|client| sessions.tell(client.client, &note, cx));
         }
+        changes
     }
 
     /// Returns false if the request has to be tried again.
@@ -133,14 +127,8 @@ impl Evacuations {
     ) -> Result<bool, Refusal> {
         match request {
             MaintenanceRequest::List => {
-                let hosts = servers
-                    .state
-                    .cluster()
-                    .maintenance()
-                    .iter()
-                    .map(|host| self.progress(host, cx))
-                    .collect();
-                cx.reply(asker, &MdsReply::Maintenance(hosts));
+                let hosts = servers.state.cluster().maintenance().iter().map(|host| self.progress(host, cx));
+                cx.reply(asker, &MdsReply::Maintenance(hosts.collect()));
             }
             MaintenanceRequest::Check { host, mds } => {
                 let host = find_host(host, mds, servers)?;
@@ -172,8 +160,7 @@ impl Evacuations {
             MaintenanceRequest::Stop { host, force } => {
                 let Maintenance { host, cs, until_ms, .. } = find_in_maintenance(host, servers)?;
                 let is_expected = |cs: CsId| servers.state.cluster().is_member(cs);
-                let down =
-                    cs.iter().find(|cs| is_expected(**cs) && servers.liveness(**cs) != Liveness::Active);
+                let down = cs.iter().find(|cs| is_expected(**cs) && !servers.fitness(**cs).serves());
                 if let Some(cs) = down.filter(|_| !force) {
                     return invalid(format!(
                         "CS#{cs} on {host} is still down, so its replicas may be rebuilt at once. Start it first, or \
@@ -229,7 +216,7 @@ impl Evacuation {
     /// Passes over replicas that have left their sets or can't, up to the first that is about to. True at the end.
     fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair, pace: Pace) -> bool {
         let state = servers.state;
-        let is_up = |cs| servers.liveness(cs) == Liveness::Active;
+        let is_up = |cs| servers.fitness(cs).serves();
         let chunks = state.chunks().on_server(self.cs, self.after.expect("it is not finished"));
         let chunks = state.chunks().within_budget(chunks, pace.scale(CHECKED_PER_TICK));
         for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {

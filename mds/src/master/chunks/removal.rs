@@ -7,9 +7,7 @@ use super::placement::{self, Claim, CsView};
 use super::repair::Repair;
 use crate::master::servers::Servers;
 use crate::server::{Asker, Context, Pace};
-use crate::state::{
-    ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange, queries,
-};
+use crate::state::{ChunkView, CodingOp, CsRecord, Internal, Refusal, SetAction, SetChange, queries};
 use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
 use wire::mds_api::{MdsReply, RemovalStat};
@@ -114,9 +112,8 @@ impl Dropping {
         let chunks = state.chunks().within_budget(state.chunks().on_server(cs, self.after), DROPPED_AT_ONCE);
         self.after =
             chunks.last().copied().filter(|last| state.chunks().on_server(cs, *last).next().is_some())?;
-        let has_other = |view: &ChunkView| {
-            view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
-        };
+        let has_other =
+            |view: &ChunkView| view.in_sync().any(|other| other != cs && servers.fitness(other).serves());
         let views = chunks.into_iter().filter_map(|chunk| state.chunk(chunk)).filter(has_other);
         let action = || SetAction::Remove { cs, force: true };
         let changes = views.map(|view| SetChange { chunk: view.chunk, epoch: view.epoch, action: action() });
@@ -225,7 +222,7 @@ fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(
 /// Whether everything it holds can go elsewhere.
 fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
     is_known(servers, cs)?;
-    let is_there = servers.liveness(cs) == Liveness::Active;
+    let is_there = servers.fitness(cs).serves();
     if !is_there && let Some((count, example)) = described(dependence.last, servers) {
         let detail = format!(
             "CS#{cs} is down and holds the only good replica of {} (one is in {example}): start it first",

@@ -261,7 +261,7 @@ impl Repair {
     /// The replica that a chunk which is held up waits for ([`queries::may_give_up`]), if it is up. It has to become the
     /// learner even if it is slow or leaving, as its catch-up may not need the damaged blocks.
     fn awaited(&self, view: &ChunkView, world: &World<'_>) -> Option<CsId> {
-        let is_up = |cs: CsId| world.live(cs) == Liveness::Active;
+        let is_up = |cs: CsId| world.fitness(cs).serves_repair();
         if !self.held_up.contains(&view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
             return None;
         }
@@ -575,14 +575,8 @@ impl Repair {
         }
         match plan {
             Plan::Nothing => {
-                let is_suspected = |cs: &CsId| world.registry.is_suspected(*cs, world.now);
-                for cs in world
-                    .state
-                    .chunk(chunk)
-                    .iter()
-                    .flat_map(|view| view.with_role(Role::Stale))
-                    .filter(is_suspected)
-                {
+                let view = world.state.chunk(chunk)?;
+                for cs in view.with_role(Role::Stale).filter(|cs| world.fitness(*cs).pauses_repair()) {
                     self.on_suspects.entry(cs).or_default().insert(chunk);
                 }
                 None
@@ -707,7 +701,7 @@ impl Repair {
     fn read_news(&mut self, world: &World<'_>) {
         let mut most = world.pace.scale(SCAN_PER_STEP);
         while most > 0 {
-            let is_away = |(cs, _): &(CsId, Round)| world.live(*cs) != Liveness::Active;
+            let is_away = |(cs, _): &(CsId, Round)| !world.fitness(*cs).serves_repair();
             let next = self.news.iter().position(is_away).unwrap_or(0);
             let Some((cs, mut round)) = self.news.remove(next) else { return };
             let weight = |chunk| world.state.chunks().weight_of(chunk);
@@ -742,7 +736,7 @@ impl Repair {
     /// Queues a chunk, the earlier the fewer of its replicas are up. One that can wait is left to a later scan while very
     /// many are queued that are as urgent.
     fn look(&mut self, view: &ChunkView, world: &World<'_>) {
-        let is_up = |cs: &CsId| world.live(*cs) == Liveness::Active;
+        let is_up = |cs: &CsId| world.fitness(*cs).serves_repair();
         let urgency = match first_guess(view, is_up) {
             Urgency::OtherTier => world.reason_to_move(view).unwrap_or(Urgency::OtherTier),
             missing => missing,
@@ -803,7 +797,7 @@ impl Repair {
         let is_stale = |cs: CsId| view.role_of(cs) == Some(Role::Stale);
         let is_ready = |cs: CsId| world.can_be_filled(&view, cs, is_unfillable);
         let one_is_ready = view.with_role(Role::Stale).any(is_ready);
-        let live = |cs| match world.live(cs) {
+        let live = |cs| match world.fitness(cs).for_repair() {
             Liveness::Active if one_is_ready && is_stale(cs) && !is_ready(cs) => Liveness::Inactive,
             live => live,
         };
@@ -815,7 +809,7 @@ impl Repair {
             }
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
                 let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
-                let is_slow = world.registry.is_slow(cs, world.now) && !world.is_leaving(cs);
+                let is_slow = world.fitness(cs).is_excluded() && !world.is_leaving(cs);
                 let writes_wait = view.in_sync().count() < usize::from(view.policy.minimum);
                 if is_slow && !is_needed && !writes_wait {
                     return Plan::Nothing; // Looked at again when its exclusion ends.
@@ -932,9 +926,8 @@ pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool)
 
 /// Learners whose server went away. A complaint is not enough: it ends the copies of the primary that complained.
 fn lost_learners(view: &ChunkView, world: &World<'_>) -> Vec<CsId> {
-    let is_away = |cs: &CsId| world.registry.away(*cs, world.now).is_some() || world.registry.is_stalled(*cs);
-    view.with_role(Role::Learner).filter(is_away).collect()
+    view.with_role(Role::Learner).filter(|cs| !world.fitness(*cs).serves()).collect()
 }
 
 #[cfg(test)]
-mod tests;
+pub mod tests;

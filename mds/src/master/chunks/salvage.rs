@@ -87,8 +87,7 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
     let is_up = |cs: CsId, id: ChunkId| registry.conn_for(cs, id).is_some();
     let is_online = view.in_sync().any(|cs| is_up(cs, chunk));
     let base = state.chunks().coded().base_of(chunk).filter(|(_, record)| record.sealed.is_some());
-    let is_active =
-        |fragment: &Fragment| fragment.cs != NO_SERVER && servers.liveness(fragment.cs) == Liveness::Active;
+    let is_active = |fragment: &Fragment| servers.fitness(fragment.cs).serves();
     let lacking = base.filter(|(_, record)| record.spare(|f| is_active(f) && !f.is_damaged) < 0);
     if is_online && lacking.is_none() && state.chunks().losses().of(chunk).next().is_none()
         || !queries::is_used_below(state, chunk, top)
@@ -135,7 +134,9 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
 fn reachable_base(id: ChunkId, servers: Servers<'_>) -> Option<PlacedBase> {
     let mut placed = super::coding::placed(id, servers.state, servers.registry)?;
     for (fragment, place) in (id.0..).map(ChunkId).zip(&mut placed.places) {
-        if servers.registry.conn_for(place.cs, fragment).is_none() {
+        if servers.registry.conn_for(place.cs, fragment).is_none()
+            || servers.fitness(place.cs).must_leave_sets()
+        {
             place.addr.set_port(0);
         }
     }
@@ -158,7 +159,7 @@ fn obstacle(chunk: ChunkId, is_online: bool, down: &[CsId], servers: Servers<'_>
     }
     // Nothing is kept of a coded chunk, so its servers get their time to return.
     if state.chunks().coded().base_of(chunk).is_some()
-        && let Some(cs) = down.iter().find(|cs| servers.liveness(**cs) != Liveness::Offline)
+        && let Some(cs) = down.iter().find(|cs| servers.fitness(**cs).of_data() != Liveness::Offline)
     {
         return Some(format!(
             "it is coded, and CS#{cs} is not offline yet (mds.wd.offline_tout): start it, or wait"
@@ -233,10 +234,11 @@ pub fn fence(conn: ConnId, cs: CsId, registry: &CsRegistry, cx: &mut Context<'_>
 
 /// Puts abandoned chunks into `/lost+found` when a server is back, and forgets them when none is left.
 pub fn reclaim(registry: &CsRegistry, cx: &mut Context<'_>) {
-    let (state, now) = (cx.state, cx.now());
+    let state = cx.state;
+    let servers = registry.servers(cx);
     let is_dropped = |cs: &CsId| !state.cluster().is_member(*cs);
     let due = state.chunks().abandoned_chunks().filter_map(|(chunk, abandoned)| {
-        let back = abandoned.servers.iter().copied().find(|cs| registry.is_there(*cs, chunk, now));
+        let back = abandoned.servers.iter().copied().find(|cs| servers.fitness(*cs).serves_chunk(chunk));
         (back.is_some() && queries::may_add_lost_files(state.namespace(), state.snapshots())
             || abandoned.servers.iter().all(is_dropped))
         .then_some((chunk, back))

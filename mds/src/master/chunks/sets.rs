@@ -4,10 +4,9 @@
 //! use costs two rounds of the quorum, not a thousand. A change requested while none is in flight is proposed at once.
 
 use crate::master::chunks::placement::CsView;
-use crate::master::servers::registry::CsRegistry;
+use crate::master::servers::Servers;
 use crate::server::Asker;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
-use shards::Timestamp;
 use shards::sorted::SortedMap;
 use wire::{ChunkId, CsId, Epoch, Role};
 
@@ -92,19 +91,20 @@ impl SetQueue {
 pub fn leave_out<'a>(
     view: &ChunkView,
     lost: Vec<CsId>,
-    registry: &CsRegistry,
+    servers: Servers<'_>,
     candidates: impl FnOnce() -> &'a [CsView],
-    now: Timestamp,
 ) -> Option<SetChange> {
-    let is_there = |cs: CsId| registry.is_there(cs, view.chunk, now);
+    let is_there = |cs: CsId| servers.fitness(cs).serves_chunk(view.chunk);
+    let is_gone = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
     // Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
     let left: Vec<CsId> = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).collect();
     if lost.is_empty() || left.is_empty() {
         return None;
     }
+    let may_follow = |cs, last| servers.registry.may_follow(cs, last, view.chunk, servers.now);
     // A replica that is alone in sync can't be compared with another, and its loss stops the chunk.
     if let [last] = left[..]
-        && view.in_sync().any(|cs| lost.contains(&cs) && registry.may_follow(cs, last, view.chunk, now))
+        && view.in_sync().filter(is_gone).any(|cs| lost.contains(&cs) && may_follow(cs, last))
     {
         return None;
     }
@@ -114,7 +114,7 @@ pub fn leave_out<'a>(
     let can_take = |cs: CsId| view.role_of(cs) != Some(Role::InSync) && is_there(cs);
     // Who has a stale copy, or is being filled, needs no more room.
     let force = !is_spared
-        && lost.iter().all(|cs| registry.is_gone(*cs, view.chunk, now))
+        && lost.iter().all(is_gone)
         && (view.replicas.iter().any(|r| can_take(r.0)) || candidates().iter().any(|c| can_take(c.cs)));
     let action = SetAction::Drop { cs: lost, force };
     (is_spared || force).then_some(SetChange { chunk: view.chunk, epoch: view.epoch, action })

@@ -1,17 +1,21 @@
 //! The chunk servers at one moment: their records in the state together with what the registry has heard.
 
+pub mod changes;
 pub mod drives;
+mod exclusion;
+mod fitness;
 pub mod heartbeats;
 pub mod progress;
 pub mod registry;
 pub mod topology;
+
+pub use fitness::Fitness;
 
 use super::chunks::placement::{Availability, CsView, Pool};
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{Liveness, State, config};
 use registry::CsRegistry;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::cs_api::Space;
@@ -46,59 +50,25 @@ impl Margin {
     }
 }
 
-pub fn availability(
-    cs: CsId,
-    state: &State,
-    registry: &CsRegistry,
-    now: Timestamp,
-    offline_after: Duration,
-) -> Availability {
-    match registry.liveness(cs, now, offline_after) {
-        _ if state.cluster().in_maintenance(cs) => Availability::Closed,
-        Liveness::Offline => Availability::Gone,
-        // An earlier master has found it offline, and replaced its replicas.
-        Liveness::Inactive if state.chunks().replica_count(cs) == 0 => Availability::Gone,
-        Liveness::Inactive => Availability::Closed,
-        Liveness::Active if registry.is_slow(cs, now) || registry.is_old_copy() => Availability::Closed,
-        Liveness::Active if !registry.is_steady(cs, offline_after) => Availability::Avoided,
-        Liveness::Active => Availability::Open,
-    }
-}
-
-/// The servers that only a chunk below its minimum may use: those that run during their maintenance, and those that are slow
-/// but make progress. Either can last for long, and writes must not wait for its end.
-pub fn last_resorts<'a>(
-    Servers { state, registry, now }: Servers<'_>,
-    pool: &'a Pool,
-    live: &dyn Fn(CsId) -> Liveness,
-) -> Vec<&'a CsView> {
-    let is_avoided = |cs| state.cluster().in_maintenance(cs) || registry.is_slow(cs, now);
-    let is_up = |cs| live(cs) == Liveness::Active && !registry.is_stalled(cs);
-    let views = pool.servers().values().filter(|view| is_avoided(view.cs) && is_up(view.cs));
-    views.filter(|view| !view.leaving && view.room_bytes() > 0).collect()
-}
-
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,
     pub registry: &'a CsRegistry,
     pub now: Timestamp,
+    /// `mds.wd.offline_tout`.
+    pub offline_after: Duration,
 }
 
-impl Servers<'_> {
-    pub fn offline_after(&self) -> Duration {
-        Duration::from_millis(self.state.cluster().config_number(config::OFFLINE_TIMEOUT_MS))
+impl<'a> Servers<'a> {
+    pub fn new(state: &'a State, registry: &'a CsRegistry, now: Timestamp) -> Servers<'a> {
+        let offline_after = Duration::from_millis(state.cluster().config_number(config::OFFLINE_TIMEOUT_MS));
+        Servers { state, registry, now, offline_after }
     }
 
-    pub fn liveness(&self, cs: CsId) -> Liveness {
-        match self.registry.liveness(cs, self.now, self.offline_after()) {
-            Liveness::Offline
-                if self.state.cluster().in_maintenance(cs) && !on(Sabotage::RebuildInMaintenance) =>
-            {
-                Liveness::Inactive
-            }
-            live => live,
-        }
+    /// The servers with room that only a chunk below its minimum may use.
+    pub fn last_resorts<'p>(&self, pool: &'p Pool) -> Vec<&'p CsView> {
+        let restricted = pool.restricted().filter(|cs| self.fitness(*cs).is_last_resort());
+        restricted.map(|cs| &pool.servers()[&cs]).filter(|view| view.room_bytes() > 0).collect()
     }
 
     /// All chunk servers that have ever registered and were not dropped.
@@ -117,18 +87,14 @@ impl Servers<'_> {
     }
 
     /// What a [`Pool`] holds of these servers.
-    pub fn entries(
-        &self,
-        servers: impl Iterator<Item = CsId>,
-    ) -> impl Iterator<Item = (CsView, Availability)> {
-        let offline_after = self.offline_after();
-        self.views_of(servers).map(move |view| {
-            let availability = availability(view.cs, self.state, self.registry, self.now, offline_after);
+    fn entries(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = (CsView, Availability)> {
+        self.views_of(servers).map(|view| {
+            let availability = self.fitness(view.cs).availability();
             (view, availability)
         })
     }
 
-    /// A new copy of all servers. The master keeps one up to date ([`self::topology`]).
+    /// A new copy of all servers. The master keeps one up to date ([`topology`]).
     pub fn pool(&self) -> Pool {
         Pool::new(self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs)), self.max_partners())
     }
@@ -141,23 +107,17 @@ impl Servers<'_> {
 
     /// Chunk servers that may take new replicas.
     pub fn candidates(&self) -> Vec<CsView> {
-        self.views().into_values().filter(|view| self.may_take_more(view)).collect()
-    }
-
-    pub fn may_take_more(&self, v: &CsView) -> bool {
-        let is_slow = self.registry.is_slow(v.cs, self.now);
-        let is_well = !v.leaving && !is_slow && self.liveness(v.cs) == Liveness::Active;
-        is_well
-            && !self.state.cluster().in_maintenance(v.cs)
-            && !self.registry.is_old_copy()
-            && v.room_bytes() > 0
+        self.views()
+            .into_values()
+            .filter(|view| self.fitness(view.cs).takes_new_chunks() && view.room_bytes() > 0)
+            .collect()
     }
 
     pub fn tally(&self) -> Tally {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
         let mut offline_hosts = SortedSet::new();
         for (cs, record) in self.state.cluster().cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
-            match self.liveness(cs) {
+            match self.fitness(cs).shown() {
                 Liveness::Active => active += 1,
                 Liveness::Inactive => inactive += 1,
                 Liveness::Offline => {
@@ -190,14 +150,14 @@ impl Servers<'_> {
     pub fn info(&self, cs: CsId) -> Option<CsInfo> {
         let record = self.state.cluster().cs(cs)?;
         // One that was made and never started has not been away since this master began.
-        let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs) };
+        let liveness = if record.shards == 0 { Liveness::Inactive } else { self.fitness(cs).shown() };
         Some(self.registry.info(cs, record, liveness, self.state.chunks().replica_count(cs)))
     }
 
     /// The space of all servers that are expected to be there, and what they hold.
     pub fn physical_space(&self) -> Space {
         // The data of an offline server is copied elsewhere: it would be counted twice.
-        let is_there = |cs: &CsId| self.liveness(*cs) != Liveness::Offline;
+        let is_there = |cs: &CsId| self.fitness(*cs).shown() != Liveness::Offline;
         let there = self.state.cluster().cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
         there.filter(is_there).map(|cs| self.registry.space(cs)).sum()
     }
@@ -208,7 +168,7 @@ impl Servers<'_> {
         let policy = self.state.namespace().root_policy();
         // A server that is inactive is expected back soon. One whose space this master has never heard is not full.
         let takes_data =
-            |v: &&CsView| !v.leaving && v.total_bytes > 0 && self.liveness(v.cs) != Liveness::Offline;
+            |v: &&CsView| !v.leaving && v.total_bytes > 0 && self.fitness(v.cs).shown() != Liveness::Offline;
         let rooms: Vec<(&CsView, u64)> =
             views.values().filter(takes_data).map(|v| (v, v.room_bytes())).collect();
         FsStat {

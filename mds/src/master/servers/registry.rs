@@ -7,8 +7,11 @@
 //! - a CS is active when all its shards are registered;
 //! - the time a server is away counts from the loss of its first shard, at the earliest from when this master knew it.
 
+use super::Servers;
+use super::changes::Change;
+use super::exclusion::Exclusions;
 use crate::master::chunks::placement::CsView;
-use crate::master::servers::Servers;
+
 use crate::server::Context;
 use crate::state::{ChunkView, CsRecord, Liveness, State};
 use shards::service::OLD_COPY;
@@ -26,14 +29,8 @@ pub const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub const GRACE: Duration = Duration::from_secs(2);
 /// This much more for each shard: all come at once, and their handshakes take the metadata servers a third of this.
 pub const GRACE_PER_SHARD: Duration = Duration::from_micros(500);
-/// A server found slow again within this time after its exclusion is excluded twice as long, up to 16 times.
-const AGAIN: Duration = Duration::from_secs(600);
 /// Only times away that are shorter add up: then the process crashes and is restarted. A reboot takes longer.
 const RESTART: Duration = Duration::from_secs(60);
-/// At most one in this many servers is excluded because it is slow; one always may be.
-const SLOW_SHARE: usize = 5;
-/// After a primary complained about a CS, it gets no repairs for this long.
-const SUSPECTED_FOR: Duration = Duration::from_secs(3);
 
 /// A server that is heard this long after another has claimed its number is alive: its last heartbeats are not just late.
 const PROVES_ALIVE: Duration = Duration::from_secs(2);
@@ -59,35 +56,6 @@ struct Rates {
     write_bytes: u64,
 }
 
-/// A server that was found slow is excluded: it gets no replicas.
-#[derive(Clone, Copy)]
-struct SlowPeriod {
-    until: Timestamp,
-    /// How often it was found slow in a row.
-    times: u32,
-    /// Whether the end of the period was reported.
-    ended: bool,
-}
-
-/// Probes have proved a fault of a server, which is excluded until they find it well.
-#[derive(Clone, Copy)]
-pub struct Exclusion {
-    pub cause: health::Cause,
-    pub since: Timestamp,
-    /// Its requests do not end at present, so it counts as gone.
-    pub is_stalled: bool,
-}
-
-/// Outcome of a complaint that a server is slow.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SlowVerdict {
-    /// It is excluded from now on, for this time.
-    Excluded(Duration),
-    AlreadyExcluded,
-    /// So many others are excluded already that this one is needed.
-    Needed,
-}
-
 #[derive(Default)]
 struct Server {
     shards: SortedMap<ShardIndex, Session>,
@@ -108,9 +76,7 @@ struct Server {
     lost_before: Duration,
     /// Since when a process at another address has claimed to be this server.
     contested_since: Option<Timestamp>,
-    suspected_at: Option<Timestamp>,
-    slow: Option<SlowPeriod>,
-    exclusion: Option<Exclusion>,
+
     /// The state last written to the event log.
     told: Option<Liveness>,
     /// Replicas placed on it since its last heartbeat: counted as load, so that a burst of allocations is spread.
@@ -155,6 +121,7 @@ pub enum NotAdmitted {
     Contested(String),
 }
 
+#[derive(Default)]
 pub struct CsRegistry {
     servers: SortedMap<CsId, Server>,
     /// Which shard each connection is.
@@ -164,46 +131,28 @@ pub struct CsRegistry {
     pub grace: Duration,
     /// A shard without a heartbeat for longer counts as unreachable if somebody complains.
     pub silence_timeout: Duration,
-    /// Grows whenever a server may have become able or unable to take new replicas.
+    /// Grows whenever a session may have made a server able or unable to take new replicas.
     version: u64,
     /// Servers that hold chunks newer than the state.
     ahead: SortedSet<CsId>,
     /// Servers that were dropped under this master.
     dropped_at: SortedMap<CsId, Timestamp>,
-}
-
-/// A CS whose state changed, for the event log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Change {
-    pub cs: CsId,
-    pub now: Liveness,
-    /// For how long not all shards were registered ([`CsRegistry::away`]).
-    pub silent_s: u64,
-}
-
-impl Default for CsRegistry {
-    fn default() -> CsRegistry {
-        CsRegistry::new(Timestamp(0))
-    }
+    pub exclusions: Exclusions,
 }
 
 impl CsRegistry {
     pub fn new(now: Timestamp) -> CsRegistry {
         CsRegistry {
-            servers: SortedMap::new(),
-            by_conn: SortedMap::new(),
             since: now,
             grace: GRACE,
             silence_timeout: wire::SILENCE_TIMEOUT,
-            version: 0,
-            ahead: SortedSet::new(),
-            dropped_at: SortedMap::new(),
+            ..CsRegistry::default()
         }
     }
 
     /// The servers now, with their records in the state.
     pub fn servers<'a, 'c: 'a>(&'a self, cx: &Context<'c>) -> Servers<'a> {
-        Servers { state: cx.state, registry: self, now: cx.now() }
+        Servers::new(cx.state, self, cx.now())
     }
 
     pub fn version(&self) -> u64 {
@@ -307,7 +256,7 @@ impl CsRegistry {
         server.shard_count = r.shards;
         server.flags.clone_from(&r.flags);
         server.shards.retain(|shard, _| shard.0 < r.shards);
-        server.suspected_at = None;
+        self.exclusions.registered(r.cs);
         if server.shards.len() == usize::from(r.shards)
             && let Some(since) = server.missing_since.take()
         {
@@ -454,25 +403,19 @@ impl CsRegistry {
         }
     }
 
-    /// Whether the shard that owns `chunk` is gone: it has no session, is late with heartbeats or stalled. During the grace
-    /// time of a new master a shard that has not registered yet does not count as gone.
-    pub fn is_gone(&self, cs: CsId, chunk: ChunkId, now: Timestamp) -> bool {
+    /// Whether the shard that owns `chunk` has no session, or is late with heartbeats. In the grace time of a new master, a
+    /// shard that has not registered yet does not count.
+    pub(super) fn is_silent(&self, cs: CsId, chunk: ChunkId, now: Timestamp) -> bool {
         let Some(server) = self.servers.get(&cs) else { return !self.in_grace(now) };
         let shard = shard_of(chunk, server.shard_count);
         match server.shards.get(&shard) {
-            Some(session) => now.since(session.heard) > self.silence_timeout || self.is_stalled(cs),
+            Some(session) => now.since(session.heard) > self.silence_timeout,
             None => server.addrs.contains_key(&shard) || !self.in_grace(now),
         }
     }
 
-    /// Whether the shard that owns `chunk` has a session, and its heartbeats are not late. At first nobody is there for a
-    /// new master, and nobody gone.
-    pub fn is_there(&self, cs: CsId, chunk: ChunkId, now: Timestamp) -> bool {
-        self.conn_for(cs, chunk).is_some() && !self.is_gone(cs, chunk, now)
-    }
-
-    /// Whether `gone` was silent together with `back`, which has just been heard again. Then this master may have been
-    /// the one that was cut off, and `gone` is only slower to reconnect.
+    /// Whether `gone`, which fails the chunk, was silent together with `back`, which has just been heard again. Then
+    /// this master may have been the one that was cut off, and `gone` is only slower to reconnect.
     pub fn may_follow(&self, gone: CsId, back: CsId, chunk: ChunkId, now: Timestamp) -> bool {
         let session = |server: &Server| {
             let session = server.shards.get(&shard_of(chunk, server.shard_count))?;
@@ -480,13 +423,11 @@ impl CsRegistry {
         };
         let Some((_, back_at)) = self.servers.get(&back).and_then(session) else { return false };
         let heard_last = self.servers.get(&gone).and_then(|s| session(s).map(|s| s.0).or(s.missing_since));
-        now.since(back_at) < GRACE
-            && self.is_gone(gone, chunk, now)
-            && heard_last.is_none_or(|heard| heard < back_at)
+        now.since(back_at) < GRACE && heard_last.is_none_or(|heard| heard < back_at)
     }
 
     /// Whether all its shards are registered, and no heartbeat is late.
-    pub fn is_heard(&self, cs: CsId, now: Timestamp) -> bool {
+    pub(super) fn is_heard(&self, cs: CsId, now: Timestamp) -> bool {
         let is_punctual = |session: &Session| now.since(session.heard) <= self.silence_timeout;
         self.servers.get(&cs).is_some_and(|s| s.missing_since.is_none() && s.shards.values().all(is_punctual))
     }
@@ -504,7 +445,7 @@ impl CsRegistry {
         self.servers.get(&cs).map_or_else(Vec::new, |s| s.shards.values().map(|s| s.conn).collect())
     }
 
-    pub fn liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
+    fn liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
         match self.away(cs, now) {
             None => Liveness::Active,
             Some(time) if time < offline_after => Liveness::Inactive,
@@ -521,108 +462,8 @@ impl CsRegistry {
 
     /// Whether it may get new replicas. Not if it would count as offline as soon as it is lost again: they would all be
     /// copied elsewhere each time.
-    pub fn is_steady(&self, cs: CsId, offline_after: Duration) -> bool {
+    pub(super) fn is_steady(&self, cs: CsId, offline_after: Duration) -> bool {
         self.servers.get(&cs).is_none_or(|server| server.lost_before < offline_after)
-    }
-
-    /// A primary could not reach this CS.
-    pub fn suspect(&mut self, cs: CsId, now: Timestamp) {
-        if let Some(server) = self.servers.get_mut(&cs) {
-            server.suspected_at = Some(now);
-        }
-    }
-
-    /// A primary found a server slow.
-    pub fn found_slow(&mut self, cs: CsId, period: Duration, now: Timestamp) -> SlowVerdict {
-        self.found_slow_beside(cs, period, |other| other == cs, now)
-    }
-
-    /// The same, but servers that are exempt do not count towards the limit of excluded ones.
-    pub fn found_slow_beside(
-        &mut self,
-        cs: CsId,
-        period: Duration,
-        is_exempt: impl Fn(CsId) -> bool,
-        now: Timestamp,
-    ) -> SlowVerdict {
-        let excluded =
-            self.servers.keys().filter(|other| self.is_slow(**other, now) && !is_exempt(**other)).count();
-        let most = (self.servers.len() / SLOW_SHARE).max(1);
-        let Some(server) = self.servers.get_mut(&cs) else { return SlowVerdict::Needed };
-        let times = match server.slow {
-            Some(slow) if slow.until > now => return SlowVerdict::AlreadyExcluded,
-            _ if excluded >= most => return SlowVerdict::Needed,
-            Some(slow) if now.since(slow.until) < AGAIN => slow.times + 1,
-            _ => 1,
-        };
-        let period = period * (1 << (times - 1).min(4));
-        server.slow = Some(SlowPeriod { until: now.after(period), times, ended: false });
-        self.version += 1;
-        SlowVerdict::Excluded(period)
-    }
-
-    /// Excludes a server that was found slow, until [`CsRegistry::readmit`].
-    pub fn exclude(&mut self, cs: CsId, exclusion: Exclusion) {
-        self.set_exclusion(cs, Some(exclusion), Timestamp(u64::MAX));
-    }
-
-    pub fn readmit(&mut self, cs: CsId, now: Timestamp) {
-        self.set_exclusion(cs, None, now);
-    }
-
-    fn set_exclusion(&mut self, cs: CsId, exclusion: Option<Exclusion>, until: Timestamp) {
-        let server = self.servers.get_mut(&cs).expect("it was found slow");
-        server.slow.as_mut().expect("it was found slow").until = until;
-        server.exclusion = exclusion;
-    }
-
-    pub fn exclusion(&self, cs: CsId) -> Option<Exclusion> {
-        self.servers.get(&cs)?.exclusion
-    }
-
-    pub fn is_stalled(&self, cs: CsId) -> bool {
-        self.exclusion(cs).is_some_and(|exclusion| exclusion.is_stalled)
-    }
-
-    /// Whether it is excluded because it was found slow.
-    pub fn is_slow(&self, cs: CsId, now: Timestamp) -> bool {
-        self.servers.get(&cs).and_then(|s| s.slow).is_some_and(|slow| slow.until > now)
-    }
-
-    /// Servers whose exclusion has ended, each once.
-    pub fn take_readmitted(&mut self, now: Timestamp) -> Vec<CsId> {
-        let mut readmitted = Vec::new();
-        for (cs, server) in &mut self.servers {
-            if let Some(slow) = server.slow.as_mut().filter(|s| !s.ended && s.until <= now) {
-                slow.ended = true;
-                readmitted.push(*cs);
-            }
-        }
-        readmitted
-    }
-
-    /// Servers that are no longer suspected, each once.
-    pub fn take_unsuspected(&mut self, now: Timestamp) -> Vec<CsId> {
-        let is_over =
-            |server: &mut Server| server.suspected_at.take_if(|at| now.since(*at) >= SUSPECTED_FOR).is_some();
-        self.servers.iter_mut().filter_map(|(cs, server)| is_over(server).then_some(*cs)).collect()
-    }
-
-    /// Whether a primary complained about a server a moment ago.
-    pub fn is_suspected(&self, cs: CsId, now: Timestamp) -> bool {
-        self.servers.get(&cs).and_then(|s| s.suspected_at).is_some_and(|at| now.since(at) < SUSPECTED_FOR)
-    }
-
-    /// Liveness for repairs: a suspected CS counts as inactive, and a stalled one is replaced like one that is down.
-    pub fn repair_liveness(&self, cs: CsId, now: Timestamp, offline_after: Duration) -> Liveness {
-        let stalled = self.exclusion(cs).filter(|exclusion| exclusion.is_stalled);
-        match self.liveness(cs, now, offline_after) {
-            _ if stalled.is_some_and(|stalled| now.since(stalled.since) >= offline_after) => {
-                Liveness::Offline
-            }
-            Liveness::Active if stalled.is_some() || self.is_suspected(cs, now) => Liveness::Inactive,
-            other => other,
-        }
     }
 
     /// Chunk servers whose state has changed since it was last returned here.
@@ -631,7 +472,7 @@ impl CsRegistry {
         known: impl Iterator<Item = CsId>,
         now: Timestamp,
         offline_after: Duration,
-    ) -> Vec<Change> {
+    ) -> Vec<(CsId, Change)> {
         let grace = self.in_grace(now);
         let mut changes = Vec::new();
         for cs in known {
@@ -649,7 +490,7 @@ impl CsRegistry {
                 continue;
             }
             server.told = Some(live);
-            changes.push(Change { cs, now: live, silent_s });
+            changes.push((cs, Change::Shown(live, silent_s)));
         }
         changes
     }
@@ -659,6 +500,7 @@ impl CsRegistry {
             self.by_conn.remove(&conn);
         }
         self.servers.remove(&cs);
+        self.exclusions.forget(cs);
         self.version += 1;
     }
 
@@ -810,10 +652,10 @@ mod tests {
         };
         (0..33).for_each(|n| run(&mut r, n));
         let told = |r: &mut CsRegistry, ms| r.take_changes([CsId(1)].into_iter(), at(ms), OFFLINE);
-        let inactive = Change { cs: CsId(1), now: Liveness::Inactive, silent_s: 296 };
-        assert_eq!(told(&mut r, 329_000), [inactive]);
+
+        assert_eq!(told(&mut r, 329_000), [(CsId(1), Change::Shown(Liveness::Inactive, 296))]);
         (33..35).for_each(|n| run(&mut r, n));
-        assert_eq!(told(&mut r, 341_001), [Change { now: Liveness::Offline, silent_s: 306, ..inactive }]);
+        assert_eq!(told(&mut r, 341_001), [(CsId(1), Change::Shown(Liveness::Offline, 306))]);
         r.register(ConnId(99), &shard, at(350_000)).unwrap();
         assert_eq!(r.liveness(CsId(1), at(350_000), OFFLINE), Liveness::Active);
         told(&mut r, 649_000);
@@ -828,29 +670,29 @@ mod tests {
     fn a_lost_connection_is_known_at_once_and_an_unknown_server_after_the_grace() {
         let mut r = CsRegistry::new(at(0));
         let chunk = ChunkId(9);
-        assert!(!r.is_gone(CsId(1), chunk, at(100)), "it may be on its way");
-        assert!(!r.is_there(CsId(1), chunk, at(100)), "others must not rely on it");
-        assert!(r.is_gone(CsId(1), chunk, at(2100)));
+        assert!(!r.is_silent(CsId(1), chunk, at(100)), "it may be on its way");
+
+        assert!(r.is_silent(CsId(1), chunk, at(2100)));
         for shard in 0..2 {
             r.register(ConnId(shard), &registration(shard as u16, 5), at(2100)).unwrap();
         }
-        assert!(!r.is_gone(CsId(1), chunk, at(2200)));
-        assert!(r.is_gone(CsId(1), chunk, at(4200)), "no heartbeat for 2.1 s");
+        assert!(!r.is_silent(CsId(1), chunk, at(2200)));
+        assert!(r.is_silent(CsId(1), chunk, at(4200)), "no heartbeat for 2.1 s");
         r.silence_timeout = Duration::from_secs(3);
-        assert!(!r.is_gone(CsId(1), chunk, at(4200)), "that is not long in this cluster");
+        assert!(!r.is_silent(CsId(1), chunk, at(4200)), "that is not long in this cluster");
         r.heartbeat(ConnId(0), Space::default(), Load::default(), at(4200));
         r.heartbeat(ConnId(1), Space::default(), Load::default(), at(4200));
-        assert!(!r.is_gone(CsId(1), chunk, at(4201)));
+        assert!(!r.is_silent(CsId(1), chunk, at(4201)));
         let owner = r.conn_for(CsId(1), chunk).unwrap();
         r.disconnected(owner, at(4202));
-        assert!(r.is_gone(CsId(1), chunk, at(4202)));
+        assert!(r.is_silent(CsId(1), chunk, at(4202)));
     }
 
     #[test]
     fn many_shards_have_longer_to_find_a_new_master() {
         let mut r = CsRegistry::new(at(0));
         r.grace += GRACE_PER_SHARD * 12_000;
-        assert!(!r.is_gone(CsId(1), ChunkId(9), at(7999)) && r.is_gone(CsId(1), ChunkId(9), at(8000)));
+        assert!(!r.is_silent(CsId(1), ChunkId(9), at(7999)) && r.is_silent(CsId(1), ChunkId(9), at(8000)));
     }
 
     #[test]
@@ -950,34 +792,6 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_server_is_excluded_and_never_too_many_at_once() {
-        let period = Duration::from_secs(60);
-        let mut r = CsRegistry::new(at(0));
-        for n in 1..=3 {
-            let shard = Registration { cs: CsId(n), ..registration(0, 5) };
-            r.register(ConnId(u64::from(n)), &shard, at(0)).unwrap();
-        }
-        assert_eq!(r.found_slow(CsId(1), period, at(0)), SlowVerdict::Excluded(period));
-        assert_eq!(r.found_slow(CsId(1), period, at(1000)), SlowVerdict::AlreadyExcluded);
-        assert_eq!(r.found_slow(CsId(2), period, at(1000)), SlowVerdict::Needed);
-        assert!(r.is_slow(CsId(1), at(59_999)) && !r.is_slow(CsId(1), at(60_000)));
-        assert!(r.take_readmitted(at(59_999)).is_empty());
-        assert_eq!(r.take_readmitted(at(60_000)), [CsId(1)]);
-        assert!(r.take_readmitted(at(60_000)).is_empty());
-        assert_eq!(r.found_slow(CsId(1), period, at(70_000)), SlowVerdict::Excluded(period * 2), "again");
-        assert_eq!(
-            r.found_slow(CsId(2), period, at(190_000)),
-            SlowVerdict::Excluded(period),
-            "it is its turn"
-        );
-        assert_eq!(
-            r.found_slow(CsId(1), period, at(790_001)),
-            SlowVerdict::Excluded(period),
-            "well for long"
-        );
-    }
-
-    #[test]
     fn a_master_that_stood_still_gives_everybody_time() {
         let mut r = CsRegistry::new(at(0));
         r.register(ConnId(1), &registration(0, 5), at(0)).unwrap();
@@ -995,9 +809,9 @@ mod tests {
         r.register(ConnId(1), &registration(0, 5), at(0)).unwrap();
         r.register(ConnId(2), &registration(1, 5), at(0)).unwrap();
         let told = r.take_changes(known(), at(200), OFFLINE);
-        assert_eq!(told, [Change { cs: CsId(1), now: Liveness::Active, silent_s: 0 }]);
+        assert_eq!(told, [(CsId(1), Change::Shown(Liveness::Active, 0))]);
         let told = r.take_changes(known(), at(5000), OFFLINE);
-        assert_eq!(told, [Change { cs: CsId(2), now: Liveness::Inactive, silent_s: 5 }]);
+        assert_eq!(told, [(CsId(2), Change::Shown(Liveness::Inactive, 5))]);
         assert!(r.take_changes(known(), at(6000), OFFLINE).is_empty());
     }
 
@@ -1008,6 +822,6 @@ mod tests {
         let late = 10 * OFFLINE.as_millis() as u64;
         assert!(r.take_changes(known(), at(late), OFFLINE).is_empty());
         let told = r.take_changes(known(), at(late + 3000), OFFLINE);
-        assert_eq!(told, [Change { cs: CsId(1), now: Liveness::Inactive, silent_s: 3 }]);
+        assert_eq!(told, [(CsId(1), Change::Shown(Liveness::Inactive, 3))]);
     }
 }

@@ -79,7 +79,7 @@ impl Balance {
             return;
         }
         let mut tiers = SortedMap::<u8, Vec<(f64, &CsView)>>::new();
-        for view in views.values().filter(|view| world.is_up(view.cs)) {
+        for view in views.values().filter(|view| world.fitness(view.cs).serves()) {
             tiers.entry(view.tier).or_default().push((self.level(view), view));
         }
         for (tier, mut levels) in tiers {

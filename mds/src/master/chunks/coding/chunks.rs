@@ -379,7 +379,7 @@ impl Converter {
             return Outlook::Done; // Each try would write fragments up to the lost block.
         }
         let is_healthy = view.replicas.len() >= view.policy.minimum.into()
-            && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.is_up(*cs));
+            && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves());
         if !is_healthy || state.recovery().is_some() {
             return self.later(chunk);
         }
@@ -387,7 +387,8 @@ impl Converter {
             || state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(REACH));
         let shared = relatives().filter_map(|relative| base_to_share(chunk, relative, encoding, state));
         let mut shared = shared.filter_map(|base| Some((base, state.chunks().coded().base(base)?)));
-        let step = match shared.find(|(_, record)| record.spare(|f| world.is_up(f.cs) && !f.is_damaged) >= 0)
+        let step = match shared
+            .find(|(_, record)| record.spare(|f| world.fitness(f.cs).serves() && !f.is_damaged) >= 0)
         {
             Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
             Some(_) => return self.later(chunk),

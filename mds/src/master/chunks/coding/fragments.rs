@@ -8,7 +8,7 @@
 
 use super::balance::Balance;
 use super::jobs::{Jobs, Task};
-use super::{World, is_up, placed};
+use super::{World, placed};
 use crate::master::chunks::placement::{self, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
@@ -66,7 +66,12 @@ impl<'a> Subject<'a> {
         let users =
             state.chunks().coded().users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
         let policy = users.map(|view| view.policy).min_by_key(|policy| std::cmp::Reverse(policy.domain))?;
-        Some(Subject { id, record, policy, spare: record.spare(|f| is_up(servers, f.cs) && !f.is_damaged) })
+        Some(Subject {
+            id,
+            record,
+            policy,
+            spare: record.spare(|f| servers.fitness(f.cs).serves() && !f.is_damaged),
+        })
     }
 
     fn is_whole(&self) -> bool {
@@ -153,12 +158,13 @@ impl Rebuilder {
     fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
         let (state, mut fragments) = (servers.state, Vec::new());
         self.doubted_servers.retain(|&cs, &mut count| {
-            fragments.extend(state.chunks().coded().fragments_on(cs).rev().take(if is_up(servers, cs) {
+            let serves = servers.fitness(cs).serves();
+            fragments.extend(state.chunks().coded().fragments_on(cs).rev().take(if serves {
                 count
             } else {
                 0
             }));
-            !is_up(servers, cs) && state.chunks().coded().fragment_count(cs) > 0
+            !serves && state.chunks().coded().fragment_count(cs) > 0
         });
         if state.recovery().is_none() {
             self.recovered.clear();
@@ -256,7 +262,7 @@ impl Rebuilder {
             let place = cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
                 Some((Subject::of(base, world.servers)?, record.fragments[nth].cs))
             });
-            let place = place.filter(|(_, cs)| world.is_up(*cs));
+            let place = place.filter(|(_, cs)| world.fitness(*cs).serves());
             if place.is_none_or(|(subject, cs)| {
                 !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, scheduler, cx)
             }) {
@@ -276,26 +282,28 @@ impl Rebuilder {
         cx: &mut Context<'_>,
     ) -> Outlook {
         let (mut waits, is_readable) =
-            (false, subject.record.spare(|fragment| world.is_up(fragment.cs)) >= 0);
+            (false, subject.record.spare(|fragment| world.fitness(fragment.cs).serves()) >= 0);
         // Each choice of a server must know the one before.
         let mut is_changing = subject.fragments().any(|(id, _)| jobs.is_busy(id) && !jobs.is_running(id));
         for (id, fragment) in subject.fragments().filter(|(id, _)| !jobs.is_busy(*id)).collect::<Vec<_>>() {
             let holder = found.get(&id).filter(|cs| fragment.cs == NO_SERVER && fragment.next != Some(**cs));
             let step = match (
                 fragment.next,
-                holder.filter(|cs| world.is_up(**cs) && !cx.state.chunks().deletions().contains(**cs, id)),
+                holder.filter(|cs| {
+                    world.fitness(**cs).serves() && !cx.state.chunks().deletions().contains(**cs, id)
+                }),
             ) {
                 (_, Some(&on)) => {
                     self.doubted.entry(id).or_insert(false);
                     Some(FragmentStep::Found { on })
                 }
-                (Some(next), _) if !world.is_up(next) => Some(FragmentStep::Move { to: None }),
+                (Some(next), _) if !world.fitness(next).serves() => Some(FragmentStep::Move { to: None }),
                 _ if !is_readable || jobs.is_paused(id, cx.now()) => None,
                 (Some(next), _) => {
                     waits |= !start(subject, id, next, true, world, jobs, scheduler, cx);
                     None
                 }
-                (None, _) if fragment.is_damaged && world.is_up(fragment.cs) => {
+                (None, _) if fragment.is_damaged && world.fitness(fragment.cs).serves() => {
                     // Its server may be full or failing, so other ones are tried now and then.
                     let is_leaving = world.view(fragment.cs).is_some_and(|view| view.leaving);
                     let tries_another =
@@ -420,13 +428,9 @@ fn loss_text(base: ChunkId, state: &State) -> String {
 
 /// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance.
 fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
-    let servers = world.servers;
-    let is_leaving = servers.state.cluster().cs(cs).is_none_or(|record| record.draining);
-    world.may_place
-        && !is_up(servers, cs)
-        && (is_leaving
-            || servers.liveness(cs) == Liveness::Offline
-            || subject.spare <= 0 && !servers.state.cluster().in_maintenance(cs))
+    let fitness = world.fitness(cs);
+    let is_urgent = subject.spare <= 0 && !world.servers.state.cluster().in_maintenance(cs);
+    world.may_place && !fitness.serves() && (is_urgent || fitness.for_repair() == Liveness::Offline)
 }
 
 /// A server for a lost fragment. If its base can lose no other, it may use the margin of free space.
@@ -455,7 +459,7 @@ fn new_place(
         let has_space = |view: &CsView| missing.fits_on(view, world.pool) && !view.leaving;
         let all = world.pool.servers().values();
         let candidates: Vec<&CsView> =
-            all.filter(|view| is_free(view) && has_space(view) && world.is_up(view.cs)).collect();
+            all.filter(|view| is_free(view) && has_space(view) && world.fitness(view.cs).serves()).collect();
         placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
     };
     let chosen = chosen.or_else(on_restricted).ok_or(Outlook::Done)?;

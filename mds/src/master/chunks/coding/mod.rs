@@ -19,10 +19,10 @@ pub mod requests;
 use super::dependence::Dependence;
 use super::placement::{self, CsView, Pool};
 use super::scheduler::Scheduler;
-use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
+use crate::master::servers::{Fitness, Servers};
 use crate::server::{Asker, Context};
-use crate::state::{BaseRecord, Liveness, NO_SERVER, Refusal, State};
+use crate::state::{BaseRecord, Refusal, State};
 use chunks::Converter;
 use fragments::Rebuilder;
 use jobs::{Jobs, Task};
@@ -50,12 +50,12 @@ impl World<'_> {
         self.pool.servers().get(&cs)
     }
 
-    fn is_up(&self, cs: CsId) -> bool {
-        is_up(self.servers, cs)
+    fn fitness(&self, cs: CsId) -> Fitness<'_> {
+        self.servers.fitness(cs)
     }
 
     fn is_whole(&self, record: &BaseRecord) -> bool {
-        record.fragments.iter().all(|fragment| self.is_up(fragment.cs) && !fragment.is_damaged)
+        record.fragments.iter().all(|fragment| self.fitness(fragment.cs).serves() && !fragment.is_damaged)
     }
 }
 
@@ -63,10 +63,6 @@ impl World<'_> {
 fn candidates(servers: Servers<'_>) -> Vec<CsView> {
     let pool = servers.pool();
     pool.candidates().filter(|view| pool.is_open(view)).cloned().collect()
-}
-
-fn is_up(servers: Servers<'_>, cs: CsId) -> bool {
-    cs != NO_SERVER && servers.liveness(cs) == Liveness::Active
 }
 
 pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Place> {
@@ -123,7 +119,7 @@ pub fn check_removal(
     servers: Servers<'_>,
 ) -> Result<(), Refusal> {
     let needing = dependence.needed_bases;
-    if let Some(example) = needing.example.filter(|_| force || !is_up(servers, cs)) {
+    if let Some(example) = needing.example.filter(|_| force || !servers.fitness(cs).serves()) {
         let detail = format!(
             "without CS#{cs}, too few fragments are left of {} (one is in {}): that data would be lost. Start the chunk \
              servers that are down, and remove this one without -f; or see 'pstorage salvage /'",

@@ -1,6 +1,6 @@
 //! What the fragments on a server mean for its maintenance and its removal. Nothing here changes anything.
 
-use super::{candidates, is_up};
+use super::candidates;
 use crate::master::servers::Servers;
 use crate::state::{Fragment, NO_SERVER, State};
 use shards::sorted::SortedSet;
@@ -18,7 +18,7 @@ pub struct Needs<'a> {
 impl<'a> Needs<'a> {
     pub fn new(servers: Servers<'a>) -> Needs<'a> {
         let all = servers.state.cluster().cs_list().map(|(cs, _)| cs).chain([NO_SERVER]);
-        Needs { state: servers.state, down: all.filter(|cs| !is_up(servers, *cs)).collect() }
+        Needs { state: servers.state, down: all.filter(|cs| !servers.fitness(*cs).serves()).collect() }
     }
 
     fn is_readable(&self, fragment: &Fragment) -> bool {

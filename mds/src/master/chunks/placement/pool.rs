@@ -38,6 +38,12 @@ pub enum Availability {
     Gone,
 }
 
+impl Availability {
+    pub fn takes_new_chunks(self) -> bool {
+        matches!(self, Availability::Open | Availability::Avoided)
+    }
+}
+
 #[derive(Default)]
 struct Tier {
     /// Servers that are not being removed.
@@ -108,8 +114,7 @@ impl Pool {
     }
 
     fn is_candidate(&self, view: &CsView) -> bool {
-        let is_up = matches!(self.availability(view.cs), Availability::Open | Availability::Avoided);
-        is_up && !view.leaving && view.room_bytes() > 0
+        self.availability(view.cs).takes_new_chunks() && !view.leaving && view.room_bytes() > 0
     }
 
     /// Whether a copy may go there.

@@ -69,7 +69,7 @@ pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
     let [mut before, _] = world.state.chunks().families().relatives(view.chunk);
     let Some(original) = before.next().and_then(|chunk| world.state.chunk(chunk)) else { return false };
     let absent = original.replicas.iter().map(|replica| replica.0).filter(|cs| view.role_of(*cs).is_none());
-    let awaited = absent.filter(|cs| world.live(*cs) == Liveness::Inactive).count();
+    let awaited = absent.filter(|cs| world.fitness(*cs).for_repair() == Liveness::Inactive).count();
     let in_sync = view.in_sync().count();
     in_sync >= usize::from(view.policy.minimum) && in_sync + awaited >= usize::from(view.policy.normal)
 }

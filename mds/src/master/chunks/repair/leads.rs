@@ -11,7 +11,7 @@
 mod writer;
 
 use super::World;
-use crate::state::{ChunkView, Liveness, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
+use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
@@ -184,11 +184,11 @@ impl WrittenFile {
 
 impl Doubts {
     fn update(&mut self, world: &World<'_>) {
-        for (&cs, view) in world.servers {
-            if !world.pool.is_well(view) || world.live(cs) != Liveness::Active {
+        for &cs in world.servers.keys() {
+            if !world.fitness(cs).is_sound() {
                 self.troubled.insert(cs, world.now);
             }
-            if world.registry.is_slow(cs, world.now) {
+            if world.fitness(cs).is_excluded() {
                 self.slow.insert(cs, world.now);
             }
         }

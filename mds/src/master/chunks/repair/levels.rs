@@ -6,7 +6,6 @@
 use super::World;
 use super::moves::{Flow, Hop};
 use crate::master::chunks::placement::Claim;
-use crate::state::Liveness;
 use shards::sorted::SortedMap;
 use wire::CsId;
 
@@ -62,7 +61,7 @@ impl Levels {
     pub fn new(world: &World<'_>, flows: &SortedMap<CsId, Flow>) -> Levels {
         let mut tiers = SortedMap::<u8, (f64, f64)>::new();
         let there =
-            world.servers.values().filter(|view| !view.leaving && world.live(view.cs) == Liveness::Active);
+            world.servers.values().filter(|view| !view.leaving && world.fitness(view.cs).serves_repair());
         let servers = there.map(|view| {
             let flow = flows.get(&view.cs).copied().unwrap_or_default();
             let (used, total) =

@@ -12,7 +12,7 @@
 use super::{World, source_of};
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
-use crate::state::{ChunkView, Liveness};
+use crate::state::ChunkView;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::collections::VecDeque;
@@ -277,15 +277,9 @@ fn can_take(to: &CsView, priority: Priority, world: &World<'_>) -> bool {
 
 /// Whether a chunk has all its replicas on servers that are up and stay, and room for one more.
 pub fn is_movable(view: &ChunkView, world: &World<'_>) -> bool {
-    let is_sound = |&(cs, role): &(CsId, Role)| {
-        role == Role::InSync
-            && world.live(cs) == Liveness::Active
-            && !world.is_leaving(cs)
-            && !world.state.cluster().in_maintenance(cs)
-    };
     view.replicas.len() == usize::from(view.policy.normal)
         && view.replicas.len() < MAX_REPLICAS
-        && view.replicas.iter().all(is_sound)
+        && view.replicas.iter().all(|&(cs, role)| role == Role::InSync && world.fitness(cs).stays())
 }
 
 /// Whether a chunk can move, and the move takes it no farther from its policy.

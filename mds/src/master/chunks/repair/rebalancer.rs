@@ -157,14 +157,10 @@ impl Rebalancer {
 }
 
 fn is_in_order(view: &CsView, world: &World<'_>) -> bool {
-    match world.live(view.cs) {
-        Liveness::Active => {
-            !view.leaving && world.is_steady(view.cs) && !world.state.cluster().in_maintenance(view.cs)
-        }
-        Liveness::Inactive => false,
-        // Its replicas were replaced elsewhere.
-        Liveness::Offline => world.state.chunks().replica_count(view.cs) == 0,
-    }
+    let fitness = world.fitness(view.cs);
+    // The replicas of an offline server were replaced elsewhere.
+    fitness.is_settled()
+        || fitness.for_repair() == Liveness::Offline && world.state.chunks().replica_count(view.cs) == 0
 }
 
 fn fullest<'a>(view: &ChunkView, world: &'a World<'_>) -> Option<&'a CsView> {

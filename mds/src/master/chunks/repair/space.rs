@@ -8,7 +8,7 @@ use super::World;
 use super::levels::ReplicaSize;
 use crate::master::chunks::placement::claims::{is_duplicate, kept_replicas};
 use crate::master::chunks::placement::{Claim, CsView};
-use crate::state::{ChunkView, Liveness, SetAction, SetChange};
+use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -136,12 +136,11 @@ impl FreeSpace {
 
 fn can_spare(view: &ChunkView, cs: CsId, world: &World<'_>) -> bool {
     let set = world.views(view.in_sync());
-    let is_well = |server: &&CsView| world.pool.is_well(server) && world.live(server.cs) == Liveness::Active;
     set.len() > kept_replicas(&view.policy)
         // The duplicate may be the new replica of a move, and would be copied again.
         && !super::has_surplus(view)
         && set.iter().any(|server| server.cs == cs && is_duplicate(server, &set, &view.policy, world.pool))
-        && set.iter().all(is_well)
+        && set.iter().all(|server| world.fitness(server.cs).is_sound())
         && view.with_role(Role::Learner).next().is_none()
         // An overlay frees next to nothing, and guards a whole base.
         && world.state.chunks().coded().base_link(view.chunk).is_none()

@@ -3,14 +3,16 @@
 use super::queue::Urgency;
 use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
 use crate::master::chunks::placement::{self, Claim, CsView, Missing};
-use crate::master::servers::{Servers, last_resorts};
+use crate::master::servers::Servers;
 use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
 
 /// Stale replicas on offline servers don't occupy a failure domain: they may never come back.
 fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
-    let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
+    let remains = |&&(cs, role): &&(CsId, Role)| {
+        role != Role::Stale || world.fitness(cs).for_repair() != Liveness::Offline
+    };
     world.views(view.replicas.iter().filter(remains).map(|r| r.0))
 }
 
@@ -41,9 +43,8 @@ pub(super) fn new_place(
         return Some(families::place(view, chosen, &beside, &fits, world));
     }
     if replica.is_below_minimum {
-        let servers = Servers { state: world.state, registry: world.registry, now: world.now };
-        let candidates = last_resorts(servers, world.pool, &|cs| world.live(cs));
-        let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
+        let mut candidates = Servers::new(world.state, world.registry, world.now).last_resorts(world.pool);
+        candidates.retain(|c| is_new(c) && world.fitness(c.cs).serves_repair());
         if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
             return chosen.pop();
         }
@@ -57,7 +58,7 @@ pub(super) fn new_place(
         .filter(|link| link.stage == state::Stage::Coded)?;
     let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
     let has_space =
-        |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
+        |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.fitness(c.cs).serves_repair();
     let candidates: Vec<&CsView> = world.servers.values().filter(|c| is_new(c) && has_space(c)).collect();
     placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?.pop()
 }
@@ -76,7 +77,7 @@ pub(super) fn move_closer(
     let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none()
             && !is_unfillable(c.cs)
-            && !world.registry.is_suspected(c.cs, world.now)
+            && !world.fitness(c.cs).pauses_repair()
             && c.room_for(Claim::Repair) > 0
     };
     if view.replicas.len() >= MAX_REPLICAS {

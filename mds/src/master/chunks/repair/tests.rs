@@ -11,8 +11,8 @@ use super::*;
 use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
 use crate::master::chunks::scheduler::Limits;
 use crate::master::chunks::sets::leave_out;
-use crate::master::servers::availability;
 use crate::master::servers::registry::Registration;
+use crate::master::servers::{Fitness, Servers};
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(10);
 const GB: u64 = 1 << 30;
 
 /// A cluster of servers with one shard each.
-pub(super) struct Bench {
+pub struct Bench {
     pub state: State,
     pub registry: CsRegistry,
     pub repair: Repair,
@@ -86,7 +86,7 @@ impl Bench {
         b
     }
 
-    fn apply(&mut self, command: Command) -> Outcome {
+    pub fn apply(&mut self, command: Command) -> Outcome {
         self.request += 1;
         let outcome = self.state.apply(self.request, &command);
         for effect in &outcome.effects {
@@ -142,6 +142,19 @@ impl Bench {
         self.registry.register(ConnId(cs.0.into()), &registration, self.now).unwrap();
         self.repair.look_at_server(cs, &self.state);
         self.repair.scan_anew(&self.state);
+    }
+
+    pub fn at_present(&self) -> Servers<'_> {
+        Servers { state: &self.state, registry: &self.registry, now: self.now, offline_after: OFFLINE_AFTER }
+    }
+
+    pub fn fitness(&self, cs: CsId) -> Fitness<'_> {
+        self.at_present().fitness(cs)
+    }
+
+    /// A primary complains, which excludes the server for a minute unless it is needed.
+    pub fn find_slow(&mut self, cs: CsId) {
+        self.registry.exclusions.complained(cs, "", &self.state, self.now);
     }
 
     pub fn disconnect(&mut self, cs: CsId) {
@@ -255,7 +268,8 @@ impl Bench {
             self.pool.servers().keys().copied().filter(|cs| !servers.contains_key(cs)).collect();
         dropped.into_iter().for_each(|cs| self.pool.remove(cs));
         for (cs, view) in servers {
-            self.pool.update(view, availability(cs, &self.state, &self.registry, self.now, OFFLINE_AFTER));
+            let availability = self.fitness(cs).availability();
+            self.pool.update(view, availability);
         }
         let world = World {
             state: &self.state,
@@ -366,7 +380,7 @@ impl Bench {
     }
 
     pub fn is_whole(&self) -> bool {
-        let active = |cs| self.registry.liveness(cs, self.now, OFFLINE_AFTER) == Liveness::Active;
+        let active = |cs| self.fitness(cs).shown() == Liveness::Active;
         self.views().iter().all(|v| {
             v.replicas.len() == usize::from(v.policy.normal)
                 && v.in_sync().filter(|cs| active(*cs)).count() == v.replicas.len()
@@ -427,7 +441,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.turns(1000);
     assert_eq!((b.copies(), b.state.chunks().replica_count(cs[3])), (20, 20), "what it has is kept");
     b.connect(cs[3]);
-    b.registry.suspect(cs[3], b.now);
+    b.registry.exclusions.suspect(cs[3], b.now);
     b.turns(100);
     assert_eq!(b.copies(), 20, "it is suspected after a complaint");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
@@ -630,7 +644,7 @@ fn a_complaint_about_a_server_does_not_end_the_copies_of_others() {
     b.file("disk", &vec![cs[..2].to_vec(); 5]);
     b.fill_turns = 10;
     b.run_until(100, |b| b.repair.stat(b.now).copying == 5);
-    b.registry.suspect(cs[2], b.now);
+    b.registry.exclusions.suspect(cs[2], b.now);
     b.repair.look_at_server(cs[2], &b.state);
     b.run_until(100, Bench::is_whole);
     assert_eq!(b.copies(), 5, "each was made once");
@@ -787,7 +801,7 @@ fn a_lost_replica_leaves_if_the_others_can_go_on_without_it() {
     let leaves = |b: &Bench| {
         let is_active = |v: &CsView| b.registry.away(v.cs, b.now).is_none();
         let candidates: Vec<CsView> = b.servers().into_values().filter(is_active).collect();
-        leave_out(&b.views()[0], vec![cs[1]], &b.registry, || &candidates, b.now).is_some()
+        leave_out(&b.views()[0], vec![cs[1]], b.at_present(), || &candidates).is_some()
     };
     b.disconnect(cs[3]);
     assert!(leaves(&b), "two of 3:2 are left");
@@ -825,7 +839,7 @@ fn the_first_server_to_return_after_a_common_silence_is_not_left_alone_at_once()
         let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
         b.set(ROOT, "replicas", "3:2");
         b.file("disk", std::slice::from_ref(&cs));
-        let leave = |b: &Bench| leave_out(&b.views()[0], vec![cs[0], cs[2]], &b.registry, || &[], b.now);
+        let leave = |b: &Bench| leave_out(&b.views()[0], vec![cs[0], cs[2]], b.at_present(), || &[]);
         second_returns(&mut b, &cs);
         for _ in 0..4 {
             assert_eq!(leave(&b), None, "the others may be a moment behind it");
@@ -938,16 +952,16 @@ fn a_slow_server_leads_nothing_that_can_do_without_it() {
     let cs: Vec<CsId> = (1..=4).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &in_turn(&cs[..3], 3, 6));
-    b.registry.found_slow(cs[0], Duration::from_secs(60), b.now);
+    b.find_slow(cs[0]);
     b.repair.look_at_server(cs[0], &b.state);
     b.run_until(50, |b| b.views().iter().all(|v| v.primary() != Some(cs[0])));
     let stale = |b: &Bench| b.views().iter().filter(|v| v.role_of(cs[0]) == Some(Role::Stale)).count();
     assert_eq!(stale(&b), 6, "it also leaves the sets that others lead");
     // With a second one away the minimum forbids it.
     b.set(ROOT, "replicas", "3:3");
-    b.registry.found_slow(cs[0], Duration::ZERO, b.now);
+
     let led = b.views().iter().filter(|v| v.primary() == Some(cs[1])).count();
-    b.registry.found_slow(cs[1], Duration::from_secs(60), b.now);
+    b.find_slow(cs[1]);
     b.repair.look_at_server(cs[1], &b.state);
     b.run_until(50, |b| b.repair.is_idle());
     assert_eq!(b.views().iter().filter(|v| v.primary() == Some(cs[1])).count(), led);
@@ -960,7 +974,7 @@ fn a_slow_server_gets_a_replica_only_to_complete_the_minimum() {
         let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
         b.set(ROOT, "replicas", replicas);
         b.file("disk", &[cs[..2].to_vec()]);
-        b.registry.found_slow(cs[2], Duration::from_secs(600), b.now);
+        b.find_slow(cs[2]);
         b.disconnect(cs[1]);
         let ChunkView { chunk, epoch, .. } = b.views()[0];
         b.change(vec![SetChange { chunk, epoch, action: SetAction::Remove { cs: cs[1], force: true } }]);
@@ -1026,7 +1040,7 @@ fn while_very_many_are_queued_others_join_them_only_if_they_can_not_wait() {
     // One with a replica too many, one that lacks one, one on a server that is to leave, one led by a slow server.
     b.file("disk", &[cs[..3].to_vec(), vec![cs[1]], vec![cs[2], cs[4]], vec![cs[3], cs[1]]]);
     b.drain(cs[4], true);
-    b.registry.found_slow(cs[3], Duration::from_secs(60), b.now);
+    b.find_slow(cs[3]);
     let source = (cs[0], ShardIndex(0));
     (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, Urgency::OtherTier));
     b.turn();

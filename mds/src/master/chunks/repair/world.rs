@@ -3,8 +3,8 @@
 use super::queue::Urgency;
 use super::{KEEP, evacuation, lost_learners};
 use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
-use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
+use crate::master::servers::{Fitness, Servers};
 use crate::server::Pace;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
@@ -52,7 +52,7 @@ impl<'a> World<'a> {
             tiers: pool.tiers(),
             pool,
             now: servers.now,
-            offline_after: servers.offline_after(),
+            offline_after: servers.offline_after,
             max_forks: max_forks(state),
             balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
@@ -69,15 +69,9 @@ impl<'a> World<'a> {
         self.state.chunks().weight_of(chunk).div_ceil(4)
     }
 
-    /// Liveness for repairs. A server that is to leave is not waited for.
-    pub(super) fn live(&self, cs: CsId) -> Liveness {
-        let live = self.registry.repair_liveness(cs, self.now, self.offline_after);
-        let is_down = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
-        match live {
-            _ if self.is_leaving(cs) && is_down => Liveness::Offline,
-            Liveness::Offline if self.state.cluster().in_maintenance(cs) => Liveness::Inactive,
-            live => live,
-        }
+    pub(super) fn fitness(&self, cs: CsId) -> Fitness<'a> {
+        let World { state, registry, now, offline_after, .. } = *self;
+        Servers { state, registry, now, offline_after }.fitness(cs)
     }
 
     /// Whether a stale replica stays so, because its host is in maintenance and writes go on without it.
@@ -88,7 +82,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn evacuation(&self, view: &ChunkView) -> Option<SetAction> {
-        evacuation(view, self.state, &|cs| self.live(cs) == Liveness::Active)
+        evacuation(view, self.state, &|cs| self.fitness(cs).serves_repair())
     }
 
     pub(super) fn is_leaving(&self, cs: CsId) -> bool {
@@ -108,10 +102,10 @@ impl<'a> World<'a> {
     /// Whether a chunk needs something, now or when a server is no longer suspected.
     pub(super) fn wants(&self, view: &ChunkView) -> bool {
         !lost_learners(view, self).is_empty()
-            || view.with_role(Role::Stale).any(|cs| self.registry.is_suspected(cs, self.now))
+            || view.with_role(Role::Stale).any(|cs| self.fitness(cs).pauses_repair())
             || self.slow_member(view).is_some()
             || self.evacuation(view).is_some()
-            || self.step(view, &|cs| self.live(cs)).is_some()
+            || self.step(view, &|cs| self.fitness(cs).for_repair()).is_some()
             || self.reason_to_move(view).is_some()
     }
 
@@ -127,7 +121,7 @@ impl<'a> World<'a> {
             return None;
         }
         let deviation = Deviation::of(&set, &view.policy).within(&self.tiers, &view.policy);
-        let is_whole = || view.in_sync().all(|cs| self.live(cs) == Liveness::Active);
+        let is_whole = || view.in_sync().all(|cs| self.fitness(cs).serves_repair());
         match deviation {
             Deviation { shared: 1.., .. } if is_whole() => Some(Urgency::Shared),
             Deviation { leaving: 1.., .. } if is_whole() => Some(Urgency::Leaving),
@@ -157,16 +151,11 @@ impl<'a> World<'a> {
         cs: CsId,
         is_unfillable: impl Fn(CsId) -> bool,
     ) -> bool {
-        // The copies that replace one that crashes again and again must not be given up each time it comes back.
-        let is_well = self.is_steady(cs) && !self.registry.is_slow(cs, self.now);
-        self.live(cs) == Liveness::Active
+        self.fitness(cs).serves_repair()
             && !is_unfillable(cs)
             && !self.is_excused(view, cs)
-            && (is_well || self.state.chunks().history().missed_nothing(view.chunk, cs))
-    }
-
-    pub(super) fn is_steady(&self, cs: CsId) -> bool {
-        self.registry.is_steady(cs, self.offline_after)
+            && (self.fitness(cs).may_catch_up()
+                || self.state.chunks().history().missed_nothing(view.chunk, cs))
     }
 
     /// A learner that is no longer needed, as a replica is back that lacks less: what was written since, or nothing.
@@ -197,14 +186,13 @@ impl<'a> World<'a> {
 
     /// Every write waits for a slow or stalled replica, so it leaves if the set can spare it.
     pub(super) fn slow_member(&self, view: &ChunkView) -> Option<SetAction> {
-        let is_slow = |cs: &CsId| self.registry.is_slow(*cs, self.now);
+        let is_slow = |cs: &CsId| self.fitness(*cs).is_excluded();
         if !view.in_sync().any(|cs| is_slow(&cs)) {
             return None;
         }
-        let is_well = |cs: &CsId| self.live(*cs) == Liveness::Active && !is_slow(cs);
-        let remain = view.in_sync().filter(is_well).count();
+        let remain = view.in_sync().filter(|cs| self.fitness(*cs).serves_repair() && !is_slow(cs)).count();
         let is_spared = remain >= usize::from(view.policy.minimum.max(1));
-        if let Some(stalled) = view.in_sync().find(|cs| self.registry.is_stalled(*cs)) {
+        if let Some(stalled) = view.in_sync().find(|cs| self.fitness(*cs).must_leave_sets()) {
             // Below the minimum, writes wait either way. Without it reads go on, and another server can take a copy.
             return (remain > 0).then(|| SetAction::Drop { cs: vec![stalled], force: !is_spared });
         }
@@ -216,7 +204,7 @@ impl<'a> World<'a> {
 
     /// The replica that the set can spare best, or `wished` if that is as good, whatever its tier.
     pub(super) fn spare_replica(&self, view: &ChunkView, wished: Option<CsId>) -> Option<CsId> {
-        if view.in_sync().any(|cs| self.live(cs) != Liveness::Active) {
+        if view.in_sync().any(|cs| !self.fitness(cs).serves_repair()) {
             return None; // a server that is down may not come back
         }
         let set = self.views(view.in_sync());

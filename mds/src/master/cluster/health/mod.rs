@@ -11,7 +11,7 @@ use crate::server::Context;
 use health::{Code, Journal};
 use loops::Loops;
 use paths::Paths;
-pub use paths::is_about_path;
+
 use policies::Policies;
 use shards::Timestamp;
 use shards::sorted::SortedMap;

@@ -6,7 +6,7 @@ use crate::server::Context;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
-use wire::{ClientId, CsId, MdsId, Status};
+use wire::{ClientId, CsId, MdsId};
 
 /// A path counts as broken once failures have gone on for this long: a connection that was reset is back sooner.
 const BROKEN_AFTER: Duration = Duration::from_secs(3);
@@ -35,12 +35,6 @@ impl Seen {
     }
 }
 
-/// Whether a primary's complaint may be due to the network. If the reason is a status, the replica has answered.
-pub fn is_about_path(reason: &str) -> bool {
-    let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
-    ![wire::cs_api::BEHIND, wire::cs_api::EMPTY].contains(&reason) && statuses.all(|s| s.text() != reason)
-}
-
 #[derive(Default)]
 pub struct Paths {
     of_cs: SortedMap<(CsId, CsId), Seen>,
@@ -49,11 +43,8 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// A primary complains about replicas.
-    pub fn complaint(&mut self, from: CsId, to: &[CsId], reason: &str, now: Timestamp) {
-        if !is_about_path(reason) {
-            return;
-        }
+    /// A primary fails to reach replicas.
+    pub fn complaint(&mut self, from: CsId, to: &[CsId], now: Timestamp) {
         for to in to.iter().filter(|to| **to != from) {
             let seen = self.of_cs.entry((from, *to)).or_insert(Seen::at(now));
             if !seen.is_lasting() && now.since(seen.last) > SAME_FAULT_WITHIN {
@@ -100,7 +91,7 @@ impl Paths {
     }
 
     pub fn between_cs(&self, servers: Servers<'_>) -> Vec<(CsId, CsId)> {
-        let is_up = |cs: CsId| servers.registry.is_heard(cs, servers.now);
+        let is_up = |cs: CsId| servers.fitness(cs).answers_master();
         let broken =
             self.of_cs.iter().filter(|((from, to), seen)| seen.is_lasting() && is_up(*from) && is_up(*to));
         broken.map(|(path, _)| *path).collect()
@@ -120,7 +111,7 @@ impl Paths {
             self.of_clients.iter().filter(|(c, _)| servers.state.leases().session_exists(**c))
         {
             broken.extend(
-                to.iter().filter(|cs| servers.registry.is_heard(**cs, servers.now)).map(|cs| (*client, *cs)),
+                to.iter().filter(|cs| servers.fitness(**cs).answers_master()).map(|cs| (*client, *cs)),
             );
         }
         broken

@@ -3,14 +3,15 @@
 //!
 //! Invariant: a report is answered only when its counts are in the log, because the shard then takes them for stored.
 
+use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Asker;
 use crate::server::{Context, Waiter};
 use crate::state::queries::space::count_query;
-use crate::state::{Command, Internal, SpaceOp, State, StoredCount};
+use crate::state::{Command, Internal, SpaceOp, StoredCount};
+use shards::ConnId;
 use shards::numbers::ByNumber;
 use shards::sorted::SortedSet;
-use shards::{ConnId, Timestamp};
 use std::collections::VecDeque;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::space::{CountOrder, CountReport, MAX_COUNTS};
@@ -41,9 +42,9 @@ pub struct Exchange {
 }
 
 /// The shard that counts a chunk: its primary, or while that is away the next replica in sync.
-fn counter(chunk: ChunkId, state: &State, registry: &CsRegistry, now: Timestamp) -> Option<(CsId, ConnId)> {
-    let up = state.chunks().in_sync(chunk).filter(|cs| registry.is_there(*cs, chunk, now));
-    up.filter_map(|cs| Some((cs, registry.conn_for(cs, chunk)?))).next()
+fn counter(chunk: ChunkId, servers: Servers<'_>) -> Option<(CsId, ConnId)> {
+    let up = servers.state.chunks().in_sync(chunk).filter(|cs| servers.fitness(*cs).serves_chunk(chunk));
+    up.filter_map(|cs| Some((cs, servers.registry.conn_for(cs, chunk)?))).next()
 }
 
 impl Exchange {
@@ -108,17 +109,15 @@ impl Exchange {
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
-        let state = cx.state;
-        let is_its = |chunk: &ChunkId| {
-            counter(*chunk, state, registry, cx.now()).is_some_and(|(other, _)| other == cs)
-        };
+        let servers = registry.servers(cx);
+        let is_its = |chunk: &ChunkId| counter(*chunk, servers).is_some_and(|(other, _)| other == cs);
         let mut chunks: Vec<ChunkId> = changed.into_iter().filter(is_its).collect();
         let mut wanted = self.wanted.remove(&asker.conn).unwrap_or_default();
         chunks.iter().for_each(|chunk| _ = wanted.remove(chunk));
         // The shard counts the last ones first, and those are what guests have written.
         let spare = room.saturating_sub(chunks.len());
         chunks.splice(0..0, std::iter::from_fn(|| wanted.pop_first()).take(spare));
-        let queries = chunks.into_iter().filter_map(|chunk| count_query(state, chunk)).collect();
+        let queries = chunks.into_iter().filter_map(|chunk| count_query(cx.state, chunk)).collect();
         let has_more = !wanted.is_empty();
         if has_more {
             self.wanted.insert(asker.conn, wanted);
@@ -134,8 +133,9 @@ impl Exchange {
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
+        let servers = registry.servers(cx);
         for chunk in chunks {
-            let Some((_, conn)) = counter(chunk, cx.state, registry, cx.now()) else { continue };
+            let Some((_, conn)) = counter(chunk, servers) else { continue };
             let wanted = self.wanted.entry(conn).or_default();
             if wanted.is_empty() {
                 cx.command_cs(conn, &CsCommand::ReportCounts);

@@ -1,7 +1,7 @@
 //! Finds chunk servers that send heartbeats while their requests make no progress (docs/internals/progress.md).
 //!
-//! A report only makes a server a suspect. Rounds of probes ([`round`]) yield [`evidence`], and a proved fault excludes the
-//! server in the registry. Repair then drops it from its sets. The rounds go on until it is well.
+//! A report only makes a server a suspect. Rounds of probes ([`round`]) yield [`evidence`], and a proved fault leads to an
+//! [exclusion](super::exclusion). Repair then drops it from its sets. The rounds go on until it is well.
 //!
 //! Invariant: no report changes a replica set by itself, whoever sends it and however often.
 
@@ -9,20 +9,18 @@ mod evidence;
 mod round;
 
 use super::Servers;
-use super::registry::{CsRegistry, Exclusion, SlowVerdict};
-use crate::master::chunks::repair::Repair;
+use super::exclusion::Review;
+use super::registry::CsRegistry;
 use crate::master::chunks::sets::leave_out;
 use crate::master::clients::sessions::Sessions;
 use crate::server::Context;
-use crate::state::config;
 use evidence::{Answers, Evidence, Finding};
-use health::Cause;
-use round::{Round, host_of};
+use round::Round;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, Severity};
+use wire::mds_api::ClientNote;
 use wire::progress::{MAX_OVERDUE, OverdueRequest, ProbeReport, overdue_after};
 use wire::{ChunkId, CsId, Feature, ShardIndex};
 
@@ -30,8 +28,6 @@ use wire::{ChunkId, CsId, Feature, ShardIndex};
 const MAX_ROUNDS: usize = 64;
 /// In silence timeouts: probes that find nothing but silence, or nothing clear, end after this time.
 const GIVE_UP_AFTER: u32 = 20;
-/// A server returns when it has been well for this part of the time for which a slow one is excluded.
-const PROBATION_SHARE: u32 = 6;
 /// When clients are told to forget maps that name an excluded server, as its sets change over some time.
 const ANNOUNCE_AFTER_MS: [u64; 5] = [200, 1000, 4000, 15_000, 45_000];
 
@@ -47,8 +43,6 @@ struct Suspect {
     round: Option<Round>,
     next_round_at: Timestamp,
     evidence: Evidence,
-    /// For how long it must be well to return.
-    probation: Duration,
 }
 
 #[derive(Default)]
@@ -96,15 +90,15 @@ impl ProgressWatch {
         slow: &[CsId],
         servers: Servers<'_>,
     ) -> SortedSet<CsId> {
-        let Servers { state, registry, now } = servers;
+        let Servers { state, registry, now, .. } = servers;
         let mut outdated = SortedSet::new();
         for request in requests.iter().take(MAX_OVERDUE) {
             if let Some(shard) = registry.shard_for(request.cs, request.chunk) {
                 self.suspect(request.cs, shard, now);
             }
             let has_other_map = state.chunk(request.chunk).is_none_or(|view| {
-                let stalled = view.in_sync().filter(|cs| registry.is_stalled(*cs)).collect();
-                view.epoch > request.epoch || leave_out(&view, stalled, registry, || &[], now).is_some()
+                let stalled = view.in_sync().filter(|cs| servers.fitness(*cs).must_leave_sets()).collect();
+                view.epoch > request.epoch || leave_out(&view, stalled, servers, || &[]).is_some()
             });
             outdated.extend(has_other_map.then_some(request.cs));
         }
@@ -117,7 +111,7 @@ impl ProgressWatch {
     /// A request to the chunk can't be sent to the named servers, and the set stays as it is. Such a request never becomes
     /// overdue, so in an idle cluster nothing else would have a closed port probed.
     pub fn unreached(&mut self, chunk: ChunkId, named: &[CsId], servers: Servers<'_>) {
-        let Servers { state, registry, now } = servers;
+        let Servers { state, registry, now, .. } = servers;
         if !state.level().has(Feature::ProgressReports) || on(Sabotage::IgnoreUnreached) {
             return;
         }
@@ -137,31 +131,25 @@ impl ProgressWatch {
 
     /// Whether a primary's complaint about these servers is refused for now, because its own port may be the cause.
     /// It would drop good replicas, which are needed when the primary is excluded.
-    pub fn distrusts(&self, primary: CsId, others: &[CsId], registry: &CsRegistry, now: Timestamp) -> bool {
+    pub fn distrusts(&self, primary: CsId, others: &[CsId], servers: Servers<'_>) -> bool {
+        let Servers { registry, now, .. } = servers;
         let Some(suspect) = self.suspects.get(&primary) else { return false };
         let is_new = suspect.since.is_some_and(|since| now.since(since) < registry.silence_timeout)
             && !suspect.evidence.was_reached_within(registry.silence_timeout * 2, now);
-        let is_well =
-            |cs: &CsId| *cs != primary && registry.is_heard(*cs, now) && !registry.is_slow(*cs, now);
-        (is_new || suspect.evidence.blames_network()) && others.iter().all(is_well)
+        (is_new || suspect.evidence.blames_network())
+            && others.iter().all(|cs| *cs != primary && servers.fitness(*cs).may_witness())
     }
 
     /// A server begins to leave all its sets.
-    pub fn announce(&mut self, cs: CsId, now: Timestamp) {
+    pub(super) fn tell_clients_soon(&mut self, cs: CsId, now: Timestamp) {
         self.announcements.extend(ANNOUNCE_AFTER_MS.map(|ms| (now.after(Duration::from_millis(ms)), cs)));
     }
 
-    pub fn tick(
-        &mut self,
-        registry: &mut CsRegistry,
-        repair: &mut Repair,
-        sessions: &Sessions,
-        cx: &mut Context<'_>,
-    ) {
+    pub fn tick(&mut self, registry: &mut CsRegistry, sessions: &Sessions, cx: &mut Context<'_>) {
         let now = cx.now();
         while let Some(&(_, cs)) = self.announcements.first().filter(|(at, _)| *at <= now) {
             self.announcements.pop_first();
-            if registry.is_slow(cs, now) && cx.state.level().has(Feature::ProgressReports) {
+            if registry.exclusions.is_slow(cs, now) && cx.state.level().has(Feature::ProgressReports) {
                 for client in cx.state.leases().clients() {
                     sessions.tell(client.client, &ClientNote::Evacuated { cs }, cx);
                 }
@@ -171,13 +159,7 @@ impl ProgressWatch {
             Some((*cs, suspect.round.as_mut()?.advance(registry, cx)?))
         };
         for (cs, answers) in Vec::from_iter(self.suspects.iter_mut().filter_map(ended)) {
-            let before = registry.exclusion(cs);
             self.judge(cs, &answers, registry, cx);
-            let after = registry.exclusion(cs);
-            if before.map(|old| old.is_stalled) != after.map(|new| new.is_stalled) {
-                repair.forget_server(cs); // The backfills that have failed are explained.
-                repair.look_at_server(cs, cx.state);
-            }
         }
         self.begin_rounds(registry, cx);
     }
@@ -193,7 +175,7 @@ impl ProgressWatch {
         let mut due = Vec::from_iter(self.suspects.iter_mut().filter(|(_, suspect)| is_due(suspect)));
         due.sort_by_key(|(_, suspect)| suspect.next_round_at);
         for (cs, suspect) in due.into_iter().take(MAX_ROUNDS - running) {
-            let writes = suspect.doubts_disk && !registry.is_stalled(*cs);
+            let writes = suspect.doubts_disk && registry.exclusions.stalled_for(*cs, now).is_none();
             suspect.round = Round::begin((*cs, suspect.shard), writes, &doubtful_disks, registry, cx);
             suspect.next_round_at = now.after(overdue_after(registry.silence_timeout));
             if suspect.round.is_none() {
@@ -211,24 +193,17 @@ impl ProgressWatch {
         let reporters = std::mem::take(&mut suspect.reporters);
         let is_in_vain = suspect.evidence.lasts(now) >= registry.silence_timeout * GIVE_UP_AFTER;
         suspect.doubts_disk &= finding != Finding::Well;
-        if let Some(old) = registry.exclusion(cs) {
-            // A server that is dead by now, or slow for good, must not keep its chunks from their replicas.
-            let has_expired =
-                is_in_vain && !registry.is_heard(cs, now) && !matches!(finding, Finding::Fault(_))
-                    || !old.is_stalled && now.since(old.since) >= registry.servers(cx).offline_after();
-            if has_expired || finding == Finding::Well && suspect.evidence.lasts(now) >= suspect.probation {
-                suspect.close();
-                registry.readmit(cs, now);
-            } else {
-                let is_stalled =
-                    finding != Finding::Well && proved.map_or(old.is_stalled, |cause| !cause.is_slowness());
-                registry.exclude(cs, Exclusion { cause: proved.unwrap_or(old.cause), is_stalled, ..old });
-            }
+        let goes_on = if registry.exclusions.cause(cs).is_some() {
+            let well_for = (finding == Finding::Well).then(|| suspect.evidence.lasts(now));
+            let is_dead = is_in_vain && !registry.is_heard(cs, now) && !matches!(finding, Finding::Fault(_));
+            let offline_after = registry.servers(cx).offline_after;
+            registry.exclusions.review(cs, Review { well_for, proved, is_dead }, offline_after, now)
         } else if let Some(cause) = proved {
-            if suspect.exclude(cs, cause, registry, cx) {
-                self.announce(cs, now);
-            }
-        } else if finding == Finding::Well || is_in_vain {
+            registry.exclusions.proved(cs, cause, cx.state, now)
+        } else {
+            finding != Finding::Well && !is_in_vain
+        };
+        if !goes_on {
             suspect.close();
         }
         if matches!(finding, Finding::Well | Finding::Unclear) {
@@ -244,32 +219,5 @@ impl Suspect {
         self.since = None;
         self.doubts_disk = false;
         self.evidence.interrupt();
-    }
-
-    /// Returns false if too many others are excluded.
-    fn exclude(&mut self, cs: CsId, cause: Cause, registry: &mut CsRegistry, cx: &mut Context<'_>) -> bool {
-        let now = cx.now();
-        let period = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS));
-        // A port, a controller or the SSD of the journals fails for all servers of a host. And a disk that completes
-        // nothing is of no use, however many others are excluded.
-        let is_exempt =
-            |other| cause == Cause::DiskHangs || host_of(other, cx.state) == host_of(cs, cx.state);
-        let period = match registry.found_slow_beside(cs, period, is_exempt, now) {
-            SlowVerdict::Excluded(period) => period,
-            SlowVerdict::AlreadyExcluded => period,
-            SlowVerdict::Needed => {
-                self.close();
-                return false;
-            }
-        };
-        // A slow disk looks well as soon as nobody reads from it.
-        self.probation =
-            if matches!(cause, Cause::SlowDisk { .. }) { period } else { period / PROBATION_SHARE };
-        let is_stalled = !cause.is_slowness() && cause != Cause::PortFlaps;
-        registry.exclude(cs, Exclusion { cause, since: now, is_stalled });
-        let state = if cause.is_slowness() { "is slow" } else { "makes no progress" };
-        let message = format!("CS#{cs} {state}: {cause}. Where possible, it is not used until it is well");
-        cx.log_event("MDS", Severity::Warn, message);
-        true
     }
 }

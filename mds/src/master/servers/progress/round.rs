@@ -3,7 +3,6 @@
 use super::evidence::Answers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
-use crate::state::State;
 use shards::sorted::SortedSet;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
@@ -23,10 +22,6 @@ pub(super) struct Round {
     answers: Answers,
 }
 
-pub(super) fn host_of(cs: CsId, state: &State) -> Option<[u8; 16]> {
-    state.cluster().cs(cs).map(|record| record.host_id)
-}
-
 /// Up to two servers that are well, on two other hosts unless all are on one. They take turns, and those with
 /// `doubtful_disks` come last: two hung disks would otherwise excuse each other.
 fn witnesses(
@@ -38,14 +33,15 @@ fn witnesses(
 ) -> Vec<(CsId, ConnId, SocketAddr)> {
     let others = cx.state.cluster().cs_list().filter(|(cs, record)| *cs != suspect && !record.dropped);
     let others = Vec::from_iter(others.map(|(cs, record)| (cs, record.host_id)));
-    let mut hosts = Vec::from_iter(host_of(suspect, cx.state));
+    let mut hosts = Vec::from_iter(cx.state.cluster().cs(suspect).map(|record| record.host_id));
     let is_one_host = others.iter().all(|(_, host)| hosts.contains(host));
     let (behind, ahead) = others.split_at(turn as usize % others.len().max(1));
+    let servers = registry.servers(cx);
     let choose = |&(cs, host): &(CsId, [u8; 16])| {
-        let is_well = registry.is_heard(cs, cx.now()) && !registry.is_slow(cs, cx.now());
+        let is_apart = is_one_host || !hosts.contains(&host);
         let conn = registry
             .shard_conn(cs, ShardIndex(0))
-            .filter(|_| is_well && (is_one_host || !hosts.contains(&host)))?;
+            .filter(|_| is_apart && servers.fitness(cs).may_witness())?;
         hosts.push(host);
         Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
     };

@@ -28,7 +28,7 @@ fn learner_when_allowed(b: &mut Bench) -> Result<CsId, String> {
         b.turns(50);
         let view = b.views().remove(0);
         let Some(learner) = view.with_role(Role::Learner).next() else { continue };
-        let live = |cs| b.registry.liveness(cs, b.now, OFFLINE_AFTER);
+        let live = |cs| b.fitness(cs).of_data();
         let verdict = queries::may_give_up(&b.state, view.primary().unwrap(), view.chunk, view.epoch, &live);
         b.repair.may_give_up(view.chunk, view.epoch, verdict.is_ok(), &b.state);
         match verdict {

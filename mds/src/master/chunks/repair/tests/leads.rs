@@ -116,7 +116,7 @@ fn the_lead_follows_a_guest_whose_last_host_is_in_maintenance_or_down() {
 fn a_server_that_was_slow_gets_the_lead_only_after_five_good_minutes() {
     let (mut b, cs, file) = Bench::after_migration(FeatureLevel::NEWEST, 10);
     b.write_for(&[file], 20);
-    b.registry.found_slow(cs[2], Duration::from_secs(60), b.now);
+    b.find_slow(cs[2]);
     b.repair.look_at_server(cs[2], &b.state);
     b.write_for(&[file], 350);
     assert!(b.is_whole());
