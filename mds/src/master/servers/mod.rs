@@ -105,11 +105,11 @@ impl<'a> Servers<'a> {
         if is_on { self.state.cluster().config_number(config::MAX_PARTNERS) as usize } else { 0 }
     }
 
-    /// Chunk servers that may take new replicas.
+    /// The servers that may take copies. It reads all.
     pub fn candidates(&self) -> Vec<CsView> {
         self.views()
             .into_values()
-            .filter(|view| self.fitness(view.cs).takes_new_chunks() && view.room_bytes() > 0)
+            .filter(|view| self.fitness(view.cs).takes_copies() && view.room_bytes() > 0)
             .collect()
     }
 

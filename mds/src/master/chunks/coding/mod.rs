@@ -59,12 +59,6 @@ impl World<'_> {
     }
 }
 
-/// The servers that may take fragments. It reads all, for an administrator's question.
-fn candidates(servers: Servers<'_>) -> Vec<CsView> {
-    let pool = servers.pool();
-    pool.candidates().filter(|view| pool.is_open(view)).cloned().collect()
-}
-
 pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Place> {
     let fragments = (id.0..).map(ChunkId).zip(&record.fragments);
     fragments

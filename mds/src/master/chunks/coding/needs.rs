@@ -1,6 +1,5 @@
 //! What the fragments on a server mean for its maintenance and its removal. Nothing here changes anything.
 
-use super::candidates;
 use crate::master::servers::Servers;
 use crate::state::{Fragment, NO_SERVER, State};
 use shards::sorted::SortedSet;
@@ -53,7 +52,7 @@ impl<'a> Needs<'a> {
 
 /// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
-    let (state, candidates) = (servers.state, candidates(servers));
+    let (state, candidates) = (servers.state, servers.candidates());
     let held = state
         .chunks()
         .coded()
