@@ -78,7 +78,13 @@ impl Jobs {
     /// Forgets applied proposals, and the jobs of shards that have lost their session: they have dropped them.
     pub fn review(&mut self, registry: &CsRegistry, cx: &Context<'_>) {
         self.proposed.retain(|_, index| *index > cx.state.applied());
-        self.running.retain(|subject, job| registry.conn_for(job.cs, *subject) == Some(job.conn));
+        let servers = registry.servers(cx);
+        self.running.retain(|subject, job| {
+            // A job on a stalled server never ends, and would keep another server from taking its place.
+            let leads = || cx.state.chunk(*subject).is_some_and(|view| view.primary() == Some(job.cs));
+            registry.conn_for(job.cs, *subject) == Some(job.conn)
+                && (!servers.fitness(job.cs).must_leave_sets() || leads())
+        });
         self.failed.retain(|_, (_, until)| cx.now() < until.after(KEEP_FAILURES));
     }
 
