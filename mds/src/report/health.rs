@@ -14,7 +14,7 @@ use wire::coding::Encoding;
 use wire::drive::ServerDrives;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
 use wire::property::ENCODING;
-use wire::{CsId, FeatureLevel, FileId, MdsId, NodeId};
+use wire::{CsId, Feature, FileId, MdsId, NodeId};
 
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
@@ -249,7 +249,7 @@ impl Report<'_, '_> {
     /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.
     fn backup(&self) -> Option<Backup> {
         let state = self.cx.state;
-        if state.level() < FeatureLevel::L3 {
+        if !state.level().has(Feature::BackupTimes) {
             return None;
         }
         let last_ms = state.recoveries().last_backup_ms();

@@ -54,6 +54,7 @@ features! {
     L4 Transfers "transferring files between clusters";
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
+    L5 SteppedSnapshots "taking a snapshot in several log entries";
     L6 PendingForks "recording a fork in the journal";
     L7 BackupAges "watching the age of a backup";
     L7 ClockReports "comparing the clocks of the servers";
@@ -61,6 +62,7 @@ features! {
     L7 DriveNames "remembering the drives of the chunk servers";
     L7 Encryption "encryption at rest";
     L7 PartialExtents "copying single blocks on write";
+    L7 RecoverySteps "logging the steps of a recovery";
     L7 Salvage "salvage";
     L7 VolumeList "the list of volumes";
     L7 TokenRequests "the HTTP API";

@@ -8,7 +8,7 @@ use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, InventoryPage, Roster};
-use wire::{ChunkId, CsId, Feature, FeatureLevel, FileId, LeaseId, MdsId, Status};
+use wire::{ChunkId, CsId, Feature, FileId, LeaseId, MdsId, Status};
 
 /// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
 const MAX_ROSTER_IDS: usize = 250_000;
@@ -170,7 +170,7 @@ fn outdated_mds(cx: &Context<'_>) -> Option<MdsId> {
         .cluster()
         .mds_list()
         .map(|(id, _)| id)
-        .find(|id| level_of(*id).is_some_and(|level| level < FeatureLevel::L7))
+        .find(|id| level_of(*id).is_some_and(|level| !level.has(Feature::RecoverySteps)))
 }
 
 /// Refuses clients until a recovered master knows which chunks the files have.

@@ -14,7 +14,7 @@ use shards::sorted::SortedSet;
 use std::time::Duration;
 use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
-use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel, MdsId, Status};
+use wire::{ClusterId, ClusterStamp, CsId, Feature, FeatureLevel, MdsId, Status};
 
 /// `upgrade --finalize` waits this long for [`spread_identity`].
 pub const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ fn all_shards_of(cs: CsId, registry: &CsRegistry, cx: &Context<'_>) -> Option<Ve
 
 /// Raises the feature level, which every program supports.
 pub fn raise_level(asker: Asker, level: FeatureLevel, cx: &mut Context<'_>) {
-    if level < FeatureLevel::L2 {
+    if !level.has(Feature::ClusterIdentity) {
         return cx.refuse(asker, Status::InvalidArgument, "the feature level can only rise".into());
     }
     let entry = raise_entry(level, cx);
@@ -105,12 +105,12 @@ fn raise_entry(level: FeatureLevel, cx: &mut Context<'_>) -> Internal {
 /// Says who must still get the identity before the cluster can go to `level`. A cluster at level 1 is given one.
 pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Context<'_>) -> Result<(), String> {
     let stamp = cx.state.stamp();
-    if level >= FeatureLevel::L3 && stamp.level.is_first() {
-        let entry = raise_entry(FeatureLevel::L2, cx);
+    if level.has(Feature::RequiredIdentity) && stamp.level.is_first() {
+        let entry = raise_entry(Feature::ClusterIdentity.level(), cx);
         cx.propose_own(entry);
         return Err("the cluster's identity is not committed yet: repeat the command".into());
     }
-    if level < FeatureLevel::L3 || !stamp.awaits_confirmation() {
+    if !level.has(Feature::RequiredIdentity) || !stamp.awaits_confirmation() {
         return Ok(());
     }
     let servers = cx

@@ -23,7 +23,7 @@ use std::time::Duration;
 use wire::mds_api::{
     ClientNote, LeaseMode, MdsReply, MdsRequest, MirrorRequest, SnapshotReply, SnapshotRequest,
 };
-use wire::{ClientId, Feature, FeatureLevel, FileId, Status};
+use wire::{ClientId, Feature, FileId, Status};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A file that was closed a moment ago still has its lease.
@@ -331,7 +331,7 @@ impl Attempt {
             Goal::Snapshot(new) if new.every_s != 0 && !has_writers(new, cx.state) => {
                 propose(FrozenOp::Create(new.clone()), cx)
             }
-            Goal::Snapshot(new) if cx.state.level() >= FeatureLevel::L5 => {
+            Goal::Snapshot(new) if cx.state.level().has(Feature::SteppedSnapshots) => {
                 propose(FrozenOp::Begin(new.clone()), cx)
             }
             Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
