@@ -7,8 +7,9 @@ use super::chunks::removal;
 use super::chunks::repair::{Action, World};
 use super::chunks::scheduler::{Limits, Scheduler};
 use super::cluster::{access, nodes, quorum, upgrade};
+use super::servers::members;
 use crate::server::Context;
-use crate::state::{ChunkView, CsRecord, SetAction, config};
+use crate::state::{ChunkView, SetAction, config};
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::CsCommand;
@@ -158,10 +159,7 @@ impl Master {
     /// Announces the chunk servers that `stat` shows in another state.
     fn tell_changes(&mut self, cx: &mut Context<'_>) {
         let offline_after = self.registry.servers(cx).offline_after;
-        let is_expected = |(cs, r): &(CsId, &CsRecord)| {
-            !r.dropped && r.shards > 0 && !cx.state.cluster().in_maintenance(*cs)
-        };
-        let known = cx.state.cluster().cs_list().filter(is_expected).map(|(cs, _)| cs);
+        let known = members(cx.state).map(|(cs, _)| cs).filter(|cs| !cx.state.cluster().in_maintenance(*cs));
         for (cs, change) in self.registry.take_changes(known, cx.now(), offline_after) {
             self.announce(cs, change, cx);
         }

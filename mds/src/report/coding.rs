@@ -129,11 +129,8 @@ impl Report<'_, '_> {
         let state = self.cx.state;
         let (views, next) = queries::unshared_chunks(state, root, from)?;
         let is_inside = |chunk| {
-            state
-                .chunks()
-                .files_of(chunk)
-                .into_iter()
-                .all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
+            let files = state.chunks().files_of(chunk);
+            files.into_iter().all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
         };
         let data_of = |view: &ChunkView| {
             let (base, record) = state.chunks().coded().base_of(view.chunk)?;

@@ -124,6 +124,7 @@ impl Report<'_, '_> {
     /// Calls `of` with the current state of the servers and of repair.
     pub(super) fn with_surroundings<T>(&self, of: impl FnOnce(&Surroundings<'_>) -> T) -> T {
         let servers = self.servers.views();
+        let coded = self.cx.state.chunks().coded();
         of(&Surroundings {
             servers: &servers,
             tiers: placement::tiers(&servers),
@@ -131,14 +132,9 @@ impl Report<'_, '_> {
             stage: &|chunk| self.repair.stage(chunk),
             has_gone: &|chunk| self.cx.state.chunks().losses().of(chunk).next().is_some(),
             base: &|chunk| {
-                let link = self
-                    .cx
-                    .state
-                    .chunks()
-                    .coded()
-                    .base_link(chunk)
-                    .filter(|link| link.stage != crate::state::Stage::Sealing)?;
-                Some(self.cx.state.chunks().coded().base(link.base).cloned())
+                let link =
+                    coded.base_link(chunk).filter(|link| link.stage != crate::state::Stage::Sealing)?;
+                Some(coded.base(link.base).cloned())
             },
             was_reported: &|chunk| self.inventory.was_reported(chunk),
         })

@@ -72,11 +72,8 @@ impl Report<'_, '_> {
 
     fn explain_chunk(&self, chunk: ChunkId) -> Result<Explanation, Refusal> {
         let state = self.cx.state;
-        let of_fragment = state
-            .chunks()
-            .coded()
-            .base_with(chunk)
-            .and_then(|(base, ..)| state.chunks().coded().users_of(base).next());
+        let coded = state.chunks().coded();
+        let of_fragment = coded.base_with(chunk).and_then(|(base, ..)| coded.users_of(base).next());
         let Some(view) = state.chunk(of_fragment.unwrap_or(chunk)) else {
             let detail = if chunk.0 > 0 && chunk <= self.cx.state.chunks().newest() {
                 format!("chunk {chunk} was deleted, with its file or by a truncation")
@@ -100,14 +97,9 @@ impl Report<'_, '_> {
         };
         let held = || self.cx.state.chunks().on_server(cs, ChunkId(0)).filter_map(|c| self.cx.state.chunk(c));
         let state = self.cx.state;
-        let bases = state
-            .chunks()
-            .coded()
-            .fragments_on(cs)
-            .filter_map(|fragment| state.chunks().coded().base_with(fragment));
-        let users = bases
-            .flat_map(|(base, ..)| state.chunks().coded().users_of(base))
-            .filter_map(|chunk| state.chunk(chunk));
+        let coded = state.chunks().coded();
+        let bases = coded.fragments_on(cs).filter_map(|fragment| coded.base_with(fragment));
+        let users = bases.flat_map(|(base, ..)| coded.users_of(base)).filter_map(|chunk| state.chunk(chunk));
         let coded = users.filter(|view| view.replicas.iter().all(|(other, _)| *other != cs));
         let (states, leads) = (
             self.count(&mut held().chain(coded)).states,

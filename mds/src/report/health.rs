@@ -38,6 +38,7 @@ impl Report<'_, '_> {
         let (cx, servers, watch) = (self.cx, self.servers, self.watch);
         let (registry, now) = (servers.registry, servers.now);
         let views = servers.views();
+        let maintenance = cx.state.cluster().maintenance();
         let placed = |view: &CsView| {
             let source = registry.conns_of(view.cs).first().and_then(|conn| cx.net.addr_of(*conn));
             Placed { cs: view.cs, host_id: view.host_id, source: source.map(|addr| addr.ip()) }
@@ -47,6 +48,7 @@ impl Report<'_, '_> {
             for_duplicates: view.room_for(Claim::Duplicate),
         };
         let accepts = |view: &&CsView| servers.fitness(view.cs).takes_new_chunks() && view.room_bytes() > 0;
+        let clients = stat.clients.iter().map(|info| info.client);
         let waiting = watch.waits.all();
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
@@ -102,30 +104,14 @@ impl Report<'_, '_> {
             quarantined: self.quarantined(shows_paths),
             unserved: self.unserved(&services, shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
-            maintenance: cx.state.cluster().maintenance().iter().map(|m| m.host.clone()).collect(),
-            services_in_maintenance: (cx.state.cluster().maintenance().iter())
+            maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
+            services_in_maintenance: maintenance
+                .iter()
                 .map(|host| services.on(host, false, servers, cx))
                 .collect(),
-            mds_in_maintenance: cx
-                .state
-                .cluster()
-                .maintenance()
-                .iter()
-                .flat_map(|m| m.mds.iter().copied())
-                .collect(),
-            cs_in_maintenance: cx
-                .state
-                .cluster()
-                .maintenance()
-                .iter()
-                .flat_map(|m| m.cs.iter().copied())
-                .collect(),
-            unheard_clients: stat
-                .clients
-                .iter()
-                .map(|info| info.client)
-                .filter(|client| self.sessions.is_unheard(*client, now))
-                .collect(),
+            mds_in_maintenance: maintenance.iter().flat_map(|m| m.mds.iter().copied()).collect(),
+            cs_in_maintenance: maintenance.iter().flat_map(|m| m.cs.iter().copied()).collect(),
+            unheard_clients: clients.filter(|client| self.sessions.is_unheard(*client, now)).collect(),
             mds_nodes: self.mds_nodes(),
             rebuild_in: self.rebuild_in(stat),
             late_schedules: self.schedules.lateness(cx.state, cx.wall_ms() / 1000),

@@ -5,7 +5,7 @@
 
 use super::space::allocatable_bytes;
 use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool};
-use crate::master::servers::{Margin, Servers};
+use crate::master::servers::{Margin, Servers, members};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::extents::EXTENT_BYTES;
@@ -72,10 +72,7 @@ fn splitmix(seed: &mut u64) -> u64 {
 }
 
 fn view_of_added(cs: CsId, added: &AddedServer, state: &State) -> CsView {
-    let beside = state
-        .cluster()
-        .cs_list()
-        .find(|(_, r)| !r.dropped && r.shards > 0 && r.host.eq_ignore_ascii_case(&added.host));
+    let beside = members(state).find(|(_, r)| r.host.eq_ignore_ascii_case(&added.host));
     let (host_id, location) = match beside {
         Some((_, record)) => (record.host_id, record.location.as_str()),
         None => ((u128::MAX - u128::from(wire::crc(added.host.as_bytes()))).to_be_bytes(), ""),

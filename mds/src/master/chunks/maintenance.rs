@@ -10,10 +10,10 @@ use super::coding::needs::Needs;
 use super::dependence::{Chunks, DependenceScans};
 use super::repair::{Repair, evacuation};
 use crate::master::clients::sessions::Sessions;
-use crate::master::servers::Servers;
 use crate::master::servers::changes::Change;
+use crate::master::servers::{Servers, members};
 use crate::server::{Asker, Context, Pace};
-use crate::state::{Internal, Maintenance, Refusal, no_such_mds};
+use crate::state::{Internal, Maintenance, Refusal, State, no_such_mds};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -83,12 +83,14 @@ impl Evacuations {
         }
         for (cs, until_ms) in hosts.iter().flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms))) {
             if self.servers.iter().all(|server| server.cs != cs) {
-                let left = state.chunks().replica_count(cs) - state.chunks().coded().fragment_count(cs);
+                let left = replicas_on(cs, state);
+                let first = ChunkId(0);
+                let after = Some(first);
                 self.servers.push(Evacuation {
                     cs,
                     until_ms,
-                    after: Some(ChunkId(0)),
-                    fragments_after: ChunkId(0),
+                    after,
+                    fragments_after: first,
                     left,
                     needed: 0,
                 });
@@ -196,12 +198,7 @@ impl Evacuations {
             replicas_left: host
                 .cs
                 .iter()
-                .map(|cs| {
-                    of(cs).map_or(
-                        cx.state.chunks().replica_count(*cs) - cx.state.chunks().coded().fragment_count(*cs),
-                        |s| s.left,
-                    )
-                })
+                .map(|cs| of(cs).map_or_else(|| replicas_on(*cs, cx.state), |s| s.left))
                 .sum(),
             risks,
         }
@@ -273,6 +270,11 @@ pub fn risks(
     Some(fates.into_iter().filter_map(describe).chain(quorum_risk(host, cx)).collect())
 }
 
+/// Without fragments.
+fn replicas_on(cs: CsId, state: &State) -> u64 {
+    state.chunks().replica_count(cs) - state.chunks().coded().fragment_count(cs)
+}
+
 fn invalid<T>(detail: String) -> Result<T, Refusal> {
     Err(Refusal { status: Status::InvalidArgument, detail })
 }
@@ -282,7 +284,7 @@ pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Resul
     let state = servers.state;
     let ip: Option<IpAddr> = named.parse().ok();
     let ip_of = |cs| servers.registry.addr_for(cs, ChunkId(0)).map(|addr| addr.ip());
-    let all = || state.cluster().cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
+    let all = || members(state);
     let is_named = |cs, name: &str| name.eq_ignore_ascii_case(named) || ip.is_some() && ip_of(cs) == ip;
     let mut identities =
         all().filter(|(cs, record)| is_named(*cs, &record.host)).map(|(_, record)| record.host_id);

@@ -122,12 +122,8 @@ impl Dropping {
 
     fn next_fragments(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
         let (state, needs) = (servers.state, Needs::new(servers));
-        let mut fragments: Vec<ChunkId> = state
-            .chunks()
-            .coded()
-            .fragments_behind(cs, self.fragments_after)
-            .take(FRAGMENTS_AT_ONCE)
-            .collect();
+        let behind = state.chunks().coded().fragments_behind(cs, self.fragments_after);
+        let mut fragments: Vec<ChunkId> = behind.take(FRAGMENTS_AT_ONCE).collect();
         let has_steps = state.level().has(Feature::SteppedDeletions);
         self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
         fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
@@ -277,11 +273,8 @@ fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Ref
 fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
     let (space, chunks) = (servers.registry.space(cs), servers.state.chunks().replica_count(cs));
     let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
-    let unrelated = servers
-        .state
-        .chunks()
-        .on_server(cs, ChunkId(0))
-        .take_while(|c| !queries::knows_relatives(servers.state, *c));
+    let held = servers.state.chunks().on_server(cs, ChunkId(0));
+    let unrelated = held.take_while(|c| !queries::knows_relatives(servers.state, *c));
     let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
     (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
 }

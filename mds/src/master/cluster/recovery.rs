@@ -166,11 +166,8 @@ impl Recovery {
 /// A metadata server that could not read the steps of a recovery ([`Command::fits`]).
 fn outdated_mds(cx: &Context<'_>) -> Option<MdsId> {
     let level_of = |id: MdsId| Some(cx.net.agreed(cx.net.line(id)?)?.release.level);
-    cx.state
-        .cluster()
-        .mds_list()
-        .map(|(id, _)| id)
-        .find(|id| level_of(*id).is_some_and(|level| !level.has(Feature::RecoverySteps)))
+    let mut all = cx.state.cluster().mds_list().map(|(id, _)| id);
+    all.find(|id| level_of(*id).is_some_and(|level| !level.has(Feature::RecoverySteps)))
 }
 
 /// Refuses clients until a recovered master knows which chunks the files have.

@@ -113,12 +113,8 @@ pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Contex
     if !level.has(Feature::RequiredIdentity) || !stamp.awaits_confirmation() {
         return Ok(());
     }
-    let servers = cx
-        .state
-        .cluster()
-        .mds_list()
-        .map(|(id, _)| id)
-        .filter(|id| *id != cx.me && !cx.net.mds_has_identity(*id));
+    let all = cx.state.cluster().mds_list().map(|(id, _)| id);
+    let servers = all.filter(|id| *id != cx.me && !cx.net.mds_has_identity(*id));
     let clients = cx.state.leases().clients().into_iter().map(|info| info.client);
     let clients =
         clients.filter(|client| !sessions.conn_of(*client).is_some_and(|conn| cx.net.has_identity(conn)));

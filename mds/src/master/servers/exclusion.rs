@@ -59,8 +59,8 @@ fn slow_timeout(state: &State) -> Duration {
 fn has_room(cs: CsId, excluded: impl Iterator<Item = CsId>, state: &State) -> bool {
     let host_of = |cs| state.cluster().cs(cs).map(|record| record.host_id);
     let others = excluded.filter(|other| host_of(*other) != host_of(cs)).count();
-    let all = state.cluster().cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
-    others == 0 || others < all.count() / SLOW_SHARE
+
+    others == 0 || others < super::members(state).count() / SLOW_SHARE
 }
 
 impl Exclusions {

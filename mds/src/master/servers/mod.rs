@@ -13,7 +13,7 @@ pub use fitness::Fitness;
 
 use super::chunks::placement::{Availability, CsView, Pool};
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
-use crate::state::{Liveness, State, config};
+use crate::state::{CsRecord, Liveness, State, config};
 use registry::CsRegistry;
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
@@ -50,6 +50,11 @@ impl Margin {
     }
 }
 
+/// The servers that have ever registered and were not dropped.
+pub fn members(state: &State) -> impl Iterator<Item = (CsId, &CsRecord)> {
+    state.cluster().cs_list().filter(|(_, record)| !record.dropped && record.shards > 0)
+}
+
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,
@@ -73,7 +78,7 @@ impl<'a> Servers<'a> {
 
     /// All chunk servers that have ever registered and were not dropped.
     pub fn views(&self) -> SortedMap<CsId, CsView> {
-        self.views_of(self.state.cluster().cs_list().map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
+        self.views_of(members(self.state).map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
     }
 
     fn views_of(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = CsView> {
@@ -116,7 +121,7 @@ impl<'a> Servers<'a> {
     pub fn tally(&self) -> Tally {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
         let mut offline_hosts = SortedSet::new();
-        for (cs, record) in self.state.cluster().cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
+        for (cs, record) in members(self.state) {
             match self.fitness(cs).shown() {
                 Liveness::Active => active += 1,
                 Liveness::Inactive => inactive += 1,

@@ -109,11 +109,8 @@ fn is_unfit(view: &ChunkView, state: &State) -> bool {
 
 /// Whether a chunk is to leave its base, and if so whether writes are the reason.
 fn reason_to_thaw(chunk: ChunkId, link: Link, state: &State) -> Option<bool> {
-    let record = state
-        .chunks()
-        .coded()
-        .base(link.base)
-        .filter(|_| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+    let is_complete = matches!(link.stage, Stage::Attaching | Stage::Coded);
+    let record = state.chunks().coded().base(link.base).filter(|_| is_complete)?;
     if ![Wish::Unset, Wish::Coded(record.encoding())].contains(&queries::wish_of_chunk(state, chunk)) {
         return Some(false);
     }
@@ -510,11 +507,9 @@ fn may_convert(conn: ConnId, world: &World<'_>, scheduler: &Scheduler) -> bool {
 
 /// The base of a relative, if the chunk has not outgrown it or a later one.
 fn base_to_share(chunk: ChunkId, relative: ChunkId, encoding: Encoding, state: &State) -> Option<ChunkId> {
-    let link = state
-        .chunks()
-        .coded()
-        .base_link(relative)
-        .filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+    let coded = state.chunks().coded();
+    let link =
+        coded.base_link(relative).filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
     (state.chunks().coded().base(link.base)?.encoding() == encoding
         && link.base > state.chunks().coded().outgrown(chunk).base)
         .then_some(link.base)

@@ -138,11 +138,8 @@ impl Rebuilder {
 
     pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
         // A rebuild meets the damage that it is there to repair, and that of others which is known.
-        let is_news = state
-            .chunks()
-            .coded()
-            .base_with(fragment)
-            .is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
+        let base = state.chunks().coded().base_with(fragment);
+        let is_news = base.is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
         if is_news && !jobs.is_running(fragment) {
             self.doubted.insert(fragment, true);
         }
@@ -224,13 +221,8 @@ impl Rebuilder {
             self.scrubbed = Some(ChunkId(cx.io.random() % state.chunks().newest().0));
             return;
         };
-        if let Some((id, record)) = state
-            .chunks()
-            .coded()
-            .bases(after)
-            .next()
-            .or_else(|| state.chunks().coded().bases(ChunkId(0)).next())
-        {
+        let coded = state.chunks().coded();
+        if let Some((id, record)) = coded.bases(after).next().or_else(|| coded.bases(ChunkId(0)).next()) {
             self.scrubbed = Some(id);
             (id.0..)
                 .take(record.fragments.len())
@@ -411,13 +403,8 @@ impl Rebuilder {
 }
 
 fn loss_text(base: ChunkId, state: &State) -> String {
-    let view = state
-        .chunks()
-        .coded()
-        .users_of(base)
-        .next()
-        .and_then(|chunk| state.chunk(chunk))
-        .expect("a base has a chunk");
+    let user = state.chunks().coded().users_of(base).next();
+    let view = user.and_then(|chunk| state.chunk(chunk)).expect("a base has a chunk");
     format!(
         "Blocks of chunk {} ({}) are gone: too many of its fragments are damaged or lost. Reading them fails until they \
          are written anew; restore them from a backup",

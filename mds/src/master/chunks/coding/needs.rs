@@ -52,17 +52,13 @@ impl<'a> Needs<'a> {
 
 /// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
-    let (state, candidates) = (servers.state, servers.candidates());
-    let held = state
-        .chunks()
-        .coded()
-        .fragments_on(cs)
-        .take(SAMPLE)
-        .filter_map(|fragment| state.chunks().coded().base_with(fragment));
+    let candidates = servers.candidates();
+    let coded = servers.state.chunks().coded();
+    let held = coded.fragments_on(cs).take(SAMPLE).filter_map(|fragment| coded.base_with(fragment));
     let stuck = held.filter(|(_, record, nth)| {
         let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);
         record.fragments[*nth].next.is_none() && candidates.iter().all(|view| is_used(view.cs))
     });
-    let count = state.chunks().coded().fragment_count(cs);
+    let count = coded.fragment_count(cs);
     stuck.count() as u64 * count / count.clamp(1, SAMPLE as u64)
 }

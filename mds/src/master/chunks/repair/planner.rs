@@ -47,10 +47,8 @@ impl<'a> Planner<'a, '_> {
     pub fn chunks_on(&mut self, cs: CsId) -> impl Iterator<Item = ChunkId> + use<'a> {
         let state = self.world.state;
         let start = ChunkId((self.random)() % state.chunks().newest().0.max(1));
-        state
-            .chunks()
-            .on_server(cs, start)
-            .chain(state.chunks().on_server(cs, ChunkId(0)).take_while(move |c| *c <= start))
+        let before = state.chunks().on_server(cs, ChunkId(0)).take_while(move |c| *c <= start);
+        state.chunks().on_server(cs, start).chain(before)
     }
 
     /// A chunk and its relatives on a server, as far as they can move and pass the filter.
@@ -61,11 +59,8 @@ impl<'a> Planner<'a, '_> {
         filter: impl Fn(&ChunkView) -> bool,
     ) -> Relatives {
         let state = self.world.state;
-        let [mut chunks, after] = state
-            .chunks()
-            .families()
-            .relatives(chunk)
-            .map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
+        let sides = state.chunks().families().relatives(chunk);
+        let [mut chunks, after] = sides.map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
         chunks.reverse();
         chunks.extend([chunk].into_iter().chain(after));
         self.looks = self.looks.saturating_sub(chunks.len() / 8);

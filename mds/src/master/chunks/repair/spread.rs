@@ -80,13 +80,8 @@ fn is_large(member: ChunkId, max_forks: usize, state: &State) -> bool {
 }
 
 fn is_first(chunk: ChunkId, state: &State) -> bool {
-    state
-        .chunks()
-        .families()
-        .relatives(chunk)
-        .into_iter()
-        .next()
-        .is_some_and(|mut before| before.next().is_none())
+    let [mut before, _] = state.chunks().families().relatives(chunk);
+    before.next().is_none()
 }
 
 impl Spread {

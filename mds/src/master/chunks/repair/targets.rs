@@ -50,12 +50,8 @@ pub(super) fn new_place(
         }
     }
     // A small overlay guards a whole base, so it may use the margin of free space.
-    let link = world
-        .state
-        .chunks()
-        .coded()
-        .base_link(view.chunk)
-        .filter(|link| link.stage == state::Stage::Coded)?;
+    let coded = world.state.chunks().coded();
+    let link = coded.base_link(view.chunk).filter(|link| link.stage == state::Stage::Coded)?;
     let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
     let has_space =
         |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.fitness(c.cs).serves_repair();
@@ -102,7 +98,8 @@ pub(super) fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &
     let Some(source) = source_of(view, world.registry) else { return Plan::Nothing };
     let action = SetAction::AddLearner { cs: target };
     let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
-    let link = world.state.chunks().coded().base_link(view.chunk);
+    let coded = world.state.chunks().coded();
+    let link = coded.base_link(view.chunk);
     let is_small =
         view.role_of(target).is_some() || link.is_some_and(|link| link.stage == state::Stage::Coded);
     let claim = (!is_small).then(|| match urgency {

@@ -80,10 +80,8 @@ impl Fencing {
     /// Whether all shards that may accept writes have confirmed this fence.
     fn is_known(&self, fence: u64, registry: &CsRegistry, state: &State, now: Timestamp) -> bool {
         // A server that was removed while it was cut off may still run.
-        let is_any_absent = state
-            .cluster()
-            .cs_list()
-            .any(|(cs, record)| record.shards > 0 && registry.away(cs, now).is_some());
+        let mut all = state.cluster().cs_list();
+        let is_any_absent = all.any(|(cs, record)| record.shards > 0 && registry.away(cs, now).is_some());
         (!is_any_absent || now > self.absent_write_until)
             && registry.conns().all(|conn| self.confirmed.get(&conn).is_some_and(|newest| *newest >= fence))
     }

@@ -1,7 +1,7 @@
 //! The clients of each host, and whether each export has its program.
 
 use crate::master::clients::sessions::Sessions;
-use crate::master::servers::Servers;
+use crate::master::servers::{Servers, members};
 use crate::server::Context;
 use crate::state::{Maintenance, State, queries};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,10 +58,7 @@ impl<'a> Services<'a> {
         );
         // A name that other hosts have too says nothing.
         let is_own_name = |name: &str| {
-            let same = state
-                .cluster()
-                .cs_list()
-                .filter(|(_, cs)| !cs.dropped && cs.shards > 0 && cs.host.eq_ignore_ascii_case(name));
+            let same = members(state).filter(|(_, cs)| cs.host.eq_ignore_ascii_case(name));
             let are_here: Vec<bool> = same.map(|(cs, _)| host.cs.contains(&cs)).collect();
             name.eq_ignore_ascii_case(&host.host) || !are_here.is_empty() && !are_here.contains(&false)
         };
@@ -99,13 +96,9 @@ impl<'a> Services<'a> {
     /// Whether a host that stays serves the file too.
     fn has_other_host(&self, file: FileId, host: &str, servers: Servers<'_>) -> bool {
         let is_in_maintenance = |name: &str| {
-            servers
-                .state
-                .cluster()
-                .maintenance()
-                .iter()
-                .flat_map(|host| &host.cs)
-                .any(|cs| servers.state.cluster().cs(*cs).is_some_and(|record| record.host == name))
+            let cluster = servers.state.cluster();
+            let mut all = cluster.maintenance().iter().flat_map(|host| &host.cs);
+            all.any(|cs| cluster.cs(*cs).is_some_and(|record| record.host == name))
         };
         let mut exports = queries::exports_of(self.state, file);
         exports.any(|other| {
