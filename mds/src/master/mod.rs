@@ -118,6 +118,11 @@ impl Master {
         self.ready
     }
 
+    /// Whether the pool of placement agrees with one that is computed anew.
+    pub fn has_right_pool(&self, state: &crate::state::State) -> bool {
+        self.topology.is_right(state, &self.registry)
+    }
+
     /// What the master has heard of the other metadata servers.
     pub fn quorum(&mut self) -> &mut Quorum {
         &mut self.quorum

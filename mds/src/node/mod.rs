@@ -84,6 +84,11 @@ impl MdsNode {
         matches!(&self.stage, Stage::Running(server) if server.is_ready_master())
     }
 
+    /// False if this is the master, and its pool of chunk servers differs from one computed anew. For the simulator.
+    pub fn has_right_pool(&self) -> bool {
+        !matches!(&self.stage, Stage::Running(server) if !server.has_right_pool())
+    }
+
     /// Whether a recovery is open. For the simulator.
     pub fn is_recovering(&self) -> bool {
         matches!(&self.stage, Stage::Running(server) if server.is_recovering())

@@ -161,6 +161,10 @@ impl Server {
         self.master.as_ref().is_some_and(|m| m.is_ready())
     }
 
+    pub fn has_right_pool(&self) -> bool {
+        self.master.as_ref().is_none_or(|master| master.has_right_pool(&self.state))
+    }
+
     pub fn state(&self) -> &State {
         &self.state
     }

@@ -1,5 +1,5 @@
 //! Verifies the state of every metadata server, now and then and at the end of a run. Equal digests do not show a
-//! mistake that all servers make, nor one in a derived index.
+//! mistake that all servers make, nor one in a derived index. The master's pool of chunk servers is such an index.
 
 use mds::MdsNode;
 use shards::Timestamp;
@@ -40,6 +40,13 @@ impl Consistency {
         for (n, &host) in servers.iter().enumerate() {
             let Some(state) = world.node::<MdsNode>(host).and_then(MdsNode::state) else { continue };
             let index = state.applied();
+            if !world.node::<MdsNode>(host).is_some_and(MdsNode::has_right_pool) {
+                self.has_failed = true;
+                return Err(format!(
+                    "{} has missed a change of a chunk server in its pool",
+                    world.name(host)
+                ));
+            }
             if self.verified.insert(n, index) == Some(index) {
                 continue;
             }

@@ -78,6 +78,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (HideHungDisk, Quick, Scenario(super::progress::disk_hangs), 1),
     (KeepOverdueRequests, Quick, Scenario(super::progress::disk_hangs), 1),
     (IgnoreUnreached, Quick, Scenario(super::progress::port_is_closed), 1),
+    (StalledServerIsUp, Quick, Scenario(super::progress::disk_hangs), 1),
     (TrustSmallPings, Quick, Scenario(super::progress::port_loses_packets), 1),
     (CopyIgnoresShare, Quick, Scenario(super::rebuild_share::rebuild_keeps_its_share), 1),
     (CopyTakesOnlyShare, Quick, Scenario(super::rebuild_share::rebuild_takes_idle_time), 1),

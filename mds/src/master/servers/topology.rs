@@ -4,8 +4,10 @@
 //! by one tick for each [`REFRESHED_PER_TICK`] servers.
 
 use super::Servers;
+use super::registry::CsRegistry;
 use crate::master::chunks::placement::Pool;
-use crate::state::config;
+use crate::state::{State, config};
+use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::ops::Bound;
 use wire::CsId;
@@ -20,6 +22,13 @@ pub struct Topology {
     read_at: Option<(u64, Vec<CsId>)>,
     /// The last server that a tick has refreshed.
     refreshed: CsId,
+    /// When the pool was last looked after.
+    caught_up_at: Timestamp,
+}
+
+fn stamp(servers: Servers<'_>) -> (u64, Vec<CsId>) {
+    let hosts = servers.state.cluster().maintenance();
+    (servers.registry.version(), hosts.iter().flat_map(|host| &host.cs).copied().collect())
 }
 
 impl Topology {
@@ -47,9 +56,8 @@ impl Topology {
     /// Reads all servers if one has changed.
     pub fn catch_up(&mut self, servers: Servers<'_>) {
         let state = servers.state;
-        let in_maintenance =
-            state.cluster().maintenance().iter().flat_map(|host| &host.cs).copied().collect();
-        let now = Some((servers.registry.version(), in_maintenance));
+        let now = Some(stamp(servers));
+        self.caught_up_at = servers.now;
         if self.read_at == now {
             return;
         }
@@ -65,6 +73,13 @@ impl Topology {
         for (view, availability) in servers.entries(state.cluster().cs_list().map(|(cs, _)| cs)) {
             self.pool.update(view, availability);
         }
+    }
+
+    /// For the simulator: the invariant holds, unless the pool knows that it has to catch up.
+    pub fn is_right(&self, state: &State, registry: &CsRegistry) -> bool {
+        let servers = Servers::new(state, registry, self.caught_up_at);
+        let is_due = self.read_at != Some(stamp(servers)) || registry.in_grace(servers.now);
+        is_due || self.pool.agrees_with(&servers.pool())
     }
 
     pub fn pool(&self) -> &Pool {

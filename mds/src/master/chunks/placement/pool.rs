@@ -44,7 +44,7 @@ impl Availability {
     }
 }
 
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 struct Tier {
     /// Servers that are not being removed.
     staying: usize,
@@ -78,6 +78,16 @@ impl Pool {
 
     pub fn entries(&self) -> impl Iterator<Item = (CsView, Availability)> + '_ {
         self.servers.values().map(|view| (view.clone(), self.availability(view.cs)))
+    }
+
+    /// Whether both have the same servers, apart from what changes with time alone, and the index follows from them.
+    pub fn agrees_with(&self, other: &Pool) -> bool {
+        let lasting = |(view, availability): (CsView, Availability)| {
+            (view.cs, view.host_id, view.location, view.tier, view.leaving, availability.takes_new_chunks())
+        };
+        let is_indexed = |(number, tier): (&u8, &Tier)| self.tiers.get(number) == Some(tier);
+        self.entries().map(lasting).eq(other.entries().map(lasting))
+            && Pool::new(self.entries(), 0).tiers.iter().all(is_indexed)
     }
 
     pub fn servers(&self) -> &SortedMap<CsId, CsView> {
