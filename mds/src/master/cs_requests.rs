@@ -206,7 +206,7 @@ impl Master {
 
     pub(super) fn finish_register(&mut self, asker: Asker, r: &Registration, cx: &mut Context<'_>) {
         if cx.net.addr_of(asker.conn).is_none() {
-            return self.topology.invalidate(); // It went away while its record was written.
+            return; // it went away while the log was written
         }
         let now = cx.now();
         let replaced = match self.registry.register(asker.conn, r, now) {

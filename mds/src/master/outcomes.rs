@@ -120,7 +120,10 @@ impl Master {
                 (Reply::Wire(MdsReply::Failed { status, detail, .. }), _) => {
                     cx.refuse(asker, status, detail);
                 }
-                (_, Some(registration)) => self.finish_register(asker, &registration, cx),
+                (_, Some(registration)) => {
+                    self.topology.invalidate(); // Its record has changed, even if it is not admitted.
+                    self.finish_register(asker, &registration, cx);
+                }
                 _ => cx.reply_cs(asker, &CsReply::Done),
             },
             Waiter::Sets => {

@@ -68,10 +68,8 @@ impl Complaints<'_> {
             return self.drop_outdated(primary, outdated, chunks, text, cx);
         }
         if suspects == [primary] {
-            let change = |r: &ChunkReport| {
-                let action = SetAction::Yield { cs: primary };
-                SetChange { chunk: r.chunk, epoch: r.epoch, action }
-            };
+            let action = || SetAction::Yield { cs: primary };
+            let change = |r: &ChunkReport| SetChange { chunk: r.chunk, epoch: r.epoch, action: action() };
             return chunks.iter().map(change).collect();
         }
         // Computed only if a needed suspect is gone: primaries repeat their complaints several times a second.
@@ -185,11 +183,8 @@ impl Complaints<'_> {
                 Some(Role::InSync) => view.epoch == report.epoch && spared,
                 _ => view.epoch == report.epoch,
             };
-            let change = SetChange {
-                chunk: report.chunk,
-                epoch: view.epoch,
-                action: SetAction::Damaged { cs, force: true },
-            };
+            let action = SetAction::Damaged { cs, force: true };
+            let change = SetChange { chunk: report.chunk, epoch: view.epoch, action };
             (concerned && view.role_of(cs).is_some()).then_some(change)
         };
         chunks.iter().filter_map(change).collect()

@@ -147,17 +147,12 @@ impl Evacuations {
                     if *force { Some(Vec::new()) } else { risks(&mut self.scans, &host, true, servers, cx) };
                 let Some(risks) = risks else { return Ok(false) };
                 if !risks.is_empty() {
-                    return invalid(format!(
-                        "it is not safe to take {} down: {}",
-                        host.host,
-                        risks.join("; ")
-                    ));
+                    let risks = risks.join("; ");
+                    return invalid(format!("it is not safe to take {} down: {risks}", host.host));
                 }
                 let until_ms = cx.wall_ms() + duration_s * 1000;
-                cx.propose_for_admin(
-                    asker,
-                    Internal::StartMaintenance(Box::new(Maintenance { until_ms, ..host })),
-                );
+                let host = Box::new(Maintenance { until_ms, ..host });
+                cx.propose_for_admin(asker, Internal::StartMaintenance(host));
             }
             MaintenanceRequest::Stop { host, force } => {
                 let Maintenance { host, cs, until_ms, .. } = find_in_maintenance(host, servers)?;

@@ -54,15 +54,6 @@ fn slow_timeout(state: &State) -> Duration {
     Duration::from_millis(state.cluster().config_number(config::SLOW_TIMEOUT_MS))
 }
 
-/// Returns whether a server may be excluded beside these others. A port, a controller or the SSD of the journals fails for
-/// all servers of a host, so these do not count against each other.
-fn has_room(cs: CsId, excluded: impl Iterator<Item = CsId>, state: &State) -> bool {
-    let host_of = |cs| state.cluster().cs(cs).map(|record| record.host_id);
-    let others = excluded.filter(|other| host_of(*other) != host_of(cs)).count();
-
-    others == 0 || others < super::members(state).count() / SLOW_SHARE
-}
-
 impl Exclusions {
     pub(super) fn is_slow(&self, cs: CsId, now: Timestamp) -> bool {
         self.faults.contains_key(&cs) || self.periods.get(&cs).is_some_and(|period| now < period.until)
@@ -95,9 +86,13 @@ impl Exclusions {
         self.faults.remove(&cs);
     }
 
+    /// A port, a controller or the SSD of the journals fails for all servers of a host, so these do not count against each
+    /// other.
     fn may_exclude(&self, cs: CsId, state: &State, now: Timestamp) -> bool {
-        let excluded = self.periods.keys().copied().filter(|other| self.is_slow(*other, now));
-        self.is_slow(cs, now) || has_room(cs, excluded, state)
+        let host_of = |cs| state.cluster().cs(cs).map(|record| record.host_id);
+        let counts = |other: &&CsId| self.is_slow(**other, now) && host_of(**other) != host_of(cs);
+        let others = self.periods.keys().filter(counts).count();
+        self.is_slow(cs, now) || others == 0 || others < super::members(state).count() / SLOW_SHARE
     }
 
     /// Begins a period, and returns its length. `None` if the server is excluded already.

@@ -78,24 +78,17 @@ impl<'a> Servers<'a> {
 
     /// All chunk servers that have ever registered and were not dropped.
     pub fn views(&self) -> SortedMap<CsId, CsView> {
-        self.views_of(members(self.state).map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
+        self.entries(members(self.state).map(|(cs, _)| cs)).map(|(view, _)| (view.cs, view)).collect()
     }
 
-    fn views_of(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = CsView> {
+    /// What a [`Pool`] holds of these servers.
+    fn entries(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = (CsView, Availability)> {
         let margin = Margin::of(self.state);
         servers.filter_map(move |cs| {
             let record = self.state.cluster().cs(cs).filter(|record| !record.dropped && record.shards > 0)?;
             let mut view = self.registry.view(cs, record);
             view.margin_bytes = margin.bytes(view.total_bytes);
-            Some(view)
-        })
-    }
-
-    /// What a [`Pool`] holds of these servers.
-    fn entries(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = (CsView, Availability)> {
-        self.views_of(servers).map(|view| {
-            let availability = self.fitness(view.cs).availability();
-            (view, availability)
+            Some((view, self.fitness(cs).availability()))
         })
     }
 
@@ -112,10 +105,8 @@ impl<'a> Servers<'a> {
 
     /// The servers that may take copies. It reads all.
     pub fn candidates(&self) -> Vec<CsView> {
-        self.views()
-            .into_values()
-            .filter(|view| self.fitness(view.cs).takes_copies() && view.room_bytes() > 0)
-            .collect()
+        let takes = |view: &CsView| self.fitness(view.cs).takes_copies() && view.room_bytes() > 0;
+        self.views().into_values().filter(takes).collect()
     }
 
     pub fn tally(&self) -> Tally {

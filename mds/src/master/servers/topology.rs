@@ -22,7 +22,7 @@ pub struct Topology {
     read_at: Option<(u64, Vec<CsId>)>,
     /// The last server that a tick has refreshed.
     refreshed: CsId,
-    /// When the pool was last looked after.
+    /// The time of the last tick, or of a later reading of all servers.
     caught_up_at: Timestamp,
 }
 
@@ -38,6 +38,7 @@ impl Topology {
     }
 
     pub fn tick(&mut self, servers: Servers<'_>) {
+        let last = std::mem::replace(&mut self.caught_up_at, servers.now);
         let all = self.pool.servers();
         let later = all.range((Bound::Excluded(self.refreshed), Bound::Unbounded));
         let due: Vec<CsId> =
@@ -47,8 +48,9 @@ impl Topology {
             self.pool.update(view, availability);
         }
         self.catch_up(servers);
-        // Registrations don't count as changes in the grace time, when all servers come.
-        if servers.registry.in_grace(servers.now) {
+        // Registrations don't count as changes in the grace time, when all servers come. The last of them may
+        // have come after its last tick.
+        if servers.registry.in_grace(last) {
             self.invalidate();
         }
     }
@@ -57,11 +59,11 @@ impl Topology {
     pub fn catch_up(&mut self, servers: Servers<'_>) {
         let state = servers.state;
         let now = Some(stamp(servers));
-        self.caught_up_at = servers.now;
         if self.read_at == now {
             return;
         }
         self.read_at = now;
+        self.caught_up_at = servers.now;
         self.pool.set_max_partners(servers.max_partners());
         self.by_host.clear();
         for (cs, record) in state.cluster().cs_list() {

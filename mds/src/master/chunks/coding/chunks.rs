@@ -7,7 +7,7 @@
 //! could mix other contents into them.
 
 use super::jobs::{Jobs, Task};
-use super::{World, candidates, lack_of_domains, placed, places};
+use super::{World, lack_of_domains, placed, places};
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::servers::Servers;
@@ -233,7 +233,7 @@ impl Converter {
         let domain = state.namespace().policy(file)?.domain;
         if let Wish::Coded(encoding) = queries::wish_of_file(state, file) {
             progress.encoding = Some(encoding);
-            progress.obstacle = lack_of_domains(encoding, domain, &candidates(servers));
+            progress.obstacle = lack_of_domains(encoding, domain, &servers.candidates());
         }
         if state.recovery().is_some() {
             progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
