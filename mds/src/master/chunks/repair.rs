@@ -33,6 +33,7 @@ mod spread;
 mod targets;
 mod world;
 
+use world::Version;
 pub use world::World;
 
 use crate::master::chunks::placement::Claim;
@@ -67,6 +68,8 @@ const MOST_QUEUED: usize = 100_000;
 const HOMELESS_PER_STEP: usize = 128;
 /// Pause between the end of a scan and the next one.
 const SCAN_PAUSE: Duration = Duration::from_secs(10);
+/// The pause if no chunk or server has changed since the last scan began, and nothing is to be copied or moved.
+const CALM_SCAN_PAUSE: Duration = Duration::from_secs(120);
 /// A primary is reminded of an unfinished fill after this time.
 const REMIND: Duration = Duration::from_secs(10);
 /// Chunks tried for one shard in one step: the servers they would be copied to may be busy.
@@ -160,6 +163,8 @@ pub struct Repair {
     scan_round: Round,
     /// When the next scan begins, if none is under way.
     scan_at: Timestamp,
+    /// The world when the last scan began, if nothing has had to be done since.
+    calm_at: Option<Version>,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
     unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server is no longer suspected.
@@ -400,6 +405,9 @@ impl Repair {
         scheduler: &mut Scheduler,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
+        if !self.is_idle() || !self.news.is_empty() || !self.homeless.is_empty() {
+            self.calm_at = None;
+        }
         self.scan(world);
         self.read_news(world);
         self.try_homeless(world);
@@ -671,9 +679,12 @@ impl Repair {
     /// Reads the next chunks and queues those that need something.
     fn scan(&mut self, world: &World<'_>) {
         if self.scan_round.is_over() {
-            if world.now < self.scan_at {
+            let is_calm = self.calm_at == Some(world.version());
+            let pause = if is_calm { CALM_SCAN_PAUSE - SCAN_PAUSE } else { Duration::ZERO };
+            if world.now < self.scan_at.after(pause) {
                 return;
             }
+            self.calm_at = Some(world.version());
             self.scan_round.begin(world.state.chunks().count() as usize);
         }
         let weight = |chunk| world.state.chunks().weight_of(chunk);
@@ -685,9 +696,11 @@ impl Repair {
             let is_known = self.queue.contains(view.chunk)
                 || self.proposed.contains_key(&view.chunk)
                 || self.homeless.contains(view.chunk.0);
-            if !is_known && world.wants(&view) {
+            let is_wanting = !is_known && world.wants(&view);
+            if is_wanting {
                 self.look(&view, world);
             }
+            self.calm_at.take_if(|_| is_known || is_wanting);
         }
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
