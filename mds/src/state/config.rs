@@ -195,8 +195,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 100,
         unit: "percent",
-        meaning: "A rebuild gets this share of the time of a disk that clients use: twice as much for a last replica, \
-        half for a move.",
+        meaning: "A rebuild gets at least this share of the time of a disk that clients use: twice as much for a last \
+        replica, half for a move.",
     },
     Key {
         name: USAGE_KEEP_DAYS,
