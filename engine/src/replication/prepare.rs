@@ -11,7 +11,7 @@ use super::newest::{Newer, newer_elsewhere};
 use super::outbox::PrimaryStep;
 use super::request::head_for;
 use super::set::ReplicaSet;
-use super::version::{Member, Part, Standing, Verdict, judge, proven_watermark, version_of};
+use super::version::{Footing, Member, Part, Verdict, judge, proven_watermark, version_of};
 use crate::ranges::merged;
 use crate::store::{DiscardOp, Stamp, WriteOp};
 use shards::Buf;
@@ -112,7 +112,7 @@ impl Preparation {
     }
 
     /// Compares the versions of all members. `joined`: the learners that were reported as complete.
-    pub fn judge(&self, cx: &Context, set: &ReplicaSet, standing: Standing, joined: &[CsId]) -> Verdict {
+    pub fn judge(&self, cx: &Context, set: &ReplicaSet, footing: Footing, joined: &[CsId]) -> Verdict {
         assert!(!self.waits(), "versions are compared before all are known");
         let version = version_of(set.chunk, cx.store);
         let is_torn = cx.store.chunk(set.chunk).is_some_and(|info| info.is_torn());
@@ -137,7 +137,7 @@ impl Preparation {
             Member { cs, version, complete: holdings.complete, is_torn: state.torn, part }
         };
         let others: Vec<Member> = set.secondaries(cx.rules.me).map(member).collect();
-        judge(&own, standing, &others, cx.rules)
+        judge(&own, footing, &others, cx.rules)
     }
 
     /// The union of the tails of all complete members.

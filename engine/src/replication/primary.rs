@@ -21,7 +21,7 @@ use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::slow::Times;
-use super::version::{Doubt, Standing, Verdict, version_of};
+use super::version::{Doubt, Footing, Verdict, version_of};
 use super::{BLOCK, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
@@ -78,7 +78,7 @@ enum Origin {
 
 pub(super) struct Primary {
     pub set: ReplicaSet,
-    pub standing: Standing,
+    pub footing: Footing,
     /// Chunks that the learner has, and that may share extents with this one.
     pub relatives: Vec<ChunkId>,
     /// Learners that were reported as complete. They are treated like members in sync.
@@ -103,10 +103,10 @@ pub(super) struct Primary {
 
 impl Primary {
     /// [`Primary::activate`] must follow.
-    pub fn new(set: ReplicaSet, standing: Standing, requests: Vec<ClientRequest>) -> Primary {
+    pub fn new(set: ReplicaSet, footing: Footing, requests: Vec<ClientRequest>) -> Primary {
         Primary {
             set,
-            standing,
+            footing,
             relatives: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
@@ -223,7 +223,7 @@ impl Primary {
         format!(
             "primary {} {:?} suspecting {} awaits {:?} flights {flights:?} queued {} {}",
             self.phase.name(),
-            self.standing,
+            self.footing,
             self.is_suspecting,
             self.unprepared(),
             self.queue.len(),
@@ -359,11 +359,11 @@ impl Primary {
         if !preparation.knows_learners(cx, set, &self.backfill) {
             return;
         }
-        let verdict = preparation.judge(cx, set, self.standing, &self.joined);
+        let verdict = preparation.judge(cx, set, self.footing, &self.joined);
         if !matches!(verdict, Verdict::Lead | Verdict::LeadInDoubt(_)) {
             return self.step_back(cx, verdict);
         }
-        if self.standing == Standing::Unchecked
+        if self.footing == Footing::Unchecked
             && preparation.fetch_next(cx, set, &mut self.flights, &self.backfill)
         {
             return;
@@ -375,7 +375,7 @@ impl Primary {
             );
             cx.out.log_event(Severity::Warn, message);
         }
-        self.standing.advance(Standing::Current);
+        self.footing.advance(Footing::Current);
         preparation.resume_sequences(cx, set, &mut self.flights, &self.backfill);
         let (tails, allocated) =
             (preparation.tails(cx, set, &self.backfill), cx.store.allocated_ranges(chunk));
@@ -396,7 +396,7 @@ impl Primary {
             Verdict::Yield(why) => self.suspect(cx, me, why),
             Verdict::Expel(cs, why) => {
                 if (cs, why) == (me, BEHIND) {
-                    self.standing.advance(Standing::Behind);
+                    self.footing.advance(Footing::Behind);
                 }
                 self.suspect(cx, cs, why)
             }
@@ -409,7 +409,7 @@ impl Primary {
     /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners.
     fn halt(&mut self, cx: &mut Context, heir: Option<CsId>) {
         let ReplicaSet { chunk, epoch, .. } = self.set;
-        self.standing.advance(Standing::Behind);
+        self.footing.advance(Footing::Behind);
         self.joined.extend(heir.filter(|cs| !self.joined.contains(cs)));
         self.enter(Phase::Idle);
         // Only a client's request or another set begins the next activation.
@@ -506,9 +506,9 @@ impl Primary {
     #[cold]
     fn check_acknowledged(&mut self, cx: &mut Context, sequence: Sequence) {
         let is_lost = version_of(self.set.chunk, cx.store).sequence() < sequence;
-        let is_news = is_lost && self.standing != Standing::Behind;
+        let is_news = is_lost && self.footing != Footing::Behind;
         if is_news && self.set.grant.in_sync().count() == 1 && cx.rules.doubt != Doubt::Leads {
-            self.standing.advance(Standing::Behind);
+            self.footing.advance(Footing::Behind);
             self.activate_with_prepare(cx);
         }
     }
@@ -715,7 +715,7 @@ impl Primary {
         chain: Option<SocketAddr>,
     ) {
         if self.origin != Origin::Proven {
-            self.standing.advance(Standing::PresumedNew);
+            self.footing.advance(Footing::PresumedNew);
             if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
                 head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
             }
@@ -817,7 +817,7 @@ impl Primary {
             Status::OldEpoch => cx.out.ask_set(head.chunk),
             // It holds unexpected data, or has lost its data: reconcile, then send the write again.
             Status::NotEmpty => {
-                self.standing.advance(Standing::Refuted);
+                self.footing.advance(Footing::Refuted);
                 self.activate_with_prepare(cx)
             }
             Status::UnknownChunk => self.activate_with_prepare(cx),
@@ -869,7 +869,7 @@ impl Primary {
             }
             if self.is_active() {
                 self.origin = Origin::Proven;
-                self.standing.advance(Standing::Current);
+                self.footing.advance(Footing::Current);
                 self.raise_watermark(cx);
             }
         }

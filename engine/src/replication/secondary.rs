@@ -11,7 +11,7 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
 use super::request::writes_header;
-use super::version::Standing;
+use super::version::Footing;
 use super::{BLOCK, sharing, status_of};
 use crate::handle::ChunkHandle;
 use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
@@ -139,7 +139,7 @@ impl Follower {
         cx.chains.forget(chunk);
         chunks.adopt(cx, chunk, head.epoch, &grant);
         self.mistaken_for_new.remove(&chunk);
-        chunks.advance_standing(chunk, Standing::Unchecked);
+        chunks.advance_footing(chunk, Footing::Unchecked);
         comparison_begins(chunks, chunk);
         // If this server never had the chunk, it is created empty to record the epoch.
         let ticket = cx.out.ticket(Purpose::Prepare { conn, head });
@@ -210,7 +210,7 @@ fn comparison_begins(chunks: &mut Chunks, chunk: ChunkId) {
 #[inline]
 fn primary_is_active(chunks: &mut Chunks, chunk: ChunkHandle, epoch: Epoch, committed: Sequence) {
     if let Some(secondary) = chunks.secondary_mut(chunk).filter(|secondary| secondary.set.epoch == epoch) {
-        secondary.standing.advance(Standing::Current);
+        secondary.footing.advance(Footing::Current);
         secondary.vouching.watermark_came(committed);
     }
 }

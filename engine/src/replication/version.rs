@@ -16,7 +16,7 @@ use wire::{ChunkId, CsId, Feature, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Standing {
+pub(super) enum Footing {
     /// It was not compared with the others since the process started.
     #[default]
     Unchecked,
@@ -30,10 +30,10 @@ pub(super) enum Standing {
     Current,
 }
 
-impl Standing {
+impl Footing {
     /// Moves to `next` if that is a legal transition. Other events are late, or say less than is known.
-    pub fn advance(&mut self, next: Standing) {
-        use Standing::*;
+    pub fn advance(&mut self, next: Footing) {
+        use Footing::*;
         let is_legal = match (*self, next) {
             (Behind, _) => false,
             (_, Behind | Current) => true,
@@ -114,11 +114,11 @@ pub enum Doubt {
 
 /// Decides whether the primary `own` may reconcile the chunk from its data. Below feature level 2 no replica counts as
 /// outdated: servers of release 0.1 don't keep the first invariant, and its master can't expel a replica.
-pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], rules: Rules) -> Verdict {
+pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
     if rules.level.has(Feature::ReplicaComparison)
         && !on(Sabotage::IgnoreVersions)
-        && let Some(verdict) = find_outdated(own, standing, others, rules.doubt)
+        && let Some(verdict) = find_outdated(own, footing, others, rules.doubt)
     {
         return verdict;
     }
@@ -127,8 +127,8 @@ pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], rules: 
         return Verdict::Yield("a large write is incomplete there");
     }
     let is_unchecked =
-        matches!(standing, Standing::Unchecked | Standing::Refuted) && !on(Sabotage::OldestTailWins);
-    let own_rank = (!own.is_torn, sequence_of(own, standing));
+        matches!(footing, Footing::Unchecked | Footing::Refuted) && !on(Sabotage::OldestTailWins);
+    let own_rank = (!own.is_torn, sequence_of(own, footing));
     if is_unchecked && in_sync().any(|m| (!m.is_torn, m.complete) > own_rank) {
         return Verdict::Yield("another replica has later writes");
     }
@@ -136,24 +136,24 @@ pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], rules: 
 }
 
 /// The primary's version, without its writes to a chunk that it took for new.
-fn sequence_of(own: &Member, standing: Standing) -> Sequence {
-    match standing {
-        Standing::PresumedNew | Standing::Refuted => Sequence(0),
+fn sequence_of(own: &Member, footing: Footing) -> Sequence {
+    match footing {
+        Footing::PresumedNew | Footing::Refuted => Sequence(0),
         _ => own.complete,
     }
 }
 
-fn find_outdated(own: &Member, standing: Standing, others: &[Member], doubt: Doubt) -> Option<Verdict> {
+fn find_outdated(own: &Member, footing: Footing, others: &[Member], doubt: Doubt) -> Option<Verdict> {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    let has = sequence_of(own, standing);
+    let has = sequence_of(own, footing);
     let is_ahead = |m: &Member| proven_watermark(m.version) > has;
     if in_sync().next().is_none() {
         let complete =
             |m: &&Member| matches!(m.part, Part::Joined | Part::Learner { missed_nothing: true, .. });
-        let has_more = |m: &&Member| is_ahead(m) || standing == Standing::Behind && m.complete > has;
+        let has_more = |m: &&Member| is_ahead(m) || footing == Footing::Behind && m.complete > has;
         if let Some(heir) = others.iter().filter(complete).find(has_more) {
             return Some(Verdict::Promote(heir.cs));
-        } else if standing == Standing::Behind {
+        } else if footing == Footing::Behind {
             return Some(Verdict::Halt);
         } else if let Some(learner) = others.iter().find(|m| is_ahead(m)) {
             return Some(if doubt == Doubt::Halts {
@@ -162,9 +162,9 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member], doubt: Dou
                 Verdict::LeadInDoubt(learner.cs)
             });
         }
-    } else if standing == Standing::Behind || in_sync().any(is_ahead) {
+    } else if footing == Footing::Behind || in_sync().any(is_ahead) {
         return Some(Verdict::Expel(own.cs, BEHIND));
-    } else if standing == Standing::Refuted && in_sync().any(|m| m.version.sequence() > has) {
+    } else if footing == Footing::Refuted && in_sync().any(|m| m.version.sequence() > has) {
         return Some(Verdict::Expel(own.cs, EMPTY));
     }
     let watermark =
@@ -182,12 +182,12 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member], doubt: Dou
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Standing::*;
+    use Footing::*;
 
-    fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
+    fn judge(own: &Member, footing: Footing, others: &[Member]) -> Verdict {
         super::judge(
             own,
-            standing,
+            footing,
             others,
             Rules { me: own.cs, level: Feature::ReplicaComparison.level(), doubt: Doubt::Leads },
         )
@@ -204,14 +204,11 @@ mod tests {
 
     #[test]
     fn a_replica_below_any_watermark_is_expelled() {
-        for standing in [Unchecked, Current] {
-            assert_eq!(
-                judge(&member(1, 5, 5), standing, &[member(2, 9, 6)]),
-                Verdict::Expel(CsId(1), BEHIND)
-            );
+        for footing in [Unchecked, Current] {
+            assert_eq!(judge(&member(1, 5, 5), footing, &[member(2, 9, 6)]), Verdict::Expel(CsId(1), BEHIND));
             let others = [member(2, 9, 9), member(3, 8, 8)];
-            assert_eq!(judge(&member(1, 9, 7), standing, &others), Verdict::Expel(CsId(3), BEHIND));
-            assert_eq!(judge(&member(1, 9, 2), standing, &[member(2, 9, 9)]), Verdict::Lead);
+            assert_eq!(judge(&member(1, 9, 7), footing, &others), Verdict::Expel(CsId(3), BEHIND));
+            assert_eq!(judge(&member(1, 9, 2), footing, &[member(2, 9, 9)]), Verdict::Lead);
         }
         assert_eq!(judge(&member(1, 9, 9), Behind, &[member(2, 9, 9)]), Verdict::Expel(CsId(1), BEHIND));
     }
@@ -261,9 +258,9 @@ mod tests {
     #[test]
     fn a_replica_that_is_behind_stays_so() {
         for next in [Unchecked, PresumedNew, Refuted, Current] {
-            let mut standing = Behind;
-            standing.advance(next);
-            assert_eq!(standing, Behind);
+            let mut footing = Behind;
+            footing.advance(next);
+            assert_eq!(footing, Behind);
         }
     }
 }
