@@ -36,6 +36,9 @@ codes! {
     MdsDown "MDS_DOWN" Warning
         "start the servers that are down; for a reinstalled host run 'pstorage join TOKEN' there, and for a lost one \
          'pstorage host remove HOST'";
+    MdsStalled "MDS_STALLED" Warning
+        "check that disk, its cable and the kernel's log: the server catches up when the disk answers; if the disk is dead, \
+         replace the server (rm-mds, then add-mds on another disk)";
     QuorumAtRisk "QUORUM_AT_RISK" Error
         "bring the missing metadata servers back, or replace them, before any other work";
     MdsLagging "MDS_LAGGING" Warning

@@ -6,7 +6,7 @@ use std::time::Duration;
 use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{Export, FailureDomain, HostService, ReplicaPolicy, Versions, WaitingFile};
+use wire::mds_api::{Export, FailureDomain, HostService, MdsInfo, ReplicaPolicy, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -14,6 +14,8 @@ use wire::{ChunkId, ClientId, CsId, MdsId};
 pub struct Facts {
     /// The counts of chunks are older than the last change of a server or policy.
     pub is_counting: bool,
+    /// Metadata servers that are not available because their disks hang. Their processes run.
+    pub stalled_mds: Vec<MdsId>,
     /// Metadata servers that answer, but stay far behind.
     pub lagging_mds: Vec<MdsId>,
     /// Metadata servers that can't write snapshots, and whose journals fill up.
@@ -123,6 +125,10 @@ pub struct Backup {
 }
 
 impl Facts {
+    pub(crate) fn is_down(&self, mds: &MdsInfo) -> bool {
+        !mds.available && !self.stalled_mds.contains(&mds.mds)
+    }
+
     pub(crate) fn placed(&self, cs: CsId) -> Option<&Placed> {
         self.hosts.binary_search_by_key(&cs, |placed| placed.cs).ok().map(|at| &self.hosts[at])
     }

@@ -15,7 +15,7 @@ pub(crate) fn hosts(stat: &ClusterStat, facts: &Facts) -> Vec<HostStat> {
     for mds in &stat.mds {
         let host = entry(&mut hosts, &host_of(mds, stat, facts));
         host.mds.push(mds.mds);
-        host.mds_down.extend((!mds.available).then_some(mds.mds));
+        host.mds_down.extend(facts.is_down(mds).then_some(mds.mds));
         host.is_in_maintenance |= facts.mds_in_maintenance.contains(&mds.mds);
     }
     let mut heard = BTreeSet::new();

@@ -107,13 +107,15 @@ impl Rules<'_> {
 
     fn metadata_servers(&mut self) {
         let (all, facts) = (&self.stat.mds, self.facts);
-        let down = all.iter().filter(|m| !m.available).map(|m| self.mds(m.mds)).collect();
+        let down = all.iter().filter(|m| facts.is_down(m)).map(|m| self.mds(m.mds)).collect();
         let up = all.iter().filter(|m| m.available).count();
         self.raise_for(
             Code::MdsDown,
             &format!("{up} of {} metadata servers are up; down: ", all.len()),
             down,
         );
+        let stalled = facts.stalled_mds.iter().map(|id| self.mds(*id)).collect();
+        self.raise_for(Code::MdsStalled, "the process runs, but the disk with its journal hangs: ", stalled);
         let voters = all.iter().filter(|m| m.voter).count();
         let voting = all.iter().filter(|m| m.voter && m.available).count();
         // The administrator has accepted the risk of a maintenance.
@@ -162,7 +164,8 @@ impl Rules<'_> {
         self.raise_for(Code::CsInactive, "inactive: ", self.servers_with_drives(CsStatus::Inactive));
         self.failing_drives();
         if self.stat.status == "failure" {
-            let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: nothing is rebuilt";
+            let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: only chunks below their \
+                         minimum are rebuilt";
             self.raise(Code::RebuildPaused, cause);
         }
         self.avoided_servers();

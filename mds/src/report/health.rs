@@ -62,6 +62,7 @@ impl Report<'_, '_> {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
             is_counting: self.is_counting(),
+            stalled_mds: self.quorum.stalled(cx),
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),
             refuses_metadata: self.quorum.disks_are_full(cx),

@@ -682,8 +682,8 @@ impl Server {
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();
-                if let Some(master) = &mut self.master {
-                    master.quorum().heard(mds, load, frame.head.status == Status::NoSpace);
+                if let (Some(master), cx) = self.lend(io) {
+                    master.quorum().pinged(mds, load, frame.head.status == Status::NoSpace, &cx);
                 }
             }),
             (Kind::PeersDown, Peer::Mds { mds, .. }) => wire::decode!(Vec<MdsId>, &frame.meta).map(|down| {

@@ -129,6 +129,10 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             s.mds.truncate(3);
             (s.mds[2].available, f.mds_in_maintenance) = (false, vec![MdsId(3)]);
         }),
+        (MdsStalled, "degraded", "journal hangs: MDS#3", |s, f| {
+            s.mds[2].available = false;
+            f.stalled_mds = vec![MdsId(3)];
+        }),
         (MdsLagging, "degraded", "MDS#3", |_, f| f.lagging_mds = vec![MdsId(3)]),
         (MdsDiskFull, "degraded", "MDS#3", |_, f| f.full_mds = vec![MdsId(3)]),
         (MetadataFull, "degraded", "no file", |_, f| f.refuses_metadata = true),
@@ -138,7 +142,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (NoChunkServers, "unknown", "no chunk server", |s, _| (s.status, s.cs) = ("unknown".into(), vec![])),
         (CsInactive, "degraded", "inactive: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Inactive),
         (CsOffline, "degraded", "offline: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Offline),
-        (RebuildPaused, "failure", "nothing is rebuilt", |s, _| s.status = "failure".into()),
+        (RebuildPaused, "failure", "minimum are rebuilt", |s, _| s.status = "failure".into()),
         (CsSlow, "degraded", "CS#2", |_, f| f.slow = vec![CsId(2)]),
         (CsStalled, "degraded", "CS#2 (host2) in /cs (serial A)", |_, f| {
             f.slow = vec![CsId(2)];

@@ -22,6 +22,8 @@ const CAUGHT_UP_ENTRIES: u64 = 200;
 /// A server that does not answer, or stays this many entries behind, for this long, is mentioned in the event log.
 const LAG_ENTRIES: u64 = 1000;
 const LAGS_FOR: Duration = Duration::from_secs(10);
+/// A server pings every second.
+const PING_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct Quorum {
@@ -31,6 +33,8 @@ pub struct Quorum {
     loads: SortedMap<MdsId, MdsLoad>,
     /// Whether the journals of metadata servers fill up, as snapshots that would shorten them can't be written.
     stuck: SortedMap<MdsId, bool>,
+    /// When servers have pinged whose last ping shows a disk that hangs.
+    hung_at: SortedMap<MdsId, Timestamp>,
 }
 
 impl Quorum {
@@ -38,6 +42,25 @@ impl Quorum {
     pub fn heard(&mut self, id: MdsId, load: MdsLoad, is_stuck: bool) {
         self.loads.insert(id, load);
         self.stuck.insert(id, is_stuck);
+    }
+
+    /// A server whose disk hangs stops answering in raft, but its pings go on, and tell of a write that never ends.
+    pub fn pinged(&mut self, id: MdsId, load: MdsLoad, is_stuck: bool, cx: &Context<'_>) {
+        self.heard(id, load, is_stuck);
+        if load.busy.journal_percent >= 100 && !cx.hears(id) {
+            self.hung_at.insert(id, cx.now());
+        } else {
+            self.hung_at.remove(&id);
+        }
+    }
+
+    fn is_stalled(&self, id: MdsId, cx: &Context<'_>) -> bool {
+        self.hung_at.get(&id).is_some_and(|at| cx.now().since(*at) < PING_LASTS) && !cx.hears(id)
+    }
+
+    /// Servers that run, and whose disks hang.
+    pub fn stalled(&self, cx: &Context<'_>) -> Vec<MdsId> {
+        cx.state.cluster().mds_list().map(|(id, _)| id).filter(|id| self.is_stalled(*id, cx)).collect()
     }
 
     /// Servers that answer, and have been far behind for a while.
@@ -84,6 +107,7 @@ impl Quorum {
             if since.take_if(|since| now.since(*since) >= LAGS_FOR).is_some() {
                 let addr = cx.client_addr_of(id).map_or_else(String::new, |a| format!(" ({a})"));
                 let what = match silent {
+                    true if self.is_stalled(id, cx) => "runs, but its disk hangs".to_string(),
                     true => "does not answer".to_string(),
                     false => format!("lags behind by more than {LAG_ENTRIES} log entries"),
                 };

@@ -417,6 +417,34 @@ fn metadata_servers_that_are_down_or_cut_from_each_other() {
 }
 
 #[test]
+fn a_metadata_server_whose_disk_hangs_is_not_called_down() {
+    for behind_master in [1, 0] {
+        let mut c = Cluster::new(3, 3);
+        let victim = (c.master() + behind_master) % 3;
+        c.fault(victim, "journal", FaultEffect::Stall(Duration::from_secs(40)));
+        let request = MdsRequest::SetConfig { key: "mds.repl.max_rate".into(), value: "1".into() };
+        c.world.message::<Script>(c.tool, Order::Ask(request));
+        c.world.run_for(Duration::from_secs(20));
+        assert_ne!(c.master(), victim);
+        if behind_master == 0 {
+            // Scripts do not look for a new master.
+            c.world.crash(c.tool, CrashKind::Process);
+            c.start_script(c.tool, Peer::Tool, VERSION, None);
+            (1..=3).for_each(|n| c.restart_cs(CsId(n.into()), on_host(n)));
+            c.run(5);
+        }
+        let MdsReply::Overview(overview) = c.ask(MdsRequest::Overview) else { panic!("no overview") };
+        assert_eq!(overview.outage, None);
+        assert!(overview.hosts.iter().all(|host| host.mds_down.is_empty()), "{overview:?}");
+        let stalled = c.expect(&[QuorumAtRisk, MdsStalled]).conditions.remove(1);
+        assert!(stalled.cause.contains(&format!("hangs: MDS#{} ", victim + 1)), "{stalled:?}");
+        assert!(c.events().iter().any(|event| event.ends_with("runs, but its disk hangs")));
+        c.world.disk(c.mds[victim]).clear_faults();
+        c.expect(&[]);
+    }
+}
+
+#[test]
 fn metadata_servers_with_slow_or_full_disks() {
     let mut c = Cluster::new(3, 3);
     let follower = (c.master() + 1) % 3;
