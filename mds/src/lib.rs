@@ -23,4 +23,4 @@ pub mod state;
 pub use crate::raft::snapshot as snapshot_file;
 pub use master::chunks::placement;
 pub use node::{FiguresRequest, MdsConfig, MdsNode};
-pub use report::epoch_text;
+pub use report::{copy_time, epoch_text};

@@ -217,8 +217,10 @@ impl Master {
             MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
                 return self.await_reports(read.asker, request, read.deadline, cx);
             }
-            MdsRequest::WhatIf(request) => crate::report::what_if::answer(request, self.registry.servers(cx))
-                .unwrap_or_else(MdsReply::from),
+            MdsRequest::WhatIf(request) => {
+                crate::report::what_if::answer(request, self.registry.servers(cx), &self.copy_rates)
+                    .unwrap_or_else(MdsReply::from)
+            }
             MdsRequest::Mirror(request) => queries::query_mirrors(cx.state, request, cx.wall_ms()),
             MdsRequest::Snapshot(request) => self.query_snapshots(request, cx.state),
             MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),

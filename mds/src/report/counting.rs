@@ -34,6 +34,9 @@ pub struct Counts {
     pub lacking_fragments: Affected,
     /// Chunks that are healthy, but survive fewer failures than one of their files asks for.
     pub underprotected: Affected,
+    /// Replicas and fragments that are yet to be made, and how many copies the master had made when they were counted.
+    pub copies_due: u64,
+    pub copies_made: u64,
 }
 
 /// A number of chunks, and the first of their files.
@@ -94,6 +97,8 @@ impl Counting {
         self.pass.states.add(part.counts.states);
         self.pass.sharing += part.counts.sharing;
         self.pass.coding.add(part.counts.coding);
+        self.pass.copies_due += part.counts.copies_due;
+        self.pass.copies_made = part.counts.copies_made;
         let Counts { lacking_fragments, underprotected, .. } = part.counts;
         self.pass.lacking_fragments.add(lacking_fragments.chunks, lacking_fragments.files());
         self.pass.underprotected.add(underprotected.chunks, underprotected.files());
@@ -232,12 +237,13 @@ impl Report<'_, '_> {
 
     /// Counts chunks by state.
     pub(super) fn count(&self, chunks: &mut dyn Iterator<Item = ChunkView>) -> Counts {
-        let mut counts = Counts::default();
+        let mut counts = Counts { copies_made: self.repair.copies_made(), ..Counts::default() };
         self.with_surroundings(|around| {
             let mut protection = ProtectionCheck::new(self.cx.state, around.servers);
             for view in chunks {
                 let condition = Condition::of(&view, around);
                 condition.count_in(&mut counts.states);
+                counts.copies_due += super::due::copies_due(&view, &condition, around, self.cx.state);
                 counts.sharing += u64::from(condition.deviation.shared > 0);
                 counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
                 if condition.lacks_fragments {

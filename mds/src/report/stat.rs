@@ -5,7 +5,7 @@ use super::counting::Counts;
 use std::time::Duration;
 use wire::CsId;
 use wire::license::size_text;
-use wire::mds_api::{ChunkCounts, ClientInfo, ClusterStat, CsInfo, Health};
+use wire::mds_api::{ChunkCounts, ClientInfo, ClusterStat, CsInfo, Health, RepairStat};
 
 /// A dropped server is listed for this long (by the same master).
 const SHOW_DROPPED: Duration = Duration::from_secs(600);
@@ -33,9 +33,16 @@ impl Report<'_, '_> {
             cs: self.cs_infos(all_servers),
             clients: self.client_infos(),
             chunks: ChunkCounts { deleting: self.cx.state.chunks().deletions().count(), ..counts.states },
-            repair: self.repair.stat(now),
+            repair: self.repair_stat(counts),
             epoch_uptime_ms: now.since(self.since).as_millis() as u64,
         }
+    }
+
+    fn repair_stat(&self, counts: Counts) -> RepairStat {
+        // The counts of a large cluster are up to a minute old.
+        let due = counts.copies_due.saturating_sub(self.repair.copies_made() - counts.copies_made);
+        let stat = self.repair.stat_with(due, self.servers.now);
+        RepairStat { seconds_left: stat.seconds_left.filter(|_| !self.is_counting()), ..stat }
     }
 
     /// Chunk servers: all that were ever made, or without those dropped long ago.

@@ -5,6 +5,7 @@
 
 use super::space::allocatable_bytes;
 use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool};
+use crate::master::cluster::copy_rates::{CopyRates, replica_bytes};
 use crate::master::servers::{Margin, Servers, members};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};
@@ -19,9 +20,10 @@ use wire::{ChunkId, CsId, FileId, Status};
 const PAGE_WORK: u64 = 16_384;
 const PLACEMENT_WORK: u64 = 16;
 
-pub fn answer(request: &WhatIfRequest, servers: Servers<'_>) -> Result<MdsReply, Refusal> {
+pub fn answer(request: &WhatIfRequest, servers: Servers<'_>, rates: &CopyRates) -> Result<MdsReply, Refusal> {
     let reply = match request {
         WhatIfRequest::Plan(plan) => WhatIfReply::Page(Planner::new(plan, servers)?.page(plan.after)),
+        WhatIfRequest::Rates => WhatIfReply::Rates(rates.measured()),
         WhatIfRequest::Paths(files) => {
             let paths = files.iter().take(MAX_WHAT_IF_PATHS).map(|file| {
                 match queries::path_in_trash(servers.state, *file) {
@@ -112,7 +114,7 @@ impl<'a> Planner<'a> {
             .map(|(cs, added)| (view_of_added(*cs, added, state), Availability::Open));
         let mut planner = Planner {
             servers,
-            pool: Pool::new(old.chain(new), real.max_partners()),
+            pool: Pool::new(old.chain(new), real.max_partners()).seated_as(&real),
             lost,
             added,
             sent: SortedMap::new(),
@@ -122,7 +124,7 @@ impl<'a> Planner<'a> {
             seed: plan.after.0,
         };
         plan.received.iter().for_each(|(cs, bytes)| planner.pool.charge(*cs, *bytes));
-        planner.page.is_rebuild_paused = planner.is_rebuild_paused();
+        planner.page.is_rebuild_paused = planner.servers.is_rebuild_paused(&|cs| planner.lost.contains(&cs));
         Ok(planner)
     }
 
@@ -138,18 +140,6 @@ impl<'a> Planner<'a> {
 
     fn stays(&self, cs: CsId) -> bool {
         matches!(self.outlook(cs), Outlook::Up | Outlook::Down)
-    }
-
-    fn is_rebuild_paused(&self) -> bool {
-        let state = self.servers.state;
-        let is_missed = |view: &&CsView| {
-            let is_offline =
-                self.lost.contains(&view.cs) || self.servers.fitness(view.cs).shown() == Liveness::Offline;
-            is_offline && !view.leaving && state.chunks().replica_count(view.cs) > 0
-        };
-        let hosts: SortedSet<[u8; 16]> =
-            self.pool.servers().values().filter(is_missed).map(|view| view.host_id).collect();
-        (1..hosts.len() as u64).contains(&state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS))
     }
 
     fn page(mut self, after: ChunkId) -> WhatIfPage {
@@ -194,7 +184,8 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_replicas(&mut self, view: &ChunkView) -> Option<Fate> {
-        let source = view.in_sync().find(|cs| self.outlook(*cs) == Outlook::Up);
+        let sources = view.in_sync().filter(|cs| self.outlook(*cs) == Outlook::Up);
+        let source = sources.min_by_key(|cs| self.sent.get(cs).copied());
         let Some(source) = source else {
             // After a recovery a chunk has no replica in sync until its servers have reported.
             let is_lost = |cs| self.outlook(cs) == Outlook::Lost;
@@ -205,7 +196,7 @@ impl<'a> Planner<'a> {
         let all: Vec<CsId> = view.replicas.iter().map(|(cs, _)| *cs).collect();
         let mut set: Vec<CsId> = all.iter().copied().filter(|cs| self.stays(*cs)).collect();
         let like = all.iter().copied().find(|cs| !self.stays(*cs)).unwrap_or(source);
-        let bytes = self.replica_bytes(like);
+        let bytes = replica_bytes(like, self.servers);
         self.rebuild(
             &mut set,
             &view.policy,
@@ -216,7 +207,7 @@ impl<'a> Planner<'a> {
         );
         let is_enough = |count: usize| count >= view.policy.minimum.into();
         let is_up = |cs: &CsId| self.outlook(*cs) == Outlook::Up;
-        match is_enough(set.iter().copied().filter(is_up).count()) && !self.page.is_rebuild_paused {
+        match is_enough(set.iter().copied().filter(is_up).count()) {
             _ if is_enough(view.in_sync().filter(is_up).count()) => None,
             true => Some(Fate::WritesWait),
             false => Some(Fate::WritesStall),
@@ -247,21 +238,6 @@ impl<'a> Planner<'a> {
             );
         }
         None
-    }
-
-    /// The master does not know the size of a replica, only the mean on each server.
-    fn replica_bytes(&self, cs: CsId) -> u64 {
-        let (state, mut space) = (self.servers.state, self.servers.registry.space(cs));
-        let (coded, mut fragments) =
-            (state.chunks().coded().totals(), state.chunks().coded().fragment_count(cs));
-        let mut replicas = state.chunks().replica_count(cs) - fragments;
-        if space.total_bytes == 0 {
-            // This master has never heard the server.
-            (space, fragments) = (self.servers.physical_space(), coded.fragments);
-            replicas = space.chunks.saturating_sub(fragments);
-        }
-        let of_fragments = coded.stored_extents * EXTENT_BYTES / coded.fragments.max(1) * fragments;
-        space.used_bytes().saturating_sub(of_fragments) / replicas.max(1)
     }
 
     /// Adds servers to a set until it has `width`. Then moves those that share a failure domain, if there are better places.

@@ -76,6 +76,10 @@ fn what_if_agrees_with_the_loss_of_a_host() {
     let forecast = ask(&[]);
     assert_eq!(forecast["lost_cs"], serde_json::json!([1, 2]));
     assert_eq!((&forecast["fits"], &forecast["has_quorum"]), (&true.into(), &true.into()), "{forecast:#}");
+    assert_eq!(
+        (&forecast["rate_basis"], &ask(&["--rate", "1M"])["rate_basis"]),
+        (&"assumed".into(), &"given".into())
+    );
     let three = c.json(&["what-if", "--lose", "a", "3"]);
     assert!(three["fits"] == false && number(&three["without_server_bytes"]) > 0, "{three:#}");
     assert_eq!(c.json(&["what-if", "--lose", "a,3", "--add", "1G"])["fits"], true);

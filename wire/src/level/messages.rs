@@ -191,7 +191,7 @@ crate::variant_levels! {
     VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; }
     AttachmentChange { L8: Put, Remove, Announce, CancelAnnouncement; }
     AttachmentState { L8: Attached, Owned, Incoming, Fenced, TakenOver; }
-    WhatIfReply { L7: Page, Paths; }
-    WhatIfRequest { L7: Plan, Paths; }
+    WhatIfReply { L7: Page, Paths; L9: Rates; }
+    WhatIfRequest { L7: Plan, Paths; L9: Rates; }
     Work { L1: Read, Write, Discard, Store; }
 }

@@ -410,18 +410,18 @@ impl ChunkCounts {
     serde::Deserialize,
 )]
 pub struct RepairStat {
-    /// Chunks that wait for their copy.
+    /// Replicas and fragments that wait for their copy.
     pub waiting: u64,
     pub copying: u64,
     /// Chunks for which there is no server, or no better one.
     pub without_place: u64,
     /// Copies made since the present repair began.
     pub done: u64,
-    /// Copies made since this master was elected, including those that only moved a replica.
+    /// Copies made since this master was elected, including those that only moved a replica. Without fragments.
     pub copies_total: u64,
     /// During the last half minute.
     pub chunks_per_s: f64,
-    /// Estimate at the current rate; `None` if nothing remains or the rate is unknown.
+    /// Estimate at the current rates, by the slowest sender; `None` if nothing remains or the rate is unknown.
     pub seconds_left: Option<u64>,
 }
 

@@ -12,12 +12,15 @@ pub const MAX_ADDED_SERVERS: usize = 4096;
 pub enum WhatIfRequest {
     Plan(WhatIfPlan),
     Paths(Vec<FileId>),
+    Rates,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum WhatIfReply {
     Page(WhatIfPage),
     Paths(Vec<String>),
+    /// The bytes a second that servers have sent and received together, while they had copies to make.
+    Rates(Vec<(CsId, u64)>),
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

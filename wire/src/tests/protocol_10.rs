@@ -2,7 +2,7 @@
 
 use super::golden::{Sample, sample};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
-use crate::mds_api::ClientNote;
+use crate::mds_api::{ClientNote, WhatIfReply, WhatIfRequest};
 use crate::space::{ChunkCount, CountOrder, CountQuery, CountReport, Counted, FileSpace};
 use crate::turn::CopyTurn;
 use crate::usage::records::{Activity, RecordKey, RecordPage, RecordQuery, UsageRecord};
@@ -50,6 +50,8 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("UsageRequest::Spaces", UsageRequest::Spaces { files: vec![FileId(1)] }),
         sample("UsageReply::Records", UsageReply::Records(Box::new(page))),
         sample("UsageReply::Spaces", UsageReply::Spaces(vec![space])),
+        sample("WhatIfRequest::Rates", WhatIfRequest::Rates),
+        sample("WhatIfReply::Rates", WhatIfReply::Rates(vec![(CsId(1), 2)])),
         Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
         Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
     ]

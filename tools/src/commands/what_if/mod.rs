@@ -1,14 +1,17 @@
 //! `what-if`: what the loss or the addition of servers would do. The master plans it page by page, and this adds up.
 
 mod targets;
+mod time;
 
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, unexpected_answer};
+use mds::copy_time::RateOrigin;
 use serde_json::json;
 use shards::output::one_line;
 use shards::{input, plural};
 use std::collections::BTreeMap;
 use targets::Loss;
+use time::Estimate;
 use wire::license::size_text;
 use wire::mds_api::{
     ClusterStat, Fate, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, WhatIfPage, WhatIfPlan, WhatIfReply,
@@ -25,9 +28,9 @@ pub struct Arguments {
     /// The new disks of one host: [COUNTx]SIZE[,host=NAME][,location=ROOM.ROW.RACK][,tier=N], such as 4x8T.
     #[arg(long, value_name = "DISKS", num_args = 1.., group = "change")]
     add: Vec<String>,
-    /// What one chunk server copies in a second, for the estimate of the time.
-    #[arg(long, value_name = "RATE", default_value = "100M", value_parser = parse_rate)]
-    rate: u64,
+    /// What one chunk server copies in a second, for the estimate of the time. [default: as measured in the cluster]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate: Option<u64>,
     /// Name at most so many files, the worst first.
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     max_files: usize,
@@ -72,15 +75,6 @@ impl Forecast {
 
     fn fits(&self) -> bool {
         self.sums.without_room_bytes + self.sums.without_server_bytes == 0
-    }
-
-    /// The servers copy side by side, so the busiest decides.
-    fn copy_seconds(&self, rate: u64, send_limit: Option<u64>) -> u64 {
-        let longest = |bytes: &BTreeMap<CsId, u64>, rate: u64| {
-            bytes.values().max().map_or(0, |most| most.div_ceil(rate))
-        };
-        longest(&self.sent, send_limit.map_or(rate, |limit| limit.min(rate)))
-            .max(longest(&self.received, rate))
     }
 }
 
@@ -138,7 +132,8 @@ fn about(seconds: u64) -> String {
     match seconds {
         ..120 => plural(seconds.max(1), "second"),
         120..7200 => plural(seconds.div_ceil(60), "minute"),
-        _ => plural(seconds.div_ceil(3600), "hour"),
+        7200..259_200 => plural(seconds.div_ceil(3600), "hour"),
+        _ => plural(seconds.div_ceil(86_400), "day"),
     }
 }
 
@@ -161,7 +156,10 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     let lost = loss.cs.iter().copied().filter(has_run).collect();
     let forecast = forecast(&mut link, WhatIfPlan { lost, added, ..WhatIfPlan::default() })?;
     let files = worst_files(&mut link, &forecast, arguments.max_files)?;
-    let (sums, copy_s) = (&forecast.sums, forecast.copy_seconds(arguments.rate, send_limit));
+    let sums = &forecast.sums;
+    let rates = time::disk_rates(&mut link, &stat)?;
+    let estimate = Estimate::of(&forecast, &rates, arguments.rate, send_limit);
+    let (rate_basis, rate_text) = estimate.words();
     let (voting, all_voters) = voters(&stat, &loss);
     let has_quorum = 2 * voting > all_voters;
 
@@ -190,15 +188,15 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     lines.push(match sums.copies {
         0 => "Rebuild: nothing is copied".into(),
         copies => format!(
-            "Rebuild: {} in {} from {} to {}, in about {} at {}/s each",
+            "Rebuild: {} in {} from {} to {}, in about {}",
             size_text(forecast.copy_bytes()),
             shards::plural_as(copies, "copy", "copies"),
             plural(forecast.sent.len(), "server"),
             forecast.received.len(),
-            about(copy_s),
-            size_text(arguments.rate),
+            about(estimate.seconds),
         ),
     });
+    lines.extend((sums.copies > 0).then(|| format!("  {rate_text}")));
     if sums.is_rebuild_paused {
         lines.push(
             "  It does not begin until you raise mds.wd.max_offline_cs_hosts, or remove the servers".into(),
@@ -219,10 +217,14 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
         lines.push(format!("  Too few failure domains remain for {}", plural(sums.sharing_chunks, "chunk")));
     }
     if sums.rebalance_bytes > 0 {
-        let time = about(sums.rebalance_bytes.div_ceil(arguments.rate.saturating_mul(disks as u64)));
+        let rate = arguments.rate.unwrap_or(rates.usual.bytes_per_s);
+        let is_known = arguments.rate.is_some() || rates.usual.origin == RateOrigin::Measured;
+        let time = about(sums.rebalance_bytes.div_ceil(rate.saturating_mul(disks as u64)));
         lines.push(format!(
-            "Rebalancing: up to {} move to the new servers, in {time} at best",
-            size_text(sums.rebalance_bytes)
+            "Rebalancing: up to {} move to the new servers, in {time} at best, at {}{}/s each",
+            size_text(sums.rebalance_bytes),
+            if is_known { "" } else { "an assumed " },
+            size_text(rate)
         ));
     }
     let [before, after] = [stat.fs.available_bytes, sums.allocatable_bytes].map(size_text);
@@ -239,7 +241,8 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
         "chunks": BTreeMap::from(chunks),
         "affected_files": forecast.files.len(),
         "files": files.iter().map(|(path, fate)| json!({ "path": path, "fate": words(*fate).0 })).collect::<Vec<_>>(),
-        "copies": sums.copies, "copy_bytes": forecast.copy_bytes(), "copy_seconds": copy_s, "delay_seconds": delay_s,
+        "copies": sums.copies, "copy_bytes": forecast.copy_bytes(), "copy_seconds": estimate.seconds,
+        "copy_bytes_per_s": estimate.bytes_per_s, "rate_basis": rate_basis, "delay_seconds": delay_s,
         "rebuild_paused": sums.is_rebuild_paused, "fits": forecast.fits(),
         "without_room_bytes": sums.without_room_bytes, "without_server_bytes": sums.without_server_bytes,
         "sharing_chunks": sums.sharing_chunks, "rebalance_bytes": sums.rebalance_bytes,

@@ -60,6 +60,11 @@ impl Jobs {
         self.failed.get(&subject).map_or(0, |(times, _)| *times)
     }
 
+    /// Fragments that are being made on new servers.
+    pub fn moving_fragments(&self) -> usize {
+        self.running.values().filter(|job| matches!(&job.task, Task::Rebuild(task) if task.moves())).count()
+    }
+
     /// The jobs of one shard.
     pub fn at(&self, conn: ConnId) -> impl Iterator<Item = &Task> {
         self.running.values().filter(move |job| job.conn == conn).map(|job| &job.task)

@@ -19,6 +19,7 @@ pub mod requests;
 use super::dependence::Dependence;
 use super::placement::{self, CsView, Pool};
 use super::scheduler::Scheduler;
+use crate::master::cluster::copy_rates::Copied;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
 use crate::server::{Asker, Context};
@@ -173,6 +174,11 @@ impl Coding {
         self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), cx);
         self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
         self.converter.work(&world, &mut self.jobs, scheduler, cx);
+    }
+
+    /// The fragments that were made on new servers since the last call, and how many are being made.
+    pub fn take_rebuilt(&mut self) -> (Vec<Copied>, usize) {
+        (std::mem::take(&mut self.rebuilder.rebuilt), self.jobs.moving_fragments())
     }
 
     pub fn base_changed(&mut self, base: ChunkId) {

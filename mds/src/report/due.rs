@@ -1,0 +1,43 @@
+//! How many replicas and fragments a chunk is yet to get, whether repair has queued it or not.
+
+use super::chunk_state::{Condition, Surroundings};
+use crate::master::chunks::repair::Stage;
+use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, State};
+use wire::{CsId, Role};
+
+pub(super) fn copies_due(
+    view: &ChunkView,
+    condition: &Condition,
+    around: &Surroundings<'_>,
+    state: &State,
+) -> u64 {
+    let coded = state.chunks().coded();
+    // Chunks that share a base share its rebuild.
+    let base = coded.base_of(view.chunk).filter(|(base, _)| coded.users_of(*base).next() == Some(view.chunk));
+    (replicas(view, condition, around) + base.map_or(0, |(_, record)| fragments(record, around))) as u64
+}
+
+/// Whether a server keeps its data, or is waited for.
+fn stays(cs: CsId, around: &Surroundings<'_>) -> bool {
+    around.servers.get(&cs).is_some_and(|view| !view.leaving) && (around.live)(cs) != Liveness::Offline
+}
+
+fn replicas(view: &ChunkView, condition: &Condition, around: &Surroundings<'_>) -> usize {
+    if condition.usable == 0 || (around.stage)(view.chunk) == Stage::WithoutPlace {
+        return 0;
+    }
+    let awaited = view.with_role(Role::Stale).filter(|cs| (around.live)(*cs) == Liveness::Inactive);
+    let staying = view.in_sync().chain(awaited).filter(|cs| stays(*cs, around)).count();
+    usize::from(view.policy.normal).saturating_sub(staying)
+}
+
+fn fragments(record: &BaseRecord, around: &Surroundings<'_>) -> usize {
+    let is_up = |cs: CsId| cs != NO_SERVER && (around.live)(cs) == Liveness::Active;
+    let staying = record.fragments.iter().filter(|fragment| stays(fragment.cs, around)).count();
+    if staying == record.fragments.len() || record.sealed.is_none() || record.spare(|f| is_up(f.cs)) < 0 {
+        return 0;
+    }
+    // No server takes two fragments of a base.
+    let places = around.servers.keys().filter(|cs| stays(**cs, around)).take(record.fragments.len());
+    places.count().saturating_sub(staying)
+}
