@@ -225,6 +225,7 @@ impl Master {
                 self.coding.servers_changed();
                 self.repair.scan_anew(cx.state);
                 self.topology.invalidate(); // A server may be about to leave.
+                self.seating.look_soon();
             }
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.

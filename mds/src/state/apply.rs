@@ -329,6 +329,7 @@ impl State {
             }
             Internal::DropCs { cs, force } => ops::drop_cs(tables, now, *cs, *force)?,
             Internal::SetDrives { cs, drives } => tables.cluster.drives_mut().set(*cs, (**drives).clone()),
+            Internal::SetSeats { seats } => tables.cluster.set_seats(seats, tables.effects),
             Internal::JournalsAt { journals } => tables.cluster.note_journals(journals),
             Internal::Stamped { cs } => tables.cluster.note_stamped(cs),
             &Internal::SetMds { id, addr, raft_addr } => {

@@ -379,6 +379,9 @@ pub enum Internal {
     Fence(Box<super::FenceOp>),
     // Level 9.
     Space(Box<super::SpaceOp>),
+    SetSeats {
+        seats: Vec<super::SeatChange>,
+    },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

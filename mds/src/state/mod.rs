@@ -53,7 +53,8 @@ pub use chunks::{
     Stage, StoredCount, Totals, Usage, chunks_behind,
 };
 pub use cluster::{
-    Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, ServerId, no_such_mds,
+    Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, Seat, SeatChange, ServerId,
+    no_such_mds,
 };
 pub use command::{COMMAND_VERSION, Command, CommandError, Internal, Op, Placement, SetAction, SetChange};
 pub use format::{ReadError, StateReader, StateWriter};

@@ -12,6 +12,7 @@ mod copysets;
 mod pool;
 
 pub use claims::{Claim, Missing};
+pub use copysets::{Seat, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
 use shards::sorted::{SortedMap, SortedSet};
@@ -20,6 +21,9 @@ use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
 /// Candidates that are ranked first if there are many.
 const SAMPLE: usize = 64;
+/// A server that is more than so many margins of the balance below its share is *hungry*: it is filled before data moves
+/// between others.
+pub const HUNGRY: f64 = 0.5;
 
 /// What the master knows about a CS.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -10,6 +10,7 @@ mod events;
 mod nodes;
 mod rights;
 mod rows;
+mod seats;
 mod verify;
 
 pub(super) use drives::Drives;
@@ -18,6 +19,7 @@ pub use nodes::{KEYLESS, NodeRecord};
 pub use rights::ServerId;
 pub(super) use rights::{RightsTable, TokenRecord};
 pub(super) use rows::{LevelRow, from_head, load, write};
+pub use seats::{Seat, SeatChange, Seats};
 pub(super) use verify::verify;
 
 use crate::state::answer::{Effect, Refusal, refuse};
@@ -118,6 +120,7 @@ pub struct Cluster {
     believed_timeout_ms: u64,
     license: Option<SignedLicense>,
     drives: Drives,
+    seats: Seats,
     nodes: Nodes,
     rights: RightsTable,
     events: EventLog,
@@ -130,6 +133,17 @@ impl Cluster {
 
     pub(in crate::state) fn drives_mut(&mut self) -> &mut Drives {
         &mut self.drives
+    }
+
+    pub fn seats(&self) -> &Seats {
+        &self.seats
+    }
+
+    pub(in crate::state) fn set_seats(&mut self, seats: &[SeatChange], effects: &mut Vec<Effect>) {
+        let known = seats.iter().filter(|(cs, _)| self.cs.contains_key(cs));
+        if known.filter(|change| self.seats.set(**change)).count() > 0 {
+            effects.push(Effect::PolicyChanged);
+        }
     }
 
     pub fn nodes(&self) -> &Nodes {

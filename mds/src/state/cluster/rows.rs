@@ -5,6 +5,7 @@ use super::drives::Drives;
 use super::events::EventLog;
 use super::nodes::Nodes;
 use super::rights::RightsTable;
+use super::seats::Seats;
 use crate::state::format::stored::Stored;
 use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
 use base::cow::CowMap;
@@ -34,6 +35,7 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
         believed_timeout_ms,
         license,
         drives: Drives::default(),
+        seats: Seats::default(),
         nodes: Nodes::from_row(membership),
         rights: RightsTable::default(),
         events: EventLog::starting_at(counters.next_event),
@@ -49,6 +51,7 @@ pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
         Block::Journals(rows) => cluster.note_journals(&rows),
         Block::Maintenance(hosts) => cluster.maintenance = hosts,
         Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| cluster.drives.set(cs, drives)),
+        Block::Seats(rows) => rows.into_iter().for_each(|(cs, seat)| _ = cluster.seats.set((cs, Some(seat)))),
         Block::Rights(rights) => cluster.rights = *rights,
         Block::Events(rows) => cluster.events.load(rows.load()),
         _ => unreachable!("the block is of another part"),
@@ -74,6 +77,7 @@ pub(in crate::state) fn write(
         believed_timeout_ms,
         license,
         drives,
+        seats,
         nodes,
         rights,
         events,
@@ -94,6 +98,9 @@ pub(in crate::state) fn write(
     }
     if rights != RightsTable::default() {
         sections.add(Order::Rights, once(Block::Rights(Box::new(rights))));
+    }
+    if !seats.is_empty() {
+        sections.add(Order::Seats, once(Block::Seats(seats.all().collect())));
     }
     if !maintenance.is_empty() {
         sections.add(Order::Maintenance, once(Block::Maintenance(maintenance)));

@@ -55,7 +55,7 @@ wire::variant_levels! {
         L5: Coding(inner);
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
         L8: Fence(inner);
-        L9: Space(inner);
+        L9: Space(inner), SetSeats;
     }
     SpaceOp { L9: Counts, Sums, Record, Close, Expire; }
     FenceOp { L8: Begin, Complete, End; }
@@ -87,7 +87,7 @@ wire::variant_levels! {
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
-        L9: Counts, Spaces, Usage(inner);
+        L9: Counts, Spaces, Usage(inner), Seats;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

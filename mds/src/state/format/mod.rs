@@ -94,6 +94,7 @@ pub(in crate::state) enum Block {
     Counts(Vec<(ChunkId, super::StoredCount)>),
     Spaces(Vec<(FileId, super::StoredSpace)>),
     Usage(Box<super::usage::UsageRows>),
+    Seats(Vec<(CsId, super::Seat)>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -113,9 +113,13 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         B::Frozen(_) | B::TenantSnapshots(_) | B::Rollback(_) | B::Successors(_) => {
             snapshots::load(snapshots, namespace, block)?
         }
-        B::Level(_) | B::Journals(_) | B::Maintenance(_) | B::Drives(_) | B::Rights(_) | B::Events(_) => {
-            cluster::load(cluster, block)
-        }
+        B::Level(_)
+        | B::Journals(_)
+        | B::Maintenance(_)
+        | B::Drives(_)
+        | B::Seats(_)
+        | B::Rights(_)
+        | B::Events(_) => cluster::load(cluster, block),
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),
         B::Usage(rows) => usages.load(*rows),
         B::End { inodes, chunks: records } => {

@@ -60,6 +60,7 @@ pub(in crate::state) enum Order {
     Maintenance,
     Space,
     Usage,
+    Seats,
     End,
 }
 

@@ -18,7 +18,7 @@ use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
 };
 use crate::state::{Fence, FenceOp, SalvageOp};
-use crate::state::{SpaceOp, StoredCount, StoredSpace};
+use crate::state::{Seat, SpaceOp, StoredCount, StoredSpace};
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
 use wire::level::Leveled;
@@ -255,6 +255,7 @@ fn internals() -> Vec<Internal> {
         Internal::Space(Box::new(SpaceOp::Record(vec![FileId(3)]))),
         Internal::Space(Box::new(SpaceOp::Close { hour: 4 })),
         Internal::Space(Box::new(SpaceOp::Expire { before_hour: 5 })),
+        Internal::SetSeats { seats: vec![(cs, Some(SEAT)), (CsId(9), None)] },
         Internal::SetExports {
             export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
             started: vec![FileId(2)],
@@ -364,7 +365,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
         | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports
-        | Fence | Space));
+        | Fence | Space | SetSeats));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -672,6 +673,7 @@ fn state_at_level_8() -> State {
     state
 }
 
+const SEAT: Seat = Seat { number: CsId(6), is_new: true, vacant_since_ms: Some(7) };
 const STORED_SPACE: StoredSpace = StoredSpace { used_bytes: 2, own_bytes: 3, snapshots_bytes: 4, chunks: 5 };
 
 fn stored_count() -> StoredCount {
@@ -693,6 +695,8 @@ fn state_at_level_9() -> State {
         &mut state,
         [Block::Counts(vec![(ChunkId(1), stored_count())]), Block::Spaces(vec![(FileId(2), STORED_SPACE)])],
     );
+    let taken = Seat { number: CsId(8), is_new: false, vacant_since_ms: None };
+    load(&mut state, [Block::Seats(vec![(CsId(9), SEAT), (CsId(10), taken)])]);
     let part = usage::Part { hour: 3, offset: 4096, len: 4096, last: ("/a".into(), FileId(4)) };
     let rows = [
         UsageRows::Head { closed_before: 4, end: 8192 },
@@ -729,7 +733,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
-        | Counts | Spaces | Usage
+        | Counts | Spaces | Usage | Seats
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -4,14 +4,15 @@
 //! Invariants:
 //! - a move for space brings two servers closer even if all moves before it are complete, which their reports may not show
 //!   yet. So moves come to an end;
-//! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far.
+//! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far;
+//! - while [`HUNGRY`] servers are being filled, and from a stand-in for a vacant seat, it goes only to hungry servers.
 
 use super::World;
-use crate::master::chunks::placement::{Claim, CsView, Deviation, Random};
+use crate::master::chunks::placement::{Claim, CsView, Deviation, HUNGRY};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::state::config;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::CsId;
 use wire::mds_api::ReplicaPolicy;
@@ -20,6 +21,9 @@ use wire::mds_api::ReplicaPolicy;
 const SETTLE: Duration = Duration::from_secs(5);
 /// One that is not heard of again counts for this long.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Moves onto copysets change the levels, so those for space wait until there has been none for so long: two scans.
+const AFTER_CONVERGENCE: Duration = Duration::from_secs(5);
 
 /// In margins.
 const FAR_ABOVE: f64 = 2.0;
@@ -41,6 +45,10 @@ pub(super) struct Balance {
     /// 0 while nothing may move.
     margin: f64,
     means: SortedMap<u8, f64>,
+    /// The means as they will be when the vacant seats are taken.
+    fair_shares: SortedMap<u8, f64>,
+    /// Until then only full servers give fragments away for space.
+    converges_until: Timestamp,
     /// Of each tier, the emptiest first.
     emptiest: SortedMap<u8, Vec<CsId>>,
     measure_at: Timestamp,
@@ -87,6 +95,7 @@ impl Balance {
             let total: f64 = levels.iter().map(|(_, view)| view.total_bytes as f64).sum();
             let used: f64 = levels.iter().map(|(level, view)| level * view.total_bytes as f64).sum();
             self.means.insert(tier, used / total.max(1.0));
+            self.fair_shares.insert(tier, self.means[&tier] * world.pool.occupancy(tier));
             let open = || levels.iter().filter(|(_, view)| world.pool.is_open(view));
             self.emptiest.insert(tier, open().take(MAX_TARGETS).map(|(_, view)| view.cs).collect());
             let lowest = open().next().map_or(f64::INFINITY, |(level, _)| *level);
@@ -105,19 +114,23 @@ impl Balance {
         (self.level(view) - self.means.get(&view.tier).copied().unwrap_or(0.0)) / self.margin
     }
 
+    /// In margins.
+    fn excess(&self, view: &CsView) -> f64 {
+        (self.level(view) - self.fair_shares.get(&view.tier).copied().unwrap_or(0.0)) / self.margin
+    }
+
     pub fn is_too_full(&self, cs: CsId) -> bool {
         self.too_full.binary_search(&cs).is_ok()
     }
 
     /// The best move of a fragment of this size, as (from, to). Its target has a slot, unless no useful one has.
     pub fn next_move(
-        &self,
+        &mut self,
         set: &[CsId],
         policy: &ReplicaPolicy,
         bytes: u64,
         world: &World<'_>,
         scheduler: &Scheduler,
-        random: Random,
     ) -> Option<(CsId, CsId)> {
         let pool = world.pool;
         if !self.is_on() {
@@ -125,13 +138,23 @@ impl Balance {
         }
         if pool.is_outside_copysets(policy, set) {
             let has_room = |to: &CsView| to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= 1.0;
-            if let Some(target) = pool.nearest_copyset(policy, set, &has_room, random) {
+            if let Some(target) = pool.nearest_copyset(policy, set, &has_room, &|view| self.excess(view)) {
+                self.converges_until = world.servers.now.after(AFTER_CONVERGENCE);
                 return pool.steps(policy, set, &target).first().copied();
             }
         }
         let (views, copysets) = (pool.views(set), pool.copysets(policy, set.len()));
         let mut moves = Vec::new();
+        let is_hungry = |view: &CsView| self.excess(view) < -HUNGRY;
+        let receivers = SortedSet::from_iter(self.moves.iter().map(|m| m.to));
+        let feeds = || receivers.iter().filter_map(|cs| world.view(*cs)).any(is_hungry);
         for from in views.iter().filter(|view| self.is_too_full(view.cs)) {
+            let has_time = from.room_for(Claim::Rebalance) > 0;
+            if has_time && world.servers.now < self.converges_until {
+                continue;
+            }
+            let only_feeds =
+                has_time && copysets.as_ref().is_some_and(|sets| sets.stands_in(from.cs) || feeds());
             let rest: Vec<CsId> = set.iter().copied().filter(|cs| *cs != from.cs).collect();
             let mut targets: Vec<CsId> = copysets.iter().flat_map(|sets| sets.completions(&rest)).collect();
             if copysets.is_none() || from.room_bytes() == 0 || self.above_mean(from) > FAR_ABOVE {
@@ -148,6 +171,7 @@ impl Balance {
                 let size = bytes as f64 / from.total_bytes.min(to.total_bytes).max(1) as f64;
                 let moved = || [&pool.views(&rest)[..], &[to]].concat();
                 if difference > self.margin.max(2.0 * size)
+                    && (!only_feeds || is_hungry(to))
                     && Deviation::of(&moved(), policy) <= Deviation::of(&views, policy)
                 {
                     moves.push((
@@ -173,3 +197,6 @@ impl Balance {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,13 +1,16 @@
 //! Copysets: the groups of servers that may hold a chunk together. The fewer there are, the less likely it is that disks
 //! which fail at the same time hold all of some chunk (docs/internals/placement.md).
 //!
-//! They are a function of the servers, so no master has to store them. The servers stand on several rings. On each ring,
-//! every server forms a copyset with the next ones that are in other failure domains. So neighbouring copysets differ in one
-//! server, and a server that comes or goes changes only those around it.
+//! They are a function of the servers and their seats, so no master has to store them. The seats are on several rings. On
+//! each ring, every seat forms a copyset with the next ones that are in other failure domains. So neighbouring copysets differ
+//! in one server, and a seat that comes or goes changes mostly those around it.
+//!
+//! A vacant seat stays on the rings. What remains of each of its copysets is an *orphan*, which *stand-ins* complete.
 //!
 //! Invariants:
 //! - the members of a copyset are in different failure domains;
-//! - no server has more partners than [`partner_limit`].
+//! - no server has more partners than [`partner_limit`];
+//! - a seat that becomes vacant ends only copysets of its own server and of stand-ins.
 
 use super::{CsView, domain_of};
 use shards::sorted::{SortedMap, SortedSet};
@@ -30,10 +33,59 @@ const STRIDES: [u64; 8] = [
     0xa54f_f53a_5f1d_36f1,
 ];
 
+/// An orphan gets so many stand-ins if their partners allow it: more servers then take part in a rebuild.
+const STAND_INS: usize = 2;
+
+/// A place on the rings that outlasts its server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Seat {
+    pub number: CsId,
+    /// Where the server is or was.
+    pub holder: CsView,
+}
+
+/// A seat at one moment.
+#[derive(Clone, Copy)]
+pub struct Place<'a> {
+    pub view: &'a CsView,
+    pub number: CsId,
+    pub is_vacant: bool,
+}
+
 pub struct Copysets {
+    sets: Index,
+    orphans: Index,
+}
+
+/// Sets of servers, which are found by any member.
+struct Index {
     /// Each in the order of the servers' ids.
     sets: Vec<Vec<CsId>>,
     by_server: SortedMap<CsId, Vec<usize>>,
+}
+
+impl Index {
+    fn new(sets: impl Iterator<Item = Vec<CsId>>) -> Index {
+        let sorted = |mut set: Vec<CsId>| {
+            set.sort_unstable();
+            set
+        };
+        let sets: Vec<Vec<CsId>> = sets.map(sorted).collect::<SortedSet<_>>().into_iter().collect();
+        let mut by_server = SortedMap::<CsId, Vec<usize>>::new();
+        for (at, set) in sets.iter().enumerate() {
+            set.iter().for_each(|cs| by_server.entry(*cs).or_default().push(at));
+        }
+        Index { sets, by_server }
+    }
+
+    fn of(&self, cs: CsId) -> impl ExactSizeIterator<Item = &[CsId]> {
+        self.by_server.get(&cs).map_or(&[][..], Vec::as_slice).iter().map(|&at| &self.sets[at][..])
+    }
+}
+
+/// Whether so many servers could exceed the limit of partners.
+pub fn has_copysets(servers: usize, width: usize, max_partners: usize) -> bool {
+    width >= 2 && max_partners > 0 && servers > partner_limit(max_partners, width) + 1
 }
 
 /// A wide set needs more partners than the setting may allow: it overlaps with its neighbours on both sides.
@@ -42,59 +94,70 @@ fn partner_limit(max_partners: usize, width: usize) -> usize {
 }
 
 /// The disks of a host have ids that are close together. The stride spreads them around the ring, so that hosts alternate.
-fn position(view: &CsView, ring: usize) -> u64 {
+fn position(place: &Place<'_>, ring: usize) -> u64 {
     let mix = |hash: u64, byte: &u8| {
         let hash = (hash ^ u64::from(*byte)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         hash ^ hash >> 29
     };
-    let offset = view.host_id.iter().fold((ring as u64 + 1).wrapping_mul(STRIDES[0]), mix);
-    offset.wrapping_add(u64::from(view.cs.0).wrapping_mul(STRIDES[ring % STRIDES.len()]))
+    let offset = place.view.host_id.iter().fold((ring as u64 + 1).wrapping_mul(STRIDES[0]), mix);
+    offset.wrapping_add(u64::from(place.number.0).wrapping_mul(STRIDES[ring % STRIDES.len()]))
 }
 
 impl Copysets {
     /// `None` if chunks may be anywhere: the servers are too few to exceed the limit, or to keep the domains apart.
     pub fn new(
-        servers: &[&CsView],
+        places: &[Place<'_>],
         width: usize,
         domain: FailureDomain,
         max_partners: usize,
     ) -> Option<Copysets> {
-        if width < 2 || max_partners == 0 || servers.len() <= partner_limit(max_partners, width) + 1 {
+        if !has_copysets(places.len(), width, max_partners) {
             return None;
         }
         let mut numbers = SortedMap::new();
-        let number = |view: &&'_ CsView| {
+        let number = |place: &Place<'_>| {
             let next = numbers.len();
-            let (cs, name) = domain_of(view, domain);
+            let (cs, name) = domain_of(place.view, domain);
             *numbers.entry((cs, name.to_vec())).or_insert(next)
         };
-        let domains: Vec<usize> = servers.iter().map(number).collect();
-        let mut partners = vec![Vec::new(); servers.len()];
-        let mut sets = SortedSet::new();
-        let rings = (max_partners / (2 * (width - 1))).clamp(1, servers.len()) + SPARE_RINGS;
-        for ring in 0..rings {
-            let limit = if ring == 0 { partner_limit(max_partners, width) } else { max_partners };
-            let mut order: Vec<usize> = (0..servers.len()).collect();
-            order.sort_by_cached_key(|&at| (position(servers[at], ring), servers[at].cs));
-            for set in (0..order.len()).filter_map(|start| window(&order, start, width, &domains)) {
-                if introduce(&set, &mut partners, limit) {
-                    let mut set: Vec<CsId> = set.iter().map(|&at| servers[at].cs).collect();
-                    set.sort_unstable();
-                    sets.insert(set);
-                }
-            }
-        }
-        let sets: Vec<Vec<CsId>> = sets.into_iter().collect();
-        let mut by_server = SortedMap::<CsId, Vec<usize>>::new();
-        for (at, set) in sets.iter().enumerate() {
-            set.iter().for_each(|cs| by_server.entry(*cs).or_default().push(at));
-        }
-        (!sets.is_empty()).then_some(Copysets { sets, by_server })
+        let domains: Vec<usize> = places.iter().map(number).collect();
+        let mut sets = on_rings(places, width, &domains, max_partners);
+        let mut orphans = Vec::new();
+        sets.retain(|set| {
+            let rest: Vec<usize> = set.iter().copied().filter(|&at| !places[at].is_vacant).collect();
+            let is_whole = rest.len() == width;
+            orphans.extend((rest.len() + 1 == width).then_some(rest));
+            is_whole
+        });
+        add_stand_ins(&mut sets, &orphans, places, &domains, partner_limit(max_partners, width));
+        let index = |sets: &[Vec<usize>]| {
+            Index::new(sets.iter().map(|set| set.iter().map(|&at| places[at].view.cs).collect()))
+        };
+        (!sets.is_empty()).then(|| Copysets { sets: index(&sets), orphans: index(&orphans) })
     }
 
     /// The copysets that a server is in.
     pub fn of(&self, cs: CsId) -> impl ExactSizeIterator<Item = &[CsId]> {
-        self.by_server.get(&cs).map_or(&[][..], Vec::as_slice).iter().map(|&at| &self.sets[at][..])
+        self.sets.of(cs)
+    }
+
+    /// Whether these servers are a copyset but for one, who is in the place of a vacant seat.
+    pub fn fills_vacancy(&self, servers: &[CsId]) -> bool {
+        let mut orphans = servers.iter().take(2).flat_map(|cs| self.orphans.of(*cs));
+        orphans.any(|orphan| overlap(orphan, servers) == orphan.len())
+    }
+
+    /// Whether a server may hold data that a vacant seat is to get back.
+    pub fn stands_in(&self, cs: CsId) -> bool {
+        self.of(cs).any(|set| self.fills_vacancy(set))
+    }
+
+    /// What it costs that these have followed `before` for the sake of a new server. Each copyset that has ended counts,
+    /// unless its chunks can go to that server, whose own copysets count in its favour.
+    pub fn cost_of_adding(&self, cs: CsId, before: &Copysets) -> isize {
+        let leads_there = |set: &[CsId]| self.of(cs).any(|own| overlap(own, set) + 1 == set.len());
+        let ended = before.sets.sets.iter().filter(|set| !self.contains(set) && !leads_there(set));
+        2 * ended.count() as isize - self.of(cs).len() as isize
     }
 
     pub fn contains(&self, servers: &[CsId]) -> bool {
@@ -117,6 +180,58 @@ impl Copysets {
 
 pub fn overlap(set: &[CsId], servers: &[CsId]) -> usize {
     set.iter().filter(|cs| servers.contains(cs)).count()
+}
+
+/// The copysets of all seats, as indices of `places`.
+fn on_rings(places: &[Place<'_>], width: usize, domains: &[usize], max_partners: usize) -> Vec<Vec<usize>> {
+    let mut partners = vec![Vec::new(); places.len()];
+    let mut sets = SortedSet::new();
+    let rings = (max_partners / (2 * (width - 1))).clamp(1, places.len()) + SPARE_RINGS;
+    for ring in 0..rings {
+        let limit = if ring == 0 { partner_limit(max_partners, width) } else { max_partners };
+        let mut order: Vec<usize> = (0..places.len()).collect();
+        order.sort_by_cached_key(|&at| (position(&places[at], ring), places[at].number));
+        for mut set in (0..order.len()).filter_map(|start| window(&order, start, width, domains)) {
+            if introduce(&set, &mut partners, limit) {
+                set.sort_unstable();
+                sets.insert(set);
+            }
+        }
+    }
+    sets.into_iter().collect()
+}
+
+/// Completes each orphan with the partners of its members that need the fewest new partners for that.
+fn add_stand_ins(
+    sets: &mut Vec<Vec<usize>>,
+    orphans: &[Vec<usize>],
+    places: &[Place<'_>],
+    domains: &[usize],
+    limit: usize,
+) {
+    if orphans.is_empty() {
+        return;
+    }
+    let mut partners = vec![Vec::new(); places.len()];
+    sets.iter().chain(orphans).for_each(|set| _ = introduce(set, &mut partners, usize::MAX));
+    let mut chosen = vec![Vec::new(); orphans.len()];
+    // Each orphan gets its first one before any gets a second.
+    for nth in (0..STAND_INS).flat_map(|_| 0..orphans.len()) {
+        let orphan = &orphans[nth];
+        let is_apart = |other: &usize| orphan.iter().all(|&member| domains[member] != domains[*other]);
+        let strangers =
+            |other: usize| orphan.iter().filter(|member| !partners[other].contains(member)).count();
+        let known = orphan.iter().flat_map(|&member| partners[member].iter().copied());
+        let candidates: SortedSet<(usize, u64, usize)> = known
+            .filter(|other| is_apart(other) && !chosen[nth].contains(other))
+            .map(|other| (strangers(other), position(&places[other], orphan.len()), other))
+            .collect();
+        let mut completed = candidates.into_iter().map(|(.., other)| [&orphan[..], &[other]].concat());
+        if let Some(set) = completed.find(|set| introduce(set, &mut partners, limit)) {
+            chosen[nth].push(set[orphan.len()]);
+            sets.push(set);
+        }
+    }
 }
 
 /// The server at `start` of a ring, and the first ones after it of other domains.
@@ -166,7 +281,14 @@ mod tests {
     }
 
     fn of(servers: &[CsView], width: usize, domain: FailureDomain, max_partners: usize) -> Option<Copysets> {
-        Copysets::new(&servers.iter().collect::<Vec<_>>(), width, domain, max_partners)
+        Copysets::new(&places(servers, &[]), width, domain, max_partners)
+    }
+
+    fn places<'a>(servers: &'a [CsView], vacant: &[CsId]) -> Vec<Place<'a>> {
+        servers
+            .iter()
+            .map(|view| Place { view, number: view.cs, is_vacant: vacant.contains(&view.cs) })
+            .collect()
     }
 
     fn partners(copysets: &Copysets, cs: CsId) -> usize {
@@ -181,7 +303,7 @@ mod tests {
         {
             let servers = cluster(hosts, disks);
             let copysets = of(&servers, 3, domain, 12).unwrap();
-            assert!(copysets.sets.len() <= 9880 / 50, "{} on {hosts} hosts", copysets.sets.len());
+            assert!(copysets.sets.sets.len() <= 9880 / 50, "{} on {hosts} hosts", copysets.sets.sets.len());
             let counts: Vec<usize> = servers.iter().map(|view| partners(&copysets, view.cs)).collect();
             assert!(counts.iter().all(|count| (8..=12).contains(count)), "{hosts} hosts: {counts:?}");
         }
@@ -192,7 +314,7 @@ mod tests {
         for (hosts, disks) in [(40, 1), (10, 4)] {
             let copysets = of(&cluster(hosts, disks), 6, FailureDomain::Host, 12).unwrap();
             let mut fatal = SortedSet::new();
-            for set in &copysets.sets {
+            for set in &copysets.sets.sets {
                 for picked in (0u32..64).filter(|bits| bits.count_ones() == 3) {
                     fatal.insert(
                         (0..6).filter(|at| picked >> at & 1 == 1).map(|at| set[at]).collect::<Vec<_>>(),
@@ -200,7 +322,7 @@ mod tests {
                 }
             }
             assert!(fatal.len() <= 9880 / 20, "{} on {hosts} hosts", fatal.len());
-            assert_eq!(copysets.by_server.len(), 40);
+            assert_eq!(copysets.sets.by_server.len(), 40);
         }
     }
 
@@ -213,11 +335,38 @@ mod tests {
             for at in 0..10 {
                 let gone = servers.remove(3 * at);
                 let after = of(&servers, 3, FailureDomain::Host, 12).unwrap();
-                lost +=
-                    before.sets.iter().filter(|set| !set.contains(&gone.cs) && !after.contains(set)).count();
+                lost += before
+                    .sets
+                    .sets
+                    .iter()
+                    .filter(|set| !set.contains(&gone.cs) && !after.contains(set))
+                    .count();
                 servers.insert(3 * at, gone);
             }
             assert!(lost <= 10 * 6, "{lost} others in ten tries on {hosts} hosts: a server is in nine");
+        }
+    }
+
+    #[test]
+    fn a_vacant_seat_ends_no_other_copyset_and_its_own_are_completed() {
+        for (hosts, disks, width) in [(40, 1, 3), (5, 6, 3), (3, 12, 3), (50, 12, 3), (10, 3, 6), (50, 12, 6)]
+        {
+            let servers = cluster(hosts, disks);
+            let before = of(&servers, width, FailureDomain::Host, 12).unwrap();
+            let (mut orphans, mut completed) = (0, 0);
+            for gone in (1..=30).map(CsId) {
+                let after =
+                    Copysets::new(&places(&servers, &[gone]), width, FailureDomain::Host, 12).unwrap();
+                assert!(before.sets.sets.iter().all(|set| set.contains(&gone) != after.contains(set)));
+                for orphan in &after.orphans.sets {
+                    orphans += 1;
+                    completed += after.completions(orphan).take(1).filter(|cs| after.stands_in(*cs)).count();
+                }
+            }
+            assert!(
+                completed * 100 >= orphans * 95,
+                "{completed} of {orphans} on {hosts} hosts, {width} wide"
+            );
         }
     }
 
@@ -233,13 +382,16 @@ mod tests {
     proptest! {
         #[test]
         fn domains_are_apart_and_partners_within_the_limit(
-            hosts in proptest::collection::vec(0u8..12, 2..80), width in 2usize..8, max_partners in 1usize..30
+            hosts in proptest::collection::vec(0u8..12, 2..80), width in 2usize..8, max_partners in 1usize..30,
+            vacant in proptest::collection::vec((0u32..80).prop_map(CsId), 0..6)
         ) {
             let view = |(n, host): (u32, &u8)| CsView { cs: CsId(n), host_id: [*host; 16], ..CsView::default() };
             let servers: Vec<CsView> = (0..).zip(&hosts).map(view).collect();
-            let Some(copysets) = of(&servers, width, FailureDomain::Host, max_partners) else { return Ok(()) };
+            let copysets = Copysets::new(&places(&servers, &vacant), width, FailureDomain::Host, max_partners);
+            let Some(copysets) = copysets else { return Ok(()) };
             let policy = ReplicaPolicy { normal: width as u8, minimum: 1, tier: 0, domain: FailureDomain::Host };
-            for set in &copysets.sets {
+            for set in &copysets.sets.sets {
+                prop_assert!(overlap(set, &vacant) == 0);
                 let views: Vec<&CsView> = set.iter().map(|cs| &servers[cs.0 as usize]).collect();
                 prop_assert_eq!((set.len(), Deviation::of(&views, &policy)), (width, Deviation::default()));
                 prop_assert!(copysets.contains(set) && copysets.completions(&set[1..]).any(|cs| cs == set[0]));

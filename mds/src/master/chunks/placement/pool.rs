@@ -5,8 +5,8 @@
 //! - a server is listed as a candidate exactly while it is `Open` or `Avoided`, stays, and has room;
 //! - failure domains, the tier and free space matter more than copysets: no choice fails for want of a copyset.
 
-use super::copysets::{Copysets, overlap};
-use super::{Claim, CsView, Deviation, are_together, choose, pick, weight, without};
+use super::copysets::{Copysets, Place, Seat, overlap};
+use super::{Claim, CsView, Deviation, HUNGRY, are_together, choose, pick, weight, without};
 use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use wire::mds_api::{FailureDomain, ReplicaPolicy};
 const SAMPLE: usize = 32;
 /// Servers whose copysets are tried for one chunk.
 const MAX_ANCHORS: usize = 8;
+/// On larger rings a new seat ends hardly any copyset that it need not, wherever it is, and comparing would take long.
+const MAX_SEATS_TO_COMPARE: usize = 128;
 /// The load of a server that hardly gets new chunks while others can take them.
 const AVOIDED_LOAD: u32 = 1 << 30;
 /// A server on the writer's host is preferred until it is fuller than the average by this share of its space: half of the
@@ -65,6 +67,9 @@ pub struct Pool {
     restricted: SortedMap<CsId, Availability>,
     tiers: SortedMap<u8, Tier>,
     max_partners: usize,
+    /// While there are none, each server stands at its own id and leaves no vacancy. Otherwise one without a seat is in no
+    /// copyset.
+    seats: SortedMap<CsId, Seat>,
     /// Computed when they are first needed.
     copysets: RefCell<SortedMap<Class, Option<Arc<Copysets>>>>,
 }
@@ -87,6 +92,7 @@ impl Pool {
         };
         let is_indexed = |(number, tier): (&u8, &Tier)| self.tiers.get(number) == Some(tier);
         self.entries().map(lasting).eq(other.entries().map(lasting))
+            && self.seats == other.seats
             && Pool::new(self.entries(), 0).tiers.iter().all(is_indexed)
     }
 
@@ -102,6 +108,72 @@ impl Pool {
         if std::mem::replace(&mut self.max_partners, max_partners) != max_partners {
             self.copysets.get_mut().clear();
         }
+    }
+
+    pub fn set_seats(&mut self, seats: SortedMap<CsId, Seat>) {
+        if self.seats != seats {
+            self.seats = seats;
+            self.copysets.get_mut().clear();
+        }
+    }
+
+    /// With the seats of another pool, and a new one for each server that it lacks.
+    pub fn seated_as(mut self, other: &Pool) -> Pool {
+        if !other.seats.is_empty() {
+            let added = self.servers.values().filter(|view| !other.servers.contains_key(&view.cs));
+            let mut seats = other.seats.clone();
+            seats.extend(added.map(|view| (view.cs, Seat { number: view.cs, holder: view.clone() })));
+            self.set_seats(seats);
+        }
+        self
+    }
+
+    /// Those on the rings of one tier, or of all.
+    fn places(&self, tier: Option<u8>) -> Vec<Place<'_>> {
+        let is_member = |view: &&CsView| !view.leaving && self.availability(view.cs) != Availability::Gone;
+        let mut places: Vec<Place<'_>> = if self.seats.is_empty() {
+            let members = self.servers.values().filter(is_member);
+            members.map(|view| Place { view, number: view.cs, is_vacant: false }).collect()
+        } else {
+            let seats = self.seats.values().map(|seat| {
+                let member = self.servers.get(&seat.holder.cs).filter(is_member);
+                Place {
+                    view: member.unwrap_or(&seat.holder),
+                    number: seat.number,
+                    is_vacant: member.is_none(),
+                }
+            });
+            seats.collect()
+        };
+        places.retain(|place| tier.is_none_or(|tier| place.view.tier == tier));
+        // So no copyset depends on who has a seat.
+        places.sort_by_key(|place| place.number);
+        places
+    }
+
+    /// Of these numbers for the seat of a server that has none, the one that moves the least data between other servers.
+    pub fn cheapest_seat(&self, cs: CsId, numbers: &[CsId], policy: &ReplicaPolicy) -> Option<CsId> {
+        let view = self.servers.get(&cs)?;
+        let places = self.places(Some(view.tier));
+        if places.len() > MAX_SEATS_TO_COMPARE {
+            return None;
+        }
+        let of = |places: &[Place<'_>]| {
+            Copysets::new(places, policy.normal.into(), policy.domain, self.max_partners)
+        };
+        let before = of(&places)?;
+        let cost = |number: CsId| {
+            let after = of(&[&places[..], &[Place { view, number, is_vacant: false }]].concat())?;
+            Some((after.cost_of_adding(cs, &before), number))
+        };
+        numbers.iter().copied().filter_map(cost).min().map(|(_, number)| number)
+    }
+
+    /// The part of a tier's seats that is not vacant. Its mean level falls by this factor when the missing disks are replaced.
+    pub fn occupancy(&self, tier: u8) -> f64 {
+        let places = self.places(Some(tier));
+        let taken = places.iter().filter(|place| !place.is_vacant).count();
+        if taken == 0 { 1.0 } else { taken as f64 / places.len() as f64 }
     }
 
     pub fn availability(&self, cs: CsId) -> Availability {
@@ -214,21 +286,16 @@ impl Pool {
     /// Those of chunks with this policy and `width` replicas or fragments. `None`: they may be anywhere.
     pub fn copysets(&self, policy: &ReplicaPolicy, width: usize) -> Option<Arc<Copysets>> {
         let tier = Some(policy.tier).filter(|tier| self.servers_of(*tier) > 0);
-        let compute = || {
-            let is_member = |view: &&CsView| {
-                !view.leaving
-                    && self.availability(view.cs) != Availability::Gone
-                    && tier.is_none_or(|tier| view.tier == tier)
-            };
-            let members: Vec<&CsView> = self.servers.values().filter(is_member).collect();
-            Copysets::new(&members, width, policy.domain, self.max_partners).map(Arc::new)
-        };
+        let compute =
+            || Copysets::new(&self.places(tier), width, policy.domain, self.max_partners).map(Arc::new);
         self.copysets.borrow_mut().entry((tier, policy.domain, width)).or_insert_with(compute).clone()
     }
 
-    /// Whether these servers hold a chunk together although they are no copyset.
+    /// Whether these servers hold a chunk together although they are no copyset. One that has taken the data of a vacant
+    /// seat keeps it for the new disk.
     pub fn is_outside_copysets(&self, policy: &ReplicaPolicy, set: &[CsId]) -> bool {
-        self.copysets(policy, set.len()).is_some_and(|copysets| !copysets.contains(set))
+        self.copysets(policy, set.len())
+            .is_some_and(|copysets| !copysets.contains(set) && !copysets.fills_vacancy(set))
     }
 
     pub fn views(&self, set: &[CsId]) -> Vec<&CsView> {
@@ -426,14 +493,15 @@ impl Pool {
         best.1
     }
 
-    /// The copyset that a set reaches with the fewest moves. `None` also if a member is in no copyset: it would lose all
-    /// its data.
+    /// The copyset that a set reaches with the fewest moves, where those to [`HUNGRY`] servers count least, and that evens
+    /// out the levels best. `excess`: by how many margins a server is above its share. `None` also if a member is in no
+    /// copyset: it would lose all its data.
     pub fn nearest_copyset(
         &self,
         policy: &ReplicaPolicy,
         set: &[CsId],
         accepts: Filter,
-        random: Random,
+        excess: &dyn Fn(&CsView) -> f64,
     ) -> Option<Vec<CsId>> {
         let copysets = self.copysets(policy, set.len())?;
         if set.iter().any(|cs| copysets.of(*cs).len() == 0) {
@@ -441,11 +509,17 @@ impl Pool {
         }
         let usable =
             |cs: &CsId| set.contains(cs) || self.is_open(&self.servers[cs]) && accepts(&self.servers[cs]);
-        let mut sets: Vec<&[CsId]> =
-            copysets.touching(set).filter(|other| other.iter().all(usable)).collect();
-        let best = sets.iter().map(|other| overlap(other, set)).max()?;
-        sets.retain(|other| overlap(other, set) == best);
-        self.pick_set(sets, &copysets, random).map(<[CsId]>::to_vec)
+        let cost = |other: &[CsId]| {
+            let comers = || other.iter().filter(|cs| !set.contains(cs)).map(|cs| excess(&self.servers[cs]));
+            let leavers = set.iter().filter(|cs| !other.contains(cs)).map(|cs| excess(&self.servers[cs]));
+            let copies = (comers().filter(|excess| *excess >= -HUNGRY).count(), comers().count());
+            (copies, comers().sum::<f64>() - leavers.sum::<f64>())
+        };
+        let sets = copysets.touching(set).filter(|other| other.iter().all(usable));
+        let costs = sets.map(|other| (cost(other), other));
+        costs
+            .min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))
+            .map(|(_, other)| other.to_vec())
     }
 
     /// A set in the place of `set` that is no farther from the policy, and has none of `leavers`.

@@ -1,6 +1,9 @@
 //! Moves replicas from full servers to empty ones. Each tier is balanced by itself. Balancing begins when levels differ by
 //! more than a margin and ends when they differ by a fifth of it, so small differences are left alone.
 //!
+//! With copysets, data goes from neighbour to neighbour, and is copied at each step. So hungry servers are fed first,
+//! then only servers more than [`OVERFULL`] above the mean give data away, and only until the levels differ by the margin.
+//!
 //! New replicas leave a margin of space free on each server. One that has less *sheds* data, whatever else is going on. If
 //! no server of its tier has room, it does so only below half of the margin, and also to other tiers. Replicas return when
 //! there is more than the whole margin, so none goes to and fro.
@@ -18,6 +21,7 @@
 use super::levels::{Cost, Level, ReplicaSize};
 use super::moves::{is_movable, keeps_policy};
 use super::planner::{FEW_BRANCHES, Planner, has_set};
+use crate::master::chunks::placement::has_copysets;
 use crate::master::chunks::scheduler::Priority;
 use crate::state::{ChunkView, queries};
 use shards::Timestamp;
@@ -41,15 +45,31 @@ const WORTH_IT: f64 = 1.5;
 const MAX_GROWTH: f64 = 2.0;
 /// In margins. Convergence fills a server to one margin above the mean, so it undoes no move.
 pub const FAR_ABOVE: f64 = 2.0;
+/// In margins. With `HUNGRY` it is less than one, so levels that differ by more have a server of either kind.
+const OVERFULL: f64 = 0.4;
 
 #[derive(Default)]
 pub struct Balance {
     /// Tiers that are being balanced.
     active: SortedSet<u8>,
     /// Servers without a chunk that could move: failed tries, and until when they are left alone.
-    vain: SortedMap<(CsId, Priority), (usize, Timestamp)>,
+    vain: SortedMap<(CsId, Purpose), (usize, Timestamp)>,
     /// Servers far above the mean that no neighbouring copyset relieves.
     stuck: SortedSet<CsId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Shed,
+    /// To fill hungry servers.
+    Feed,
+    Level,
+}
+
+impl Purpose {
+    fn priority(self) -> Priority {
+        if self == Purpose::Shed { Priority::Drain } else { Priority::Rebalance }
+    }
 }
 
 /// A server that is to give replicas away.
@@ -57,8 +77,7 @@ pub struct Balance {
 struct Donor {
     cs: CsId,
     size: ReplicaSize,
-    /// `Drain` if it sheds.
-    priority: Priority,
+    purpose: Purpose,
 }
 
 enum Outcome {
@@ -78,7 +97,7 @@ impl Balance {
             let gives =
                 |level: &Level| level.tier == tier && level.is_short(if has_room { 1.0 } else { 0.5 });
             if planner.levels.all().any(|(_, level)| gives(&level)) {
-                self.run(planner, &gives, &|level| level.tier == tier || !has_room, Priority::Drain);
+                self.run(planner, &gives, &|level| level.tier == tier || !has_room, Purpose::Shed);
             }
         }
     }
@@ -90,16 +109,33 @@ impl Balance {
             let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
             let spread = levels().map(|level| level.least_share()).fold(0.0, f64::max)
                 - levels().map(|level| level.most_share()).fold(f64::INFINITY, f64::min);
+            let hungry_below = planner.levels.hungry_below(tier, margin);
+            let is_hungry = |level: &Level| level.tier == tier && level.most_share() < hungry_below;
+            let may_be_hungry = |level: Level| level.least_share() < hungry_below;
+            let uses_copysets = has_copysets(pool.servers_of(tier), 2, pool.max_partners());
+            let is_level = if uses_copysets {
+                spread <= margin && !levels().any(may_be_hungry)
+            } else {
+                spread <= margin * STOP_AT
+            };
             // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
             if spread > margin {
                 self.active.insert(tier);
-            } else if spread <= margin * STOP_AT && planner.moves.is_idle() {
+            } else if is_level && planner.moves.is_idle() {
                 self.active.remove(&tier);
             }
-            if self.active.contains(&tier) {
-                let is_of_tier = |level: &Level| level.tier == tier;
-                self.run(planner, &is_of_tier, &is_of_tier, Priority::Rebalance);
+            if !self.active.contains(&tier) {
+                continue;
             }
+            let is_of_tier = |level: &Level| level.tier == tier;
+            if uses_copysets {
+                self.run(planner, &is_of_tier, &is_hungry, Purpose::Feed);
+                if planner.levels.of_tier(tier).any(|(_, level)| may_be_hungry(level) && !level.is_certain())
+                {
+                    continue;
+                }
+            }
+            self.run(planner, &is_of_tier, &is_of_tier, Purpose::Level);
         }
     }
 
@@ -109,7 +145,7 @@ impl Balance {
         planner: &mut Planner<'_, '_>,
         gives: &dyn Fn(&Level) -> bool,
         takes: &dyn Fn(&Level) -> bool,
-        priority: Priority,
+        purpose: Purpose,
     ) {
         let world = planner.world;
         let is_well = |cs: CsId| world.pool.is_well(&world.servers[&cs]);
@@ -118,18 +154,18 @@ impl Balance {
         targets.sort_by(|a, b| a.1.most_share().total_cmp(&b.1.most_share()));
         let Some(lowest) = targets.first().map(|(_, level)| level.most_share()) else { return };
         let targets: Vec<CsId> = targets.into_iter().map(|(cs, _)| cs).collect();
-        let rests = |cs: CsId| self.vain.get(&(cs, priority)).is_some_and(|(_, until)| *until > world.now);
+        let rests = |cs: CsId| self.vain.get(&(cs, purpose)).is_some_and(|(_, until)| *until > world.now);
         let mut sources: Vec<(CsId, Level)> =
             planner.levels.all().filter(|(cs, level)| gives(level) && !rests(*cs)).collect();
         sources.sort_by(|a, b| b.1.least_share().total_cmp(&a.1.least_share()));
         let mut sources: Vec<CsId> = sources.into_iter().map(|(cs, _)| cs).collect();
         while !sources.is_empty() {
             sources.retain(|&cs| {
-                if planner.looks == 0 || !planner.moves.takes_more(priority) {
+                if planner.looks == 0 || !planner.moves.takes_more(purpose.priority()) {
                     return false;
                 }
                 let level = planner.levels.get(cs).expect("it is up");
-                let donor = Donor { cs, size: ReplicaSize::on(cs, world), priority };
+                let donor = Donor { cs, size: ReplicaSize::on(cs, world), purpose };
                 // With large replicas the levels stay apart although no move pays. Trying would then cost every tick.
                 let may_pay = level.least_share() - lowest > WORTH_IT * donor.size.stored() / level.total;
                 gives(&level) && may_pay && self.relieve(donor, &targets, planner)
@@ -140,7 +176,7 @@ impl Balance {
     /// Plans one move from a server. Returns whether it has found one.
     fn relieve(&mut self, donor: Donor, targets: &[CsId], planner: &mut Planner<'_, '_>) -> bool {
         let (now, mut vain) = (planner.world.now, 0);
-        let has_slot = |cs: &&CsId| planner.launcher.scheduler.may_receive(**cs, donor.priority);
+        let has_slot = |cs: &&CsId| planner.launcher.scheduler.may_receive(**cs, donor.purpose.priority());
         let free: Vec<CsId> = targets.iter().filter(has_slot).take(MAX_TARGETS).copied().collect();
         // With the emptiest one, a look is not in vain just because all that are empty enough are busy.
         let targets = [&targets[..1], &free].concat();
@@ -150,20 +186,20 @@ impl Balance {
             }
             match self.try_chunk(chunk, donor, &targets, planner) {
                 Outcome::Planned => {
-                    self.vain.remove(&(donor.cs, donor.priority));
+                    self.vain.remove(&(donor.cs, donor.purpose));
                     return true;
                 }
                 Outcome::Busy => {}
                 Outcome::Vain(looks) => vain += looks,
             }
         }
-        let (so_far, until) = self.vain.entry((donor.cs, donor.priority)).or_insert((0, now));
+        let (so_far, until) = self.vain.entry((donor.cs, donor.purpose)).or_insert((0, now));
         *so_far += vain;
         if *so_far >= VAIN_LOOKS {
             let is_far = planner.levels.get(donor.cs).is_some_and(|level| is_far_above(&level, planner));
-            let tries_anywhere = is_far && self.stuck.insert(donor.cs);
+            let tries_anywhere = is_far && donor.purpose != Purpose::Feed && self.stuck.insert(donor.cs);
             // A server that is full has no time to rest.
-            let rest = if donor.priority == Priority::Drain { REST / 30 } else { REST };
+            let rest = if donor.purpose == Purpose::Shed { REST / 30 } else { REST };
             (*so_far, *until) = (0, if tries_anywhere { now } else { now.after(rest) });
         }
         false
@@ -191,8 +227,15 @@ impl Balance {
         let copysets = world.pool.copysets(&view.policy, set.len());
         let neighbours: Vec<CsId> =
             copysets.iter().flat_map(|copysets| copysets.completions(&rest)).collect();
+        let vain = Outcome::Vain(if copysets.is_some() { LOOKS_PER_COPYSET } else { 1 });
+        let source = planner.levels.get(from).expect("it is up");
+        // The new disk will take the excess, which would be copied once more if it were spread meanwhile.
+        let stands_in = || copysets.as_ref().is_some_and(|copysets| copysets.stands_in(from));
+        if donor.purpose == Purpose::Level && source.fits_rebalancing(0.0) && stands_in() {
+            return vain;
+        }
         let goes_anywhere =
-            copysets.is_none() || donor.priority == Priority::Drain || self.stuck.contains(&from);
+            copysets.is_none() || donor.purpose == Purpose::Shed || self.stuck.contains(&from);
         let others = emptiest.iter().filter(|_| goes_anywhere);
         let mut targets: Vec<(CsId, Level)> =
             neighbours.iter().chain(others).filter_map(|cs| Some((*cs, planner.levels.get(*cs)?))).collect();
@@ -201,14 +244,23 @@ impl Balance {
                 |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
             key(a).cmp(&key(b)).then(a.1.most_share().total_cmp(&b.1.most_share()))
         });
-        let source = planner.levels.get(from).expect("it is up");
+        let mean = planner.levels.mean(source.tier);
+        let lowest = planner.levels.get(emptiest[0]).map_or(0.0, |level| level.most_share());
+        let is_overfull = source.least_share()
+            > (mean + OVERFULL * world.balance_margin).max(lowest + world.balance_margin);
+        let hungry_below = planner.levels.hungry_below(source.tier, world.balance_margin);
+        targets.retain(|(_, target)| match donor.purpose {
+            Purpose::Shed => true,
+            Purpose::Feed => target.most_share() < hungry_below,
+            Purpose::Level => is_overfull || copysets.is_none(),
+        });
         let offer = |to: CsId, target: Level| Offer {
             source,
             target,
-            mean: planner.levels.mean(source.tier),
+            mean,
             least_difference: world.balance_margin * STOP_AT,
             is_neighbour: neighbours.contains(&to),
-            sheds: donor.priority == Priority::Drain,
+            sheds: donor.purpose == Purpose::Shed,
         };
         let smallest = Cost { freed: donor.size.stored(), taken: donor.size.stored() };
         let mut offers = targets
@@ -218,12 +270,11 @@ impl Balance {
                 world.pool.is_well(to) && offer.pays(smallest, 1.0) && keeps_policy(&view, from, to, world)
             })
             .peekable();
-        let vain = Outcome::Vain(if copysets.is_some() { LOOKS_PER_COPYSET } else { 1 });
         if offers.peek().is_none() {
             return vain;
         }
         let Some((to, offer)) =
-            offers.find(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.priority))
+            offers.find(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.purpose.priority()))
         else {
             return Outcome::Busy;
         };
@@ -248,7 +299,7 @@ impl Balance {
             }
             let is_affordable = !is_known || offer.may_grow(cost);
             if is_affordable && offer.pays(cost, if is_known { 1.0 } else { donor.size.growth() }) {
-                planner.add(parts.concat(), &[(from, to.cs)], cost, donor.priority);
+                planner.add(parts.concat(), &[(from, to.cs)], cost, donor.purpose.priority());
                 return Outcome::Planned;
             }
             if parts.len() == 1 {

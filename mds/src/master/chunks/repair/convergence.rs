@@ -46,9 +46,10 @@ impl Convergence {
         self.due.remove(chunk.0);
     }
 
-    /// Tries the next chunks. Those that were deleted are forgotten here.
-    pub fn plan(&mut self, planner: &mut Planner<'_, '_>) {
+    /// Tries the next chunks, and returns whether one has a place. Those that were deleted are forgotten here.
+    pub fn plan(&mut self, planner: &mut Planner<'_, '_>) -> bool {
         let world = planner.world;
+        let mut has_work = false;
         if self.round.is_over() {
             self.round.begin(self.outside.len() as usize);
         }
@@ -60,9 +61,10 @@ impl Convergence {
                 Some(view) if !is_movable(&view, world) || !converge(&view, planner) => {
                     _ = self.due.remove(chunk.0)
                 }
-                Some(_) => {}
+                Some(_) => has_work = true,
             }
         }
+        has_work
     }
 }
 
@@ -82,11 +84,29 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
             level.fits_rebalancing(cost.taken) && level.most + cost.taken / 2.0 <= ceiling
         })
     };
-    let Some(target) = world.pool.nearest_copyset(&view.policy, &set, &has_room, planner.random) else {
+    // Until its reports include its moves, such a server may look full. Chunks wait for it.
+    let is_being_fed = |cs: CsId| {
+        levels.get(cs).is_some_and(|level| {
+            !level.is_certain() && level.least_share() < levels.hungry_below(level.tier, world.balance_margin)
+        })
+    };
+    let accepts = |to: &CsView| has_room(to) || is_being_fed(to.cs);
+    let excess = |server: &CsView| {
+        levels.get(server.cs).map_or(0.0, |level| {
+            let share = if set.contains(&server.cs) || is_being_fed(server.cs) {
+                level.least_share()
+            } else {
+                level.most_share()
+            };
+            (share - levels.fair_share(level.tier)) / world.balance_margin
+        })
+    };
+    let Some(target) = world.pool.nearest_copyset(&view.policy, &set, &accepts, &excess) else {
         return false;
     };
     let steps = world.pool.steps(&view.policy, &set, &target);
-    if planner.launcher.has_slots(view, steps[0].1, Priority::Rebalance) {
+    let fits = steps.iter().all(|(_, to)| has_room(&world.servers[to]));
+    if fits && planner.launcher.has_slots(view, steps[0].1, Priority::Rebalance) {
         planner.add(chunks, &steps, cost, Priority::Rebalance);
     }
     true

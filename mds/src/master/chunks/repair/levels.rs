@@ -5,7 +5,7 @@
 
 use super::World;
 use super::moves::{Flow, Hop};
-use crate::master::chunks::placement::Claim;
+use crate::master::chunks::placement::{Claim, HUNGRY};
 use shards::sorted::SortedMap;
 use wire::CsId;
 
@@ -55,6 +55,8 @@ pub struct Levels {
     servers: SortedMap<CsId, Level>,
     /// The used and the total bytes of each tier.
     tiers: SortedMap<u8, (f64, f64)>,
+    /// Of each tier.
+    occupancies: SortedMap<u8, f64>,
 }
 
 impl Levels {
@@ -73,7 +75,9 @@ impl Levels {
             let floor = view.floor_bytes(Claim::Rebalance) as f64;
             (view.cs, Level { floor, tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
         });
-        Levels { servers: servers.collect(), tiers }
+        let servers = servers.collect();
+        let occupancies = tiers.keys().map(|tier| (*tier, world.pool.occupancy(*tier))).collect();
+        Levels { servers, tiers, occupancies }
     }
 
     pub fn get(&self, cs: CsId) -> Option<Level> {
@@ -90,6 +94,15 @@ impl Levels {
 
     pub fn mean(&self, tier: u8) -> f64 {
         self.tiers.get(&tier).map_or(0.0, |(used, total)| used / total)
+    }
+
+    /// The mean as it will be when the vacant seats are taken.
+    pub fn fair_share(&self, tier: u8) -> f64 {
+        self.mean(tier) * self.occupancies.get(&tier).copied().unwrap_or(1.0)
+    }
+
+    pub fn hungry_below(&self, tier: u8, margin: f64) -> f64 {
+        self.fair_share(tier) - HUNGRY * margin
     }
 
     /// Counts a hop that so many chunks will make.

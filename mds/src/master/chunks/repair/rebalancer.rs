@@ -37,6 +37,9 @@ const SERVERS_PER_TICK: usize = 256;
 const MAX_BLOCKED: usize = 1024;
 /// Within this time the pool shows what a server holds.
 const REPORT_DELAY: Duration = Duration::from_secs(4);
+/// Repair and convergence change the levels, and fill new servers by themselves. So balancing waits until they have had no
+/// work for so long.
+const BALANCE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Rebalancer {
@@ -49,6 +52,7 @@ pub struct Rebalancer {
     /// Since when writes to a server are refused although its reports show room.
     unexplained: SortedMap<CsId, Timestamp>,
     ticks_since_plan: usize,
+    balance_at: Timestamp,
 }
 
 impl Rebalancer {
@@ -125,6 +129,9 @@ impl Rebalancer {
     pub fn step(&mut self, launcher: &mut Launcher<'_>, is_calm: bool, random: Random) {
         let world = launcher.world;
         self.moves.advance(launcher);
+        if launcher.scheduler.is_repairing() {
+            self.balance_at = world.now.after(BALANCE_DELAY);
+        }
         self.ticks_since_plan += 1;
         let ticks = world.servers.len().div_ceil(SERVERS_PER_TICK);
         if self.ticks_since_plan < ticks || !world.may_place {
@@ -150,9 +157,13 @@ impl Rebalancer {
             return;
         }
         planner.looks = looks;
-        self.convergence.plan(planner);
-        planner.looks = looks;
-        self.balance.balance(planner);
+        if self.convergence.plan(planner) {
+            self.balance_at = world.now.after(BALANCE_DELAY);
+        }
+        if world.now >= self.balance_at {
+            planner.looks = looks;
+            self.balance.balance(planner);
+        }
     }
 }
 

@@ -19,7 +19,7 @@ impl Bench {
         (b, cs)
     }
 
-    fn placed_file(&mut self, name: &str, chunks: usize) -> FileId {
+    pub(super) fn placed_file(&mut self, name: &str, chunks: usize) -> FileId {
         let policy = self.state.namespace().root_policy();
         let places: Vec<Vec<CsId>> = self.with_world(|_, world, random| {
             (0..chunks).map(|_| world.pool.place(&policy, (3, 3), &[], &|_| true, random).unwrap()).collect()
@@ -62,7 +62,7 @@ impl Bench {
     }
 
     /// Turns until nothing has happened for a minute and a half.
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..60_000 {
             quiet = if self.turn() > 0 { 0 } else { quiet + 1 };
@@ -81,7 +81,7 @@ impl Bench {
         self.views().iter().map(|view| view.in_sync().collect()).collect()
     }
 
-    fn most_partners(&self) -> usize {
+    pub(super) fn most_partners(&self) -> usize {
         let sets = self.sets();
         let partners =
             |cs| sets.iter().filter(|set| set.contains(&cs)).flatten().collect::<SortedSet<_>>().len();
