@@ -91,7 +91,13 @@ impl Master {
                     super::chunks::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
                 self.change_or_answer(asker, vec![chunk], change.into_iter().collect(), cx);
             }
-            CsRequest::AskSet { chunk } => self.change_or_answer(asker, vec![chunk], Vec::new(), cx),
+            CsRequest::AskSet { chunk } => {
+                // Below the minimum, a primary asks whenever a request has waited for too long.
+                if let Some(view) = cx.state.chunk(chunk).filter(|view| view.primary() == Some(cs)) {
+                    self.repair.request_waits(&view, cx.now());
+                }
+                self.change_or_answer(asker, vec![chunk], Vec::new(), cx)
+            }
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
                 self.read(asker, Request::Cs(request), Deadline::Fresh, cx)
             }

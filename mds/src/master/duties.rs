@@ -25,6 +25,7 @@ impl Master {
         }
         self.fencing.tick(&self.registry, cx);
         self.topology.tick(self.registry.servers(cx));
+        self.seating.tick(self.registry.servers(cx), cx);
         self.keep_silence_timeout(cx);
         self.progress.tick(&mut self.registry, &self.sessions, cx);
         self.announce_exclusions(cx);
@@ -115,6 +116,9 @@ impl Master {
         let (pool, may_place) = (self.topology.pool(), self.topology.may_place(self.registry.servers(cx)));
         let is_calm = self.repair.mending() == 0;
         self.coding.tick((pool, may_place), &mut scheduler, &self.registry, is_calm, cx);
+        let (rebuilt, running) = self.coding.take_rebuilt();
+        self.repair.note_fragments(rebuilt, running);
+        self.copy_rates.measure(self.repair.take_copies(), self.registry.servers(cx));
     }
 
     /// A server has no space for a chunk. Returns whether to wait, because moves will change that.

@@ -409,6 +409,11 @@ impl Master {
             _ if missing.first() == Some(&first) => (count, missing),
             Some(_) => (1, Vec::new()),
             None => {
+                // The fork of a chunk below its minimum may have to wait for a replica.
+                if let Some(view) = cx.state.chunks_of(file, first).next().filter(|view| view.index == first)
+                {
+                    self.repair.request_waits(&view, cx.now());
+                }
                 let request = Request::Mds(MdsRequest::Map { file, first, count });
                 return self.read(asker, request, deadline, cx);
             }

@@ -181,7 +181,7 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
         () if good + servers(FragmentState::Damaged).len() == encoding.fragments() => {
             Some("The damaged blocks are rebuilt from the other fragments.".into())
         }
-        () if !teller.may_place => {
+        () if !teller.may_place && good > needed => {
             Some("Too many hosts are offline (mds.wd.max_offline_cs_hosts): no fragment is rebuilt.".into())
         }
         () if !has_target => Some(

@@ -223,7 +223,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 10_000,
         unit: "hosts, 0 = off",
-        meaning: "Automatic rebuild pauses while chunk servers of more hosts than this are offline.",
+        meaning: "Automatic rebuild pauses while more hosts than this have most of their chunk servers offline.",
     },
     Key {
         name: SLOW_TIMEOUT_MS,

@@ -41,12 +41,18 @@ pub enum Sabotage {
     IgnoreUnreached,
     /// The data on a stalled server counts as available.
     StalledServerIsUp,
+    /// A chunk that a write waits for has no precedence in a rebuild.
+    AwaitedChunkQueues,
+    /// The pause of rebuilds also holds up chunks that are below their minimum.
+    PauseBlocksWrites,
     /// A disk is blamed for a stall that those of the witnesses have too.
     BlameCommonStall,
     /// A copy takes all of the time of disks that clients use.
     CopyIgnoresShare,
     /// A copy leaves the time beyond its share unused while a disk has any client.
     CopyTakesOnlyShare,
+    /// `what-if` assumes the rates of disks that were measured.
+    AssumeCopyRates,
     /// A metadata server keeps the address that it has known of a peer at its own start.
     KeepPeerAddress,
     /// An overdue request stays with its server, although its map is outdated.

@@ -111,6 +111,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("two-disks-hang", super::progress::two_disks_hang),
     ("rebuild-keeps-its-share", super::rebuild_share::rebuild_keeps_its_share),
     ("rebuild-takes-idle-time", super::rebuild_share::rebuild_takes_idle_time),
+    ("rebuild-times-come-true", super::rebuild_time::rebuild_times_come_true),
+    ("write-overtakes-rebuild", super::rebuild_order::write_overtakes_rebuild),
     ("server-is-slow", super::progress::server_is_slow),
     ("port-loses-packets", super::progress::port_loses_packets),
     ("port-is-closed", super::progress::port_is_closed),

@@ -6,9 +6,11 @@
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
 //! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
 //! in no danger moves when the [`rebalancer`] says so, and [`leads`] brings primaries to the hosts of their writers.
+//! In a rebuild, [`senders`] moves the lead to replicas that have nothing to copy.
 //!
 //! Invariants:
-//! - of the chunks that a shard leads, that with the fewest in-sync replicas is copied first, those in no danger last;
+//! - of the chunks that a shard leads, one that a request waits for is copied first ([`demand`]), then that with the fewest
+//!   in-sync replicas, and those in no danger last;
 //! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
 //! - no chunk waits for a copy of a lower priority, neither for its slot nor as a relative;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
@@ -18,6 +20,7 @@
 mod balance;
 mod census;
 mod convergence;
+mod demand;
 mod families;
 mod heat;
 mod leads;
@@ -28,6 +31,7 @@ mod progress;
 mod queue;
 mod rebalancer;
 mod round;
+mod senders;
 mod space;
 mod spread;
 mod targets;
@@ -38,8 +42,10 @@ pub use world::World;
 
 use crate::master::chunks::placement::Claim;
 use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
+use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::registry::CsRegistry;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, queries};
+use demand::Demand;
 use families::{Busy, Turns};
 use leads::Leads;
 use moves::{Launcher, Orders};
@@ -48,13 +54,13 @@ use queue::{Queue, Urgency};
 use rebalancer::Rebalancer;
 use roaring::RoaringTreemap;
 use round::Round;
+use senders::Senders;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use space::FreeSpace;
 use std::collections::VecDeque;
 use std::time::Duration;
 use targets::{copy_to, move_closer, new_place};
-use wire::mds_api::RepairStat;
 use wire::{ChunkId, CsId, Epoch, Role};
 
 /// Chunks looked at in one step.
@@ -101,6 +107,11 @@ fn has_surplus(view: &ChunkView) -> bool {
     view.in_sync().count() > usize::from(view.policy.normal)
 }
 
+/// Whether writes to the chunk wait.
+fn lacks_minimum(view: &ChunkView) -> bool {
+    view.in_sync().count() < usize::from(view.policy.minimum)
+}
+
 /// How far the repair of a chunk is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
@@ -135,6 +146,8 @@ struct Fill {
     told_at: Timestamp,
     /// The primary can't read some blocks, and waits for another replica that has them. Others use the slots meanwhile.
     is_held_up: bool,
+    /// A learner was in sync before, and gets only what it has missed.
+    catches_up: bool,
 }
 
 #[derive(Default)]
@@ -156,6 +169,8 @@ pub struct Repair {
     progress: Progress,
     rebalancer: Rebalancer,
     leads: Leads,
+    demand: Demand,
+    senders: Senders,
     space: FreeSpace,
     turns: Turns,
     /// All chunks have been looked at since this mastership began.
@@ -195,8 +210,24 @@ impl Repair {
     /// Queues a chunk to be looked at.
     pub fn look_at(&mut self, chunk: ChunkId, state: &State) {
         match state.chunk(chunk) {
-            Some(view) => self.queue.look(chunk, first_guess(&view, |_| true)),
+            Some(view) => self.queue.look(chunk, self.first_guess(&view, |_| true)),
             None => self.forget(chunk),
+        }
+    }
+
+    /// A request can't go on with a chunk. If that is for lack of replicas, it is copied before all others.
+    pub fn request_waits(&mut self, view: &ChunkView, now: Timestamp) {
+        if self.demand.note(view, now) {
+            self.queue.look(view.chunk, Urgency::Awaited);
+        }
+    }
+
+    /// An estimate of the urgency, before it is known what the chunk needs.
+    fn first_guess(&self, view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
+        match view.in_sync().filter(is_there).count() as u8 {
+            _ if self.demand.includes(view) => Urgency::Awaited,
+            in_sync if in_sync < view.policy.normal => Urgency::Missing { in_sync },
+            _ => Urgency::OtherTier,
         }
     }
 
@@ -380,19 +411,6 @@ impl Repair {
         self.queue.is_empty() && self.fills.is_empty() && self.proposed.is_empty()
     }
 
-    pub fn stat(&self, now: Timestamp) -> RepairStat {
-        let left = (self.queue.waiting() + self.fills.len()) as u64;
-        RepairStat {
-            waiting: self.queue.waiting() as u64,
-            copying: self.fills.len() as u64,
-            without_place: self.homeless.len(),
-            done: self.progress.done(),
-            copies_total: self.progress.total(),
-            chunks_per_s: self.progress.per_s(now),
-            seconds_left: self.progress.seconds_left(left, now).filter(|_| left > 0),
-        }
-    }
-
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
         state.chunks().count_on(cs, &self.homeless)
@@ -408,6 +426,7 @@ impl Repair {
         if !self.is_idle() || !self.news.is_empty() || !self.homeless.is_empty() {
             self.calm_at = None;
         }
+        self.demand.expire(world.now);
         self.scan(world);
         self.read_news(world);
         self.try_homeless(world);
@@ -429,6 +448,7 @@ impl Repair {
         self.drop_duplicates(world, &mut actions);
         self.occupy(scheduler);
         self.hand_out_slots(world, scheduler, random, &mut actions);
+        self.even_out_senders(world, &mut actions);
         self.rebalance(world, scheduler, random, &mut actions);
         self.move_leads(world, &mut actions);
         self.progress.set_busy(!self.is_idle(), world.now);
@@ -439,6 +459,18 @@ impl Repair {
         let is_changing = |chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
         for change in self.space.step(world, &is_changing) {
             self.queue.remove(change.chunk);
+            self.proposed.insert(change.chunk, None);
+            actions.push(Action::Propose(change));
+        }
+    }
+
+    fn even_out_senders(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+        let is_changing = &|chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
+        let has_failed = &|cs| {
+            let mut failures = self.unfilled.range((cs, CsId(0))..).take_while(|((by, _), _)| *by == cs);
+            failures.any(|(_, (_, at))| world.now.since(*at) < TRY_AGAIN_AFTER)
+        };
+        for change in self.senders.step(&mut self.queue, &senders::Facts { is_changing, has_failed }, world) {
             self.proposed.insert(change.chunk, None);
             actions.push(Action::Propose(change));
         }
@@ -614,7 +646,9 @@ impl Repair {
         }
         let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
         for cs in fill.learners.iter().filter(|cs| joined(cs)) {
-            self.progress.copied(now);
+            let from = fill.source.0;
+            let piece = if fill.catches_up { Piece::Changes { from } } else { Piece::Replica { from } };
+            self.progress.copied(Copied { piece, to: *cs, began: fill.began, ended: now });
             self.held_up.remove(&chunk);
             self.unfilled.remove(&(fill.source.0, *cs));
         }
@@ -629,15 +663,14 @@ impl Repair {
         actions: &mut Vec<Action>,
     ) {
         let mut busy = self.busy_families(world);
-        let mut sources = self.queue.sources();
-        let next = sources.partition_point(|source| Some(*source) <= self.last_source);
-        sources.rotate_left(next);
         let mut tries = TRIES_PER_STEP;
-        for source in sources {
+        for source in self.queue.sources_after(self.last_source) {
             if tries == 0 {
                 break;
             }
             self.last_source = Some(source);
+            // The search for a branch that can go may read a thousand relatives, so it fails only once for each family.
+            let mut searched = SortedSet::new();
             for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 let priority = urgency.priority();
                 if tries == 0 || !scheduler.may_send(source, priority) {
@@ -645,11 +678,15 @@ impl Repair {
                 }
                 tries = tries.saturating_sub(world.looks_for(next));
                 let is_changing = |chunk| self.proposed.contains_key(&chunk);
-                let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, priority, world.state);
-                let turn = may_go.then(|| {
-                    self.turns.take(next, (source, urgency), &self.queue, &is_changing, world.state)
-                });
-                let Some(chunk) = turn.flatten() else {
+                let waits = (source, urgency);
+                let ahead = busy.ahead_of(next, source.0, priority, world.state);
+                let turn = match ahead.first() {
+                    _ if !self.queue.is_waiting(next) => None,
+                    None => self.turns.take(next, waits, &self.queue, &is_changing, world.state),
+                    Some(_) if !searched.insert(world.state.chunks().families().of(next)) => None,
+                    Some(_) => families::next_branch(next, waits, &ahead, &self.queue, world.state),
+                };
+                let Some(chunk) = turn else {
                     self.queue.pass_over(source, next);
                     continue;
                 };
@@ -658,7 +695,13 @@ impl Repair {
                         if (from, now) == (source, urgency) =>
                     {
                         let has_room = |claim| self.space.admits(&world.servers[&target], claim);
-                        if scheduler.may_receive(target, priority) && claim.is_none_or(has_room) {
+                        let is_ahead = |relative: &ChunkId| ahead.contains(relative);
+                        if scheduler.may_receive(target, priority)
+                            && claim.is_none_or(has_room)
+                            && (ahead.is_empty()
+                                || families::may_go_beside(chunk, target, &is_ahead, world.state))
+                        {
+                            searched.remove(&world.state.chunks().families().of(chunk));
                             self.space.copy_begins(chunk, source.0, target, world);
                             scheduler.take(priority, Some(source), &[target]);
                             busy.add(chunk, priority, world.state);
@@ -750,7 +793,7 @@ impl Repair {
     /// many are queued that are as urgent.
     fn look(&mut self, view: &ChunkView, world: &World<'_>) {
         let is_up = |cs: &CsId| world.fitness(*cs).serves_repair();
-        let urgency = match first_guess(view, is_up) {
+        let urgency = match self.first_guess(view, is_up) {
             Urgency::OtherTier => world.reason_to_move(view).unwrap_or(Urgency::OtherTier),
             missing => missing,
         };
@@ -780,6 +823,16 @@ impl Repair {
 
     fn plan(&self, chunk: ChunkId, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
         let Some(view) = world.state.chunk(chunk) else { return Plan::Nothing };
+        let is_awaited = self.demand.includes(&view);
+        let mut plan = self.next_step(view, world, random);
+        if is_awaited && let Plan::Copy { urgency, .. } = &mut plan {
+            *urgency = Urgency::Awaited;
+        }
+        plan
+    }
+
+    fn next_step(&self, view: ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
+        let chunk = view.chunk;
         let change = |action| Plan::Change(SetChange { chunk, epoch: view.epoch, action });
         let mut lost = lost_learners(&view, world);
         if self.is_move(chunk) && view.in_sync().count() >= usize::from(view.policy.normal) {
@@ -823,13 +876,13 @@ impl Repair {
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
                 let is_needed = world.state.chunks().history().missed_nothing(chunk, cs);
                 let is_slow = world.fitness(cs).is_excluded() && !world.is_leaving(cs);
-                let writes_wait = view.in_sync().count() < usize::from(view.policy.minimum);
+                let writes_wait = lacks_minimum(&view);
                 if is_slow && !is_needed && !writes_wait {
                     return Plan::Nothing; // Looked at again when its exclusion ends.
                 }
                 // On a server that is to leave, or crashes again and again, it would only have to leave again.
                 let better_elsewhere = world.is_leaving(cs) || !is_ready(cs);
-                let elsewhere = (better_elsewhere && world.may_place && !is_needed)
+                let elsewhere = (better_elsewhere && world.may_add_replica(&view) && !is_needed)
                     .then(|| new_place(&view, world, random))
                     .flatten();
                 if elsewhere.is_none() && !is_needed && !writes_wait && self.pauses(&view, cs, world.now) {
@@ -890,15 +943,17 @@ impl Repair {
             let (chunk, epoch) = (view.chunk, view.epoch);
             let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
             let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
+            let catches_up = view.in_sync_until.iter().any(|(cs, _)| learners.contains(cs));
             let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
             let priority = match self.rebalancer.moves().priority(chunk) {
+                _ if self.demand.includes(view) => Priority::Awaited,
                 _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
                 _ => Priority::Drain,
             };
             self.fills.insert(
                 chunk,
-                Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up },
+                Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up, catches_up },
             );
         }
     }
@@ -912,12 +967,6 @@ fn source_of(view: &ChunkView, registry: &CsRegistry) -> Option<Source> {
 
 fn missing(view: &ChunkView) -> Urgency {
     Urgency::Missing { in_sync: view.in_sync().count() as u8 }
-}
-
-/// An estimate of the urgency, before it is known what the chunk needs.
-fn first_guess(view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
-    let in_sync = view.in_sync().filter(is_there).count() as u8;
-    if in_sync < view.policy.normal { Urgency::Missing { in_sync } } else { Urgency::OtherTier }
 }
 
 /// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum

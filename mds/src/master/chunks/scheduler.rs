@@ -18,6 +18,8 @@ pub type Source = (CsId, ShardIndex);
 /// The first is the highest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Priority {
+    /// A request waits for the copy.
+    Awaited,
     /// Replicas or fragments are missing.
     Repair,
     /// Data has to leave a server: that is being removed, is full, or does not suit the file's attributes.
@@ -51,7 +53,7 @@ impl Limits {
 
 /// Running copies, by priority.
 #[derive(Clone, Copy, Default)]
-struct Counts([usize; 4]);
+struct Counts([usize; 5]);
 
 impl Counts {
     fn add(&mut self, priority: Priority) {
@@ -84,7 +86,7 @@ impl Scheduler {
 
     fn limit(&self, priority: Priority, of_repair: usize) -> usize {
         match priority {
-            Priority::Repair => of_repair,
+            Priority::Awaited | Priority::Repair => of_repair,
             Priority::Drain | Priority::Rebalance => self.limits.moves.min(of_repair),
             Priority::Coding => self.limits.moves.max(MAX_CONVERSIONS),
         }
@@ -114,13 +116,15 @@ mod tests {
 
     #[test]
     fn a_copy_waits_for_its_equals_and_higher_ones_and_never_for_lower_ones() {
-        let (source, target, all) = ((CsId(1), ShardIndex(0)), CsId(2), [Repair, Drain, Rebalance, Coding]);
+        let source = (CsId(1), ShardIndex(0));
+        let target = CsId(2);
+        let all = [Awaited, Repair, Drain, Rebalance, Coding];
         for running in all {
             let mut scheduler = Scheduler::new(Limits { from_shard: 8, to_server: 8, moves: 4 });
             while scheduler.may_send(source, running) {
                 scheduler.take(running, Some(source), &[target]);
             }
-            assert_eq!(scheduler.all.down_to(Coding), [8, 4, 4, 2][running as usize]);
+            assert_eq!(scheduler.all.down_to(Coding), [8, 8, 4, 4, 2][running as usize]);
             for next in all {
                 assert_eq!(scheduler.may_send(source, next), next < running, "{next:?} beside {running:?}");
                 assert_eq!(scheduler.may_receive(target, next), next < running || running == Coding);

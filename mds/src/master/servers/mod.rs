@@ -7,6 +7,7 @@ mod fitness;
 pub mod heartbeats;
 pub mod progress;
 pub mod registry;
+pub mod seating;
 pub mod topology;
 
 pub use fitness::Fitness;
@@ -16,7 +17,7 @@ use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{CsRecord, Liveness, State, config};
 use registry::CsRegistry;
 use shards::Timestamp;
-use shards::sorted::{SortedMap, SortedSet};
+use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::cs_api::Space;
 use wire::mds_api::{CsInfo, FsStat};
@@ -94,7 +95,10 @@ impl<'a> Servers<'a> {
 
     /// A new copy of all servers. The master keeps one up to date ([`topology`]).
     pub fn pool(&self) -> Pool {
-        Pool::new(self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs)), self.max_partners())
+        let all = self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs));
+        let mut pool = Pool::new(all, self.max_partners());
+        pool.set_seats(seating::of_pool(*self));
+        pool
     }
 
     /// 0: there are no copysets.
@@ -111,24 +115,16 @@ impl<'a> Servers<'a> {
 
     pub fn tally(&self) -> Tally {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
-        let mut offline_hosts = SortedSet::new();
-        for (cs, record) in members(self.state) {
+        for (cs, _) in members(self.state) {
             match self.fitness(cs).shown() {
                 Liveness::Active => active += 1,
                 Liveness::Inactive => inactive += 1,
-                Liveness::Offline => {
-                    offline += 1;
-                    // Nobody misses a server that holds no replicas or is being removed.
-                    if !record.draining && self.state.chunks().replica_count(cs) > 0 {
-                        offline_hosts.insert(record.host_id);
-                    }
-                }
+                Liveness::Offline => offline += 1,
             }
         }
-        let limit = self.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS);
         let status = if active + inactive + offline == 0 || self.registry.in_grace(self.now) && inactive > 0 {
             "unknown"
-        } else if limit > 0 && offline_hosts.len() as u64 > limit {
+        } else if offline > 0 && self.is_rebuild_paused(&|_| false) {
             "failure"
         } else if inactive + offline > 0 {
             "degraded"
@@ -138,7 +134,30 @@ impl<'a> Servers<'a> {
         Tally { status, active, inactive, offline }
     }
 
-    /// False when too many hosts are offline: then an administrator decides what is copied.
+    /// Whether more hosts are offline than `mds.wd.max_offline_cs_hosts` allows, if the `lost` servers are offline too. A host
+    /// is offline with more than half of its servers: dead disks here and there are no reason to stop their rebuild.
+    pub fn is_rebuild_paused(&self, is_lost: &dyn Fn(CsId) -> bool) -> bool {
+        #[derive(Default)]
+        struct Host {
+            servers: usize,
+            offline: usize,
+            is_missed: bool,
+        }
+        let mut hosts = SortedMap::<[u8; 16], Host>::new();
+        // Nobody misses a server that is being removed, or holds no replicas.
+        for (cs, record) in members(self.state).filter(|(_, record)| !record.draining) {
+            let host = hosts.entry(record.host_id).or_default();
+            host.servers += 1;
+            if is_lost(cs) || self.fitness(cs).shown() == Liveness::Offline {
+                host.offline += 1;
+                host.is_missed |= self.state.chunks().replica_count(cs) > 0;
+            }
+        }
+        let offline = hosts.values().filter(|host| host.is_missed && 2 * host.offline > host.servers).count();
+        (1..offline as u64).contains(&self.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS))
+    }
+
+    /// False when too many hosts are offline: then an administrator decides about the copies that can wait.
     pub fn may_place(&self) -> bool {
         self.tally().status != "failure"
     }

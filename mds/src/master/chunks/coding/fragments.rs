@@ -12,6 +12,7 @@ use super::{World, placed};
 use crate::master::chunks::placement::{self, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::Servers;
 use crate::server::Context;
 use crate::state::{BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config};
@@ -35,11 +36,17 @@ const MAX_USERS: usize = 32;
 pub(super) struct RebuildTask {
     on: CsId,
     priority: Priority,
+    /// Since when the fragment is being made on a new server. `None` if it is verified or repaired where it is.
+    moves_since: Option<Timestamp>,
 }
 
 impl RebuildTask {
     pub fn priority(&self) -> Priority {
         self.priority
+    }
+
+    pub fn moves(&self) -> bool {
+        self.moves_since.is_some()
     }
 }
 
@@ -97,8 +104,7 @@ impl<'a> Subject<'a> {
     }
 
     fn bytes_of_fragment(&self) -> u64 {
-        let extents = self.record.sealed.as_ref().map_or(0, |sealed| sealed.stored_extents);
-        u64::from(extents).div_ceil(self.record.fragments.len() as u64) * wire::extents::EXTENT_BYTES
+        bytes_of_fragment(self.record)
     }
 
     fn uses(&self, cs: CsId) -> bool {
@@ -123,6 +129,8 @@ pub(super) struct Rebuilder {
     scan_at: Timestamp,
     scrubbed: Option<ChunkId>,
     scrub_at: Timestamp,
+    /// Fragments that are on new servers, until the statistics take them.
+    pub rebuilt: Vec<Copied>,
 }
 
 impl Rebuilder {
@@ -336,7 +344,7 @@ impl Rebuilder {
         let (set, policy, priority) = (subject.servers(), &subject.policy, subject.priority(world));
         let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
         let better = world.pool.improve(&world.pool.views(&set), policy, &|_| true, random);
-        let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler, random));
+        let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler));
         if let Some((from, to)) = step {
             let priority = if better.is_some() { priority } else { Priority::Rebalance };
             if !scheduler.may_receive(to, priority) {
@@ -358,7 +366,7 @@ impl Rebuilder {
     pub fn ended(
         &mut self,
         id: ChunkId,
-        RebuildTask { on, .. }: RebuildTask,
+        RebuildTask { on, moves_since, .. }: RebuildTask,
         end: JobEnd,
         jobs: &mut Jobs,
         cx: &mut Context<'_>,
@@ -378,6 +386,13 @@ impl Rebuilder {
                 }
                 if moves {
                     self.balance.move_ended(on, cx.now());
+                }
+                if let Some(began) = moves_since {
+                    let others =
+                        record.fragments.iter().map(|other| other.cs).filter(|cs| *cs != fragment.cs);
+                    let from = others.take(record.encoding().data.into()).collect();
+                    let piece = Piece::Fragment { from, bytes: bytes_of_fragment(record) };
+                    self.rebuilt.push(Copied { piece, to: on, began, ended: cx.now() });
                 }
                 (moves || fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: false })
             }
@@ -402,6 +417,11 @@ impl Rebuilder {
     }
 }
 
+fn bytes_of_fragment(record: &BaseRecord) -> u64 {
+    let extents = record.sealed.as_ref().map_or(0, |sealed| sealed.stored_extents);
+    u64::from(extents).div_ceil(record.fragments.len() as u64) * wire::extents::EXTENT_BYTES
+}
+
 fn loss_text(base: ChunkId, state: &State) -> String {
     let user = state.chunks().coded().users_of(base).next();
     let view = user.and_then(|chunk| state.chunk(chunk)).expect("a base has a chunk");
@@ -413,11 +433,14 @@ fn loss_text(base: ChunkId, state: &State) -> String {
     )
 }
 
-/// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance.
+/// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance, and gets
+/// one fragment even while rebuilds are paused.
 fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
     let fitness = world.fitness(cs);
     let is_urgent = subject.spare <= 0 && !world.servers.state.cluster().in_maintenance(cs);
-    world.may_place && !fitness.serves() && (is_urgent || fitness.for_repair() == Liveness::Offline)
+    let is_unaided = || subject.record.fragments.iter().all(|fragment| fragment.next.is_none());
+    let may_place = world.may_place || is_urgent && is_unaided();
+    may_place && !fitness.serves() && (is_urgent || fitness.for_repair() == Liveness::Offline)
 }
 
 /// A server for a lost fragment. If its base can lose no other, it may use the margin of free space.
@@ -476,7 +499,8 @@ fn start(
     let placed = placed(subject.id, cx.state, registry).expect("the base is complete");
     let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
     let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
-    jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority }), command, cx);
+    let moves_since = (!subject.servers().contains(&on)).then(|| cx.now());
+    jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority, moves_since }), command, cx);
     if priority == Priority::Repair && !is_urgent {
         // The receiver runs all rebuilds to its disk, so it divides their share itself.
         risk::tell_share(id, Risk::Degraded, 1, conn, cx);

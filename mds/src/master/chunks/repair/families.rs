@@ -1,8 +1,8 @@
 //! Keeps the chunks of a family together, so that they go on sharing extents (docs/internals/clones.md, "Repair").
 //!
 //! - A copy goes to a server that holds a relative, if that is as good a place as any.
-//! - A family is copied one chunk at a time, the oldest first: each takes its extents from the one before. The newest may
-//!   be written all the time, and could lend none.
+//! - A chunk is copied after its original, from which it takes its extents. The newest may be written all the time, and
+//!   could lend none. Chunks that do not stem from one another go side by side, once their target has a lender.
 //! - A replica that has moved stays on its old server while that leads a relative which is to move too and needs it,
 //!   because only a primary that has both chunks knows what they share. The chunk's other replicas move meanwhile, so two
 //!   relatives with different primaries never wait for each other.
@@ -24,10 +24,81 @@ pub const MAX_COPY: Duration = Duration::from_secs(300);
 const MAX_YIELDS: u8 = 200;
 /// Relatives that are looked at to find the oldest one that waits.
 const REACH: usize = 1024;
+/// The same to find those that a chunk stems from, or that stem from it.
+const ANCESTRY_REACH: usize = 256;
 
 /// The nearest relatives of a chunk.
 pub fn neighbours(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
     state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(queries::NEIGHBOURS))
+}
+
+/// The chunks that this one stems from, its original first. Between a fork and its original there are only younger chunks.
+pub fn ancestors(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
+    let families = state.chunks().families();
+    let [before, _] = families.relatives(chunk);
+    let first = families.of(chunk).filter(|first| state.chunks().contains(*first));
+    let mut oldest = chunk;
+    before.take(ANCESTRY_REACH).chain(first).filter(move |relative| {
+        let is_older = *relative < oldest;
+        oldest = oldest.min(*relative);
+        is_older
+    })
+}
+
+/// The chunks that stem from this one.
+pub fn descendants(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
+    let [_, after] = state.chunks().families().relatives(chunk);
+    after.take_while(move |relative| *relative > chunk)
+}
+
+/// Whether a copy to `target` can take all its extents now, and gains nothing by waiting for the relatives that are being
+/// copied.
+pub fn may_go_beside(
+    chunk: ChunkId,
+    target: CsId,
+    is_copied: &dyn Fn(&ChunkId) -> bool,
+    state: &State,
+) -> bool {
+    let mut line = ancestors(chunk, state).chain(descendants(chunk, state).take(ANCESTRY_REACH));
+    if line.any(|relative| is_copied(&relative)) {
+        return false;
+    }
+    // A moved replica may stay on the primary for its neighbours only.
+    let stays = |lender: ChunkId| {
+        neighbours(chunk, state).any(|neighbour| neighbour == lender)
+            || state.chunk(lender).is_some_and(|view| !super::has_surplus(&view))
+    };
+    let primary = state.chunk(chunk).and_then(|view| view.primary());
+    primary.is_some_and(|primary| queries::lenders(state, chunk, primary, target).into_iter().any(stays))
+}
+
+/// The chunk to try beside the `copied` relatives when it is the turn of this one: the foremost that waits likewise, and
+/// not for its original. It is next to those that have been copied, and so has lenders.
+pub fn next_branch(
+    chunk: ChunkId,
+    waits: (Source, Urgency),
+    copied: &[ChunkId],
+    queue: &Queue,
+    state: &State,
+) -> Option<ChunkId> {
+    let [before, _] = state.chunks().families().relatives(chunk);
+    let mut head = None;
+    let mut member = chunk;
+    for relative in before.take(REACH) {
+        let is_in_run = queue.waits_for(relative) == Some(waits);
+        if relative > member || !is_in_run && !copied.contains(&relative) {
+            head = Some(member);
+        }
+        if !is_in_run {
+            break;
+        }
+        member = relative;
+    }
+    let follows_original = |head: ChunkId| {
+        !writes_wait(head, state)
+            && ancestors(head, state).next().is_some_and(|original| queue.contains(original))
+    };
+    head.filter(|head| !follows_original(*head))
 }
 
 /// Divides members of a family, in its order, into *branches*: each writable chunk with the snapshots before it, which have
@@ -55,10 +126,19 @@ pub fn place(
             && placement::is_as_good(home, &world.servers[&chosen], &view.policy, beside)
             && is_outside(home.cs) <= is_outside(chosen)
     };
-    let homes = view
-        .primary()
-        .into_iter()
-        .flat_map(|primary| queries::homes_of_relatives(world.state, view.chunk, primary));
+    let chunks = world.state.chunks();
+    // A template lends to all its clones, however far from it they are listed.
+    let homes_of_first = |primary| {
+        let first = chunks.families().of(view.chunk).filter(|first| chunks.is_on(primary, *first));
+        first
+            .into_iter()
+            .filter_map(|first| world.state.chunk(first))
+            .flat_map(|first| first.replicas)
+            .map(|(cs, _)| cs)
+    };
+    let homes = view.primary().into_iter().flat_map(|primary| {
+        queries::homes_of_relatives(world.state, view.chunk, primary).chain(homes_of_first(primary))
+    });
     let mut homes =
         homes.filter(|home| view.role_of(*home).is_none()).filter_map(|home| world.servers.get(&home));
     homes.find(|home| is_as_good(home)).map_or(chosen, |home| home.cs)
@@ -74,9 +154,9 @@ pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
     in_sync >= usize::from(view.policy.minimum) && in_sync + awaited >= usize::from(view.policy.normal)
 }
 
-/// The families of which a chunk is being copied, with the highest rank of such a copy.
+/// The chunks of each family that are being copied.
 #[derive(Default)]
-pub struct Busy(SortedMap<ChunkId, Rank>);
+pub struct Busy(SortedMap<ChunkId, Vec<(ChunkId, Rank)>>);
 
 /// The priority of a copy, and whether it is paced: it is not if writes wait for it.
 type Rank = (Priority, bool);
@@ -89,12 +169,16 @@ impl Busy {
     pub fn add(&mut self, chunk: ChunkId, priority: Priority, state: &State) {
         let Some(family) = state.chunks().families().of(chunk) else { return };
         let rank = (priority, !writes_wait(chunk, state));
-        self.0.entry(family).and_modify(|known| *known = rank.min(*known)).or_insert(rank);
+        self.0.entry(family).or_default().push((chunk, rank));
     }
 
-    pub fn holds_up(&self, chunk: ChunkId, priority: Priority, state: &State) -> bool {
+    /// The relatives whose copies this one may have to wait for. One that its primary lacks could lend it nothing.
+    pub fn ahead_of(&self, chunk: ChunkId, primary: CsId, priority: Priority, state: &State) -> Vec<ChunkId> {
         let busy = state.chunks().families().of(chunk).and_then(|family| self.0.get(&family));
-        busy.is_some_and(|busy| *busy <= (priority, !writes_wait(chunk, state)))
+        let own = (priority, !writes_wait(chunk, state));
+        let ahead =
+            busy.into_iter().flatten().filter(|(_, rank)| *rank <= own).map(|(relative, _)| *relative);
+        ahead.filter(|relative| state.chunks().is_on(primary, *relative)).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The moves that the rebalancer has decided on, from their plan until the servers' reports include them.
 //!
-//! Chunks that share extents move as a *batch*: one after the other, so that each takes its extents from the one before. A
+//! Chunks that share extents move as a *batch*: each after its original, from which it takes its extents. A
 //! batch that changes several servers does so in *hops*, one server at a time.
 //!
 //! Invariants:
@@ -251,7 +251,9 @@ impl Moves {
                 let has_joined = |view: ChunkView| view.role_of(hop.to) == Some(Role::InSync);
                 self.running.contains_key(chunk) && !world.state.chunk(*chunk).is_some_and(has_joined)
             };
-            if batch.chunks[..batch.begun].last().is_some_and(is_copied) || (launcher.is_changing)(chunk) {
+            let waits_for_relative = batch.chunks[..batch.begun].iter().any(is_copied)
+                && !super::families::may_go_beside(chunk, hop.to, &is_copied, world.state);
+            if waits_for_relative || (launcher.is_changing)(chunk) {
                 return true;
             }
             match world.state.chunk(chunk).filter(|view| may_move(view, hop.from, to, world)) {

@@ -11,6 +11,8 @@ use wire::ChunkId;
 /// How urgent a repair is; smaller is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Urgency {
+    /// The chunk is below its minimum, and a request waits for it.
+    Awaited,
     /// Replicas are missing; this many are in sync.
     Missing { in_sync: u8 },
     /// A replica is missing, and would share a failure domain with one of several others.
@@ -26,6 +28,7 @@ pub enum Urgency {
 impl Urgency {
     pub fn priority(self) -> Priority {
         match self {
+            Urgency::Awaited => Priority::Awaited,
             Urgency::Missing { .. } | Urgency::Duplicate => Priority::Repair,
             Urgency::Shared | Urgency::Leaving | Urgency::OtherTier => Priority::Drain,
         }
@@ -40,6 +43,19 @@ struct Waiting {
     chunks: Ordered,
     /// The last one that could not go, as the server that is to get it is busy.
     passed: ChunkId,
+    /// The last one that was offered to its other replicas.
+    offered: ChunkId,
+}
+
+impl Waiting {
+    /// The most urgent chunks first, and of these first those behind `last`.
+    fn after(&self, last: ChunkId, most: usize) -> Vec<(Urgency, ChunkId)> {
+        let Some((urgency, _)) = self.chunks.first() else { return Vec::new() };
+        let next = (*urgency, ChunkId(last.0 + 1));
+        let end = (*urgency, ChunkId(u64::MAX));
+        let others = self.chunks.range(..next).chain(self.chunks.range(end..));
+        self.chunks.range(next..end).chain(others).take(most).copied().collect()
+    }
 }
 
 #[derive(Default)]
@@ -107,19 +123,31 @@ impl Queue {
         Some(chunk)
     }
 
-    /// Shards that chunks wait for.
-    pub fn sources(&self) -> Vec<Source> {
-        self.waiting.keys().copied().collect()
+    /// Shards that chunks wait for, beginning behind `last`.
+    pub fn sources_after(&self, last: Option<Source>) -> Vec<Source> {
+        let mut sources: Vec<Source> = self.waiting.keys().copied().collect();
+        let next = sources.partition_point(|source| Some(*source) <= last);
+        sources.rotate_left(next);
+        sources
+    }
+
+    /// How many chunks wait for a shard.
+    pub fn backlog(&self, source: Source) -> usize {
+        self.waiting.get(&source).map_or(0, |waiting| waiting.chunks.len())
     }
 
     /// The next chunks that wait for a shard, `most` at most: the most urgent ones first. Of these, first those that come
     /// after the last one that was passed over, so that each has its turn.
     pub fn next_waiting(&self, source: Source, most: usize) -> Vec<(Urgency, ChunkId)> {
-        let Some(Waiting { chunks, passed }) = self.waiting.get(&source) else { return Vec::new() };
-        let Some((urgency, _)) = chunks.first() else { return Vec::new() };
-        let (next, end) = ((*urgency, ChunkId(passed.0 + 1)), (*urgency, ChunkId(u64::MAX)));
-        let others = chunks.range(..next).chain(chunks.range(end..));
-        chunks.range(next..end).chain(others).take(most).copied().collect()
+        self.waiting.get(&source).map_or_else(Vec::new, |waiting| waiting.after(waiting.passed, most))
+    }
+
+    /// The next chunks that a shard may hand to other replicas. Each call goes on where the last one has ended.
+    pub fn next_offers(&mut self, source: Source, most: usize) -> Vec<(Urgency, ChunkId)> {
+        let Some(waiting) = self.waiting.get_mut(&source) else { return Vec::new() };
+        let offers = waiting.after(waiting.offered, most);
+        waiting.offered = offers.last().map_or(waiting.offered, |(_, chunk)| *chunk);
+        offers
     }
 
     /// A chunk can't go yet: others that are as urgent are tried before it.
@@ -132,6 +160,14 @@ impl Queue {
     /// Chunks that wait for a slot.
     pub fn waiting(&self) -> usize {
         self.at.len() - self.looks.len()
+    }
+
+    /// The backlogs of which no other shard takes a part, as they are of last replicas or of moves.
+    pub fn own_backlogs(&self) -> impl Iterator<Item = (Source, usize)> {
+        let offered = (Urgency::Missing { in_sync: 2 }, ChunkId(0))..(Urgency::Shared, ChunkId(0));
+        let all = self.waiting.iter().map(|(source, waiting)| (*source, &waiting.chunks));
+        all.filter(move |(_, chunks)| chunks.range(offered.clone()).next().is_none())
+            .map(|(source, chunks)| (source, chunks.len()))
     }
 
     /// Chunks that are at least as urgent.
@@ -174,6 +210,6 @@ mod tests {
         );
         assert_eq!([missing(0), missing(2), Urgency::Leaving].map(|u| q.ahead_of(u)), [1, 3, 4]);
         q.remove(ChunkId(2));
-        assert_eq!(q.sources(), [a]);
+        assert_eq!(q.sources_after(None), [a]);
     }
 }

@@ -1,10 +1,14 @@
 //! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
 
+mod branches;
+mod demand;
 mod families;
 mod held_up;
 mod leads;
 mod maintenance;
 mod rebalancing;
+mod replacement;
+mod senders;
 mod space;
 
 use super::*;
@@ -12,7 +16,7 @@ use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
 use crate::master::chunks::scheduler::Limits;
 use crate::master::chunks::sets::leave_out;
 use crate::master::servers::registry::Registration;
-use crate::master::servers::{Fitness, Servers};
+use crate::master::servers::{Fitness, Servers, seating};
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
 use std::net::SocketAddr;
@@ -271,6 +275,7 @@ impl Bench {
             let availability = self.fitness(cs).availability();
             self.pool.update(view, availability);
         }
+        self.pool.set_seats(seating::of_pool(self.at_present()));
         let world = World {
             state: &self.state,
             registry: &self.registry,
@@ -295,6 +300,7 @@ impl Bench {
     pub fn turn(&mut self) -> usize {
         self.now = self.now.after(TURN);
         self.heartbeats();
+        self.seat();
         let scheduler = &mut Scheduler::new(self.limits);
         let actions = self.with_world(|repair, world, random| repair.step(world, scheduler, random));
         let count = actions.len();
@@ -317,6 +323,14 @@ impl Bench {
             self.repair.change_done(chunk, &self.state);
         }
         count
+    }
+
+    /// As the master does at its ticks.
+    pub fn seat(&mut self) {
+        let seats = seating::changes(self.at_present(), self.pool.max_partners(), self.now.0 / 1_000_000);
+        if !seats.is_empty() {
+            self.apply(Command::internal(1, Internal::SetSeats { seats }));
+        }
     }
 
     pub fn turns(&mut self, count: usize) -> usize {

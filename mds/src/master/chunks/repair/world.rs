@@ -1,13 +1,14 @@
 //! The cluster as one step of repair sees it, and what that says about a single chunk.
 
 use super::queue::Urgency;
-use super::{KEEP, evacuation, lost_learners};
+use super::{KEEP, evacuation, lacks_minimum, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
 use crate::server::Pace;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::mds_api::FailureDomain;
@@ -29,7 +30,8 @@ pub struct World<'a> {
     pub max_forks: usize,
     /// Balance begins when the used shares of two servers' space differ by more than this; 0: never.
     pub balance_margin: f64,
-    /// False when too many servers are offline: then an administrator decides, and only returning replicas are filled.
+    /// False when too many servers are offline: then an administrator decides. Only returning replicas are filled, and
+    /// chunks below their minimum get new ones.
     pub may_place: bool,
     pub pace: Pace,
 }
@@ -109,6 +111,11 @@ impl<'a> World<'a> {
         self.servers.get(&cs).is_some_and(|v| v.leaving)
     }
 
+    /// Whether a chunk may get a replica on a new server. No pause holds up writes.
+    pub(super) fn may_add_replica(&self, view: &ChunkView) -> bool {
+        self.may_place || lacks_minimum(view) && !on(Sabotage::PauseBlocksWrites)
+    }
+
     /// What a chunk needs next, apart from a new place that it may not get.
     pub(super) fn step(&self, view: &ChunkView, live: &dyn Fn(CsId) -> Liveness) -> Option<RepairStep> {
         let live = |cs| match live(cs) {
@@ -116,7 +123,7 @@ impl<'a> World<'a> {
             live => live,
         };
         queries::repair_step(self.state, view, &live)
-            .filter(|step| self.may_place || *step != RepairStep::Place)
+            .filter(|step| *step != RepairStep::Place || self.may_add_replica(view))
     }
 
     /// Whether a chunk needs something, now or when a server is no longer suspected.

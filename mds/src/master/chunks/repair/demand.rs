@@ -1,0 +1,33 @@
+//! The chunks below their minimum that a request waits for. They are copied first, in slots of their own.
+//!
+//! A primary asks for its set every two seconds while writes wait, and a writer repeats its Allocate while its fork has
+//! to wait. So a new master learns of all within seconds, and one that is not named again is forgotten.
+
+use super::lacks_minimum;
+use crate::state::ChunkView;
+use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::ChunkId;
+
+const LASTS: Duration = Duration::from_secs(30);
+
+/// When a request was last known to wait for each chunk.
+#[derive(Default)]
+pub struct Demand(SortedMap<ChunkId, Timestamp>);
+
+impl Demand {
+    /// Returns whether the chunk has become more urgent.
+    pub fn note(&mut self, view: &ChunkView, now: Timestamp) -> bool {
+        lacks_minimum(view) && !on(Sabotage::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()
+    }
+
+    pub fn includes(&self, view: &ChunkView) -> bool {
+        self.0.contains_key(&view.chunk) && lacks_minimum(view)
+    }
+
+    pub fn expire(&mut self, now: Timestamp) {
+        self.0.retain(|_, at| now.since(*at) < LASTS);
+    }
+}

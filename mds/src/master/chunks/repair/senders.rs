@@ -1,0 +1,128 @@
+//! Lets all in-sync replicas send in a rebuild (docs/internals/placement.md, "Who sends").
+//!
+//! Only a primary copies a chunk. So a shard with a backlog hands the lead of waiting chunks to replicas that are about to
+//! run out of work. Few are handed over ahead of time, and a fast disk therefore ends up sending more than a slow one.
+//!
+//! Invariants:
+//! - a step looks at [`LOOKS_PER_STEP`] chunks at most;
+//! - the receiver's backlog stays below what the giver's was, so leads come to rest while no copy can begin;
+//! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to lend extents.
+
+use super::queue::{Queue, Urgency};
+use super::{World, families};
+use crate::master::chunks::scheduler::Source;
+use crate::state::{ChunkView, SetAction, SetChange};
+use shards::sorted::SortedMap;
+use wire::{ChunkId, CsId, Feature, Role};
+
+const LOOKS_PER_STEP: usize = 128;
+const LOOKS_PER_SOURCE: usize = 16;
+/// A shard for which this many chunks wait is given no more.
+const ENOUGH: usize = 16;
+/// A chunk with more descendants is copied by its present primary. They can be handed over after it.
+const MOST_DESCENDANTS: usize = 128;
+
+/// What repair knows beyond its queue.
+pub struct Facts<'a> {
+    /// Whether a chunk is being copied, or a change of its set is in flight.
+    pub is_changing: &'a dyn Fn(ChunkId) -> bool,
+    /// Whether a server has recently failed to fill another one.
+    pub has_failed: &'a dyn Fn(CsId) -> bool,
+}
+
+#[derive(Default)]
+pub struct Senders {
+    /// Chunks that were handed over and do not wait for their new shard yet.
+    in_transit: SortedMap<ChunkId, Source>,
+    /// The next step begins after this shard.
+    last_source: Option<Source>,
+}
+
+impl Senders {
+    /// The changes to propose now. Their chunks have left the queue.
+    pub fn step(&mut self, queue: &mut Queue, facts: &Facts<'_>, world: &World<'_>) -> Vec<SetChange> {
+        let mut changes = Vec::new();
+        if !world.state.level().has(Feature::LeadFollowsWriter) {
+            return changes;
+        }
+        let mut coming = SortedMap::<Source, usize>::new();
+        self.in_transit.retain(|chunk, _| {
+            !queue.is_waiting(*chunk) && (queue.contains(*chunk) || (facts.is_changing)(*chunk))
+        });
+        self.in_transit.values().for_each(|source| *coming.entry(*source).or_default() += 1);
+        let mut looks = LOOKS_PER_STEP;
+        for from in queue.sources_after(self.last_source) {
+            if looks == 0 {
+                break;
+            }
+            self.last_source = Some(from);
+            for (urgency, chunk) in queue.next_offers(from, LOOKS_PER_SOURCE.min(looks)) {
+                looks = looks.saturating_sub(world.looks_for(chunk));
+                let backlog = |source| queue.backlog(source) + coming.get(&source).copied().unwrap_or(0);
+                let Some((to, views)) = hand_over(chunk, (from, urgency), &backlog, queue, facts, world)
+                else {
+                    continue;
+                };
+                looks = looks.saturating_sub(views.len());
+                *coming.entry(to).or_default() += views.len();
+                for ChunkView { chunk, epoch, .. } in views {
+                    queue.remove(chunk);
+                    self.in_transit.insert(chunk, to);
+                    changes.push(SetChange { chunk, epoch, action: SetAction::Lead { cs: to.0 } });
+                }
+            }
+        }
+        changes
+    }
+}
+
+/// The shard that should copy a waiting chunk instead, and the chunks that it gets.
+fn hand_over(
+    chunk: ChunkId,
+    waits: (Source, Urgency),
+    backlog: &dyn Fn(Source) -> usize,
+    queue: &Queue,
+    facts: &Facts<'_>,
+    world: &World<'_>,
+) -> Option<(Source, Vec<ChunkView>)> {
+    let state = world.state;
+    let (from, urgency) = waits;
+    let waits_likewise = |chunk: &ChunkId| queue.waits_for(*chunk) == Some(waits);
+    // The lenders of a chunk that only moves have stayed on its present primary.
+    let is_rebuild = matches!(urgency, Urgency::Missing { in_sync: 2.. } | Urgency::Duplicate);
+    if !is_rebuild || queue.backlog(from) < 2 || !waits_likewise(&chunk) {
+        return None;
+    }
+    let view = state.chunk(chunk)?;
+    let shards = view.in_sync().filter_map(|cs| Some((cs, world.registry.shard_for(cs, chunk)?)));
+    let able = shards.filter(|to| *to != from && may_lead(to.0, &view, world) && !(facts.has_failed)(to.0));
+    let to = able.min_by_key(|to| backlog(*to)).filter(|to| backlog(*to) < ENOUGH)?;
+    let descendants: Vec<ChunkId> = families::descendants(chunk, state).take(MOST_DESCENDANTS + 1).collect();
+    if descendants.len() > MOST_DESCENDANTS {
+        return None;
+    }
+    let group: Vec<ChunkId> =
+        [chunk].into_iter().chain(descendants.into_iter().filter(waits_likewise)).collect();
+    let is_pending = |original| queue.contains(original) || (facts.is_changing)(original);
+    let keeps_lenders = |chunk: &ChunkId| {
+        let is_on = |cs, relative| state.chunks().is_on(cs, relative);
+        families::neighbours(*chunk, state).all(|relative| is_on(to.0, relative) || !is_on(from.0, relative))
+    };
+    if backlog(to) + group.len() >= queue.backlog(from)
+        || !group.iter().all(keeps_lenders)
+        || families::ancestors(chunk, state).next().is_some_and(is_pending)
+    {
+        return None;
+    }
+    let suits = |chunk| state.chunk(chunk).filter(|view| may_lead(to.0, view, world));
+    Some((to, group.into_iter().map(suits).collect::<Option<_>>()?))
+}
+
+/// Whether a server can take the lead, and the chunk needs a whole copy: a catch-up is not worth a change of the lead.
+fn may_lead(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
+    let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
+    view.role_of(cs) == Some(Role::InSync)
+        && world.fitness(cs).is_sound()
+        && [Some(view.policy.tier), view.primary().and_then(tier)].contains(&tier(cs))
+        && view.replicas.iter().all(|&(cs, role)| world.fitness(cs).serves() == (role == Role::InSync))
+}
