@@ -104,7 +104,9 @@ features! {
     L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
+    L9 CopyRates "telling the measured rates of copies";
     L9 CopyTurns "giving copies the time that the clients of another server leave";
+    L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 SpaceCounts "counting the space of files on the chunk servers";
     L9 UsageRecords "keeping usage records";
