@@ -860,7 +860,7 @@ impl CsShard {
             let event = self.session.lose(why, io.now());
             self.on_session_event(io, Some(event));
         } else if let Some(addr) = self.links.addr_of(conn) {
-            let event = self.links.lose(addr, why, io.now());
+            let event = self.links.closed(addr, why, io.now());
             self.on_link_event(io, addr, event);
         }
     }

@@ -16,13 +16,15 @@ use wire::{Frame, Kind, Role, Status};
 /// A silent peer is tried in the background for this long: the most that `mds.wd.offline_tout` may be, after which others
 /// have its replicas.
 const TRY_SILENT_FOR: Duration = Duration::from_secs(24 * 3600);
+/// A peer that closes a second connection within this time has failed, even if it takes a third.
+const REDIAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// What the node has to do for a link.
 pub(super) enum LinkEvent {
     /// Open a connection, and hand it to [`Links::attach`].
     Dial,
-    /// The rules of this side or of the other no longer allow the connection. That is no failure, unless a new one is
-    /// not allowed either.
+    /// The rules of this side or of the other no longer allow the connection, or the peer has closed it. That is no
+    /// failure, unless a new one fails too.
     Reconnect,
     Up,
     /// The frames for the peer are lost, for this reason.
@@ -35,6 +37,8 @@ struct Link {
     dialer: Option<Dialer>,
     waiting: Vec<Frame>,
     retry_at: Timestamp,
+    /// From this time on, a connection that the peer closes is replaced without a complaint.
+    redial_at: Timestamp,
     was_down: bool,
     /// Its last connection fell silent, as one does that loses large packets.
     was_silent: bool,
@@ -182,6 +186,17 @@ impl Links {
                 None
             }
         }
+    }
+
+    /// The peer has closed a connection. It may have lost power long ago and be well again: an idle connection shows that
+    /// only at its next use. A peer that is dead refuses the new one at once.
+    pub fn closed(&mut self, addr: SocketAddr, why: &str, now: Timestamp) -> Option<LinkEvent> {
+        let link = self.by_addr.get_mut(&addr)?;
+        if link.is_open() && now >= link.redial_at {
+            link.redial_at = now.after(REDIAL_PAUSE);
+            return Some(LinkEvent::Reconnect);
+        }
+        self.lose(addr, why, now)
     }
 
     pub fn lose(&mut self, addr: SocketAddr, why: &str, now: Timestamp) -> Option<LinkEvent> {
