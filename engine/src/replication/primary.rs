@@ -21,7 +21,7 @@ use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::slow::Times;
-use super::version::{Doubt, Standing, Verdict, version_of};
+use super::version::{Doubt, Footing, Verdict, version_of};
 use super::{BLOCK, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
@@ -35,8 +35,8 @@ use wire::cs_api::{BEHIND, CsRequest};
 use wire::data::CommitNote;
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, FeatureLevel, Frame, Head, Kind, LeaseId,
-    Sequence, Status, flags,
+    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, Frame, Head, Kind, LeaseId, Sequence,
+    Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -78,7 +78,7 @@ enum Origin {
 
 pub(super) struct Primary {
     pub set: ReplicaSet,
-    pub standing: Standing,
+    pub footing: Footing,
     /// Chunks that the learner has, and that may share extents with this one.
     pub relatives: Vec<ChunkId>,
     /// Learners that were reported as complete. They are treated like members in sync.
@@ -103,10 +103,10 @@ pub(super) struct Primary {
 
 impl Primary {
     /// [`Primary::activate`] must follow.
-    pub fn new(set: ReplicaSet, standing: Standing, requests: Vec<ClientRequest>) -> Primary {
+    pub fn new(set: ReplicaSet, footing: Footing, requests: Vec<ClientRequest>) -> Primary {
         Primary {
             set,
-            standing,
+            footing,
             relatives: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
@@ -223,7 +223,7 @@ impl Primary {
         format!(
             "primary {} {:?} suspecting {} awaits {:?} flights {flights:?} queued {} {}",
             self.phase.name(),
-            self.standing,
+            self.footing,
             self.is_suspecting,
             self.unprepared(),
             self.queue.len(),
@@ -359,11 +359,11 @@ impl Primary {
         if !preparation.knows_learners(cx, set, &self.backfill) {
             return;
         }
-        let verdict = preparation.judge(cx, set, self.standing, &self.joined);
+        let verdict = preparation.judge(cx, set, self.footing, &self.joined);
         if !matches!(verdict, Verdict::Lead | Verdict::LeadInDoubt(_)) {
             return self.step_back(cx, verdict);
         }
-        if self.standing == Standing::Unchecked
+        if self.footing == Footing::Unchecked
             && preparation.fetch_next(cx, set, &mut self.flights, &self.backfill)
         {
             return;
@@ -375,7 +375,7 @@ impl Primary {
             );
             cx.out.log_event(Severity::Warn, message);
         }
-        self.standing.advance(Standing::Current);
+        self.footing.advance(Footing::Current);
         preparation.resume_sequences(cx, set, &mut self.flights, &self.backfill);
         let (tails, allocated) =
             (preparation.tails(cx, set, &self.backfill), cx.store.allocated_ranges(chunk));
@@ -396,7 +396,7 @@ impl Primary {
             Verdict::Yield(why) => self.suspect(cx, me, why),
             Verdict::Expel(cs, why) => {
                 if (cs, why) == (me, BEHIND) {
-                    self.standing.advance(Standing::Behind);
+                    self.footing.advance(Footing::Behind);
                 }
                 self.suspect(cx, cs, why)
             }
@@ -409,7 +409,7 @@ impl Primary {
     /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners.
     fn halt(&mut self, cx: &mut Context, heir: Option<CsId>) {
         let ReplicaSet { chunk, epoch, .. } = self.set;
-        self.standing.advance(Standing::Behind);
+        self.footing.advance(Footing::Behind);
         self.joined.extend(heir.filter(|cs| !self.joined.contains(cs)));
         self.enter(Phase::Idle);
         // Only a client's request or another set begins the next activation.
@@ -506,9 +506,9 @@ impl Primary {
     #[cold]
     fn check_acknowledged(&mut self, cx: &mut Context, sequence: Sequence) {
         let is_lost = version_of(self.set.chunk, cx.store).sequence() < sequence;
-        let is_news = is_lost && self.standing != Standing::Behind;
+        let is_news = is_lost && self.footing != Footing::Behind;
         if is_news && self.set.grant.in_sync().count() == 1 && cx.rules.doubt != Doubt::Leads {
-            self.standing.advance(Standing::Behind);
+            self.footing.advance(Footing::Behind);
             self.activate_with_prepare(cx);
         }
     }
@@ -715,7 +715,7 @@ impl Primary {
         chain: Option<SocketAddr>,
     ) {
         if self.origin != Origin::Proven {
-            self.standing.advance(Standing::PresumedNew);
+            self.footing.advance(Footing::PresumedNew);
             if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
                 head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
             }
@@ -740,11 +740,13 @@ impl Primary {
     pub fn on_store(&mut self, cx: &mut Context, step: PrimaryStep, result: Result<Done, StoreError>) {
         match (step, result) {
             (PrimaryStep::Store { sequence }, result) => self.stored_here(cx, sequence, result.err()),
-            (PrimaryStep::ReadCopy { sequence, give_up }, Ok(Done::Read { data, crcs })) => {
+            (PrimaryStep::ReadCopy { sequence, give_up, began }, Ok(Done::Read { data, crcs })) => {
+                cx.pace.read_ended(began, cx.io.now());
                 self.copy_read(cx, sequence, give_up, data, crcs)
             }
             (PrimaryStep::ReadCopy { .. }, Ok(other)) => unreachable!("a copy ends with {other:?}"),
-            (PrimaryStep::ReadCopy { sequence, .. }, Err(error)) => {
+            (PrimaryStep::ReadCopy { sequence, began, .. }, Err(error)) => {
+                cx.pace.read_ended(began, cx.io.now());
                 self.copy_met_damage(cx, sequence, &error)
             }
             // A member was lost meanwhile, so the next activation lists them again.
@@ -807,13 +809,15 @@ impl Primary {
                     if head.has(flags::THROTTLES) {
                         cx.slow.note_throttling(replica.cs);
                     }
+                } else if let Cargo::Copy { reason: CopyReason::Backfill { began }, .. } = flight.cargo {
+                    self.backfill.answered(head, began, cx.io.now());
                 }
                 self.try_to_finish(cx, sequence);
             }
             Status::OldEpoch => cx.out.ask_set(head.chunk),
             // It holds unexpected data, or has lost its data: reconcile, then send the write again.
             Status::NotEmpty => {
-                self.standing.advance(Standing::Refuted);
+                self.footing.advance(Footing::Refuted);
                 self.activate_with_prepare(cx)
             }
             Status::UnknownChunk => self.activate_with_prepare(cx),
@@ -865,7 +869,7 @@ impl Primary {
             }
             if self.is_active() {
                 self.origin = Origin::Proven;
-                self.standing.advance(Standing::Current);
+                self.footing.advance(Footing::Current);
                 self.raise_watermark(cx);
             }
         }
@@ -873,11 +877,8 @@ impl Primary {
             Cargo::Client(write) => {
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
-            Cargo::Copy { reason: CopyReason::Backfill { began }, .. } => {
-                cx.pace.took(cx.io.now().since(*began))
-            }
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
-            Cargo::Stamp if cx.rules.level < FeatureLevel::L2 => self.send_watermark(cx),
+            Cargo::Stamp if !cx.rules.level.has(Feature::Stamps) => self.send_watermark(cx),
             Cargo::Copy { .. } | Cargo::Stamp => {}
         }
         cx.spare_flights.keep(flight);

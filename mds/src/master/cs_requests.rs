@@ -1,13 +1,15 @@
 //! Requests and reports of chunk servers' shards.
 
-use super::complaints::Complaints;
-use super::forks::Report;
-use super::health::is_about_path;
-use super::registry::{NotAdmitted, Registration};
+use super::Master;
+use super::chunks::complaints::Complaints;
+use super::chunks::forks::Report;
+use super::cluster::upgrade;
+use super::servers::changes::Change;
+use super::servers::heartbeats;
+use super::servers::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
-use super::{Master, heartbeats, upgrade};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, Liveness, SetChange, config};
+use crate::state::{Command, Internal, SetChange, config};
 use shards::plural;
 use shards::service::REMOVED;
 use std::time::Duration;
@@ -51,30 +53,22 @@ impl Master {
             }
             CsRequest::Counts(report) => self.space.on_report(asker, cs, *report, &self.registry, cx),
             CsRequest::Probed(report) => self.progress.probed(asker.conn, *report),
-            CsRequest::Suspect { chunks, cs: suspects, reason }
-                if is_about_path(&reason)
-                    && self.progress.distrusts(cs, &suspects, &self.registry, cx.now()) =>
-            {
-                self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
-            }
             CsRequest::Slow { chunks, cs: slow, .. }
-                if self.progress.distrusts(cs, &[slow], &self.registry, cx.now()) =>
+                if self.progress.distrusts(cs, &[slow], self.registry.servers(cx)) =>
             {
                 self.change_or_answer(asker, ids(&chunks), Vec::new(), cx)
             }
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
-                self.health.paths.complaint(cs, &suspects, &reason, cx.now());
                 let changes = self.complaints().suspect(cs, &chunks, &suspects, &reason, cx);
-                if let Some(report) = chunks.first().filter(|_| changes.is_empty() && is_about_path(&reason))
-                {
-                    self.progress.unreached(report.chunk, &suspects, self.registry.servers(cx));
-                }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Slow { chunks, cs: slow, takes_us, others_us } => {
-                let text = format!("its writes took {takes_us} us, those of others {others_us} us");
+                let text = format!(
+                    "its writes took {takes_us} us, those of others {others_us} us (measured by CS#{cs})"
+                );
                 let hangs = others_us == 0 || takes_us >= HANGS_US;
                 let changes = self.complaints().slow(cs, &chunks, slow, hangs, &text, cx);
+                self.announce_exclusions(cx);
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             // Until chunk servers have had time to register, those that are gone for good count as up: a damaged copy
@@ -87,16 +81,23 @@ impl Master {
                 for report in
                     chunks.iter().filter(|report| changes.iter().all(|change| change.chunk != report.chunk))
                 {
-                    super::ancestors::offer_as_donors(report.chunk, asker.conn, &self.registry, cx);
+                    super::chunks::ancestors::offer_as_donors(report.chunk, asker.conn, &self.registry, cx);
                 }
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Joined { chunk, epoch, cs: learner } => {
                 self.health.paths.works(cs, learner);
-                let change = super::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
+                let change =
+                    super::chunks::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
                 self.change_or_answer(asker, vec![chunk], change.into_iter().collect(), cx);
             }
-            CsRequest::AskSet { chunk } => self.change_or_answer(asker, vec![chunk], Vec::new(), cx),
+            CsRequest::AskSet { chunk } => {
+                // Below the minimum, a primary asks whenever a request has waited for too long.
+                if let Some(view) = cx.state.chunk(chunk).filter(|view| view.primary() == Some(cs)) {
+                    self.repair.request_waits(&view, cx.now());
+                }
+                self.change_or_answer(asker, vec![chunk], Vec::new(), cx)
+            }
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
                 self.read(asker, Request::Cs(request), Deadline::Fresh, cx)
             }
@@ -121,7 +122,7 @@ impl Master {
                 }
             }
             CsRequest::FenceKnown { fence } => self.fencing.confirm(asker.conn, fence),
-            CsRequest::Drives(report) => super::drives::on_report(asker, cs, *report, cx),
+            CsRequest::Drives(report) => super::servers::drives::on_report(asker, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
                 self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
                 cx.reply_cs(asker, &CsReply::Done);
@@ -148,7 +149,8 @@ impl Master {
     }
 
     fn complaints(&mut self) -> Complaints<'_> {
-        Complaints { registry: &mut self.registry, repair: &mut self.repair, progress: &mut self.progress }
+        let Master { registry, repair, progress, health, .. } = self;
+        Complaints { registry, repair, progress, health }
     }
 
     fn register(&mut self, asker: Asker, request: CsRequest, cx: &mut Context<'_>) {
@@ -220,7 +222,7 @@ impl Master {
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
         self.archive.registered(r, asker.conn, now);
-        self.server_changed(r.cs);
+        self.announce(r.cs, Change::Session, cx);
         match self.registry.in_grace(now) {
             true => self.coding.meet_server(r.cs),
             false => self.coding.doubt_server(r.cs, false),
@@ -230,17 +232,12 @@ impl Master {
             self.drop_shard(old, "replaced by a newer session", cx);
         }
         tracing::info!(cs = r.cs.0, shard = r.shard.0, addr = %r.addr, "cs_shard_registered");
-        super::hosts::send_fences(&[asker.conn], cx);
+        super::clients::hosts::send_fences(&[asker.conn], cx);
         let revoked = cx.state.leases().revoked();
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
-        super::salvage::fence(asker.conn, r.cs, &self.registry, cx);
-        // In the grace time all servers register: the scan after it is enough.
-        if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
-            self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
-            self.repair.look_at_server(r.cs, cx.state);
-        }
+        super::chunks::salvage::fence(asker.conn, r.cs, &self.registry, cx);
         self.retry_for_peers(cx);
     }
 

@@ -1,7 +1,10 @@
 //! What the master does when a command has been applied: it answers those who wait, and carries out the effects.
 
-use super::sets::Group;
-use super::{Master, delegations, forks, leases};
+use super::Master;
+use super::chunks::forks;
+use super::chunks::sets::Group;
+use super::clients::{delegations, leases};
+use super::servers::changes::Change;
 use crate::server::{Context, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
@@ -74,7 +77,7 @@ impl Master {
                 && cx.net.is_tool(asker.conn)
                 && self.sessions.is_unheard(*client, cx.now()) =>
             {
-                cx.reply(asker, &super::freezes::writer_is_away(*client, cx.state).into())
+                cx.reply(asker, &super::files::freezes::writer_is_away(*client, cx.state).into())
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),
         }
@@ -100,7 +103,7 @@ impl Master {
             let parked = self.waiting.take_parked_for(file);
             self.retry(parked, cx);
         }
-        self.advance_freezes(super::freezes::Occasion::Entry, cx);
+        self.advance_freezes(super::files::freezes::Occasion::Entry, cx);
         self.follow_schedules(cx);
     }
 
@@ -117,7 +120,10 @@ impl Master {
                 (Reply::Wire(MdsReply::Failed { status, detail, .. }), _) => {
                     cx.refuse(asker, status, detail);
                 }
-                (_, Some(registration)) => self.finish_register(asker, &registration, cx),
+                (_, Some(registration)) => {
+                    self.topology.invalidate(); // Its record has changed, even if it is not admitted.
+                    self.finish_register(asker, &registration, cx);
+                }
                 _ => cx.reply_cs(asker, &CsReply::Done),
             },
             Waiter::Sets => {
@@ -209,8 +215,7 @@ impl Master {
             }
             Effect::CsDropped { cs } => {
                 self.registry.dropped(cs, cx.now());
-                self.server_changed(cs);
-                self.repair.forget_server(cs);
+                self.announce(cs, Change::Dropped, cx);
                 self.expel(cs, &format!("the chunk server {REMOVED}"), cx);
                 self.recovery.tell_roster(None, &self.registry, cx);
             }
@@ -220,6 +225,7 @@ impl Master {
                 self.coding.servers_changed();
                 self.repair.scan_anew(cx.state);
                 self.topology.invalidate(); // A server may be about to leave.
+                self.seating.look_soon();
             }
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.

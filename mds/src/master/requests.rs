@@ -4,10 +4,14 @@
 //! Refresh (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has
 //! noticed the failure itself, and at most [`SECOND_LOOK`] longer if only the client has.
 
+use super::Master;
 use super::admission::{LONG_WORK, Stop, Wait};
-use super::sets::leave_out;
+use super::chunks::sets::leave_out;
+use super::chunks::{allocation, removal};
+use super::clients::delegations;
+use super::cluster::{access, license, upgrade};
+use super::files::limits;
 use super::waiting::{Awaits, Deadline, Parked, Request};
-use super::{Master, access, allocation, delegations, license, limits, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
@@ -148,15 +152,15 @@ impl Master {
                 }
             }
             MdsRequest::Marks(marks) => match &*marks {
-                MarkRequest::Accept { files } => super::marks::accept(asker, files, cx),
-                MarkRequest::SetSalvaged { file } => super::marks::set_salvaged(asker, *file, cx),
+                MarkRequest::Accept { files } => super::files::marks::accept(asker, files, cx),
+                MarkRequest::SetSalvaged { file } => super::files::marks::set_salvaged(asker, *file, cx),
                 MarkRequest::List { .. } => {
                     self.read(asker, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
                 }
             },
             MdsRequest::Salvage(salvage) => match &*salvage {
                 SalvageRequest::Replace(salvaged) => {
-                    super::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
+                    super::chunks::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
                 }
                 _ => self.read(asker, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
             },
@@ -167,11 +171,13 @@ impl Master {
             MdsRequest::Owner(request) => self.on_owner_request(asker, *request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
-                    let is_new = cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER;
+                    let is_new = cx.now().since(self.since) < super::clients::volumes::ALL_REPORTED_AFTER;
                     self.limits.reported(asker, client, interval_ms, files, is_new, cx);
                     self.limits.tell_shares(&self.sessions, cx);
                 }
-                UsageRequest::Account { client, files } => super::usage::account(asker, client, files, cx),
+                UsageRequest::Account { client, files } => {
+                    super::files::usage::account(asker, client, files, cx)
+                }
                 _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
             },
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
@@ -350,19 +356,19 @@ impl Master {
             return self.read(asker, request, deadline, cx);
         };
         // A complaint counts only if this server can't reach the CS either. A dead primary is dropped without one.
-        let primary = view.primary();
-        let gone = |cs: &CsId| self.registry.is_gone(*cs, chunk, now);
-        let suspects =
-            |cs: &CsId| unreachable.contains(cs) || Some(*cs) == primary || self.registry.is_stalled(*cs);
-        let failed: Vec<CsId> = view.in_sync().filter(suspects).filter(gone).collect();
+        let servers = self.registry.servers(cx);
+        let suspects = |cs: CsId| {
+            unreachable.contains(&cs) || Some(cs) == view.primary() || servers.fitness(cs).must_leave_sets()
+        };
+        let failed = view.in_sync().filter(|cs| suspects(*cs) && servers.fitness(*cs).fails_chunk(chunk));
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
-        let change = leave_out(&view, failed, &self.registry, || &[], now);
+        let change = leave_out(&view, failed.collect(), servers, || &[]);
         if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
             return self.sets.ask(asker, vec![chunk], vec![change]);
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         if complains && deadline.is_over(now) {
-            self.progress.unreached(chunk, &unreachable, self.registry.servers(cx));
+            self.progress.unreached(chunk, &unreachable, servers);
         }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
@@ -403,6 +409,11 @@ impl Master {
             _ if missing.first() == Some(&first) => (count, missing),
             Some(_) => (1, Vec::new()),
             None => {
+                // The fork of a chunk below its minimum may have to wait for a replica.
+                if let Some(view) = cx.state.chunks_of(file, first).next().filter(|view| view.index == first)
+                {
+                    self.repair.request_waits(&view, cx.now());
+                }
                 let request = Request::Mds(MdsRequest::Map { file, first, count });
                 return self.read(asker, request, deadline, cx);
             }

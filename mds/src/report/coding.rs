@@ -96,7 +96,7 @@ impl Report<'_, '_> {
             FragmentInfo {
                 fragment: id,
                 is_parity: nth >= record.encoding().data.into(),
-                state: fragment_state(record, fragment, &|cs| self.servers.liveness(cs)),
+                state: fragment_state(record, fragment, &|cs| self.servers.fitness(cs).of_data()),
                 cs: Some(fragment.cs).filter(|cs| *cs != NO_SERVER),
                 host: state.cluster().cs(fragment.cs).map_or_else(String::new, |server| server.host.clone()),
                 addr: self.servers.registry.addr_of(fragment.cs, id),
@@ -129,11 +129,8 @@ impl Report<'_, '_> {
         let state = self.cx.state;
         let (views, next) = queries::unshared_chunks(state, root, from)?;
         let is_inside = |chunk| {
-            state
-                .chunks()
-                .files_of(chunk)
-                .into_iter()
-                .all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
+            let files = state.chunks().files_of(chunk);
+            files.into_iter().all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
         };
         let data_of = |view: &ChunkView| {
             let (base, record) = state.chunks().coded().base_of(view.chunk)?;

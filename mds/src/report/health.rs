@@ -3,10 +3,10 @@
 
 use super::Report;
 use super::counting::{Affected, Counts};
-use crate::master::hosts::mds_nodes;
-use crate::master::hosts::services::Services;
-use crate::master::placement::{Claim, CsView};
-use crate::master::upgrade;
+use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::clients::hosts::mds_nodes;
+use crate::master::clients::hosts::services::Services;
+use crate::master::cluster::upgrade;
 use crate::state::{config, queries};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use wire::coding::Encoding;
 use wire::drive::ServerDrives;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
 use wire::property::ENCODING;
-use wire::{CsId, FeatureLevel, FileId, MdsId, NodeId};
+use wire::{CsId, Feature, FileId, MdsId, NodeId};
 
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
@@ -38,6 +38,7 @@ impl Report<'_, '_> {
         let (cx, servers, watch) = (self.cx, self.servers, self.watch);
         let (registry, now) = (servers.registry, servers.now);
         let views = servers.views();
+        let maintenance = cx.state.cluster().maintenance();
         let placed = |view: &CsView| {
             let source = registry.conns_of(view.cs).first().and_then(|conn| cx.net.addr_of(*conn));
             Placed { cs: view.cs, host_id: view.host_id, source: source.map(|addr| addr.ip()) }
@@ -46,6 +47,8 @@ impl Report<'_, '_> {
             for_repair: view.room_for(Claim::Repair),
             for_duplicates: view.room_for(Claim::Duplicate),
         };
+        let accepts = |view: &&CsView| servers.fitness(view.cs).takes_new_chunks() && view.room_bytes() > 0;
+        let clients = stat.clients.iter().map(|info| info.client);
         let waiting = watch.waits.all();
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
@@ -59,6 +62,7 @@ impl Report<'_, '_> {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
             is_counting: self.is_counting(),
+            stalled_mds: self.quorum.stalled(cx),
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),
             refuses_metadata: self.quorum.disks_are_full(cx),
@@ -67,11 +71,11 @@ impl Report<'_, '_> {
             cs_paths: watch.paths.between_cs(servers),
             client_paths: watch.paths.of_clients(servers),
             hosts: views.values().map(placed).collect(),
-            slow: views.keys().copied().filter(|cs| registry.is_slow(*cs, now)).collect(),
-            causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusion(*cs)?.cause))).collect(),
+            slow: views.keys().copied().filter(|cs| servers.fitness(*cs).is_excluded()).collect(),
+            causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusions.cause(*cs)?))).collect(),
             drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
-            accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
+            accepting: Some(views.values().filter(accepts).count()),
             rooms: views.values().map(|view| (view.cs, room(view))).collect(),
             policies: watch.policies.in_use(cx.state, shows_paths),
             sharing_chunks: counts.sharing,
@@ -101,30 +105,14 @@ impl Report<'_, '_> {
             quarantined: self.quarantined(shows_paths),
             unserved: self.unserved(&services, shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
-            maintenance: cx.state.cluster().maintenance().iter().map(|m| m.host.clone()).collect(),
-            services_in_maintenance: (cx.state.cluster().maintenance().iter())
+            maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
+            services_in_maintenance: maintenance
+                .iter()
                 .map(|host| services.on(host, false, servers, cx))
                 .collect(),
-            mds_in_maintenance: cx
-                .state
-                .cluster()
-                .maintenance()
-                .iter()
-                .flat_map(|m| m.mds.iter().copied())
-                .collect(),
-            cs_in_maintenance: cx
-                .state
-                .cluster()
-                .maintenance()
-                .iter()
-                .flat_map(|m| m.cs.iter().copied())
-                .collect(),
-            unheard_clients: stat
-                .clients
-                .iter()
-                .map(|info| info.client)
-                .filter(|client| self.sessions.is_unheard(*client, now))
-                .collect(),
+            mds_in_maintenance: maintenance.iter().flat_map(|m| m.mds.iter().copied()).collect(),
+            cs_in_maintenance: maintenance.iter().flat_map(|m| m.cs.iter().copied()).collect(),
+            unheard_clients: clients.filter(|client| self.sessions.is_unheard(*client, now)).collect(),
             mds_nodes: self.mds_nodes(),
             rebuild_in: self.rebuild_in(stat),
             late_schedules: self.schedules.lateness(cx.state, cx.wall_ms() / 1000),
@@ -149,7 +137,7 @@ impl Report<'_, '_> {
                 && !servers.state.cluster().in_maintenance(cs.cs)
         });
         let longest = awaited.filter_map(|cs| servers.registry.away(cs.cs, servers.now)).max()?;
-        Some(servers.offline_after().saturating_sub(longest))
+        Some(servers.offline_after.saturating_sub(longest))
     }
 
     fn notable_drives(&self, stat: &ClusterStat) -> Vec<(CsId, ServerDrives)> {
@@ -157,7 +145,7 @@ impl Report<'_, '_> {
             let drives =
                 self.cx.state.cluster().drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
             let has_warnings = drives.all().any(|drive| !drive.warnings().is_empty());
-            let is_excluded = self.servers.registry.exclusion(cs.cs).is_some();
+            let is_excluded = self.servers.registry.exclusions.cause(cs.cs).is_some();
             (has_warnings || is_excluded || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
         };
         stat.cs.iter().filter_map(notable).collect()
@@ -248,7 +236,7 @@ impl Report<'_, '_> {
     /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.
     fn backup(&self) -> Option<Backup> {
         let state = self.cx.state;
-        if state.level() < FeatureLevel::L3 {
+        if !state.level().has(Feature::BackupTimes) {
             return None;
         }
         let last_ms = state.recoveries().last_backup_ms();

@@ -195,8 +195,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 100,
         unit: "percent",
-        meaning: "A rebuild gets this share of the time of a disk that clients use: twice as much for a last replica, \
-        half for a move.",
+        meaning: "A rebuild gets at least this share of the time of a disk that clients use: twice as much for a last \
+        replica, half for a move.",
     },
     Key {
         name: USAGE_KEEP_DAYS,
@@ -223,7 +223,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 10_000,
         unit: "hosts, 0 = off",
-        meaning: "Automatic rebuild pauses while chunk servers of more hosts than this are offline.",
+        meaning: "Automatic rebuild pauses while more hosts than this have most of their chunk servers offline.",
     },
     Key {
         name: SLOW_TIMEOUT_MS,

@@ -4,11 +4,11 @@ use super::Cluster;
 use crate::state::config;
 use crate::state::verify::{ID_WAS_GIVEN, Report, require};
 use shards::sorted::SortedSet;
-use wire::{CsId, FeatureLevel, NodeId};
+use wire::{CsId, Feature, NodeId};
 
 pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     let level = cluster.level();
-    let is_stamped = cluster.stamp.id.is_some() == (level > FeatureLevel::L1);
+    let is_stamped = cluster.stamp.id.is_some() == level.has(Feature::ClusterIdentity);
     require!(report, is_stamped, "a cluster has an identity from level 2 on", "level {level}");
     for (cs, record) in cluster.cs_list() {
         require!(report, cs.0 < cluster.next_cs, ID_WAS_GIVEN, "CS#{cs}");
@@ -28,7 +28,12 @@ pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     cluster.unstamped.iter().for_each(|cs| is_known("those without the identity", *cs));
     cluster.journals.keys().for_each(|(cs, _)| is_known("the journals", *cs));
     cluster.drives.after(CsId(0)).for_each(|(cs, _)| is_known("the drives", cs));
+    cluster.seats.all().for_each(|(cs, _)| is_known("the seats", cs));
     cluster.maintenance.iter().flat_map(|host| &host.cs).for_each(|cs| is_known("a maintenance", *cs));
+    let mut numbers = SortedSet::new();
+    for (cs, seat) in cluster.seats.all() {
+        require!(report, numbers.insert(seat.number), "a seat has one server", "CS#{cs}");
+    }
     for (key, value) in &cluster.config {
         require!(
             report,

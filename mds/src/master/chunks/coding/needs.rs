@@ -1,0 +1,64 @@
+//! What the fragments on a server mean for its maintenance and its removal. Nothing here changes anything.
+
+use crate::master::servers::Servers;
+use crate::state::{Fragment, NO_SERVER, State};
+use shards::sorted::SortedSet;
+use wire::{ChunkId, CsId};
+
+/// The fragments of a server from which the number of those without a place is estimated.
+const SAMPLE: usize = 16_384;
+
+/// Judges many fragments at one moment.
+pub struct Needs<'a> {
+    state: &'a State,
+    down: SortedSet<CsId>,
+}
+
+impl<'a> Needs<'a> {
+    pub fn new(servers: Servers<'a>) -> Needs<'a> {
+        let all = servers.state.cluster().cs_list().map(|(cs, _)| cs).chain([NO_SERVER]);
+        Needs { state: servers.state, down: all.filter(|cs| !servers.fitness(*cs).serves()).collect() }
+    }
+
+    fn is_readable(&self, fragment: &Fragment) -> bool {
+        !self.down.contains(&fragment.cs) && !fragment.is_damaged
+    }
+
+    /// Whether its base can't be decoded from the other servers that are up.
+    pub fn is_needed(&self, cs: CsId, fragment: ChunkId) -> bool {
+        self.state.chunks().coded().is_needed(cs, fragment, &|other| self.is_readable(other))
+    }
+
+    /// The chunks of its base, if that can't be decoded while the servers of `host` and those in maintenance are down. A
+    /// base counts only for its first fragment on the host.
+    pub fn unreadable_without(
+        &self,
+        cs: CsId,
+        fragment: ChunkId,
+        host: &[CsId],
+    ) -> impl Iterator<Item = ChunkId> {
+        let remains = |other: &Fragment| {
+            !host.contains(&other.cs)
+                && !self.state.cluster().in_maintenance(other.cs)
+                && self.is_readable(other)
+        };
+        let unreadable = self.state.chunks().coded().base_with(fragment).filter(|(_, record, nth)| {
+            let first_here = record.fragments.iter().position(|other| host.contains(&other.cs));
+            first_here == Some(*nth) && record.fragments[*nth].cs == cs && record.spare(remains) < 0
+        });
+        unreadable.into_iter().flat_map(|(base, ..)| self.state.chunks().coded().users_of(base))
+    }
+}
+
+/// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
+pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
+    let candidates = servers.candidates();
+    let coded = servers.state.chunks().coded();
+    let held = coded.fragments_on(cs).take(SAMPLE).filter_map(|fragment| coded.base_with(fragment));
+    let stuck = held.filter(|(_, record, nth)| {
+        let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);
+        record.fragments[*nth].next.is_none() && candidates.iter().all(|view| is_used(view.cs))
+    });
+    let count = coded.fragment_count(cs);
+    stuck.count() as u64 * count / count.clamp(1, SAMPLE as u64)
+}

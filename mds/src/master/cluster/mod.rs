@@ -1,0 +1,12 @@
+//! The cluster as a whole: its quorum, nodes, versions, backups and health.
+
+pub mod access;
+pub mod archive;
+pub mod copy_rates;
+pub mod events;
+pub mod health;
+pub mod license;
+pub mod nodes;
+pub mod quorum;
+pub mod recovery;
+pub mod upgrade;

@@ -1,0 +1,106 @@
+//! Keeps the master's [`Pool`] up to date without reading all servers at each tick.
+//!
+//! Invariant: the pool shows at once which servers are up, slow, leaving or in maintenance. Only space and load are late,
+//! by one tick for each [`REFRESHED_PER_TICK`] servers.
+
+use super::Servers;
+use super::registry::CsRegistry;
+use crate::master::chunks::placement::Pool;
+use crate::state::{State, config};
+use shards::Timestamp;
+use shards::sorted::SortedMap;
+use std::ops::Bound;
+use wire::CsId;
+
+const REFRESHED_PER_TICK: usize = 64;
+
+#[derive(Default)]
+pub struct Topology {
+    pool: Pool,
+    by_host: SortedMap<String, Vec<CsId>>,
+    /// What all servers were last read at: the registry's version, and the servers in maintenance.
+    read_at: Option<(u64, Vec<CsId>)>,
+    /// The last server that a tick has refreshed.
+    refreshed: CsId,
+    /// The time of the last tick, or of a later reading of all servers.
+    caught_up_at: Timestamp,
+}
+
+fn stamp(servers: Servers<'_>) -> (u64, Vec<CsId>) {
+    let hosts = servers.state.cluster().maintenance();
+    (servers.registry.version(), hosts.iter().flat_map(|host| &host.cs).copied().collect())
+}
+
+impl Topology {
+    /// The record of a server or a setting has changed.
+    pub fn invalidate(&mut self) {
+        self.read_at = None;
+    }
+
+    pub fn tick(&mut self, servers: Servers<'_>) {
+        let last = std::mem::replace(&mut self.caught_up_at, servers.now);
+        let all = self.pool.servers();
+        let later = all.range((Bound::Excluded(self.refreshed), Bound::Unbounded));
+        let due: Vec<CsId> =
+            later.chain(all.range(..=self.refreshed)).take(REFRESHED_PER_TICK).map(|(cs, _)| *cs).collect();
+        self.refreshed = due.last().copied().unwrap_or_default();
+        for (view, availability) in servers.entries(due.into_iter()) {
+            self.pool.update(view, availability);
+        }
+        self.catch_up(servers);
+        // Registrations don't count as changes in the grace time, when all servers come. The last of them may
+        // have come after its last tick.
+        if servers.registry.in_grace(last) {
+            self.invalidate();
+        }
+    }
+
+    /// Reads all servers if one has changed.
+    pub fn catch_up(&mut self, servers: Servers<'_>) {
+        let state = servers.state;
+        let now = Some(stamp(servers));
+        if self.read_at == now {
+            return;
+        }
+        self.read_at = now;
+        self.caught_up_at = servers.now;
+        self.pool.set_max_partners(servers.max_partners());
+        self.pool.set_seats(super::seating::of_pool(servers));
+        self.by_host.clear();
+        for (cs, record) in state.cluster().cs_list() {
+            match record.dropped {
+                true => self.pool.remove(cs),
+                false => self.by_host.entry(record.host.clone()).or_default().push(cs),
+            }
+        }
+        for (view, availability) in servers.entries(state.cluster().cs_list().map(|(cs, _)| cs)) {
+            self.pool.update(view, availability);
+        }
+    }
+
+    /// For the simulator: the invariant holds, unless the pool knows that it has to catch up.
+    pub fn is_right(&self, state: &State, registry: &CsRegistry) -> bool {
+        let servers = Servers::new(state, registry, self.caught_up_at);
+        let is_due = self.read_at != Some(stamp(servers)) || registry.in_grace(servers.now);
+        is_due || self.pool.agrees_with(&servers.pool())
+    }
+
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    pub fn on_host(&self, host: Option<&str>) -> &[CsId] {
+        host.and_then(|host| self.by_host.get(host)).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn add_load(&mut self, cs: CsId) {
+        self.pool.add_load(cs);
+    }
+
+    /// As [`Servers::may_place`], which has to count only if many servers are not up.
+    pub fn may_place(&self, servers: Servers<'_>) -> bool {
+        self.pool.restricted().len() as u64
+            <= servers.state.cluster().config_number(config::MAX_OFFLINE_CS_HOSTS)
+            || servers.may_place()
+    }
+}
