@@ -7,7 +7,7 @@ use shards::Timestamp;
 use shards::numbers::ByNumber;
 use std::time::Duration;
 use wire::FileId;
-use wire::mds_api::SlowRequest;
+use wire::mds_api::{DelayCause, SlowRequest};
 use wire::usage::FileCounts;
 use wire::usage::records::{Activity, STALL_US};
 
@@ -16,6 +16,10 @@ const MIN_BYTES: u64 = 128 << 10;
 const SEND_EVERY: Duration = Duration::from_secs(30);
 /// The counts of lanes come this late at most.
 const LANES_REPORT_WITHIN: Duration = Duration::from_secs(3);
+
+pub fn is_stall(waited: Duration) -> bool {
+    waited >= Duration::from_micros(STALL_US)
+}
 
 #[derive(Default)]
 struct Account {
@@ -47,11 +51,15 @@ impl Accounts {
 
     /// The slowest request of a file that has ended in the last second. Stalls that overlap count once.
     pub fn add_slowest(&mut self, file: FileId, request: &SlowRequest) {
-        if let Some(account) = self.files.get_mut(&file).filter(|_| request.took_us >= STALL_US) {
-            let began_ms =
-                request.ended_ms.saturating_sub(request.took_us / 1000).max(account.stalled_until_ms);
-            account.unsent.add_stall(request.cause, request.ended_ms.saturating_sub(began_ms));
-            account.stalled_until_ms = request.ended_ms;
+        self.add_stall(file, Duration::from_micros(request.took_us), request.cause, request.ended_ms);
+    }
+
+    /// A request has waited this long by `now_ms`. It counts before it ends, as its host may crash or be reset first.
+    pub fn add_stall(&mut self, file: FileId, waited: Duration, cause: DelayCause, now_ms: u64) {
+        if let Some(account) = self.files.get_mut(&file).filter(|_| is_stall(waited)) {
+            let began_ms = now_ms.saturating_sub(waited.as_millis() as u64).max(account.stalled_until_ms);
+            account.unsent.add_stall(cause, now_ms.saturating_sub(began_ms));
+            account.stalled_until_ms = account.stalled_until_ms.max(now_ms);
         }
     }
 
@@ -95,7 +103,6 @@ impl Accounts {
 mod tests {
     use super::*;
     use wire::Work;
-    use wire::mds_api::DelayCause;
 
     #[test]
     fn each_count_is_sent_once_and_overlapping_stalls_count_once() {

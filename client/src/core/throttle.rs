@@ -155,11 +155,13 @@ impl Throttles {
         // The files before this one have to wait, and keep their places.
         let mut at = 0;
         while let Some(&file) = turns.files.get(at) {
-            let Throttle { meter, queue, .. } =
+            let Throttle { meter, queue, terms, .. } =
                 self.files.get_mut(&file).expect("a file with a turn is kept");
             let meter = meter.as_ref().filter(|_| !ignores_limits);
-            let waits =
-                |meter: &&Arc<Meter>| queue.front().is_some_and(|(bytes, ..)| !meter.take(now, *bytes));
+            let goes = |meter: &Meter, bytes| {
+                meter.take(now, bytes) || meter.take_on_credit(now, bytes, terms.2.len())
+            };
+            let waits = |meter: &&Arc<Meter>| queue.front().is_some_and(|(bytes, ..)| !goes(meter, *bytes));
             if let Some(meter) = meter.filter(waits) {
                 next = next.into_iter().chain([meter.ready_at()]).min();
                 at += 1;

@@ -64,11 +64,18 @@ pub(crate) struct Limit {
     bytes: Bucket,
     /// Requests wait at the control node, and lanes must not overtake them.
     has_queue: AtomicBool,
+    /// Bytes for smaller requests that need not wait until a large one is paid for: as many as that had.
+    credit_bytes: AtomicU64,
 }
 
 impl Limit {
     fn new(operations: Rate, bytes: Rate) -> Limit {
-        Limit { operations: Bucket::new(operations), bytes: Bucket::new(bytes), has_queue: false.into() }
+        Limit {
+            operations: Bucket::new(operations),
+            bytes: Bucket::new(bytes),
+            has_queue: false.into(),
+            credit_bytes: 0.into(),
+        }
     }
 
     pub fn without_burst(Throughput { operations, bytes }: Throughput) -> Limit {
@@ -88,6 +95,12 @@ impl Limit {
         self.operations.ready_at.load(Relaxed).max(self.bytes.ready_at.load(Relaxed))
     }
 
+    /// Charges a request that may go.
+    fn charge(&self, now: Timestamp, bytes: u64) {
+        self.operations.charge(now, 1);
+        self.bytes.charge(now, bytes);
+    }
+
     /// Whether a new one would allow no more than this.
     pub fn is_full(&self, now: Timestamp) -> bool {
         let is_full =
@@ -99,7 +112,7 @@ impl Limit {
 /// All limits of a file.
 pub(crate) struct Meter {
     own: Limit,
-    /// The ceiling of its burst, and the shares of its directories.
+    /// The shares of its directories, and then the ceiling of its burst.
     others: Vec<Arc<Limit>>,
 }
 
@@ -126,8 +139,26 @@ impl Meter {
     pub fn take(&self, now: Timestamp, bytes: u64) -> bool {
         let may = self.ready_at() <= now;
         for limit in self.limits().filter(|_| may) {
-            limit.operations.charge(now, 1);
-            limit.bytes.charge(now, bytes);
+            limit.charge(now, bytes);
+            if limit.credit_bytes.load(Relaxed) < bytes {
+                limit.credit_bytes.store(bytes, Relaxed);
+            }
+        }
+        may
+    }
+
+    /// Charges a small request that waits only for the bytes of large ones under these shares. Otherwise a disk with small
+    /// requests would get one for each large request of its neighbour. The large ones pay by waiting longer.
+    pub fn take_on_credit(&self, now: Timestamp, bytes: u64, shares: usize) -> bool {
+        let is_due = |bucket: &Bucket| bucket.ready_at.load(Relaxed) <= now.0 + MAX_BURST_NS;
+        let has_credit = |limit: &Limit| limit.credit_bytes.load(Relaxed) >= 2 * bytes;
+        let may = self.limits().enumerate().all(|(nth, limit)| {
+            is_due(&limit.operations)
+                && (is_due(&limit.bytes) || (1..=shares).contains(&nth) && has_credit(limit))
+        });
+        for limit in self.limits().filter(|_| may) {
+            limit.credit_bytes.fetch_sub(if is_due(&limit.bytes) { 0 } else { bytes }, Relaxed);
+            limit.charge(now, bytes);
         }
         may
     }
@@ -188,6 +219,20 @@ mod tests {
             [1, 0, 2],
             "debts are paid"
         );
+    }
+
+    #[test]
+    fn small_requests_get_their_part_of_a_share_beside_large_ones() {
+        let share = Arc::new(Limit::without_burst(Throughput { operations: 0, bytes: 4 << 20 }));
+        let meters = [(); 2].map(|()| Meter::new(Rate::default(), Rate::default(), vec![share.clone()]));
+        let mut moved = [0; 2];
+        for now in (0..100_000).map(|step| Timestamp(step * 100_000)) {
+            for (nth, bytes) in [1 << 20, 4096].into_iter().enumerate() {
+                let goes = meters[nth].take(now, bytes) || meters[nth].take_on_credit(now, bytes, 1);
+                moved[nth] += if goes { bytes } else { 0 };
+            }
+        }
+        assert!(moved.iter().all(|bytes| (18 << 20..=22 << 20).contains(bytes)), "{moved:?} in ten seconds");
     }
 
     #[test]

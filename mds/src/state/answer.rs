@@ -21,6 +21,8 @@ pub struct Changes {
     pub schedules: Vec<FileId>,
     /// Files whose space may have changed, each with the index of a chunk or [`super::ALL_INDEXES`].
     pub space: Vec<(FileId, u32)>,
+    /// Files and directories that may have another path.
+    pub moved: Vec<FileId>,
 }
 
 /// An answer; maps still lack addresses, which only the master knows.

@@ -50,7 +50,9 @@ impl State {
                 && queries::space::is_counted(self, *file)
         };
         space.extend(resized_by(command).filter(has_grown).map(|file| (file, super::ALL_INDEXES)));
-        Outcome { reply, effects, changes: super::Changes { schedules, space } }
+        let entry = |(parent, name)| self.namespace.entry(parent, name).ok().flatten();
+        let moved = names_given_by(command).into_iter().flatten().filter_map(entry).collect();
+        Outcome { reply, effects, changes: super::Changes { schedules, space, moved } }
     }
 
     pub(super) fn tables<'a>(&'a mut self, effects: &'a mut Vec<Effect>) -> Tables<'a> {
@@ -358,6 +360,23 @@ impl State {
             }
         }
         Ok(Reply::Wire(MdsReply::Done))
+    }
+}
+
+/// The names that a rename may give to other files: both, if it exchanges them.
+fn names_given_by(command: &Command) -> Option<[(FileId, &str); 2]> {
+    let Command::Client { op, .. } = command else { return None };
+    match op {
+        Op::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+            Some([(*from_parent, from_name), (*to_parent, to_name)])
+        }
+        Op::Tenant(op) => match &**op {
+            super::TenantOp::Rename { from_parent, from_name, to_parent, to_name } => {
+                Some([(*from_parent, from_name), (*to_parent, to_name)])
+            }
+            _ => None,
+        },
+        _ => None,
     }
 }
 

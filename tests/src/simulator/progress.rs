@@ -144,8 +144,9 @@ pub fn port_flaps(seed: u64) -> Result<(), String> {
         guest.works_for(up)?;
     }
     guest.expect_excluded("goes down again and again")?;
-    coded.check(&mut guest)?;
-    guest.recovers()
+    // While the port flaps, the server's data counts at one moment and not at the next.
+    guest.recovers()?;
+    coded.check(&mut guest)
 }
 
 /// The link between the victim and the client, or one other server, loses large packets or works in one direction.

@@ -170,9 +170,13 @@ fn a_panel_manages_volumes_and_may_repeat_itself() {
     assert!(read(&c.mnt("vms/a")) == pattern(1, 256));
     let limits = json!({
         "path": "/vms/a", "iops_limit": 100, "iops_burst": null, "bandwidth_limit": MIB, "bandwidth_burst": null,
-        "inherited": ["bandwidth_limit"],
+        "iops_limit_per_gb": null, "bandwidth_limit_per_gb": null, "iops_burst_limit": null, "bandwidth_burst_limit": null,
+        "total_iops_limit": null, "total_bandwidth_limit": null, "inherited": ["bandwidth_limit"],
     });
     assert_eq!(api.get(&admin, "/limits?path=/vms/a"), limits);
+    api.expect(&admin, r#"200 PATCH /limits?path=/vms {"total_iops_limit": 9000}"#);
+    assert_eq!(api.get(&admin, "/limits?path=/vms")["total_iops_limit"], 9000);
+    api.expect(&admin, r#"200 PATCH /limits?path=/vms {"total_iops_limit": null}"#);
     assert_eq!(
         api.get(&admin, "/quota?path=/vms")["used_bytes"],
         c.json(&["get-attr", "/vms"])["quota-used"]

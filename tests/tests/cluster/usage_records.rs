@@ -126,3 +126,33 @@ fn the_route_pages_the_records_and_shows_a_tenant_only_its_own() {
         assert_eq!((status, body["error"]["code"].as_str()), (400, Some("invalid_request")), "{bad}");
     }
 }
+
+#[test]
+fn the_record_of_an_idle_volume_follows_it_to_another_tenant() {
+    let c = cluster("usage-moves", "1");
+    for path in ["/acme/a", "/acme/vm/b", "/bob/c"] {
+        c.admin(&["volume", "create", path, "1M", "--parents"]);
+    }
+    let has_record = |path: &str| !records(&c, path).is_empty();
+    wait_until("idle volumes have records", TIMEOUT, || has_record("/acme/a") && has_record("/acme/vm/b"));
+    for name in ["a", "vm"] {
+        std::fs::rename(c.mnt("acme").join(name), c.mnt("bob").join(name)).expect("moved");
+    }
+    wait_until("the records have moved", TIMEOUT, || has_record("/bob/a") && has_record("/bob/vm/b"));
+}
+
+#[test]
+fn a_stall_counts_while_it_lasts() {
+    let c = cluster("usage-stall", "1");
+    c.admin(&["volume", "create", "/disk", "32M"]);
+    let client = other(&c);
+    let volume = Volume::open(&client, "/disk", false).expect("opened");
+    work(&volume, 0, 1);
+    c.kill("cs1");
+    std::thread::scope(|scope| {
+        scope.spawn(|| work(&volume, 0, 1));
+        let has_stalled = |record: &Value| record["stalled_s"].as_f64() >= Some(1.0);
+        wait_until("the stall is recorded", TIMEOUT, || records(&c, "/disk").iter().any(has_stalled));
+        c.up_with(&[]);
+    });
+}

@@ -84,7 +84,11 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
                 cx.session.tell(cx.io, &MdsRequest::Overdue { client, requests, slow });
             }
         }
-        ToControl::Waiting { file, since, reason } => cx.wait_report.note(file, since, reason, now),
+        ToControl::Waiting { file, since, reason } => {
+            cx.wait_report.note(file, since, reason, now);
+            // A lane keeps only the requests that wait for a chunk server.
+            super::limits::account_wait(cx, file, since, DelayCause::ChunkServer(Default::default()));
+        }
         ToControl::Counted { waiter, stats, loads, volumes } => {
             cx.volumes.add(volumes);
             cx.throttles.loads().add(loads);

@@ -2,10 +2,13 @@
 
 use super::{Step, Task, maps, waits_if};
 use super::{metadata, spawn};
+use crate::core::accounts::is_stall;
 use crate::core::actions::Action;
 use crate::core::context::Context;
+use shards::Timestamp;
 use wire::Feature;
 use wire::FileId;
+use wire::mds_api::DelayCause;
 use wire::mds_api::MdsRequest;
 use wire::usage::{AllLimits, FileCounts, MAX_FILES, Throughput, UsageRequest};
 
@@ -69,6 +72,15 @@ pub fn account(cx: &mut Context) -> Vec<(FileId, FileCounts)> {
         }
     }
     loads
+}
+
+/// A request that began at `since` has not ended. Called at each tick.
+pub fn account_wait(cx: &mut Context, file: FileId, since: Timestamp, cause: DelayCause) {
+    let waited = cx.io.now().since(since);
+    if is_stall(waited) && cx.session.level().has(Feature::UsageRecords) {
+        cx.volumes.accounts.add(file, cx.files.size_of(file), &FileCounts::default());
+        cx.volumes.accounts.add_stall(file, waited, cause, cx.io.wall_ms());
+    }
 }
 
 /// Called every second. The master answers with the limits of the files, in case a note was lost or a file has moved.

@@ -426,6 +426,11 @@ pub fn tick(cx: &mut Context) {
         time_out(cx, id);
     }
     cx.transfers.parts().for_each(|part| cx.wait_report.note(part.file, part.began, part.reason, now));
+    let stalled = cx.transfers.parts().filter(|part| super::accounts::is_stall(now.since(part.began)));
+    let stalled: Vec<_> = stalled.map(|part| (part.file, part.began, part.delay_cause(now))).collect();
+    for (file, since, cause) in stalled {
+        super::requests::limits::account_wait(cx, file, since, cause);
+    }
     if let Some(files) = cx.wait_report.due(now)
         && let Some(client) =
             cx.session.client().filter(|_| cx.session.level().has(wire::Feature::WaitReports))

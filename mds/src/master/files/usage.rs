@@ -29,6 +29,9 @@ pub struct UsageWatch {
     walked: u32,
     /// Files that may have become volumes, or larger ones.
     changed: SortedSet<FileId>,
+    /// Files and directories that were renamed, and the one whose names are being visited, with the last of those.
+    moved: SortedSet<FileId>,
+    moved_walk: Option<(FileId, String)>,
     /// The log index of the last entry that closes or expires.
     proposed: u64,
     /// Queries whose part has to be read from the file.
@@ -53,6 +56,7 @@ impl UsageWatch {
             return;
         }
         self.record_volumes(cx);
+        self.follow_renames(cx);
         let (usages, passed_ms) = (cx.state.usages(), cx.earliest_ms());
         let keep_hours = cx.state.cluster().config_number(config::USAGE_KEEP_DAYS) * 24;
         let before_hour = (passed_ms / HOUR_MS).saturating_sub(keep_hours) as u32;
@@ -67,12 +71,40 @@ impl UsageWatch {
     }
 
     pub fn applied(&mut self, changes: &Changes, state: &State) {
+        if !state.level().has(Feature::UsageRecords) {
+            return;
+        }
+        let matters = |file: &&FileId| {
+            state.namespace().is_directory(**file) || state.usages().recorded_path(**file).is_some()
+        };
+        self.moved.extend(changes.moved.iter().filter(matters));
         let whole = changes.space.iter().filter(|(_, index)| *index == ALL_INDEXES).map(|(file, _)| *file);
-        self.changed.extend(
-            whole.filter(|file| {
-                state.level().has(Feature::UsageRecords) && !state.snapshots().is_frozen(*file)
-            }),
-        );
+        self.changed.extend(whole.filter(|file| !state.snapshots().is_frozen(*file)));
+    }
+
+    /// Gives the records of volumes that have moved their new paths, by which tenants are billed.
+    fn follow_renames(&mut self, cx: &mut Context<'_>) {
+        let (state, namespace) = (cx.state, cx.state.namespace());
+        let mut visited = Vec::new();
+        while visited.len() < NEW_PER_TICK
+            && let Some((top, after)) =
+                self.moved_walk.take().or_else(|| Some((self.moved.pop_first()?, String::new())))
+        {
+            visited.push(top);
+            if namespace.is_directory(top) {
+                let mut walk = NameWalk::new(state, top, &after);
+                let before = visited.len();
+                visited.extend(walk.by_ref().take(NEW_PER_TICK));
+                self.moved_walk = (visited.len() - before == NEW_PER_TICK).then(|| (top, walk.path()));
+            }
+        }
+        visited.retain(|file| {
+            let recorded = state.usages().recorded_path(*file).filter(|_| state.attr(*file).is_ok());
+            recorded.is_some_and(|path| path != namespace.unmasked_path_of(*file))
+        });
+        if !visited.is_empty() {
+            cx.propose_own(Internal::Space(Box::new(SpaceOp::Record(visited))));
+        }
     }
 
     fn record_volumes(&mut self, cx: &mut Context<'_>) {

@@ -122,6 +122,11 @@ impl Usages {
         self.open.get(&(hour, path.clone(), file)).map(|figures| figures.space[0])
     }
 
+    /// The path in a file's newest open record.
+    pub fn recorded_path(&self, file: FileId) -> Option<&str> {
+        self.newest.get(&file).map(|(_, path)| path.as_str())
+    }
+
     /// The path and the space in a file's newest open record.
     pub(in crate::state) fn last_seen(&self, file: FileId) -> Option<(String, [u64; 3])> {
         let (hour, path) = self.newest.get(&file)?;

@@ -42,6 +42,12 @@ pub struct Limits {
     pub iops_burst: Option<u64>,
     pub bandwidth_limit: Option<u64>,
     pub bandwidth_burst: Option<u64>,
+    pub iops_limit_per_gb: Option<u64>,
+    pub bandwidth_limit_per_gb: Option<u64>,
+    pub iops_burst_limit: Option<u64>,
+    pub bandwidth_burst_limit: Option<u64>,
+    pub total_iops_limit: Option<u64>,
+    pub total_bandwidth_limit: Option<u64>,
     /// The keys whose values are those of a directory above.
     pub inherited: Vec<&'static str>,
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 use web::Request;
-use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
+use wire::property::{self, BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
 
 const DEFAULT_PAGE: u32 = 100;
 const MAX_PAGE: u32 = 1000;
@@ -184,7 +184,7 @@ pub struct Limit {
     description: &'static str,
 }
 
-pub const LIMITS: [Limit; 4] = [
+pub const LIMITS: [Limit; 10] = [
     Limit {
         key: "iops_limit",
         property: IOPS_LIMIT,
@@ -208,6 +208,42 @@ pub const LIMITS: [Limit; 4] = [
         property: BANDWIDTH_BURST,
         counts_bytes: true,
         description: "Bytes that an idle volume saves up. Either 0, or at least 4096.",
+    },
+    Limit {
+        key: "iops_limit_per_gb",
+        property: property::IOPS_LIMIT_PER_GB,
+        counts_bytes: false,
+        description: "Operations per second for each GiB of the volume's size.",
+    },
+    Limit {
+        key: "bandwidth_limit_per_gb",
+        property: property::BANDWIDTH_LIMIT_PER_GB,
+        counts_bytes: true,
+        description: "Bytes per second for each GiB of the volume's size. Either 0, or at least 4096.",
+    },
+    Limit {
+        key: "iops_burst_limit",
+        property: property::IOPS_BURST_LIMIT,
+        counts_bytes: false,
+        description: "Operations per second during a burst.",
+    },
+    Limit {
+        key: "bandwidth_burst_limit",
+        property: property::BANDWIDTH_BURST_LIMIT,
+        counts_bytes: true,
+        description: "Bytes per second during a burst. Either 0, or at least 4096.",
+    },
+    Limit {
+        key: "total_iops_limit",
+        property: property::TOTAL_IOPS_LIMIT,
+        counts_bytes: false,
+        description: "Operations per second of all files below a directory together.",
+    },
+    Limit {
+        key: "total_bandwidth_limit",
+        property: property::TOTAL_BANDWIDTH_LIMIT,
+        counts_bytes: true,
+        description: "Bytes per second of all files below a directory together. Either 0, or at least 4096.",
     },
 ];
 

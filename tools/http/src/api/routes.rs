@@ -16,7 +16,9 @@ use admin::operations::{self, Created, clones, resolve_file, volumes};
 use admin::properties;
 use std::sync::LazyLock;
 use wire::mds_api::FileKind;
-use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT, Property, QUOTA, QUOTA_USED};
+use wire::property::{
+    self, BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT, Property, QUOTA, QUOTA_USED,
+};
 use wire::rights::Rights;
 use wire::{ROOT, Status};
 
@@ -217,6 +219,12 @@ fn get_limits(call: &mut Call, PathQuery { path }: PathQuery, _: NoBody) -> Repl
         iops_burst: number(&all, IOPS_BURST),
         bandwidth_limit: number(&all, BANDWIDTH_LIMIT),
         bandwidth_burst: number(&all, BANDWIDTH_BURST),
+        iops_limit_per_gb: number(&all, property::IOPS_LIMIT_PER_GB),
+        bandwidth_limit_per_gb: number(&all, property::BANDWIDTH_LIMIT_PER_GB),
+        iops_burst_limit: number(&all, property::IOPS_BURST_LIMIT),
+        bandwidth_burst_limit: number(&all, property::BANDWIDTH_BURST_LIMIT),
+        total_iops_limit: number(&all, property::TOTAL_IOPS_LIMIT),
+        total_bandwidth_limit: number(&all, property::TOTAL_BANDWIDTH_LIMIT),
         inherited: LIMITS
             .iter()
             .filter(|limit| is_inherited(limit.property))

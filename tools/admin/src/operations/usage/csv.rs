@@ -27,7 +27,7 @@ pub fn line(record: &Record) -> String {
 /// people, so that a record is one line, and a name can't command a terminal.
 fn text_field(text: &str) -> String {
     let guard = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
-    let text = format!("{guard}{}", shards::output::one_line(text));
+    let text = format!("{guard}{}", shards::output::one_line(&text.replace('\\', r"\\")));
     // Some spreadsheets also split at semicolons.
     match text.contains([',', '"', ';']) {
         true => format!("\"{}\"", text.replace('"', "\"\"")),
@@ -54,6 +54,7 @@ mod tests {
             ("/a;=1", "\"/a;=1\""),
             ("/a\"b", "\"/a\"\"b\""),
             ("/a\n=1", r"/a\n=1"),
+            (r"/a\n=1", r"/a\\n=1"),
             ("/caf\0e9", r"/caf\u0000e9"),
         ] {
             assert_eq!(text_field(name), field);
