@@ -786,11 +786,14 @@ impl Replication {
     }
 }
 
-/// The largest share goes first. Among equals the same chunk always does, so that a hard disk reads on where it is.
+/// A chunk that holds up requests goes first, and then the largest share. Among equals the same chunk always does, so that a
+/// hard disk reads on where it is.
 fn resume_backfills(cx: &mut Context, chunks: &mut Chunks) {
-    let ranked = |chunk| Some((Reverse(backfill::share_of(&chunks.primary(chunk)?.set).percent), chunk));
-    let mut paced: Vec<(Reverse<u8>, ChunkId)> =
-        std::mem::take(&mut cx.agenda.paced).into_iter().filter_map(ranked).collect();
+    let ranked = |chunk| {
+        let primary = chunks.primary(chunk)?;
+        Some((Reverse((primary.awaits_learner(), backfill::share_of(&primary.set).percent)), chunk))
+    };
+    let mut paced: Vec<_> = std::mem::take(&mut cx.agenda.paced).into_iter().filter_map(ranked).collect();
     paced.sort_unstable();
     for (_, chunk) in paced {
         if let Some(primary) = chunks.primary_mut(chunk) {

@@ -159,6 +159,11 @@ impl Primary {
         matches!(self.phase, Phase::Active)
     }
 
+    /// Whether writes wait until one more replica is in sync.
+    pub fn awaits_learner(&self) -> bool {
+        self.set.lacks_minimum() && !self.queue.is_empty()
+    }
+
     pub fn is_preparing(&self) -> bool {
         matches!(self.phase, Phase::Preparing(_))
     }

@@ -388,7 +388,6 @@ impl Survey {
         }
         // A chunk that a binding has put into a hole has epoch 0, and leaves the file as the copy knew it.
         if has(change::CHUNK_GONE) && view.epoch > Epoch(0) && !queries::knows_deletions(state.namespace()) {
-            tracing::debug!(chunk = view.chunk.0, index = view.index, "chunk_is_gone");
             findings.extend(doubts::of_gone(view, state));
         }
         if has(change::WRITTEN | change::SHARED) && !resolution.in_sync.is_empty() {

@@ -34,7 +34,6 @@ pub fn write_overtakes_rebuild(seed: u64) -> Result<(), String> {
     let cluster = &mut guest.cluster;
     (0..CHUNKS).try_for_each(|index| write(cluster, file, index, CHUNK_BYTES as usize))?;
     cluster.configure("mds.repl.max_rate", 1)?;
-    cluster.configure("mds.repl.max_fills", 1)?;
     cluster.configure("mds.wd.max_offline_cs_hosts", 1)?;
     cluster.configure("mds.wd.offline_tout", 3000)?;
     cluster.run_for(5 * SECOND)?; // Write-back ends.

@@ -5,7 +5,7 @@ use super::cluster::Cluster;
 use super::disasters::OUTAGE;
 use super::plan::{DiskKind, Place, Plan};
 use super::steady::open_alone;
-use super::workload::FILE_BYTES;
+use super::workload::{CHUNK_BYTES, CHUNKS, FILE_BYTES};
 use client::{Call, WriteHow};
 use shards::Buf;
 use shards::sim::CrashKind;
@@ -113,7 +113,10 @@ pub fn servers_return_after_a_salvage(seed: u64) -> Result<(), String> {
 /// After a backup one file grows and another is created. The recovered master is killed at some point of its survey.
 pub fn backup_lacks_newer_data(seed: u64) -> Result<(), String> {
     let (mut cluster, file) = cluster_with_open_file(seed)?;
-    write(&mut cluster, file, FILE_BYTES, 1)?;
+    // A recovery can't tell a chunk that was never written from one that was deleted. Backwards, none is allocated ahead.
+    for offset in (0..=CHUNKS).rev().map(|index| index * CHUNK_BYTES) {
+        write(&mut cluster, file, offset, 1)?;
+    }
     cluster.run_for(Duration::from_secs(1))?;
     let backup = cluster.back_up()?;
     let end = FILE_BYTES + [1, 9, 300][seed as usize % 3] * BLOCK;

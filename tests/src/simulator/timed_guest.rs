@@ -293,7 +293,7 @@ impl Guest {
     }
 
     /// When the fault has ended, the server returns by itself.
-    pub fn recovers(mut self) -> Result<(), String> {
+    pub fn recovers(&mut self) -> Result<(), String> {
         self.cluster.world.heal_all();
         self.cluster.become_whole()?;
         self.max_later_wait = MAX_WAIT;

@@ -20,7 +20,7 @@ use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest};
 use wire::{FileId, ROOT};
 
 pub const CHUNK_BYTES: u64 = 1 << 20;
-const CHUNKS: u64 = 3;
+pub const CHUNKS: u64 = 3;
 pub const FILE_BYTES: u64 = CHUNKS * CHUNK_BYTES;
 const CHUNK_CELLS: u64 = CHUNK_BYTES / CELL_BYTES as u64;
 /// How long a stranded client goes on writing, and its operations under way.
