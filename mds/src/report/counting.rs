@@ -13,9 +13,10 @@ use wire::coding::CodingStat;
 use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, FileId};
 
-/// Up to this many chunks are counted when somebody asks: 5 ms. If there are more, this many are counted at each tick,
-/// and the counts are one pass old: 40 s with 8 million.
+/// Up to this many chunks are counted when somebody asks: 10 ms.
 const COUNTED_AT_ONCE: u32 = 10_000;
+/// If there are more, this many are counted at each tick, and the counts are one pass old: 80 s with 8 million.
+const COUNTED_PER_TICK: usize = 5000;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
@@ -220,7 +221,7 @@ impl Report<'_, '_> {
             return None;
         }
         let mut next = Vec::new();
-        let mut budget = self.cx.pace.scale(COUNTED_AT_ONCE as usize) as u64;
+        let mut budget = self.cx.pace.scale(COUNTED_PER_TICK) as u64;
         let mut views = state.chunks().ids_after(counting.after).filter_map(|chunk| state.chunk(chunk));
         while budget > 0
             && let Some(view) = views.next()

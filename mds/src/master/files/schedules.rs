@@ -122,6 +122,13 @@ impl Schedules {
         self.queue.insert((*due_s, owner));
     }
 
+    fn forget(&mut self, owner: FileId) {
+        self.failed.remove(&owner);
+        if let Some(due_s) = self.due_at.remove(&owner) {
+            self.queue.remove(&(due_s, owner));
+        }
+    }
+
     fn pop_due(&mut self, now_s: u64) -> Option<FileId> {
         self.queue.first().filter(|(due_s, _)| *due_s <= now_s)?;
         let (_, owner) = self.queue.pop_first()?;
@@ -137,7 +144,7 @@ impl Master {
         for owner in std::mem::take(&mut self.schedules.changed) {
             match cx.state.namespace().properties().own(owner, SNAPSHOT_SCHEDULE) {
                 Some(_) => self.schedules.look_at(owner, now_s),
-                None => _ = self.schedules.failed.remove(&owner),
+                None => self.schedules.forget(owner),
             }
         }
         // Files may still get their newest chunks back, and old snapshots may be all that is left of them.

@@ -13,7 +13,7 @@ use wire::usage::{MAX_FILES, UsageReply};
 use wire::{ClientId, Feature, FileId, ROOT};
 
 /// The walk of each hour visits at least so many names at each tick, and more if it would take longer than so many ticks.
-const NAMES_PER_TICK: u64 = 32;
+const NAMES_PER_TICK: u64 = 4;
 const TICKS_PER_WALK: u64 = 18_000;
 /// New files that are looked at in a tick.
 const NEW_PER_TICK: usize = 256;

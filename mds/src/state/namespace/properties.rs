@@ -114,6 +114,7 @@ impl Properties {
         while let Some((key, _)) = self.rows.get_next(&first).filter(|(key, _)| key.0 == file) {
             let key = key.clone();
             self.rows.remove(&key);
+            self.schedule_changes.extend((key.1 == wire::schedule::SNAPSHOT_SCHEDULE).then_some(file));
             self.by_name.remove(&(key.1, file));
         }
     }

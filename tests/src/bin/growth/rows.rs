@@ -45,7 +45,11 @@ impl Row {
 pub const LOSS: Row = sliced("the loss of a server", |rig| rig.count(Rig::lose_server));
 
 pub static ROWS: &[Row] = &[
-    flat("idle ticks", |rig| rig.count(|rig| rig.wait(IDLE))).once(Events::Ticks),
+    flat("idle ticks", |rig| {
+        rig.wait(3 * IDLE); // The scans end that the last change has caused.
+        rig.count(|rig| rig.wait(IDLE));
+    })
+    .once(Events::Ticks),
     flat("a page of volumes", |rig| list_volumes(rig, ROOT, "", PAGE)),
     flat("a late page of volumes", |rig| {
         let after = format!("guests/{}", rig.guests[rig.guests.len() - 2 * PAGE].name);
@@ -153,12 +157,14 @@ pub static ROWS: &[Row] = &[
         rig.with_real_client(|rig| rig.count(|rig| rig.wait(IDLE)))
     })
     .once(Events::OfClient),
-    sliced("a snapshot of all volumes", |rig| {
+    // Its first entry copies all files that are open for writing, because it is the moment of the snapshot.
+    linear("a snapshot of all volumes", |rig| {
         let top = rig.top;
         let snapshot = rig.count(|rig| rig.snapshot(top));
         rig.delete_snapshot(top, snapshot.id);
         rig.wait(IDLE);
-    }),
+    })
+    .once(Events::RequestsAndTicks),
     linear("a period of all schedules", |rig| {
         let last_ms = scheduled_ms(rig);
         rig.skip_day();
