@@ -34,7 +34,7 @@ fn say(addr: SocketAddr, bytes: &[u8]) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-fn get(addr: SocketAddr, path: &str) -> std::io::Result<String> {
+pub fn get(addr: SocketAddr, path: &str) -> std::io::Result<String> {
     say(addr, format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\n\r\n").as_bytes())
 }
 

@@ -78,7 +78,8 @@ const MEASUREMENTS: &[Measurement] = &[
                 | a host or the master vanishes | all packets of that host are dropped |\n\
                 | wrong MTU | the network has jumbo frames, and one host's packets above 1,500 bytes are dropped |\n\
                 | rolling restart | all six servers are restarted in turn, as in an upgrade, but with the same release and without a maintenance mode |\n\
-                | rebuild | a server is killed and replaced by an empty one. The rate counts from that one's start |\n\n\
+                | rebuild | a server is killed and replaced by an empty one. The rate counts from that one's start |\n\
+                | rebuild on hard disks | the same, with each disk limited to 120 requests and 150 MB a second in each direction, and a guest that reads and writes 5 times a second each. The limits give a hard disk's rates, but not the delay of a seek |\n\n\
                 Times are in milliseconds. A wait of 40 s or more has lasted as long as the fault. A stalled guest sends nothing, so its p99 understates a stall, and the second\n\
                 figure is missing if it has begun no request after the first 10 s. The rows without a fault show the noise of the machine.",
         script: "SECONDS_EACH=40 perf/failures.sh DIR",

@@ -145,6 +145,7 @@ pub static ROWS: &[Row] = &[
     flat("a change of a quota", |rig| change(rig, QUOTA, 1 << 40)),
     flat("a change of replicas", |rig| {
         let guest = rig.used_guest();
+        rig.wait(IDLE / 5); // The new guest's space is counted and recorded.
         rig.count(|rig| rig.set_replicas(guest.disk, "3:1"));
         rig.delete_guest(guest);
     }),

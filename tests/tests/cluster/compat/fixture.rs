@@ -73,12 +73,18 @@ fn open(archive: &Path, programs: &Path) {
     for server in ["mds1", "mds2", "mds3"] {
         check_metadata(&site, &site.path(server));
     }
-    SERVERS.iter().for_each(|server| site.start(server));
+    let (metadata_servers, chunk_servers) = SERVERS.split_at(3);
+    chunk_servers.iter().for_each(|server| site.start(server));
+    // Once there is a master, repair reads the blocks that the crash has left changed, and a cache drops those.
+    site.wait("a chunk server's read cache has its contents", |_| {
+        chunk_servers.iter().any(|cs| has_cached_blocks(cs))
+    });
+    metadata_servers.iter().for_each(|server| site.start(server));
     site.wait_healthy();
     verify_answers(&site, &manifest);
     // Leases of the killed clients keep their short timeout; those of this test must survive a busy machine.
     manifest.files.root = mount_with_cache(&mut site).join("data");
-    verify_read_caches(&mut site, &manifest.files);
+    verify_read_cache(&site, &manifest.files);
     site.wait("the killed clients' sessions end", |site| {
         site.stat()["clients"].as_array().is_some_and(|all| all.len() == 1)
     });
@@ -264,8 +270,8 @@ fn verify_answers(site: &Site, manifest: &Manifest) {
     }
 }
 
-/// The caches of the mount and of the chunk servers have kept their contents.
-fn verify_read_caches(site: &mut Site, files: &Model) {
+/// The cache of the mount has kept its contents.
+fn verify_read_cache(site: &Site, files: &Model) {
     let mount = site.dir.0.join("mnt");
     assert_eq!(cache_figure(&mount, "used_blocks"), CACHED_BLOCKS.to_string());
     read_in_small_pieces(&files.root.join(CACHED));
@@ -274,7 +280,12 @@ fn verify_read_caches(site: &mut Site, files: &Model) {
         (CACHED_BLOCKS.to_string(), "0".into())
     );
     files.verify_entry(CACHED);
-    site.wait("a chunk server's read cache has its contents", has_cached_bytes);
+}
+
+fn has_cached_blocks(server: &str) -> bool {
+    let addr = Site::metrics_address(server).parse().expect("an address");
+    let metrics = crate::metrics::get(addr, "/metrics").unwrap_or_default();
+    metrics.lines().any(|line| line.starts_with("pstorage_cs_cache_used_bytes") && !line.ends_with(" 0"))
 }
 
 fn has_cached_bytes(site: &Site) -> bool {
