@@ -888,7 +888,7 @@ impl CsShard {
             self.report_progress(io);
             self.scrub_on(io);
             self.store.iter_mut().for_each(|store| self.session.report(io, store));
-            self.session.report_deleted(io);
+            self.store.iter().for_each(|store| self.session.report_deleted(io, store));
             self.report_counts(io);
             self.send_inventory(io);
             self.ledger.tick(io);

@@ -442,11 +442,13 @@ impl Session {
         self.deleted.extend(chunks);
     }
 
-    pub fn report_deleted(&mut self, io: &mut dyn Io) {
+    pub fn report_deleted(&mut self, io: &mut dyn Io, store: &Store) {
         if self.deleted.is_empty() || io.now() < self.report_deleted_at {
             return;
         }
         self.report_deleted_at = io.now().after(REPORT_DELETED_EVERY);
+        // A late write may have brought a chunk back. Confirming its deletion would cancel the master's next order.
+        self.deleted.retain(|chunk| store.chunk(*chunk).is_none());
         for chunks in std::mem::take(&mut self.deleted).chunks(DELETED_PAGE) {
             self.ask(io, CsRequest::Deleted { chunks: chunks.to_vec() });
         }
