@@ -86,11 +86,8 @@ impl Progress {
 
     /// The time for the waiting and running copies, if `recent` ones were made in the span.
     fn seconds_for(&self, work: Work, recent: u64, now: Timestamp) -> f64 {
-        let span = self.span(now);
-        // The running copies are half done on average. Unless the span began with the work, as many were at its start.
-        let half = work.running as f64 / 2.0;
-        let made = recent as f64 + if now.since(self.began) <= span { half } else { 0.0 };
-        (work.waiting as f64 + half) * span.as_secs_f64() / made.max(1.0)
+        // A sender works on one copy after the other, so most of the running ones have yet to begin.
+        (work.waiting + work.running) as f64 * self.span(now).as_secs_f64() / recent.max(1) as f64
     }
 
     /// `senders`: the work that nobody takes off each, which may go on when all other work has ended. A slow receiver shows
