@@ -140,6 +140,12 @@ impl Keeper {
         self.phase == Phase::Open && self.running != Some(Task::Offer) && self.guest.is_some_and(is_allowed)
     }
 
+    /// Whether the guest may have requests, and its disk has yet to be taken for them.
+    pub fn is_waiting(&self) -> bool {
+        let asks = |guest: Guest| matches!(guest.activity, Activity::Runs { .. } | Activity::Unknown);
+        self.guest.is_some_and(asks) && self.standing() != Some(Standing::Fenced) && !self.may_run()
+    }
+
     /// Whether the session holds anything of the disk.
     pub fn holds_disk(&self) -> bool {
         self.phase != Phase::Released

@@ -100,6 +100,11 @@ impl KeptVolume {
         lock(&self.shared.state).keeper.standing()
     }
 
+    /// See [`Keeper::is_waiting`].
+    pub fn is_waiting(&self) -> bool {
+        lock(&self.shared.state).keeper.is_waiting()
+    }
+
     /// See [`Keeper::guest_came`]. This and the next three do not wait.
     pub fn guest_came(&self, standing: Standing, activity: Activity) {
         self.shared.change(|keeper| keeper.guest_came(standing, activity));

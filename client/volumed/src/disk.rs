@@ -1,7 +1,7 @@
 //! One attachment. Its thread binds the socket, waits for the cluster, starts the front end, and then accepts connections.
 //! A step that fails is tried again, because the attachment is stored.
 
-use super::frontend::{Frontend, Stop, keep};
+use super::frontend::{Frontend, GuestTrouble, Stop, keep};
 use super::guests::{Guests, Sharing};
 use super::listener::Listener;
 use super::process::Kept;
@@ -157,6 +157,10 @@ impl Disk {
 
     pub fn has_guest(&self) -> bool {
         self.frontend().is_some_and(|frontend| frontend.has_guest())
+    }
+
+    pub fn guest_trouble(&self) -> Option<GuestTrouble> {
+        self.frontend()?.guest_trouble()
     }
 
     /// Whether a guest has it, or may turn out to when it is served.

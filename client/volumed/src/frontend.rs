@@ -15,6 +15,24 @@ pub(crate) enum Stop {
     Exit,
 }
 
+/// Why a guest that still runs can't use its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum GuestTrouble {
+    /// Only a new start of the guest helps.
+    Lost,
+    /// The disk is being taken for it. That lasts a moment at each start, and without end while another guest has the disk.
+    Waits,
+}
+
+impl GuestTrouble {
+    pub fn of(kept: &KeptVolume) -> Option<GuestTrouble> {
+        match kept.standing() {
+            Some(Standing::Fenced) => Some(GuestTrouble::Lost),
+            _ => kept.is_waiting().then_some(GuestTrouble::Waits),
+        }
+    }
+}
+
 pub(crate) trait Frontend: Send + Sync {
     /// Returns when the connection has ended.
     fn serve(&self, _connection: crate::listener::Connection) -> Result {
@@ -23,6 +41,7 @@ pub(crate) trait Frontend: Send + Sync {
     /// The guest's; [`Standing::Incoming`] while one is announced.
     fn standing(&self) -> Option<Standing>;
     fn has_guest(&self) -> bool;
+    fn guest_trouble(&self) -> Option<GuestTrouble>;
     /// The next guest comes by a migration.
     fn announce(&self) -> Result {
         Ok(())

@@ -267,6 +267,14 @@ impl Guests {
                 && self.kept.standing() != Some(Standing::Fenced)
     }
 
+    pub fn has_fenced_client(&self) -> bool {
+        let users = lock(&self.users);
+        users
+            .connections
+            .iter()
+            .any(|connection| connection.role == Role::Fenced && !is_closed(&connection.socket))
+    }
+
     pub fn admit(self: &Arc<Self>, socket: &impl AsFd) -> Result<Admission<'_>> {
         let peer = getsockopt(socket, PeerCredentials).ok();
         let process = peer.and_then(|peer| Process::running(Pid::from_raw(peer.pid())));

@@ -1,7 +1,7 @@
 //! A disk on a socket, by vhost-user-blk or by NBD.
 
 use crate::error::Result;
-use crate::frontend::{Frontend, Stop};
+use crate::frontend::{Frontend, GuestTrouble, Stop};
 use crate::guests::{Guests, Role};
 use crate::listener::Connection;
 use client::nbd::server::Stream;
@@ -87,6 +87,13 @@ impl Frontend for SocketServer {
 
     fn has_guest(&self) -> bool {
         self.guests.has_guest()
+    }
+
+    fn guest_trouble(&self) -> Option<GuestTrouble> {
+        if self.guests.has_fenced_client() {
+            return Some(GuestTrouble::Lost);
+        }
+        GuestTrouble::of(&self.guests.kept).filter(|_| self.guests.has_guest())
     }
 
     fn announce(&self) -> Result {

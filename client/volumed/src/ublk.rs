@@ -4,7 +4,7 @@
 //!
 //! Invariant: the device's standing is stored before it starts, and a device whose claim fails gets only errors.
 
-use super::frontend::{Frontend, Stop};
+use super::frontend::{Frontend, GuestTrouble, Stop};
 use super::guest_file::{parse_standing, standing_text};
 use super::lock;
 use super::store::Options;
@@ -179,6 +179,11 @@ impl Frontend for Server {
 
     fn has_guest(&self) -> bool {
         self.device.is_open()
+    }
+
+    fn guest_trouble(&self) -> Option<GuestTrouble> {
+        self.kept.check_lease();
+        GuestTrouble::of(&self.kept).filter(|_| self.has_guest())
     }
 
     fn can_grow(&self) -> bool {
