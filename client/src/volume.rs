@@ -268,6 +268,12 @@ impl Volume {
         Ok(ownership.map(|ownership| ownership.current))
     }
 
+    /// For the holder of the lease: begins the next generation, which fences all who claim the present one.
+    pub(crate) fn advance_generation(&self) -> Result<Option<Generation>> {
+        let ownership = ownership_in(self.ask(OwnerAction::Confirm { advance: true }))?;
+        Ok(ownership.map(|ownership| ownership.current))
+    }
+
     /// Releases the lease, but keeps the disk for its guest: until [`Volume::release`] or the end of this client's session,
     /// only [`Volume::own`] with a claim gets it, here or on another host. After an error the lease is still held.
     pub fn offer(&self) -> Result<()> {

@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod closer;
 pub mod faults;
 pub mod journald;
+pub mod kept_connection;
 mod log_thread;
 pub mod posts;
 pub mod predecessor;
@@ -22,7 +23,8 @@ pub mod splice;
 pub mod tls;
 
 pub use ::host::{
-    control, descriptors, device, fuse, input, machine as host, output, process, supervisor, tap, text,
+    address_space, control, descriptors, device, fuse, input, machine as host, output, process, supervisor,
+    tap, text,
 };
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,

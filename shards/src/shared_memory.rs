@@ -5,7 +5,7 @@
 //! [`Mapping::guarded`].
 
 use crate::faults::{MemoryGuard, Registration};
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
@@ -66,6 +66,8 @@ impl Mapping {
         let from = offset - offset % page;
         let bytes = usize::try_from(end.next_multiple_of(page) - from).map_err(io::Error::other)?;
         let pages = MmapOptions::new().offset(from).len(bytes).map_raw(file)?;
+        // A core dump would hold the other process's secrets, and writing it would allocate its unused pages.
+        pages.advise(Advice::DontDump)?;
         let _registration =
             guard.map(|guard| Registration::new(pages.as_ptr().addr(), bytes, page as usize, guard));
         Ok(Mapping { _registration, pages, start: (offset - from) as usize, len: len as usize })

@@ -14,6 +14,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use shards::descriptors::{is_closed, is_gone};
+use shards::kept_connection::RestFlag;
 use shards::{BLOCK_BYTES, Buf, BufMut, splice};
 use smallvec::SmallVec;
 use std::io;
@@ -65,6 +66,8 @@ pub struct Terms {
     pub client_reconnects: bool,
     pub access: Access,
     pub is_fenced: bool,
+    /// Of a kept connection, which is at rest.
+    pub rest: Option<RestFlag>,
 }
 
 pub struct Connection {
@@ -94,6 +97,8 @@ pub struct Connection {
     replies: Replies,
     output: Output,
     polling: Polling,
+    rest: Option<RestFlag>,
+    is_at_rest: bool,
     zeros: Buf,
     outcome: io::Result<()>,
     ended: SyncSender<io::Result<()>>,
@@ -105,7 +110,7 @@ impl Connection {
         socket: OwnedFd,
         volume: Volume,
         resizer: Resizer,
-        Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced }: Terms,
+        Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced, rest }: Terms,
     ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
@@ -140,6 +145,8 @@ impl Connection {
             replies: Replies::default(),
             output: Output::Open,
             polling: Polling::default(),
+            rest,
+            is_at_rest: true,
             zeros: Buf::empty(),
             outcome: Ok(()),
             ended,
@@ -148,7 +155,29 @@ impl Connection {
     }
 
     fn has_window(&self) -> bool {
-        (self.budget.has_room() || self.partial_bytes > 0) && self.resizing.is_none()
+        (self.budget.has_room() || self.partial_bytes > 0)
+            && self.resizing.is_none()
+            && !self.intake.has_stopped()
+    }
+
+    /// Call this before the socket is read. In a handover, the next process gets the requests that have not begun to arrive.
+    fn leave_rest(&mut self) {
+        let Some(rest) = &self.rest else { return };
+        self.is_at_rest = self.is_at_rest && !rest.try_leave();
+        if self.is_at_rest || rest.is_handing_over() {
+            self.intake.stop();
+        }
+    }
+
+    fn try_rest(&mut self) {
+        if !self.is_at_rest
+            && self.budget.bytes() == 0
+            && self.intake.is_between_requests()
+            && self.intake.is_open()
+        {
+            self.is_at_rest = true;
+            self.rest.iter().for_each(RestFlag::rest);
+        }
     }
 
     fn take_requests(&mut self, lane: &mut Queue<'_>) {
@@ -380,6 +409,7 @@ impl FrontEnd for Connection {
         }
         self.finish_resize();
         if is_called || self.has_backlog {
+            self.leave_rest();
             self.intake.wake();
             self.take_requests(lane);
         }
@@ -402,6 +432,7 @@ impl FrontEnd for Connection {
             (self.outcome, self.output) = (Err(error.into()), Output::Broken);
             self.intake.client_closed();
         }
+        self.try_rest();
         // Other connections may hold the budget for long, and requests that get no reply need not be read.
         let is_read = self.intake.has_ended()
             || self.intake.is_aborted() && !self.has_window() && is_gone(&self.socket);
@@ -414,7 +445,8 @@ impl FrontEnd for Connection {
 
     fn linger(&mut self, _: &mut Queue<'_>, is_idle: bool) -> bool {
         // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
-        if !self.polling.expects_request() || !is_idle || self.budget.bytes() > 0 {
+        if !self.polling.expects_request() || !is_idle || self.budget.bytes() > 0 || self.intake.has_stopped()
+        {
             return false;
         }
         let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK);

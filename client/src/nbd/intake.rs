@@ -49,6 +49,8 @@ pub struct Intake {
     refusal: Option<Errno>,
     /// The last request is NBD_CMD_DISC.
     has_disconnect: bool,
+    /// The socket is read only to the end of the present request.
+    is_stopping: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,6 +92,7 @@ impl Intake {
             expects_large: false,
             refusal: None,
             has_disconnect: false,
+            is_stopping: false,
         }
     }
 
@@ -110,6 +113,20 @@ impl Intake {
     /// Whether the connection was shut without NBD_CMD_DISC, which obliges a server to carry out all earlier requests.
     pub fn is_aborted(&self) -> bool {
         !self.is_open() && !self.has_disconnect
+    }
+
+    /// Whether all bytes that were read belong to requests that were passed on.
+    pub fn is_between_requests(&self) -> bool {
+        matches!(self.state, State::Header) && self.unread.is_empty()
+    }
+
+    /// Leaves all requests in the socket of which nothing was read yet.
+    pub fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    pub fn has_stopped(&self) -> bool {
+        self.is_stopping && self.is_between_requests() && self.source != Source::Closed
     }
 
     pub fn refuse_all(&mut self, why: Errno) {
@@ -235,8 +252,15 @@ impl Intake {
     fn refill(&mut self) -> bool {
         self.buffer.copy_within(self.unread.clone(), 0);
         self.unread = 0..self.unread.len();
-        let is_header_alone = self.expects_large && matches!(self.state, State::Header);
-        let end = if is_header_alone { REQUEST_BYTES } else { BUFFER_BYTES };
+        let end = match &self.state {
+            _ if self.has_stopped() => return false,
+            State::Header if self.expects_large || self.is_stopping => REQUEST_BYTES,
+            State::Payload { payload, filled, .. } if self.is_stopping => {
+                BUFFER_BYTES.min(payload.len() - filled)
+            }
+            State::Skip { left, .. } if self.is_stopping => BUFFER_BYTES.min(*left),
+            _ => BUFFER_BYTES,
+        };
         let count = self.source.receive(self.socket, &mut self.buffer[self.unread.end..end]);
         self.unread.end += count;
         count > 0
@@ -298,6 +322,26 @@ mod tests {
                 assert!(
                     matches!(item, Item::Request { payload, .. } if payload[..] == write(0, len)[REQUEST_BYTES..])
                 );
+            }
+        }
+    }
+
+    #[test]
+    fn an_intake_that_stops_leaves_whole_requests_in_the_socket() {
+        for first in [write(0, 4096), write(0, 70_000), write(SIZE, 4096)] {
+            for known in [0, 5, REQUEST_BYTES, REQUEST_BYTES + 5] {
+                let (mut intake, mut server, mut client) = connected();
+                client.write_all(&first[..known]).unwrap();
+                assert_eq!(intake.next().unwrap(), None);
+                intake.stop();
+                client.write_all(&[&first[known..], &write(512, 9)].concat()).unwrap();
+                intake.wake();
+                let taken = std::iter::from_fn(|| intake.next().unwrap()).count();
+                assert!(intake.has_stopped() && taken == usize::from(known > 0));
+                drop(client);
+                let mut left = Vec::new();
+                io::Read::read_to_end(&mut server, &mut left).unwrap();
+                assert!(left == [if known > 0 { &[] } else { &first[..] }, &write(512, 9)].concat());
             }
         }
     }

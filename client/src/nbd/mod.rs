@@ -20,4 +20,4 @@ pub mod server;
 
 pub use bitmap::MAX_BITMAPS;
 pub use resize::resize;
-pub use server::{Access, Export, serve, serve_fenced, serve_with};
+pub use server::{Access, Export, serve, serve_fenced, serve_kept, serve_with};

@@ -9,6 +9,7 @@ use super::protocol::{
 use super::resize::Resizer;
 use crate::{ClientError, Cluster, LaneSet, Volume};
 use shards::descriptors::is_closed;
+use shards::kept_connection::KeptConnection;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -191,17 +192,71 @@ pub struct Access {
 
 /// As [`serve`]. What the client may not do is refused with NBD_EPERM.
 pub fn serve_with<S: Stream>(export: &Arc<Export>, stream: S, access: Access) -> io::Result<()> {
-    serve_client(export, stream, access, false)
+    serve_client(export, stream, access, false, None)
 }
 
 /// Answers each request with NBD_EIO, and needs no lease. If its socket were closed instead, a fenced QEMU would
 /// reconnect again and again while its guest hangs.
 pub fn serve_fenced<S: Stream>(export: &Arc<Export>, stream: S) -> io::Result<()> {
-    serve_client(export, stream, Access { may_write: true, may_resize: false }, true)
+    serve_client(export, stream, Access { may_write: true, may_resize: false }, true, None)
 }
 
-fn serve_client(export: &Export, mut stream: impl Stream, access: Access, is_fenced: bool) -> io::Result<()> {
-    let terms = match negotiate(export, &mut stream, access, is_fenced) {
+/// As [`serve_with`], or without `access` as [`serve_fenced`], for a connection that can outlast this process. It continues
+/// one that an earlier process has negotiated.
+pub fn serve_kept<S: Stream>(
+    export: &Arc<Export>,
+    stream: S,
+    access: Option<Access>,
+    kept: &mut KeptConnection,
+) -> io::Result<()> {
+    let of_fenced = Access { may_write: true, may_resize: false };
+    serve_client(export, stream, access.unwrap_or(of_fenced), access.is_none(), Some(kept))
+}
+
+/// Negotiates, unless the connection's state has the result (docs/formats.md).
+fn kept_terms(
+    export: &Export,
+    stream: &mut impl Stream,
+    access: Access,
+    is_fenced: bool,
+    kept: &mut KeptConnection,
+) -> io::Result<Option<Terms>> {
+    let rest = Some(kept.flag().clone());
+    if let Some((&[structured, allocation, may_write, was_fenced], selected)) =
+        kept.state().split_first_chunk()
+    {
+        let selected = selected.first_chunk().ok_or_else(|| invalid("the kept state is too short".into()))?;
+        return Ok(Some(Terms {
+            offer: Offer { size_bytes: export.volume.size(), ..export.offer.clone() },
+            agreed: Agreed { structured: structured != 0, allocation: allocation != 0 },
+            bitmaps: export.bitmaps.clone(),
+            selected: u32::from_le_bytes(*selected),
+            client_reconnects: export.clients_reconnect,
+            access: Access { may_write: access.may_write && may_write != 0, ..access },
+            is_fenced: is_fenced || was_fenced != 0,
+            rest,
+        }));
+    }
+    kept.leave_rest();
+    let Some(terms) = negotiate(export, stream, access, is_fenced)? else { return Ok(None) };
+    let flags = [terms.agreed.structured, terms.agreed.allocation, access.may_write, is_fenced];
+    kept.save([flags.map(u8::from), terms.selected.to_le_bytes()].concat())?;
+    kept.flag().rest();
+    Ok(Some(Terms { rest, ..terms }))
+}
+
+fn serve_client(
+    export: &Export,
+    mut stream: impl Stream,
+    access: Access,
+    is_fenced: bool,
+    kept: Option<&mut KeptConnection>,
+) -> io::Result<()> {
+    let terms = match kept {
+        Some(kept) => kept_terms(export, &mut stream, access, is_fenced, kept),
+        None => negotiate(export, &mut stream, access, is_fenced),
+    };
+    let terms = match terms {
         Ok(Some(terms)) => terms,
         ended => {
             // The caller may hold a clone, which would keep the client waiting.
@@ -296,7 +351,16 @@ fn negotiate(
             Next::Requests => {
                 let client_reconnects = export.clients_reconnect;
                 return sent.map(|()| {
-                    Some(Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced })
+                    Some(Terms {
+                        offer,
+                        agreed,
+                        bitmaps,
+                        selected,
+                        client_reconnects,
+                        access,
+                        is_fenced,
+                        rest: None,
+                    })
                 });
             }
             // A client need not wait for the reply to ABORT.

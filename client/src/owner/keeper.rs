@@ -9,6 +9,7 @@
 //! Invariants:
 //! - the lease is given up only when the guest ends, migrates or is fenced, never because it is idle or not connected;
 //! - a guest that has used the disk takes it only with a claim, so it never continues on a changed one;
+//! - a [`Stamp`] is valid only until a guest next runs on the disk, so no older copy of a guest's memory continues;
 //! - whatever was taken for one guest is released before anything is taken for the next.
 
 use super::{Generation, OwnerClaim};
@@ -35,6 +36,14 @@ impl Standing {
     pub fn generation(self) -> Option<Generation> {
         if let Standing::Owner(generation) | Standing::Offered(generation) = self { generation } else { None }
     }
+}
+
+/// What a stopped guest carries in its memory, through a migration or in a saved state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stamp {
+    /// It knows the disk as it was at the end of this generation.
+    Of(Generation),
+    Fenced,
 }
 
 /// What the guest does, as far as its protocol tells. `has_run`: it has used its device, here or on another host.
@@ -71,6 +80,8 @@ pub enum Task {
     Check(Option<Generation>),
     Offer,
     Release,
+    /// End this generation, which the guest owns, and begin the next.
+    Advance(Generation),
 }
 
 /// How a [`Task`] has ended.
@@ -110,6 +121,10 @@ struct Guest {
     found: Option<Option<Generation>>,
     /// Another device of the stored guest's process has the disk now, so the stored one is to be fenced.
     must_advance: bool,
+    /// The generation of the stamp with which it came, until that is judged.
+    arrived_with: Option<Generation>,
+    /// A stamp of the present generation may exist, so that generation ends before the guest runs.
+    may_be_stamped: bool,
 }
 
 #[derive(Default)]
@@ -122,6 +137,8 @@ pub struct Keeper {
     is_void: bool,
     is_check_due: bool,
     is_stopping: bool,
+    /// The administrator vouches for the next guest that arrives.
+    ignores_next_stamp: bool,
 }
 
 impl Keeper {
@@ -136,8 +153,34 @@ impl Keeper {
 
     /// Whether the guest's requests may be submitted.
     pub fn may_run(&self) -> bool {
-        let is_allowed = |guest: Guest| guest.standing != Standing::Fenced && !guest.must_advance;
+        let is_allowed = |guest: Guest| {
+            guest.standing != Standing::Fenced
+                && !guest.must_advance
+                && guest.arrived_with.is_none()
+                && self.stamped_generation(guest).is_none()
+        };
         self.phase == Phase::Open && self.running != Some(Task::Offer) && self.guest.is_some_and(is_allowed)
+    }
+
+    /// The generation that has to end before the guest runs. A reader changes nothing, so its stamps stay valid.
+    fn stamped_generation(&self, guest: Guest) -> Option<Generation> {
+        let ends = guest.may_be_stamped && !self.is_read_only && !on(Sabotage::StampStaysValid);
+        guest.standing.generation().filter(|_| ends)
+    }
+
+    /// Whether the stamp with which the guest came has yet to be judged.
+    pub fn is_arriving(&self) -> bool {
+        self.guest.is_some_and(|guest| guest.arrived_with.is_some() && guest.standing != Standing::Fenced)
+    }
+
+    /// The stamp for a guest that stops now. There is none while the generation is about to change.
+    pub fn stamp(&self) -> Option<Stamp> {
+        let guest = self.guest?;
+        match guest.standing {
+            Standing::Fenced => Some(Stamp::Fenced),
+            _ if self.phase == Phase::Open && !self.may_run() => None,
+            standing => standing.generation().map(Stamp::Of),
+        }
     }
 
     /// Whether the guest may have requests, and its disk has yet to be taken for them.
@@ -153,7 +196,7 @@ impl Keeper {
 
     /// Whether a task waits for the lease, which another host may keep for long.
     pub fn is_taking(&self) -> bool {
-        matches!(self.running, Some(Task::Own(_)))
+        matches!(self.running, Some(Task::Own(_) | Task::Advance(_)))
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -185,6 +228,8 @@ impl Keeper {
             may_resume: has_open_file && !self.is_read_only,
             found: None,
             must_advance: false,
+            arrived_with: None,
+            may_be_stamped: false,
         });
     }
 
@@ -203,6 +248,37 @@ impl Keeper {
             self.guest = self.guest.map(|guest| Guest { may_resume: false, ..guest });
         }
         self.guest = self.guest.map(|guest| Guest { stored: None, ..guest });
+    }
+
+    /// The next guest continues from a saved state that matches the disk, whatever its stamp says.
+    pub fn expect_restored_guest(&mut self) {
+        self.ignores_next_stamp = true;
+    }
+
+    /// The guest is about to run here for the first time. One without a stamp boots, or has stopped under an old release.
+    pub fn guest_arrives(&mut self, stamp: Option<Stamp>) {
+        let is_ignored = std::mem::take(&mut self.ignores_next_stamp) || on(Sabotage::StampIsIgnored);
+        let stamp = stamp.filter(|_| !is_ignored);
+        let Some(guest) = &mut self.guest else { return };
+        // A disk that a target inherits keeps its generation until now.
+        guest.may_be_stamped = true;
+        guest.stored = guest.stored.filter(|_| stamp.is_none());
+        match stamp {
+            Some(Stamp::Of(generation)) => guest.arrived_with = Some(generation),
+            Some(Stamp::Fenced) => {
+                guest.standing = Standing::Fenced;
+                self.is_void |= self.running.is_some();
+                self.abandon();
+            }
+            None => {}
+        }
+    }
+
+    /// The guest is about to run again after a stop, during which its memory may have been saved.
+    pub fn guest_resumes(&mut self) {
+        if let Some(guest) = &mut self.guest {
+            guest.may_be_stamped = true;
+        }
     }
 
     pub fn guest_acts(&mut self, activity: Activity) {
@@ -276,6 +352,10 @@ impl Keeper {
             return Some(Task::Release);
         }
         let guest = self.guest?;
+        let runs = matches!(guest.activity, Activity::Runs { .. }) && guest.standing != Standing::Fenced;
+        if let Some(stamped) = guest.arrived_with.filter(|_| runs && !self.is_stopping && !guest.may_resume) {
+            return Some(Task::Own(Some(OwnerClaim::Owner(stamped))));
+        }
         match self.phase {
             Phase::Open => self.wanted_while_open(guest),
             _ if self.is_stopping => None,
@@ -292,6 +372,9 @@ impl Keeper {
             (Standing::Fenced, _) => None,
             (Standing::Owner(Some(generation)), _) if guest.must_advance => {
                 Some(Task::Own(Some(OwnerClaim::Successor(generation))))
+            }
+            (_, Activity::Runs { .. }) if self.stamped_generation(guest).is_some() => {
+                self.stamped_generation(guest).map(Task::Advance)
             }
             (_, Activity::Migrates { has_run: true }) => Some(Task::Offer),
             // The target can't tell this guest from a new one, and asks for a free lease.
@@ -355,6 +438,9 @@ impl Keeper {
             (_, Report::Owned(generation)) => {
                 guest.standing = Standing::Owner(generation);
                 guest.must_advance &= !matches!(task, Task::Own(Some(OwnerClaim::Successor(_))));
+                guest.may_be_stamped &=
+                    !matches!(task, Task::Advance(_) | Task::Own(None | Some(OwnerClaim::Successor(_))));
+                guest.arrived_with.take_if(|stamped| task == Task::Own(Some(OwnerClaim::Owner(*stamped))));
                 self.phase = Phase::Open;
             }
             (_, Report::Opened) => {
@@ -452,6 +538,39 @@ mod tests {
         keeper.end_task(OWNED);
         assert!(!keeper.may_run());
         does(&mut keeper, &[(Task::Release, Report::Done), (Task::Own(None), OWNED)]);
+    }
+
+    const RUNS: Activity = Activity::Runs { has_run: true };
+    const NEXT: Report = Report::Owned(Some(Generation(8)));
+
+    #[test]
+    fn a_stamp_is_judged_exactly_also_if_the_disk_was_inherited_and_then_ends() {
+        for inherits in [Report::Done, OWNED] {
+            let mut keeper = with(Standing::Target(Generation(3)), Activity::Waits);
+            keeper.guest = keeper.guest.map(|guest| Guest { stored: None, ..guest });
+            does(&mut keeper, &[(Task::Register { since: Generation(3), is_announced: true }, inherits)]);
+            keeper.guest_arrives(Some(Stamp::Of(AT)));
+            keeper.guest_acts(RUNS);
+            assert!(keeper.is_arriving() && !keeper.may_run());
+            does(&mut keeper, &[(Task::Own(Some(OwnerClaim::Owner(AT))), OWNED), (Task::Advance(AT), NEXT)]);
+            assert!(keeper.may_run());
+            assert_eq!(keeper.stamp(), Some(Stamp::Of(Generation(8))));
+        }
+    }
+
+    #[test]
+    fn a_guest_that_was_fenced_elsewhere_stays_so_unless_it_is_vouched_for() {
+        for is_vouched_for in [false, true] {
+            let mut keeper = with(Standing::New, Activity::Waits);
+            if is_vouched_for {
+                keeper.expect_restored_guest();
+            }
+            keeper.guest_arrives(Some(Stamp::Fenced));
+            keeper.guest_acts(RUNS);
+            let steps = [(Task::Observe, Report::Found(Some(AT))), (Task::Own(Some(Successor(AT))), NEXT)];
+            does(&mut keeper, if is_vouched_for { &steps } else { &[] });
+            assert_eq!(keeper.may_run(), is_vouched_for);
+        }
     }
 
     #[test]

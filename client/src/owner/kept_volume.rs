@@ -1,7 +1,7 @@
 //! Runs a [`Keeper`] for a [`Volume`] on a thread of its own: a task can last as long as an outage, and a front end must
 //! go on answering its guest.
 
-use super::{Activity, Keeper, OwnerClaim, Report, Standing, Task, Verdict};
+use super::{Activity, Keeper, OwnerClaim, Report, Stamp, Standing, Task, Verdict};
 use crate::call::Yields;
 use crate::error::{ClientError, Result};
 use crate::volume::Volume;
@@ -105,13 +105,36 @@ impl KeptVolume {
         lock(&self.shared.state).keeper.is_waiting()
     }
 
-    /// See [`Keeper::guest_came`]. This and the next three do not wait.
+    /// See [`Keeper::is_arriving`].
+    pub fn is_arriving(&self) -> bool {
+        lock(&self.shared.state).keeper.is_arriving()
+    }
+
+    /// See [`Keeper::stamp`].
+    pub fn stamp(&self) -> Option<Stamp> {
+        lock(&self.shared.state).keeper.stamp()
+    }
+
+    /// See [`Keeper::expect_restored_guest`].
+    pub fn expect_restored_guest(&self) {
+        self.shared.change(Keeper::expect_restored_guest);
+    }
+
+    /// See [`Keeper::guest_came`]. None of the methods that tell of the guest waits.
     pub fn guest_came(&self, standing: Standing, activity: Activity) {
         self.shared.change(|keeper| keeper.guest_came(standing, activity));
     }
 
     pub fn guest_remembers(&self, standing: Standing) {
         self.shared.change(|keeper| keeper.guest_remembers(standing));
+    }
+
+    pub fn guest_arrives(&self, stamp: Option<Stamp>) {
+        self.shared.change(|keeper| keeper.guest_arrives(stamp));
+    }
+
+    pub fn guest_resumes(&self) {
+        self.shared.change(Keeper::guest_resumes);
     }
 
     /// Returns whether requests may run.
@@ -289,7 +312,8 @@ impl Shared {
             // A guest that has nothing to lose yet waits for the end of its host's fence.
             Task::Observe => return volume.generation().map(Report::Found),
             Task::Register { since, is_announced } => match volume.register_standby(since, is_announced)? {
-                true => self.own(Some(OwnerClaim::Successor(since))),
+                // The generation stays, because the guest's stamp is not known until it runs.
+                true => volume.generation().and_then(|current| self.own(current.map(OwnerClaim::Owner))),
                 false => Ok(Report::Done),
             },
             Task::StandBy(since) => match volume.stand_by_as_target(since) {
@@ -304,6 +328,14 @@ impl Shared {
                     false => Report::Done,
                 }
             }),
+            Task::Advance(generation) => match volume.is_owner() {
+                Err(why) if is_loss(&why) => Ok(Report::Fenced),
+                // The lease may have gone to a target while the guest was stopped.
+                Ok(false) | Err(_) if self.own(Some(OwnerClaim::Owner(generation)))? == Report::Fenced => {
+                    Ok(Report::Fenced)
+                }
+                _ => volume.advance_generation().map(Report::Owned),
+            },
             Task::Offer => volume.offer().map(|()| Report::Done),
             Task::Release => {
                 if let Some(error) = volume.release().err().filter(|error| !is_loss(error)) {

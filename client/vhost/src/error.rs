@@ -18,6 +18,10 @@ pub enum Error {
     ClientStopped,
     #[error("another frontend is connected")]
     SecondFrontend,
+    #[error("the last server has not left all that is needed to continue the connection")]
+    Transcript,
+    #[error("a running queue can't be continued without an inflight region")]
+    NoInflight,
     #[error("request {0}: {1}")]
     Request(u32, Box<Error>),
 

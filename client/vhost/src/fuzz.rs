@@ -3,6 +3,7 @@
 
 pub(crate) mod frontend;
 
+pub use crate::transcript::damaged_transcript;
 pub use frontend::hostile_frontend;
 
 use crate::blk::*;

@@ -1,15 +1,17 @@
 //! Tells the disk's keeper ([`client::owner`]) what the guest of the connected frontend does.
 //!
 //! vhost-user has no message for a migration, so that is read from how the queues stop and start. The guest's standing is
-//! stored in the frontend's inflight region before its queues run, where the next server finds it.
+//! stored in the frontend's inflight region before its queues run, where the next server finds it. That region stays
+//! behind when the guest migrates or is saved, so a queue that stops gets a [`Stamp`] in the guest's own memory.
 
 use crate::blk::Disk;
 use crate::inflight::GuestRecord;
-use client::owner::{Activity, KeptVolume, Standing};
+use crate::virtqueue::Virtqueue;
+use client::owner::{Activity, KeptVolume, Stamp, Standing};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A disk, whatever frontend it has.
 pub struct Served {
@@ -17,13 +19,16 @@ pub struct Served {
     pub disk: Arc<Disk>,
     /// Readable after the guest's standing or the size has changed.
     pub news: Arc<EventFd>,
+    /// See [`crate::Server::lacks_memory`].
+    pub lacks_memory: AtomicBool,
 }
 
 impl Served {
     pub fn new(kept: Arc<KeptVolume>, disk: Arc<Disk>) -> io::Result<Served> {
         let news = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
         let volume = kept.volume().clone();
-        let served = Served { kept, disk: disk.clone(), news: news.clone() };
+        let served =
+            Served { kept, disk: disk.clone(), news: news.clone(), lacks_memory: AtomicBool::new(false) };
         served.kept.observe(Box::new(move |_| {
             disk.size_bytes.store(volume.size(), Ordering::Release);
             let _ = news.write(1); // This fails only if the counter is full, and so readable.
@@ -36,18 +41,30 @@ pub struct Guest<'a> {
     kept: &'a KeptVolume,
     record: Option<GuestRecord>,
     has_started: bool,
+    /// An earlier server has left a standing in the inflight region.
+    remembers: bool,
+    /// The queues have stopped since they last started, so a copy of the guest's memory may exist.
+    has_stopped: bool,
     is_fenced: bool,
 }
 
 impl Guest<'_> {
     pub fn new(kept: &KeptVolume) -> Guest<'_> {
-        Guest { kept, record: None, has_started: false, is_fenced: false }
+        Guest {
+            kept,
+            record: None,
+            has_started: false,
+            remembers: false,
+            has_stopped: false,
+            is_fenced: false,
+        }
     }
 
     /// The frontend has sent its inflight region: an old one after a restart of the server, a new one after a reboot.
     pub fn keep_in(&mut self, record: Option<GuestRecord>) {
         if let Some(standing) = record.as_ref().and_then(GuestRecord::load).filter(|_| !self.has_started) {
             self.kept.guest_remembers(standing);
+            self.remembers = true;
         }
         self.record = record;
         self.store();
@@ -56,13 +73,36 @@ impl Guest<'_> {
     /// Until the guest has started a queue, the standing may be that of another device of its process.
     pub fn store(&mut self) {
         let Some(standing) = self.kept.standing().filter(|_| self.has_started) else { return };
-        if let Some(record) = &self.record {
+        if let Some(record) = self.record.as_ref().filter(|_| !self.kept.is_arriving()) {
             record.store(standing);
         }
         if standing == Standing::Fenced && !std::mem::replace(&mut self.is_fenced, true) {
             tracing::error!(
-                "vhost_guest_fenced: the lease was lost to another writer, a rollback or a revocation: restart QEMU"
+                "vhost_guest_fenced: the lease was lost to another writer, a rollback or a revocation: start the guest anew"
             );
+        }
+    }
+
+    /// Whether [`Guest::starts`] was called since the queues last stopped.
+    pub fn is_running(&self) -> bool {
+        self.has_started && !self.has_stopped
+    }
+
+    /// The first queue starts, with this stamp. [`Guest::runs`] must follow.
+    pub fn starts(&mut self, stamp: Option<Stamp>) {
+        if !self.has_started && !self.remembers {
+            self.kept.guest_arrives(stamp);
+        } else if self.has_stopped || stamp.is_some() {
+            self.kept.guest_resumes();
+        }
+        self.has_stopped = false;
+    }
+
+    /// Stamps a queue that has stopped, unless the stamp with which the guest came has yet to be judged.
+    pub fn stamp(&self, ring: &Virtqueue) {
+        self.kept.check_lease();
+        if (self.has_started || self.remembers) && !self.kept.is_arriving() {
+            ring.set_stamp(self.kept.stamp());
         }
     }
 
@@ -79,15 +119,30 @@ impl Guest<'_> {
         self.runs(true) || self.kept.wait().is_ok() && self.runs(true)
     }
 
-    /// All queues have stopped, and the guest stays.
-    pub fn paused(&mut self) {
+    /// Notices and stores the loss of the disk.
+    pub fn check(&mut self) {
         self.kept.check_lease();
         self.store();
     }
 
+    /// All queues were stopped when the last server ended.
+    pub fn was_stopped(&mut self) {
+        self.has_stopped = true;
+    }
+
+    /// All queues have stopped, and the guest stays.
+    pub fn paused(&mut self) {
+        self.check();
+        self.has_stopped = true;
+        if self.has_started {
+            self.kept.guest_acts(Activity::Waits);
+        }
+    }
+
     /// All queues have stopped for a migration.
     pub fn migrates(&mut self, has_run: bool) {
-        self.paused();
+        self.check();
+        self.has_stopped = true;
         self.kept.guest_acts(Activity::Migrates { has_run });
     }
 }

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `server` | the socket, one frontend at a time, resize | one for each connection |
 //! | `session`, `message`, `drain` | the frontend's messages; starts and stops queues | the connection's |
+//! | `transcript` | what the next server needs to continue the connection | the connection's |
 //! | `guest` | tells the disk's keeper when the guest runs and migrates | the connection's |
 //! | `worker`, `queue` | a running queue: requests in, completions out | a data lane |
 //! | `virtqueue`, `blk`, `inflight`, `memory` | what lies in shared memory | a data lane |
@@ -27,6 +28,7 @@ mod message;
 mod queue;
 mod server;
 mod session;
+mod transcript;
 mod virtqueue;
 mod worker;
 

@@ -44,6 +44,10 @@ pub const RESIZE: u32 = u32::from_be_bytes(*b"pcs1");
 /// From the server, on the channel of `SET_BACKEND_REQ_FD`.
 pub const BACKEND_CONFIG_CHANGE: u32 = 2;
 
+/// In `SET_VRING_KICK` and `SET_VRING_CALL`: the number of the queue, and "no file descriptor".
+pub const QUEUE_MASK: u64 = 0xff;
+pub const NO_FILE: u64 = 0x100;
+
 /// Features of the transport, among those of the device.
 pub const F_LOG_ALL: u64 = 1 << 26;
 pub const F_PROTOCOL_FEATURES: u64 = 1 << 30;
@@ -138,6 +142,7 @@ pub fn region(message: &mut Message, index: usize, guard: &Arc<MemoryGuard>) -> 
     let file = message.take_file()?;
     let field = |number: usize| message.u64(8 + index * REGION_BYTES + 8 * number);
     let mapping = Mapping::guarded(&file, field(3)?, field(1)?, guard).map_err(Error::Mapping)?;
+    shards::address_space::note_mapping(mapping.bytes() as u64);
     Ok(Region { guest_address: field(0)?, user_address: field(2)?, mapping: Arc::new(mapping) })
 }
 

@@ -6,12 +6,15 @@ use crate::error::Error;
 use crate::guest::Served;
 use crate::message::{self, Message, REPLY, RESIZE};
 use crate::session::Session;
+use crate::transcript::Transcript;
 use client::LaneSet;
 use client::owner::KeptVolume;
 use shards::descriptors::{is_closed, is_peer_privileged};
+use shards::kept_connection::KeptConnection;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 /// The protocol names a queue in eight bits.
@@ -65,20 +68,33 @@ impl Server {
         Ok(self.served.kept.grow(bytes)?)
     }
 
+    /// Whether the frontend has started a queue without sharing the guest's memory. QEMU 7.2 does that after it has
+    /// reconnected a stopped device, and the guest never gets its disk back.
+    pub fn lacks_memory(&self) -> bool {
+        self.served.lacks_memory.load(Ordering::Relaxed)
+    }
+
     /// Serves one connection until it ends. An error concerns only this connection. `admit` tells the keeper of a frontend's
     /// guest, and its result is dropped when none of the guest's requests is in flight any more.
     pub fn serve<T, E: From<Error>>(
         &self,
         socket: UnixStream,
+        kept: Option<KeptConnection>,
         admit: impl FnOnce(&UnixStream) -> Result<T, E>,
     ) -> Result<(), E> {
-        let Some(first) = Message::receive(&socket).map_err(Error::Io)? else {
-            return Ok(());
-        };
-        if first.request == RESIZE {
-            let refusal = self.resize(&socket, &first).err().map(|why| why.to_string()).unwrap_or_default();
-            return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[])
-                .map_err(|error| Error::Io(error).into());
+        let mut transcript = Transcript::open(kept)?;
+        let mut first = None;
+        if !transcript.is_inherited() {
+            let Some(message) = transcript.receive(&socket).map_err(Error::Io)? else {
+                return Ok(());
+            };
+            if message.request == RESIZE {
+                let refusal =
+                    self.resize(&socket, &message).err().map(|why| why.to_string()).unwrap_or_default();
+                return message::send(&socket, RESIZE, REPLY, refusal.as_bytes(), &[])
+                    .map_err(|error| Error::Io(error).into());
+            }
+            first = Some(message);
         }
         let socket = Arc::new(socket);
         let drain = Drain::new(&socket).map_err(Error::Io)?;
@@ -93,7 +109,7 @@ impl Server {
         let admission = admit(&socket)?;
         *frontend = Some(socket.clone());
         drop(frontend);
-        let served = Session::new(self.lanes, &self.served, &socket, drain).run(first);
+        let served = Session::new(self.lanes, &self.served, &socket, drain).run(first, &mut transcript);
         drop(admission);
         *self.frontend() = None;
         self.frontend_left.notify_all();

@@ -11,6 +11,7 @@ use crate::inflight::{self, GuestRecord, Inflight};
 use crate::memory::{DirtyLog, GuestMemory};
 use crate::message::{self, *};
 use crate::queue::Queue;
+use crate::transcript::Transcript;
 use crate::virtqueue::{Addresses, Virtqueue};
 use crate::worker::{self, Notifiers, Running};
 use client::LaneSet;
@@ -21,6 +22,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// KVM's traditional limit. QEMU refuses to reconnect to a server with a lower one.
 const MAX_REGIONS: usize = 509;
@@ -28,9 +30,6 @@ const MAX_REGIONS: usize = 509;
 const RESUME_AFTER_MS: u8 = 1;
 /// QEMU replaces a region by removing it and adding others. In between, the guest's buffers would seem invalid.
 const RESUME_AFTER_REMOVAL_MS: u8 = 100;
-/// In `SET_VRING_KICK` and `SET_VRING_CALL`: the number of the queue, and "no file descriptor".
-const QUEUE_MASK: u64 = 0xff;
-const NO_FILE: u64 = 0x100;
 const VRING_F_LOG: u32 = 1;
 
 /// What the frontend has said about a queue.
@@ -62,6 +61,15 @@ enum Reply {
     Done,
     Payload(Vec<u8>),
     WithFile(Vec<u8>, File),
+}
+
+impl Reply {
+    fn payload(&self) -> &[u8] {
+        match self {
+            Reply::Done => &[],
+            Reply::Payload(payload) | Reply::WithFile(payload, _) => payload,
+        }
+    }
 }
 
 fn number(value: u64) -> Reply {
@@ -104,27 +112,57 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Serves until the connection ends. Then no request is in flight.
-    pub fn run(mut self, first: Message) -> Result<(), Error> {
-        let served = self.serve(first);
+    /// Serves until the connection ends. Then no request is in flight. Without a `first` message, it continues the session
+    /// of the last server.
+    pub fn run(mut self, first: Option<Message>, transcript: &mut Transcript) -> Result<(), Error> {
+        let served = self.serve(first, transcript);
         let paused = self.pause_all();
-        self.guest.paused();
+        self.guest.check();
+        self.served.lacks_memory.store(false, Ordering::Relaxed);
         served.and(paused)
     }
 
-    fn serve(&mut self, mut message: Message) -> Result<(), Error> {
+    fn serve(&mut self, mut next: Option<Message>, transcript: &mut Transcript) -> Result<(), Error> {
         loop {
-            let silence_ms =
-                if message.request == REM_MEM_REG { RESUME_AFTER_REMOVAL_MS } else { RESUME_AFTER_MS };
-            self.answer(message)?;
+            let is_removal = next.as_ref().is_some_and(|message| message.request == REM_MEM_REG);
+            match next {
+                Some(message) => self.answer(message, transcript)?,
+                None => self.restore(transcript)?,
+            }
+            let silence_ms = if is_removal { RESUME_AFTER_REMOVAL_MS } else { RESUME_AFTER_MS };
             if !is_readable(self.socket, silence_ms.into()) {
                 self.resume_until_message()?;
             }
-            match Message::receive(self.socket)? {
-                Some(next) => message = next,
-                None => return Ok(()),
+            next = transcript.receive(self.socket)?;
+            if next.is_none() {
+                return Ok(());
             }
         }
+    }
+
+    fn restore(&mut self, transcript: &mut Transcript) -> Result<(), Error> {
+        let replay = transcript.replay()?;
+        for mut message in replay.messages {
+            self.handle(&mut message)?;
+        }
+        self.announced_sectors = replay.announced_sectors;
+        self.drain.is_repeatable = self.inflight.is_some();
+        if self.is_stopped() {
+            self.guest.was_stopped();
+        } else if self.inflight.is_none() {
+            return Err(Error::NoInflight);
+        }
+        // As at a reconnection, a started queue continues at its used index, and the inflight record has the rest.
+        for index in 0..self.vrings.len() {
+            if let Some(ring) = self.started_ring(index) {
+                self.vrings[index].next_available = ring.published();
+            }
+        }
+        Ok(())
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.vrings.iter().all(|vring| vring.kick.is_none())
     }
 
     fn resume_until_message(&mut self) -> Result<(), Error> {
@@ -141,11 +179,15 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn answer(&mut self, mut message: Message) -> Result<(), Error> {
+    fn answer(&mut self, mut message: Message, transcript: &mut Transcript) -> Result<(), Error> {
         let (request, wants_ack) = (message.request, message.flags & NEED_REPLY != 0);
         let has_reply = matches!(request, GET_VRING_BASE | GET_CONFIG | GET_INFLIGHT_FD | SET_LOG_BASE);
         let reply = |payload: &[u8], files: &[_]| message::send(self.socket, request, REPLY, payload, files);
+        let entry = transcript.begin(&message);
         let handled = self.handle(&mut message);
+        if let Some(entry) = entry {
+            transcript.end(entry, handled.as_ref().ok().map(Reply::payload));
+        }
         self.drain.check()?;
         self.drain.is_repeatable = self.inflight.is_some();
         let sent = match handled {
@@ -160,7 +202,8 @@ impl<'a> Session<'a> {
             // Closing the connection is the only way to refuse this one.
             Err(why) => return Err(Error::Request(request, Box::new(why))),
         };
-        Ok(sent?)
+        sent?;
+        Ok(transcript.answered(self.announced_sectors)?)
     }
 
     fn handle(&mut self, message: &mut Message) -> Result<Reply, Error> {
@@ -326,23 +369,35 @@ impl<'a> Session<'a> {
             .transpose()
     }
 
+    fn active_log(&self) -> Option<Arc<DirtyLog>> {
+        self.log.clone().filter(|_| self.features & F_LOG_ALL != 0)
+    }
+
+    fn ring(&self, index: usize) -> Result<Virtqueue, Error> {
+        let Vring { size, addresses, next_available, .. } = self.vrings[index];
+        let has_event_index = self.features & F_EVENT_IDX != 0;
+        Virtqueue::new(&self.memory, size, addresses, next_available, has_event_index, self.active_log())
+    }
+
+    /// The memory of a queue that is not started is the guest's to use.
+    fn started_ring(&self, index: usize) -> Option<Virtqueue> {
+        self.vrings[index].kick.as_ref().and_then(|_| self.ring(index).ok())
+    }
+
     /// Call this only with the lease, or to give up: until then an earlier server may still be draining the queue.
     fn build_queue(&self, index: usize, kick: Arc<File>) -> Result<(Queue, Notifiers), Error> {
-        let Vring { size, addresses, next_available, ref call, .. } = self.vrings[index];
-        let log = self.log.clone().filter(|_| self.features & F_LOG_ALL != 0);
-        let has_event_index = self.features & F_EVENT_IDX != 0;
-        let ring =
-            Virtqueue::new(&self.memory, size, addresses, next_available, has_event_index, log.clone())?;
+        let ring = self.ring(index)?;
+        ring.set_stamp(None);
         let queue = Queue::new(
             self.served.disk.clone(),
             self.memory.clone(),
-            log,
+            self.active_log(),
             ring,
             self.inflight_of(index)?,
             self.served.kept.volume().budget(),
             self.drain.guard.clone(),
         );
-        Ok((queue, Notifiers { kick, call: call.clone() }))
+        Ok((queue, Notifiers { kick, call: self.vrings[index].call.clone() }))
     }
 
     fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, Error> {
@@ -358,10 +413,17 @@ impl<'a> Session<'a> {
     /// Runs each queue that is started and enabled, as soon as the lease is held.
     fn resume(&mut self) -> Result<(), Error> {
         let lacks_log = self.features & F_LOG_ALL != 0 && self.log.is_none();
-        if self.vrings.iter().all(|vring| vring.kick.is_none())
-            || !self.guest.runs(self.has_run())
-            || lacks_log
-        {
+        self.served
+            .lacks_memory
+            .store(!self.is_stopped() && self.memory.region_count() == 0, Ordering::Relaxed);
+        if self.is_stopped() {
+            return Ok(());
+        }
+        if !self.guest.is_running() {
+            let stamp = (0..self.vrings.len()).find_map(|index| self.started_ring(index)?.stamp());
+            self.guest.starts(stamp);
+        }
+        if !self.guest.runs(self.has_run()) || lacks_log {
             return Ok(());
         }
         for index in 0..self.vrings.len() {
@@ -395,6 +457,7 @@ impl<'a> Session<'a> {
     fn stop_queue(&mut self, index: u32) -> Result<Reply, Error> {
         let kick = self.paused(index)?.kick.take();
         let at = index as usize;
+        let was_started = kick.is_some();
         // The inflight record does not migrate: what a killed server left in it must be returned before the reply.
         if let Some(kick) = kick
             && self.inflight_of(at).is_ok_and(|record| record.is_some_and(|record| record.has_marks()))
@@ -411,7 +474,10 @@ impl<'a> Session<'a> {
             }
         }
         let next_available = self.paused(index)?.next_available;
-        if self.vrings.iter().all(|vring| vring.kick.is_none()) {
+        if was_started && let Ok(ring) = self.ring(at) {
+            self.guest.stamp(&ring);
+        }
+        if self.is_stopped() {
             // The frontend logs writes to the guest's memory only while it copies that.
             match self.features & F_LOG_ALL {
                 0 => self.guest.paused(),

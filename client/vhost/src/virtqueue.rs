@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::memory::{Area, DirtyLog, GuestMemory, Segment};
+use client::owner::{Generation, Stamp};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
@@ -18,6 +19,11 @@ pub const AVAILABLE_ENTRY_BYTES: usize = 2;
 pub const USED_ENTRY_BYTES: usize = 8;
 /// In the flags of either ring: its writer wants no notifications.
 const F_QUIET: u16 = 1;
+
+/// The fourth byte of an entry of the used ring that holds a [`Stamp`]. No head is that large. The other seven bytes
+/// have the generation, or all ones.
+const STAMP_MARK: u8 = 0xc5;
+const STAMP_FENCED: u64 = (1 << 56) - 1;
 
 /// The processor has only so many loads in flight.
 const MAX_PREFETCHED: usize = 32;
@@ -283,6 +289,53 @@ impl Virtqueue {
     /// The head in an entry of the used ring.
     pub fn used_head(&self, index: u16) -> u16 {
         load(&self.used, ENTRIES + USED_ENTRY_BYTES * self.slot(index))
+    }
+
+    /// Where the entry of the used ring lies that is filled next.
+    fn next_used_offset(&self) -> usize {
+        ENTRIES + USED_ENTRY_BYTES * self.slot(self.published)
+    }
+
+    /// The stamp with which the queue has stopped, on whatever host.
+    pub fn stamp(&self) -> Option<Stamp> {
+        let mut entry = [0; USED_ENTRY_BYTES];
+        self.used.mapping.read(self.used.offset + self.next_used_offset(), &mut entry);
+        let [a, b, c, STAMP_MARK, d, e, f, g] = entry else { return None };
+        Some(match u64::from_le_bytes([a, b, c, d, e, f, g, 0]) {
+            STAMP_FENCED => Stamp::Fenced,
+            generation => Stamp::Of(Generation(generation)),
+        })
+    }
+
+    /// Puts a stamp into the next entry of the used ring, or removes it. Nothing is written while the guest may still read
+    /// that entry.
+    pub fn set_stamp(&self, stamp: Option<Stamp>) {
+        let number = stamp.and_then(|stamp| match stamp {
+            Stamp::Of(Generation(generation)) => Some(generation).filter(|number| *number < STAMP_FENCED),
+            Stamp::Fenced => Some(STAMP_FENCED),
+        });
+        if self.stamp().is_some() || number.is_some() && self.is_next_used_free() {
+            let entry = number
+                .map(u64::to_le_bytes)
+                .map(|[a, b, c, d, e, f, g, _]| [a, b, c, STAMP_MARK, d, e, f, g]);
+            self.used.mapping.write(self.used.offset + self.next_used_offset(), &entry.unwrap_or_default());
+            self.log_used(self.next_used_offset(), USED_ENTRY_BYTES);
+        }
+    }
+
+    /// The guest has yet to read the next entry only if all of the ring's entries are unread. Then each descriptor is the
+    /// head of one of them, and so has an indirect table.
+    fn is_next_used_free(&self) -> bool {
+        // Another index means that the guest has reused the ring's memory without a reset of the device.
+        if self.published != self.next_available {
+            return false;
+        }
+        let mut is_used = vec![false; self.size.into()];
+        let mut is_own_descriptor = |head: u16| {
+            is_used.get_mut(usize::from(head)).is_some_and(|is_used| !std::mem::replace(is_used, true))
+                && self.descriptor(head.into()).flags & F_INDIRECT != 0
+        };
+        self.pending() != Some(0) || !(0..self.size).all(|index| is_own_descriptor(self.used_head(index)))
     }
 
     /// Shows the pushed chains to the guest. Returns whether it wants an interrupt for them.

@@ -3,8 +3,8 @@
 
 use super::frontend::{Frontend, GuestTrouble, Stop, keep};
 use super::guests::{Guests, Sharing};
-use super::listener::Listener;
-use super::process::Kept;
+use super::kept::Kept;
+use super::listener::{Connection, Listener, serve_connection};
 use super::quarantine::Quarantine;
 use super::sockets::{Protocol, SocketServer};
 use super::store::{Attachment, Endpoint};
@@ -15,7 +15,9 @@ use client::nbd::Export;
 use client::owner::Standing;
 use client::{Cluster, Volume};
 use nix::unistd::User;
+use shards::descriptors::is_closed;
 use shards::faults::working_for;
+use shards::kept_connection::Inherited;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -33,7 +35,7 @@ pub(super) struct Host {
     pub name: String,
     pub daemon: String,
     pub dir: PathBuf,
-    pub kept: Kept,
+    pub kept: &'static Kept,
     pub quarantine: Quarantine,
     lanes: LaneSet,
     next_disk: AtomicUsize,
@@ -43,7 +45,13 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(dir: PathBuf, cluster: &str, kept: Kept, quarantine: Quarantine, threads: usize) -> Host {
+    pub fn new(
+        dir: PathBuf,
+        cluster: &str,
+        kept: &'static Kept,
+        quarantine: Quarantine,
+        threads: usize,
+    ) -> Host {
         Host {
             name: shards::host::host_name(),
             daemon: program_name(&dir, cluster),
@@ -107,6 +115,8 @@ struct State {
     /// A command has asked for it, and the metadata does not know that yet.
     is_requested: bool,
     listener: Option<Arc<Listener>>,
+    /// The predecessor's connections, until they are served.
+    inherited: Vec<Inherited>,
     volume: Option<Volume>,
     frontend: Option<Arc<dyn Frontend>>,
     /// Why the last attempt to start has failed.
@@ -128,7 +138,9 @@ enum Resize {
 impl Disk {
     pub fn new(attachment: Attachment, host: Arc<Host>, origin: Origin) -> Arc<Disk> {
         let is_restart = origin == Origin::Stored;
-        let state = Mutex::new(State { origin, is_requested: !is_restart, ..State::default() });
+        let socket = attachment.options.endpoint.socket();
+        let inherited = socket.map_or_else(Vec::new, |socket| host.kept.take_connections(socket));
+        let state = Mutex::new(State { origin, is_requested: !is_restart, inherited, ..State::default() });
         Arc::new(Disk {
             attachment,
             is_restart,
@@ -249,6 +261,10 @@ impl Disk {
         spawn("disk", move || {
             let file = disk.attachment.file();
             let _subject = working_for(file.0);
+            // The connection may be what crashes the daemon, and its files keep the memory of a guest that has ended.
+            if disk.host.quarantine.contains(file) {
+                lock(&disk.state).inherited.clear();
+            }
             disk.host.quarantine.wait(file, &disk.attachment.path, || lock(&disk.state).is_closed);
             while !lock(&disk.state).is_closed {
                 match disk.listen().and_then(|()| disk.start_frontend()) {
@@ -342,7 +358,18 @@ impl Disk {
         if let Some((listener, frontend)) =
             self.change(|state| state.listener.clone().zip(state.frontend.clone()))
         {
-            listener.serve(&frontend, self.attachment.file(), &self.attachment.path);
+            let Attachment { path, .. } = &self.attachment;
+            let file = self.attachment.file();
+            let inherited = std::mem::take(&mut lock(&self.state).inherited);
+            // A client that has left meanwhile must not count as a new guest.
+            for Inherited { socket, kept, .. } in inherited.into_iter().filter(|old| !is_closed(&old.socket))
+            {
+                let connection = Connection::Unix(socket, Some(kept));
+                if let Err(why) = serve_connection(connection, frontend.clone(), file, path.clone()) {
+                    tracing::warn!(path, %why, "connection_ended");
+                }
+            }
+            listener.serve(&frontend, file, path, Some(&self.host.kept.connections));
         }
     }
 
@@ -365,6 +392,7 @@ impl Disk {
     pub fn close(&self) {
         let listener = self.change(|state| {
             state.is_closed = true;
+            state.inherited.clear();
             state.listener.take()
         });
         if let Some((listener, socket)) = listener.zip(self.attachment.options.endpoint.socket()) {

@@ -46,6 +46,8 @@ pub(crate) trait Frontend: Send + Sync {
     fn announce(&self) -> Result {
         Ok(())
     }
+    /// The next guest continues from a saved state that matches the disk.
+    fn expect_restored_guest(&self) {}
     fn can_grow(&self) -> bool {
         true
     }

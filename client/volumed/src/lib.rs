@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`program`] | the daemon's command line and supervisor |
 //! | [`process`] | the start, the takeover from a predecessor, and the end |
+//! | [`kept`] | the files and connections that outlast a process |
 //! | [`control`] | the socket for `pstorage volume attach` and `detach` |
 //! | [`store`], [`records`] | the attachments on the host's disk, and in the metadata |
 //! | [`table`] | the attached disks, and the rules for adding and removing one |
@@ -23,6 +24,7 @@ mod error;
 mod frontend;
 pub mod guest_file;
 mod guests;
+mod kept;
 mod listener;
 mod process;
 pub mod program;

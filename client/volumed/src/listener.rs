@@ -5,6 +5,7 @@ use crate::frontend::Frontend;
 use crate::spawn;
 use nix::sys::socket::{Shutdown, shutdown};
 use shards::faults::working_for;
+use shards::kept_connection::{KeptConnection, KeptConnections};
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -23,7 +24,8 @@ const MAX_CONNECTIONS: usize = 512;
 pub(crate) const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 pub(crate) enum Connection {
-    Unix(UnixStream),
+    /// The daemon's supervisor keeps it for the next process.
+    Unix(UnixStream, Option<KeptConnection>),
     Tcp(TcpStream),
 }
 
@@ -69,9 +71,13 @@ impl Listener {
         Ok(listener)
     }
 
-    fn accept(&self) -> io::Result<Connection> {
+    fn accept(&self, connections: Option<&Arc<KeptConnections>>) -> io::Result<Connection> {
         match &self.socket {
-            Socket::Unix(listener, _) => Ok(Connection::Unix(listener.accept()?.0)),
+            Socket::Unix(listener, path) => {
+                let (stream, _) = listener.accept()?;
+                let kept = connections.map(|all| all.add(&path.to_string_lossy(), &stream)).transpose()?;
+                Ok(Connection::Unix(stream, kept))
+            }
             Socket::Tcp(listener) => {
                 let (stream, _) = listener.accept()?;
                 stream.set_nodelay(true).map(|()| Connection::Tcp(stream))
@@ -80,25 +86,20 @@ impl Listener {
     }
 
     /// Returns when it is closed.
-    pub fn serve(&self, frontend: &Arc<dyn Frontend>, file: FileId, path: &str) {
+    pub fn serve(
+        &self,
+        frontend: &Arc<dyn Frontend>,
+        file: FileId,
+        path: &str,
+        kept: Option<&Arc<KeptConnections>>,
+    ) {
+        let serve_next = || serve_connection(self.accept(kept)?, frontend.clone(), file, path.into());
         while !self.is_closed.load(SeqCst) {
             // Each connection's thread holds the front end. Further clients wait in the socket's backlog.
-            if Arc::strong_count(frontend) > MAX_CONNECTIONS
-                || self.serve_next(frontend.clone(), file, path.into()).is_err()
-            {
+            if Arc::strong_count(frontend) > MAX_CONNECTIONS || serve_next().is_err() {
                 std::thread::sleep(ACCEPT_AGAIN_AFTER);
             }
         }
-    }
-
-    fn serve_next(&self, frontend: Arc<dyn Frontend>, file: FileId, path: String) -> Result {
-        let connection = self.accept()?;
-        spawn("connection", move || {
-            let _subject = working_for(file.0);
-            if let Err(why) = frontend.serve(connection) {
-                tracing::warn!(path, %why, "connection_ended");
-            }
-        })
     }
 
     /// Takes no more connections, and removes the socket.
@@ -109,4 +110,19 @@ impl Listener {
         }
         let _ = shutdown(self.as_fd().as_raw_fd(), Shutdown::Both); // This ends the `accept`.
     }
+}
+
+/// Serves a connection on a thread of its own.
+pub(crate) fn serve_connection(
+    connection: Connection,
+    frontend: Arc<dyn Frontend>,
+    file: FileId,
+    path: String,
+) -> Result {
+    spawn("connection", move || {
+        let _subject = working_for(file.0);
+        if let Err(why) = frontend.serve(connection) {
+            tracing::warn!(path, %why, "connection_ended");
+        }
+    })
 }

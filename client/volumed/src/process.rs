@@ -4,6 +4,7 @@
 //! The sockets are bound before the cluster is reached, so a guest that starts early waits for its disk.
 
 use super::disk::Host;
+use super::kept::Kept;
 use super::quarantine::Quarantine;
 use super::records::Recorder;
 use super::report::Reporter;
@@ -13,6 +14,7 @@ use super::{PROGRAM, control, identity, spawn, ublk_queues};
 use crate::error::{Error, Result, at};
 use crate::program::Arguments;
 use clap::Parser;
+use client::data::DRAIN_TIMEOUT;
 use client::ledger::Ledger;
 use client::wait::{FOREVER, OnNoSpace, Termination};
 use client::{ClientConfig, Cluster, adoption, setup};
@@ -20,14 +22,13 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use shards::service::ServiceManager;
 use shards::supervisor::{self, Link};
-use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use wire::auth::Credentials;
 
@@ -38,37 +39,6 @@ const LEDGER: &str = "ledger";
 
 /// How long a predecessor's leases wait for guests whose processes are not known: as long as without a successor.
 const INHERIT_FOR: Duration = Duration::from_secs(10);
-
-/// The files that outlast this process.
-pub(super) struct Kept {
-    link: Arc<Link>,
-    /// Those that nobody has taken yet.
-    inherited: Mutex<HashMap<OsString, File>>,
-}
-
-impl Kept {
-    pub fn take(&self, name: &(impl AsRef<OsStr> + ?Sized)) -> Option<File> {
-        super::lock(&self.inherited).remove(name.as_ref())
-    }
-
-    /// If this fails the supervisor has exited, which ends this process too.
-    pub fn keep(&self, name: &(impl AsRef<OsStr> + ?Sized), file: &impl AsFd) {
-        let _ = self.link.send("keep", &[name.as_ref()], &[file.as_fd().as_raw_fd()]);
-    }
-
-    pub fn forget(&self, name: &(impl AsRef<OsStr> + ?Sized)) {
-        let _ = self.link.send("keep", &[name.as_ref()], &[]);
-    }
-
-    fn take_or_keep(&self, name: &str, make: impl FnOnce() -> Result<File>) -> Result<File> {
-        self.take(name).map_or_else(|| make().inspect(|file| self.keep(name, file)), Ok)
-    }
-
-    /// A predecessor may have been killed in the middle of a detach.
-    fn forget_the_rest(&self) {
-        super::lock(&self.inherited).drain().for_each(|(name, _)| self.forget(&name));
-    }
-}
 
 pub fn serve() -> ExitCode {
     // First of all, so that every thread inherits it.
@@ -96,8 +66,7 @@ pub fn serve() -> ExitCode {
     let ended = Arguments::try_parse_from(words).map_err(Error::Arguments).and_then(|arguments| {
         shards::service::start_log(None, "info").map_err(Error::Host)?;
         let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
-        let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
-        run(arguments, kept, is_first, termination)
+        run(arguments, link.clone(), kept, is_first, termination)
     });
     let Err(why) = ended else { return ExitCode::SUCCESS };
     eprintln!("{PROGRAM}: {why}");
@@ -107,8 +76,8 @@ pub fn serve() -> ExitCode {
 
 /// Shows that this program can serve, while the old one still does. Returns when that one has exited.
 fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> Result<Vec<(OsString, File)>> {
-    for (_, ledger) in kept.iter().filter(|(name, _)| name == LEDGER) {
-        Ledger::check(ledger)?;
+    for (_, ledger) in kept.into_iter().filter(|(name, _)| name == LEDGER) {
+        Ledger::check(&ledger)?;
     }
     Store::new(&arguments.dir(), &arguments.cluster).load()?;
     let probe =
@@ -119,19 +88,27 @@ fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> R
     told.map_err(Error::NoSupervisor)
 }
 
-fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Termination) -> Result {
+fn run(
+    arguments: Arguments,
+    link: Arc<Link>,
+    kept: Vec<(OsString, File)>,
+    is_first: bool,
+    termination: Termination,
+) -> Result {
     let credentials = Credentials::load(&arguments.etc, &arguments.cluster).map_err(Error::Configuration)?;
     arguments.metrics.check()?;
     let dir = std::path::absolute(arguments.dir()).map_err(at(&arguments.dir()))?;
     shards::host::create_public_dir(&dir)?;
+    // Dropping it would end the guests' connections, which a process that fails to start leaves to the next one.
+    let kept: &Kept = Box::leak(Box::new(Kept::new(link.clone(), kept)));
     let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
     let door = if is_first { arguments.metrics.listen()? } else { None };
     let store = Store::new(&dir, &arguments.cluster);
     let attachments = store.load()?;
     let commands = kept.take_or_keep(CONTROL, || Ok(OwnedFd::from(control::listen(&dir)?).into()))?;
-    let ledger = open_ledger(&kept)?;
+    let ledger = open_ledger(kept)?;
 
-    let (link, name) = (kept.link.clone(), identity(&dir.metadata().map_err(at(&dir))?));
+    let name = identity(&dir.metadata().map_err(at(&dir))?);
     let quarantine = Quarantine::open(&dir).map_err(at(&dir))?;
     let host = Arc::new(Host::new(dir, &arguments.cluster, kept, quarantine, arguments.threads()));
     let (reporter, events) = Reporter::new();
@@ -152,10 +129,17 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
         "serving"
     );
 
-    // Acknowledged writes are durable, and guests send the others again: an upgrade has nothing to save.
+    // Acknowledged writes are durable, and the successor finds the others in the guests' queues: an upgrade saves nothing.
     let told = link.clone();
     spawn("hand-over", move || {
         if told.wait_for("hand-over").is_ok() {
+            let busy = kept.connections.hand_over(DRAIN_TIMEOUT);
+            if busy > 0 {
+                tracing::warn!(
+                    busy,
+                    "connections_not_handed_over: their requests still wait, so their clients must reconnect"
+                );
+            }
             ublk_queues::prepare_exit();
             std::process::exit(supervisor::HANDED_OVER.into());
         }

@@ -33,7 +33,7 @@ pub struct Arguments {
     threads: Option<u8>,
     #[command(flatten)]
     pub metrics: metrics::Options,
-    /// Do not serve: have the running daemon continue with this program file. Its guests wait until they have reconnected.
+    /// Do not serve: have the running daemon continue with this program file. Its guests stay connected, and wait for a moment.
     #[arg(long)]
     upgrade: bool,
 }

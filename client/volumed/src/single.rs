@@ -64,7 +64,7 @@ impl SingleDisk {
         let server: Arc<dyn Frontend> = Arc::new(server);
         let disk = SingleDisk { listener: listener.clone(), server: server.clone() };
         let path = path.to_string();
-        spawn("disk", move || listener.serve(&server, file, &path))?;
+        spawn("disk", move || listener.serve(&server, file, &path, None))?;
         Ok(disk)
     }
 

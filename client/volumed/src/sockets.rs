@@ -8,6 +8,7 @@ use client::nbd::server::Stream;
 use client::nbd::{Access, Export};
 use client::owner::Standing;
 use shards::descriptors::is_peer_privileged;
+use shards::kept_connection::KeptConnection;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,13 @@ pub(crate) struct SocketServer {
 
 impl SocketServer {
     /// The client gets no greeting until it can have the disk.
-    fn serve_nbd(&self, export: &Arc<Export>, allows_resize: bool, stream: impl Stream) -> Result {
+    fn serve_nbd(
+        &self,
+        export: &Arc<Export>,
+        allows_resize: bool,
+        stream: impl Stream,
+        kept: Option<&mut KeptConnection>,
+    ) -> Result {
         let mut admission = self.guests.admit(&stream)?;
         if !admission.await_disk() {
             return Ok(());
@@ -44,39 +51,39 @@ impl SocketServer {
                 pid,
                 "nbd_client_read_only: another process has the disk: see 'volume attach --shared'"
             ),
-            Role::Fenced => {
-                tracing::error!(
-                    path,
-                    pid,
-                    "nbd_guest_fenced: the process is fenced by another writer, a rollback or a revocation"
-                );
-                return Ok(client::nbd::serve_fenced(export, stream)?);
-            }
+            Role::Fenced => tracing::error!(
+                path,
+                pid,
+                "nbd_guest_fenced: the process is fenced by another writer, a rollback or a revocation"
+            ),
         }
         let may_resize = allows_resize || is_peer_privileged(&stream);
-        Ok(client::nbd::serve_with(
-            export,
-            stream,
-            Access { may_write: admission.role == Role::Guest, may_resize },
-        )?)
+        let access = Access { may_write: admission.role == Role::Guest, may_resize };
+        Ok(match (kept, Some(access).filter(|_| admission.role != Role::Fenced)) {
+            (Some(kept), access) => client::nbd::serve_kept(export, stream, access, kept),
+            (None, Some(access)) => client::nbd::serve_with(export, stream, access),
+            (None, None) => client::nbd::serve_fenced(export, stream),
+        }?)
     }
 }
 
 impl Frontend for SocketServer {
     fn serve(&self, connection: Connection) -> Result {
         match (&self.protocol, connection) {
-            (Protocol::Nbd { export, allows_resize }, Connection::Unix(stream)) => {
-                self.serve_nbd(export, *allows_resize, stream)
+            (Protocol::Nbd { export, allows_resize }, Connection::Unix(stream, mut kept)) => {
+                self.serve_nbd(export, *allows_resize, stream, kept.as_mut())
             }
             (Protocol::Nbd { export, allows_resize }, Connection::Tcp(stream)) => {
-                self.serve_nbd(export, *allows_resize, stream)
+                self.serve_nbd(export, *allows_resize, stream, None)
             }
-            (Protocol::VhostUser(server), Connection::Unix(stream)) => server.serve(stream, |socket| {
-                let admission = self.guests.admit(socket)?;
-                admission.served();
-                self.guests.kept.wait_until_idle(PROTECT_WITHIN);
-                Ok(admission)
-            }),
+            (Protocol::VhostUser(server), Connection::Unix(stream, kept)) => {
+                server.serve(stream, kept, |socket| {
+                    let admission = self.guests.admit(socket)?;
+                    admission.served();
+                    self.guests.kept.wait_until_idle(PROTECT_WITHIN);
+                    Ok(admission)
+                })
+            }
             (Protocol::VhostUser(_), Connection::Tcp(_)) => unreachable!("vhost-user needs a Unix socket"),
         }
     }
@@ -90,7 +97,8 @@ impl Frontend for SocketServer {
     }
 
     fn guest_trouble(&self) -> Option<GuestTrouble> {
-        if self.guests.has_fenced_client() {
+        let lacks_memory = matches!(&self.protocol, Protocol::VhostUser(server) if server.lacks_memory());
+        if lacks_memory || self.guests.has_fenced_client() {
             return Some(GuestTrouble::Lost);
         }
         GuestTrouble::of(&self.guests.kept).filter(|_| self.guests.has_guest())
@@ -98,6 +106,10 @@ impl Frontend for SocketServer {
 
     fn announce(&self) -> Result {
         self.guests.announce()
+    }
+
+    fn expect_restored_guest(&self) {
+        self.guests.kept.expect_restored_guest();
     }
 
     fn grow(&self, size_bytes: u64) -> Result {

@@ -1,5 +1,7 @@
 //! What programs need from the machine that they run on, outside their event loops. The calls of this crate block.
 
+#[allow(unsafe_code)]
+pub mod address_space;
 pub mod control;
 #[allow(unsafe_code)]
 pub mod descriptors;

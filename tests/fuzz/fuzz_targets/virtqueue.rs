@@ -5,4 +5,5 @@
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     vhost::fuzz::hostile_guest(bytes);
     vhost::fuzz::hostile_frontend(bytes);
+    vhost::fuzz::damaged_transcript(bytes);
 });

@@ -1,10 +1,10 @@
 //! Guests whose servers run a [`Keeper`], with the checks of [`super::guests`]. In half of the seeds they tell when they
-//! run and migrate, as by vhost-user-blk, and in the others they don't, as by NBD.
+//! run and migrate, as by vhost-user-blk, and are also saved and restored. In the others they tell nothing, as by NBD.
 
 use super::guests::{EVENTS, Guest, Site};
 use client::call::{Handle, HandoverCall, Yields};
 use client::owner::{
-    Acquisition, Action, Activity, Generation, Keeper, OwnerClaim, Report, Standing, Task, Verdict,
+    Acquisition, Action, Activity, Generation, Keeper, OwnerClaim, Report, Stamp, Standing, Task, Verdict,
 };
 use client::{Call, ClientError};
 use wire::Status;
@@ -76,7 +76,13 @@ impl Servers {
             Task::Register { since, is_announced: true } => {
                 let inherits = self.ask(host, OwnerAction::StandByAsTarget(since))?.is_ok()
                     && self.ask(host, OwnerAction::Inherit(since))?.is_ok();
-                if inherits { self.own(host, Some(OwnerClaim::Successor(since)))? } else { Report::Done }
+                match inherits {
+                    true => {
+                        let current = self.generation(host, OwnerAction::Join)?;
+                        self.own(host, current.map(OwnerClaim::Owner))?
+                    }
+                    false => Report::Done,
+                }
             }
             Task::StandBy(since) => match self
                 .site
@@ -95,6 +101,19 @@ impl Servers {
                     Ok(true) => Report::Owned(self.generation(host, OwnerAction::Get)?),
                     Err(ClientError::LeaseLost { .. }) => Report::Fenced,
                     _ => Report::Done,
+                }
+            }
+            Task::Advance(generation) => {
+                match self.site.call(host, |done| Call::Handover(HandoverCall::IsOwned { file, done }))? {
+                    Err(ClientError::LeaseLost { .. }) => Report::Fenced,
+                    Ok(true) => match self.ask(host, OwnerAction::Confirm { advance: true })? {
+                        Ok(MdsReply::Ownership(ownership)) => Report::Owned(Some(ownership.current)),
+                        _ => Report::Failed,
+                    },
+                    _ => self.own(host, Some(OwnerClaim::Owner(generation))).map(|report| match report {
+                        Report::Fenced => Report::Fenced,
+                        _ => Report::Failed,
+                    })?,
                 }
             }
             Task::Offer => {
@@ -134,6 +153,47 @@ impl Servers {
         }
         let Server { keeper, handle } = &self.servers[host];
         Ok(handle.filter(|_| keeper.may_run()).map(|handle| Guest { host, knows, handle }))
+    }
+
+    /// The guest's queues stop. Returns what its memory then carries.
+    fn stops(&mut self, host: usize, activity: Activity) -> Result<Option<Stamp>, String> {
+        let stamp = self.servers[host].keeper.stamp();
+        self.acts(host, 0, activity).map(|_| stamp)
+    }
+
+    fn resumes(&mut self, guest: Guest) -> Result<Option<Guest>, String> {
+        if self.tells_activity {
+            self.tell(guest.host, Keeper::guest_resumes)?;
+        }
+        self.acts(guest.host, guest.knows, RUNS)
+    }
+
+    fn arrives(&mut self, host: usize, knows: u64, stamp: Option<Stamp>) -> Result<Option<Guest>, String> {
+        if self.tells_activity {
+            self.tell(host, |keeper| keeper.guest_arrives(stamp))?;
+        }
+        self.acts(host, knows, RUNS)
+    }
+
+    /// Before the saved guest is restored, it may go on itself, another guest may boot, or an administrator meddle.
+    fn is_saved(&mut self, guest: Guest) -> Result<Option<Guest>, String> {
+        let stamp = self.stops(guest.host, Activity::Waits)?;
+        let later = match self.site.rng.below(4) {
+            0 => self.resumes(guest)?,
+            1 => Some(self.boot(1 - guest.host)?),
+            _ => None,
+        };
+        if let Some(mut later) = later {
+            self.site.works(&mut later)?;
+            self.site.was_taken = true;
+        }
+        (0..2).try_for_each(|host| self.tell(host, Keeper::guest_ended))?;
+        if self.site.rng.one_in(3) {
+            self.site.is_unprotected()?;
+        }
+        let host = self.site.rng.below(2) as usize;
+        self.comes(host, Standing::New)?;
+        self.arrives(host, guest.knows, stamp)
     }
 
     fn boot(&mut self, host: usize) -> Result<Guest, String> {
@@ -179,25 +239,28 @@ impl Servers {
         if self.site.rng.one_in(4) {
             self.replace_server(source.host, false)?;
         }
-        self.acts(source.host, source.knows, Activity::Migrates { has_run: true })?;
+        let stamp = self.stops(source.host, Activity::Migrates { has_run: true })?;
+        // A source of release 0.8 leaves no stamp.
+        let stamp = stamp.filter(|_| !self.site.rng.one_in(4));
         self.site.is_protected("migrates")?;
         match self.site.rng.below(3) {
             0 => {
                 self.tell(host, Keeper::guest_ended)?;
-                return self.acts(source.host, source.knows, RUNS);
+                return self.resumes(source);
             }
             1 => {
                 self.tell(source.host, Keeper::guest_ended)?;
                 self.site.is_protected("has migrated, and is idle")?;
                 self.tell(host, Keeper::tick)?;
-                return self.acts(host, source.knows, RUNS);
+                return self.arrives(host, source.knows, stamp);
             }
             _ => {}
         }
-        let mut target = self.acts(host, source.knows, RUNS)?.ok_or("the target does not get the disk")?;
+        let mut target =
+            self.arrives(host, source.knows, stamp)?.ok_or("the target does not get the disk")?;
         self.site.works(&mut target)?;
         // The source is resumed by mistake.
-        if let Some(mut source) = self.acts(source.host, source.knows, RUNS)? {
+        if let Some(mut source) = self.resumes(source)? {
             self.site.write(&mut source)?;
         }
         self.tell(source.host, Keeper::guest_ended).map(|()| Some(target))
@@ -209,10 +272,11 @@ pub fn guests_keep_their_disks(seed: u64) -> Result<(), String> {
         Servers { site: Site::new(seed, false)?, servers: Default::default(), tells_activity: seed % 4 >= 2 };
     let mut guest = servers.boot(0)?;
     for _ in 0..EVENTS {
-        let mut next = match servers.site.rng.below(3) {
+        let mut next = match servers.site.rng.below(3 + u64::from(servers.tells_activity)) {
             0 => servers.site.meets_trouble(&guest).map(|()| Some(guest))?,
             1 => servers.server_restarts(guest)?,
-            _ => servers.migrates(guest)?,
+            2 => servers.migrates(guest)?,
+            _ => servers.is_saved(guest)?,
         };
         let goes_on = next.as_mut().map_or(Ok(false), |next| servers.site.works(next))?;
         guest = match next.filter(|_| goes_on) {

@@ -96,6 +96,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (StandbyIsUnprotected, Quick, Scenario(super::keepers::guests_keep_their_disks), 2),
     (WriterDeniesChange, Quick, Scenario(super::keepers::guests_keep_their_disks), 1),
     (KeeperForgetsGeneration, Quick, Scenario(super::keepers::guests_keep_their_disks), 1),
+    (StampIsIgnored, Quick, Scenario(super::keepers::guests_keep_their_disks), 2),
+    (StampStaysValid, Quick, Scenario(super::keepers::guests_keep_their_disks), 2),
     (TakeFromPausedGuest, Quick, Scenario(super::guests::guests_migrate_on_mounts), 1),
     (TrustAbsentNames, Quick, Scenario(hosts::share_names), 68),
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),

@@ -201,7 +201,6 @@ fn a_missing_or_wrong_key_fails_the_open_and_open_files_go_on() {
     c.admin(&["snapshot", "create", "/t", "s"]);
     goes_on(3);
     daemon.crash();
-    guest.reconnect(&socket).unwrap();
     assert_eq!(vhost::write(&mut guest.queues[0], 4096, &data[4096..8192]), 0);
     assert!(vhost::read(&mut guest.queues[0], 0, 8192) == data[..8192]);
     drop(open);

@@ -109,4 +109,6 @@ mod volumed;
 mod volumed_attachments;
 mod volumed_isolation;
 mod volumed_migration;
+mod volumed_saved;
+mod volumed_takeover;
 mod what_if;

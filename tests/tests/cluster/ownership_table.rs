@@ -258,7 +258,6 @@ fn upgrade(site: &mut Site) {
         None => takeover::upgrade(&site.mounts[0].file("")),
     }
     site.is_protected();
-    site.reconnect(&mut guest);
     guest.continues_after(1);
 }
 

@@ -62,6 +62,10 @@ impl<'a> Daemon<'a> {
         socket.into()
     }
 
+    pub fn supervisor_pid(&self) -> u32 {
+        self.supervisor.0.id()
+    }
+
     pub fn serving_pid(&self) -> u32 {
         let mut serving = None;
         wait_until("a serving process", TIMEOUT, || {
@@ -194,7 +198,7 @@ fn grow(c: &Cluster, path: &str, size: u64) -> Result<bool, String> {
 }
 
 /// Submits a write in each slot of each queue, and returns what the disk then begins with.
-fn submit_writes(driver: &mut Driver, seed: u64) -> Vec<u8> {
+pub fn submit_writes(driver: &mut Driver, seed: u64) -> Vec<u8> {
     let data = pattern(seed, 8);
     for (n, block) in data.chunks(4096).enumerate() {
         let (queue, slot) = (&mut driver.queues[n % 2], n as u16 / 2);
@@ -205,7 +209,7 @@ fn submit_writes(driver: &mut Driver, seed: u64) -> Vec<u8> {
     data
 }
 
-fn expect_writes(driver: &mut Driver, data: &[u8]) {
+pub fn expect_writes(driver: &mut Driver, data: &[u8]) {
     for queue in &mut driver.queues {
         let mut used: Vec<_> =
             (0..4).map(|_| queue.wait().map(|used| (used.slot, used.status)).unwrap()).collect();
@@ -341,15 +345,18 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
         c.signal("cs1", "-CONT");
         let held: Option<u64> = leases();
         assert!(round > 0 || held == Some(2), "the disks are kept for their guests");
-        driver.reconnect(&a).unwrap_or_else(|why| panic!("{how}: {why}"));
+        if how.starts_with('-') {
+            driver.reconnect(&a).unwrap_or_else(|why| panic!("{how}: {why}"));
+        }
         expect_writes(&mut driver, &data);
         assert_eq!(driver.generation(), Some(generation), "{how}");
         nbd = Nbd::connect(&b).unwrap_or_else(|why| panic!("{how}: {why}"));
         assert!(nbd.read(MIB - 4096, written.len()) == written, "{how}");
     }
 
-    // A new guest after a crash fences the old one.
-    d.crash();
+    // A new guest after a crash of both processes fences the old one.
+    d.end("-KILL");
+    d = Daemon::start(&c, "d");
     let mut newer = connect(&a);
     assert_eq!(write(&mut newer.queues[0], 0, &[7; 4096]), S_OK);
     assert_ne!(newer.generation(), Some(generation));
@@ -552,10 +559,9 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     let (serving, began) = (d.serving_pid(), Instant::now());
     send("-KILL", serving);
     let mut pauses: Vec<Duration> = std::thread::scope(|threads| {
-        let guests = drivers.iter_mut().zip(&paths).zip(&written).map(|((driver, socket), data)| {
+        let guests = drivers.iter_mut().zip(&written).map(|(driver, data)| {
             threads.spawn(move || {
                 wait_until("it has exited", TIMEOUT, || !is_running(serving as i32));
-                driver.reconnect(socket).unwrap();
                 expect_writes(driver, data);
                 began.elapsed()
             })

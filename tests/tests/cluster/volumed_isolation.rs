@@ -180,7 +180,6 @@ fn a_disk_that_crashes_the_daemon_twice_is_quarantined_until_it_is_attached_agai
     let mut guest = connect(&bad);
     expect_served(&mut guest, 1);
     abort_connection(&d);
-    guest.reconnect(&bad).unwrap();
     expect_served(&mut guest, 2);
     abort_connection(&d);
     wait_until("health names the disk", TIMEOUT, || {

@@ -104,6 +104,7 @@ features! {
     L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
+    L9 BootingSources "migrating a guest that has not started its disk";
     L9 CopyRates "telling the measured rates of copies";
     L9 CopyTurns "giving copies the time that the clients of another server leave";
     L9 Seats "giving a new disk the place of the one that it replaces";

@@ -210,7 +210,8 @@ impl Driver {
         let connection = Connection::open(socket).or_else(|_| Connection::open(socket))?;
         let old = std::mem::replace(&mut self.connection, connection).socket;
         self.log = None;
-        self.queues.iter().try_for_each(|queue| queue.epoll.delete(&old))?;
+        // This fails if the queues have not run on that connection.
+        self.queues.iter().for_each(|queue| _ = queue.epoll.delete(&old));
         Ok(old)
     }
 

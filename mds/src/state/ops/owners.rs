@@ -151,7 +151,16 @@ fn stand_by(
     let standby = Standby { claim: judged_claim(leases, standby.client, file, standby.claim), ..standby };
     check_generation(namespace, leases, file, standby.claim)?;
     let holder = holder_of(namespace, leases, file);
-    let counting = standbys(leases, file).collect();
+    let mut counting: Vec<Standby> = standbys(leases, file).collect();
+    // A target that finds no holder has its source among the standbys: a guest that boots, and must stay ahead of it.
+    if standby.is_announced
+        && holder.is_none()
+        && namespace.has(Feature::BootingSources)
+        && counting.iter().all(|other| !other.is_announced && other.client != standby.client)
+        && let Some(source) = counting.first_mut()
+    {
+        source.is_announced = true;
+    }
     leases.claimants_mut().add_standby(file, holder, counting, standby)
 }
 

@@ -1,6 +1,6 @@
 //! The supervisor of a mount: it keeps the mount's descriptors open, so that the process which serves them can be
 //! replaced after a crash or for an upgrade (docs/internals/takeover.md). It reads no request and knows no cluster.
-//! `pstorage-volumed` has the same supervisor, which keeps its listening sockets.
+//! `pstorage-volumed` has the same supervisor, which keeps its sockets and its guests' connections.
 //!
 //! Invariants:
 //! - a process is told to serve only when no thread of the one before it can act any more;
