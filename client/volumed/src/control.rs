@@ -4,7 +4,7 @@
 use super::listener::ACCEPT_AGAIN_AFTER;
 use super::spawn;
 use super::store::{Attachment, Options};
-use super::table::Table;
+use super::table::{NextGuest, Table};
 use crate::error::{Error, Result, at};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ const MAX_TRIES: usize = 5;
 #[derive(Serialize, Deserialize)]
 pub struct Command {
     pub cluster: String,
-    /// Inside the cluster.
+    /// Inside the cluster. For [`Action::GuestStatus`], an empty one means all disks.
     pub path: String,
     pub action: Action,
 }
@@ -40,8 +40,45 @@ pub enum Action {
     Attach(Options),
     /// The same for a guest that comes by a live migration.
     AttachIncoming(Options),
+    /// The same for a guest that continues from a saved state which matches the disk.
+    AttachRestored(Options),
     /// Answered by the attachments that it has removed.
     Detach { socket: Option<PathBuf>, force: bool },
+    /// Answered by a [`GuestStatus`] for each disk, or only for those at these sockets and devices.
+    GuestStatus { addresses: Vec<PathBuf> },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct GuestStatus {
+    pub path: String,
+    /// The socket or the block device.
+    pub address: PathBuf,
+    pub state: GuestState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GuestState {
+    /// The disk has no guest.
+    Unused,
+    Ok,
+    Waits,
+    /// The guest still runs, and can never use the disk again.
+    Lost,
+    /// Another host has the disk, and the socket closes each connection.
+    TakenOver,
+}
+
+impl GuestState {
+    pub fn name(self) -> &'static str {
+        match self {
+            GuestState::Unused => "unused",
+            GuestState::Ok => "ok",
+            GuestState::Waits => "waits",
+            GuestState::Lost => "lost",
+            GuestState::TakenOver => "taken-over",
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -110,9 +147,11 @@ fn answer(stream: &UnixStream, table: &Table) -> io::Result<()> {
         _ if cluster != table.cluster_name() => {
             reply::<()>(stream, Err(Error::OtherCluster(table.cluster_name().into())))
         }
-        Action::Attach(options) => reply(stream, table.attach(&path, options, false)),
-        Action::AttachIncoming(options) => reply(stream, table.attach(&path, options, true)),
+        Action::Attach(options) => reply(stream, table.attach(&path, options, NextGuest::Any)),
+        Action::AttachIncoming(options) => reply(stream, table.attach(&path, options, NextGuest::Incoming)),
+        Action::AttachRestored(options) => reply(stream, table.attach(&path, options, NextGuest::Restored)),
         Action::Detach { socket, force } => reply(stream, table.detach(&path, socket.as_deref(), force)),
+        Action::GuestStatus { addresses } => reply(stream, Ok(table.guest_status(&path, &addresses))),
     }
 }
 

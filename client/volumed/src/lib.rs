@@ -14,6 +14,8 @@
 //! | [`listener`], [`guests`], [`guest_file`] | a socket, and which of its processes are the guest |
 //! | [`ublk_queues`] | the requests of a block device, and the commands that wait for them |
 //! | [`quarantine`] | disks that have crashed the daemon |
+//! | [`taken_over`] | the sockets of disks that other hosts have now |
+//! | [`troubles`] | guests that have lost their disks or wait for them |
 //! | [`report`] | each disk's counters, for the master and for Prometheus |
 //!
 //! None of these is on the path of a request, except [`ublk_queues`].
@@ -35,10 +37,13 @@ pub mod single;
 mod sockets;
 pub mod store;
 mod table;
+mod taken_over;
+mod troubles;
 mod ublk;
 mod ublk_queues;
 
 pub use error::{Error, Result};
+pub use ublk::link_of as device_link;
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;

@@ -3,23 +3,27 @@
 //!
 //! In one case the record decides: a disk that another host has taken over is detached here, once it has no guest.
 
+use crate::control::GuestState;
 use crate::disk::{Disk, Host, writable_files};
 use crate::error::Result;
 use crate::spawn;
 use crate::table::Table;
+use crate::troubles::guest_state;
+use admin::mds_link::MdsLink;
 use client::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 use wire::mds_api::{
-    AttachmentChange, AttachmentRecord, AttachmentState, Export, HostRequest, MdsRequest, recorded_volumes,
+    AttachmentChange, AttachmentRecord, AttachmentState, Export, HostRequest, MdsReply, MdsRequest,
+    recorded_volumes,
 };
 use wire::{Feature, FileId, ROOT};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// Other hosts, and a recovery of the metadata, change the records too.
-const READ_EVERY: Duration = Duration::from_secs(15);
+pub(crate) const READ_EVERY: Duration = Duration::from_secs(15);
 /// How long a command waits until its result is recorded.
 const RECORD_WITHIN: Duration = Duration::from_secs(5);
 
@@ -28,15 +32,64 @@ type Records = BTreeMap<(FileId, String, bool), AttachmentRecord>;
 
 /// The records of this daemon at or below `top`. There are none below the feature level that has them.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
+    match cluster.stamp()?.level.has(Feature::RecordedOwners) {
+        true => read_with(host, top, |request| cluster.mds(request)),
+        false => Ok(Records::new()),
+    }
+}
+
+fn read_with<E>(
+    host: &Host,
+    top: FileId,
+    ask: impl FnMut(MdsRequest) -> std::result::Result<MdsReply, E>,
+) -> std::result::Result<Records, E> {
     let mut records = Records::new();
-    if cluster.stamp()?.level.has(Feature::RecordedOwners) {
-        for volume in recorded_volumes(top, &host.name, |request| cluster.mds(request))?.unwrap_or_default() {
-            for record in volume.records.into_iter().filter(|record| record.daemon == host.daemon) {
-                records.insert((volume.file, record.socket.clone(), record.is_read_only), record);
-            }
+    for volume in recorded_volumes(top, &host.name, ask)?.unwrap_or_default() {
+        for record in volume.records.into_iter().filter(|record| record.daemon == host.daemon) {
+            records.insert((volume.file, record.socket.clone(), record.is_read_only), record);
         }
     }
     Ok(records)
+}
+
+/// The host that has a disk in place of this daemon: at best one whose guest owns it, and at the same socket.
+fn heir_of<E>(
+    file: FileId,
+    own: &AttachmentRecord,
+    ask: impl FnMut(MdsRequest) -> std::result::Result<MdsReply, E>,
+) -> Option<String> {
+    let records = recorded_volumes(file, "", ask).ok()??.into_iter().flat_map(|volume| volume.records);
+    let likeness = |record: &AttachmentRecord| {
+        let is_owner = record.state == AttachmentState::Owned && !record.is_read_only;
+        (is_owner, record.socket == own.socket, record.host == own.host)
+    };
+    let others = records.filter(|record| record.state != AttachmentState::TakenOver);
+    others.max_by_key(likeness).map(|record| record.host)
+}
+
+/// A fenced host gives up the sockets that were taken over too, so that no guest which starts there waits for the end of the
+/// fence. The recorder removes their records when there is a session.
+pub(crate) fn give_up_without_session(link: &mut MdsLink, table: &Table, host: &Host) -> admin::Result<()> {
+    let records = read_with(host, ROOT, |request| link.ask(&request))?;
+    let mut gone = Vec::new();
+    for disk in table.disks() {
+        let file = disk.attachment.file();
+        let own = disk.record();
+        let recorded = records.get(&(file, own.socket.clone(), own.is_read_only));
+        if recorded.is_some_and(|record| record.state == AttachmentState::TakenOver)
+            && !own.socket.is_empty()
+            && guest_state(&disk, table.is_host_fenced()) == GuestState::Unused
+        {
+            gone.push((disk, heir_of(file, &own, |request| link.ask(&request))));
+        }
+    }
+    // With a session, a command may have attached one of them again meanwhile.
+    if (host.cluster().is_none() || table.is_host_fenced())
+        && let Err(error) = table.give_up(gone)
+    {
+        tracing::warn!(%error, "taken_over_disks_not_detached");
+    }
+    Ok(())
 }
 
 /// A command that waits until its result is recorded.
@@ -138,6 +191,7 @@ impl Recorder {
                 std::mem::take(&mut self.known)
             }
         };
+        let mut gone = Vec::new();
         for (is_requested, disk) in disks {
             let file = disk.attachment.file();
             let mut record = disk.record();
@@ -148,8 +202,7 @@ impl Recorder {
                     send(cluster, AttachmentChange::Remove(record.clone()).request(file))?
                 }
                 Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
-                    tracing::warn!(path = disk.attachment.path, "disk_taken_over: another host has it now");
-                    table.remove(&[disk])?;
+                    gone.push((disk, heir_of(file, &record, |request| cluster.mds(request))));
                     continue;
                 }
                 // Its guest is not known yet.
@@ -161,6 +214,7 @@ impl Recorder {
             }
             self.known.insert(key, record);
         }
+        table.give_up(gone)?;
         stale.into_iter().try_for_each(|((file, ..), record)| {
             send(cluster, AttachmentChange::Remove(record).request(file))
         })

@@ -2,6 +2,7 @@
 
 use super::disk::{Disk, Host, writable_files};
 use super::table::Table;
+use super::troubles::Watch;
 use super::{lock, spawn};
 use crate::error::Result;
 use crate::program::Arguments;
@@ -12,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use wire::FileId;
 use wire::mds_api::{
     MAX_SLOW_REQUESTS, MdsReply, SlowRequest, VolumeLoad, VolumeReply, VolumeReport, VolumeRequest,
 };
 use wire::usage::FileCounts;
+use wire::{FileId, Status};
 
 /// How long a request stays among the slowest.
 const SLOWEST_OF_MS: u64 = 10 * 60_000;
@@ -134,6 +135,8 @@ impl Reporter {
                 door.open(labels, source);
             }
         })?;
+        let access = admin::Access { cluster: arguments.cluster.clone(), etc: arguments.etc.clone() };
+        Watch::start(table.clone(), host.clone(), access)?;
         spawn("report", move || {
             loop {
                 self.step(&table, &host);
@@ -152,6 +155,7 @@ impl Reporter {
             Ok(Event::Changed(waiter)) => self.report(table, host, Some(waiter)),
             Ok(Event::Answered(reply)) => {
                 self.unanswered -= 1;
+                table.note_fence(reply.as_ref().is_err_and(|why| why.status() == Some(Status::HostFenced)));
                 // Before `upgrade --finalize` the client itself refuses the report.
                 let Ok(MdsReply::Volumes(reply)) = reply else { return };
                 let VolumeReply::Resizes(resizes) = *reply else { return };

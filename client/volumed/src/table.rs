@@ -4,19 +4,22 @@
 //! - a command is answered only when the store shows its result;
 //! - two disks that [conflict](Attachment::conflicts_with) never run together, also while one of them drains.
 
-use super::control::Attached;
+use super::control::{Attached, GuestState, GuestStatus};
 use super::disk::{Disk, Host, Origin};
 use super::frontend::Stop;
 use super::records::Requests;
 use super::report::Events;
 use super::store::{Attachment, Endpoint, Options, Store};
+use super::taken_over::{TakenDisk, TakenOver};
+use super::troubles::guest_state;
 use super::{lock, spawn};
 use crate::error::{Error, Result};
 use client::{Cluster, Volume};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use wire::mds_api::{AttachmentState, MAX_ATTACHMENTS};
 use wire::{ClusterId, FileId};
@@ -28,6 +31,14 @@ const RESOLVE_WITHIN: Duration = Duration::from_secs(5);
 /// How long `detach` waits for the requests in flight, and for the release of the lease.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 
+/// What an attach says about the disk's next guest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextGuest {
+    Any,
+    Incoming,
+    Restored,
+}
+
 pub(super) struct Table {
     cluster_name: String,
     store: Store,
@@ -37,6 +48,9 @@ pub(super) struct Table {
     disks: Mutex<Vec<Arc<Disk>>>,
     /// Detached, with requests in flight.
     draining: Arc<Mutex<Vec<Arc<Disk>>>>,
+    taken_over: Arc<TakenOver>,
+    /// By the master's last answer.
+    is_host_fenced: AtomicBool,
     /// Held while the store and `disks` change. True: the daemon ends.
     changing: Mutex<bool>,
 }
@@ -50,6 +64,7 @@ impl Table {
         events: Events,
         records: Requests,
     ) -> Result<Table> {
+        let taken_over = TakenOver::start(host.clone(), &attachments)?;
         let disks: Vec<_> = attachments
             .into_iter()
             .map(|attachment| Disk::new(attachment, host.clone(), Origin::Stored))
@@ -67,6 +82,8 @@ impl Table {
             records,
             disks,
             draining: Arc::default(),
+            taken_over,
+            is_host_fenced: AtomicBool::new(false),
             changing: Mutex::new(false),
         })
     }
@@ -81,6 +98,33 @@ impl Table {
 
     pub fn disks_of(&self, files: &BTreeSet<FileId>) -> Vec<Arc<Disk>> {
         lock(&self.disks).iter().filter(|disk| files.contains(&disk.attachment.file())).cloned().collect()
+    }
+
+    pub fn is_host_fenced(&self) -> bool {
+        self.is_host_fenced.load(Relaxed)
+    }
+
+    pub fn note_fence(&self, is_fenced: bool) {
+        self.is_host_fenced.store(is_fenced, Relaxed);
+    }
+
+    /// Of the disks that were attached under `path` and are at one of the `addresses`. Either means all if it is empty.
+    pub fn guest_status(&self, path: &str, addresses: &[PathBuf]) -> Vec<GuestStatus> {
+        let is_meant = |its_path: &str, address: &Path| {
+            (path.is_empty() || its_path == path)
+                && (addresses.is_empty() || addresses.iter().any(|asked| asked == address))
+        };
+        let describe = |disk: Arc<Disk>| {
+            let path = &disk.attachment.path;
+            let address = disk.address();
+            let link = disk.frontend().and_then(|frontend| frontend.device()).map(|(_, link)| link);
+            (is_meant(path, &address) || link.is_some_and(|link| is_meant(path, &link))).then(|| {
+                GuestStatus { path: path.clone(), address, state: guest_state(&disk, self.is_host_fenced()) }
+            })
+        };
+        let taken = self.taken_over.find(is_meant).into_iter();
+        let taken = taken.map(|(path, address)| GuestStatus { path, address, state: GuestState::TakenOver });
+        self.disks().into_iter().filter_map(describe).chain(taken).collect()
     }
 
     /// Whether its disks are all that the daemon is meant to serve.
@@ -140,11 +184,11 @@ impl Table {
         Ok(())
     }
 
-    pub fn attach(&self, path: &str, mut options: Options, is_incoming: bool) -> Result<Attached> {
+    pub fn attach(&self, path: &str, mut options: Options, next: NextGuest) -> Result<Attached> {
         let (file, is_in_snapshot) = self.resolve(path)?;
         options.read_only |= is_in_snapshot;
         // Readers share a disk, so they have nothing to wait for.
-        let is_incoming = is_incoming && !options.read_only;
+        let is_incoming = next == NextGuest::Incoming && !options.read_only;
         if is_incoming
             && self
                 .ask(path, CLUSTER_WITHIN, |cluster, path| {
@@ -168,6 +212,9 @@ impl Table {
             tracing::info!(path, endpoint = %disk.attachment.options.endpoint, "attached");
         } else if is_incoming {
             frontend.announce()?;
+        }
+        if next == NextGuest::Restored {
+            frontend.expect_restored_guest();
         }
         self.tell_master(std::slice::from_ref(&disk));
         let (attachment, size_bytes) =
@@ -237,6 +284,7 @@ impl Table {
         if *is_ending {
             return Err(Error::Stopping);
         }
+        self.taken_over.remove(|taken| taken.socket() == new.options.endpoint.socket());
         let disk = Disk::new(new, self.host.clone(), origin);
         disk.listen()?;
         disks.push(disk.clone());
@@ -247,16 +295,23 @@ impl Table {
 
     /// Removes the attachments of a file, or only the one at `socket`, and returns them.
     pub fn detach(&self, path: &str, socket: Option<&Path>, force: bool) -> Result<Vec<Attachment>> {
+        let is_meant = |attachment: &Attachment| {
+            attachment.path == path && (socket.is_none() || attachment.options.endpoint.socket() == socket)
+        };
+        let taken = self.taken_over.remove(|taken| is_meant(&taken.attachment));
+        if !taken.is_empty() && !self.disks().iter().any(|disk| is_meant(&disk.attachment)) {
+            return Ok(taken);
+        }
         let disks = self.meant_by(path, socket)?;
         if let Some(used) = disks.iter().find(|disk| !force && disk.has_guest()) {
             return Err(Error::InUse { path: path.into(), address: used.address() });
         }
         if disks.is_empty() {
-            return Ok(Vec::new());
+            return Ok(taken);
         }
         self.remove(&disks)?;
         self.tell_master(&disks);
-        Ok(disks.iter().map(|disk| disk.attachment.clone()).collect())
+        Ok(disks.iter().map(|disk| disk.attachment.clone()).chain(taken).collect())
     }
 
     /// The attachments of the file that has this path now. The path that one was attached with counts in an outage, if no
@@ -287,9 +342,34 @@ impl Table {
         Ok(named)
     }
 
-    pub fn remove(&self, gone: &[Arc<Disk>]) -> Result {
-        let (drained, hear) = sync_channel::<()>(0);
+    /// Detaches disks that other hosts have taken over, each with that host if it is known. Their sockets stay.
+    pub fn give_up(&self, mut gone: Vec<(Arc<Disk>, Option<String>)>) -> Result {
         let in_turn = lock(&self.changing);
+        let disks = self.disks();
+        // A command may have come since the records were read.
+        gone.retain(|(disk, _)| !disk.is_requested() && disks.iter().any(|other| Arc::ptr_eq(other, disk)));
+        if gone.is_empty() || *in_turn {
+            return Ok(());
+        }
+        let mut taken = Vec::new();
+        for (disk, by) in &gone {
+            let disk = TakenDisk { attachment: disk.attachment.clone(), by: by.clone() };
+            tracing::warn!(path = disk.attachment.path, by = disk.heir(), "disk_taken_over");
+            // Another daemon of this host needs the socket's path.
+            if by.as_ref() != Some(&self.host.name) {
+                taken.push(disk);
+            }
+        }
+        self.taken_over.add(taken);
+        self.remove_in_turn(&gone.into_iter().map(|(disk, _)| disk).collect::<Vec<_>>(), in_turn)
+    }
+
+    pub fn remove(&self, gone: &[Arc<Disk>]) -> Result {
+        self.remove_in_turn(gone, lock(&self.changing))
+    }
+
+    fn remove_in_turn(&self, gone: &[Arc<Disk>], in_turn: MutexGuard<'_, bool>) -> Result {
+        let (drained, hear) = sync_channel::<()>(0);
         let (gone, left): (Vec<_>, _) =
             self.disks().into_iter().partition(|disk| gone.iter().any(|gone| Arc::ptr_eq(gone, disk)));
         self.save(left)?;
@@ -304,6 +384,7 @@ impl Table {
                 drop(drained);
             })?;
         }
+        self.taken_over.listen();
         drop((in_turn, drained));
         let _ = hear.recv_timeout(DRAIN_WITHIN); // In an outage the disks drain later.
         Ok(())

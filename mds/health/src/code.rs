@@ -115,6 +115,12 @@ codes! {
          remove the old one (volume detach --lost-host HOST, or pstorage-iscsi unregister -f --host HOST)";
     DiskQuarantined "DISK_QUARANTINED" Error
         "see the daemon's log on that host, stop the guest or upgrade the daemon, and repeat the disk's 'volume attach'";
+    GuestWithoutDisk "GUEST_WITHOUT_DISK" Error
+        "end these guests ('virsh destroy'), and start them anew unless they run on another host; if their host is fenced, \
+         first run 'pstorage volume attach --from-host HOST' on the host that is to run them";
+    GuestWaiting "GUEST_WAITING" Warning
+        "end the waiting guest, or the program that writes its disk; for a fenced host run 'pstorage host unfence HOST' on \
+         another one; in other cases the daemon's log on the guest's host has the reason";
     LicenseGrace "LICENSE_GRACE" Warning
         "install a valid license (load-license or update-license); 'stat-license' shows the details";
     LicenseInvalid "LICENSE_INVALID" Error
@@ -142,7 +148,7 @@ codes! {
     MixedVersions "MIXED_VERSIONS" Warning
         "finish the upgrade, one host after the other; 'pstorage upgrade' lists all programs";
     HostFenced "HOST_FENCED" Warning
-        "when the host's old guests have ended, run 'pstorage host unfence HOST'; Pacemaker does that when the host rejoins";
+        "when the host's old guests have ended, run 'pstorage host unfence HOST' on another host; Pacemaker does that when the host rejoins";
     HostInMaintenance "HOST_IN_MAINTENANCE" Warning
         "when the work is done, run 'pstorage maintenance stop HOST'";
 }

@@ -84,6 +84,9 @@ pub struct Facts {
     pub fenced_hosts: Vec<String>,
     /// The path and the host of each disk that has crashed its daemon twice.
     pub quarantined: Vec<(String, String)>,
+    /// Guests that can never use their disks again, and those that wait for them.
+    pub lost_guests: TroubledGuests,
+    pub waiting_guests: TroubledGuests,
     /// Names of the hosts in maintenance, and the clients that run on each.
     pub maintenance: Vec<String>,
     pub services_in_maintenance: Vec<Vec<HostService>>,
@@ -99,6 +102,31 @@ pub struct Facts {
     pub late_schedules: Option<(usize, Duration)>,
     /// Paths whose last scheduled snapshot has failed, each with the reason if that may be shown.
     pub failed_snapshots: Vec<(String, Option<String>)>,
+}
+
+#[derive(Clone, Default, Debug)]
+pub struct TroubledGuests {
+    /// A guest counts once for each disk.
+    pub count: usize,
+    /// The first [`crate::MAX_NAMED`].
+    pub named: Vec<TroubledGuest>,
+}
+
+#[derive(Clone, Debug)]
+pub struct TroubledGuest {
+    /// Of its disk.
+    pub path: String,
+    pub host: String,
+    pub circumstance: Option<Circumstance>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Circumstance {
+    HostFenced,
+    /// The host is fenced and does not report, so the guest may have ended with it.
+    HostSilent,
+    /// A program on this host has the disk open for writing.
+    WrittenOn(String),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -21,7 +21,7 @@ mod rules;
 
 pub use cause::Cause;
 pub use code::Code;
-pub use facts::{Backup, ClockOwner, Facts, Placed};
+pub use facts::{Backup, Circumstance, ClockOwner, Facts, Placed, TroubledGuest, TroubledGuests};
 pub use headroom::{Loss, MAX_REPLICA_BYTES, Room, worst_loss};
 pub use journal::Journal;
 pub use outage::overview;

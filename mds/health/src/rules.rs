@@ -1,7 +1,7 @@
 //! The rules that raise conditions, and the words for their causes.
 
 use crate::policy::{attributes, why_uncodable, why_unmet};
-use crate::{ClockOwner, Code, Facts};
+use crate::{Circumstance, ClockOwner, Code, Facts, TroubledGuest, TroubledGuests};
 use base::plural;
 use host::output::one_line;
 use std::collections::{HashMap, HashSet};
@@ -522,6 +522,8 @@ impl Rules<'_> {
             "not served, as they crashed their daemon twice: ",
             quarantined.collect(),
         );
+        self.raise_for(Code::GuestWithoutDisk, "guests have lost their disks: ", guests(&facts.lost_guests));
+        self.raise_for(Code::GuestWaiting, "guests wait for their disks: ", guests(&facts.waiting_guests));
         let in_maintenance = |(at, host): (usize, &String)| {
             let services = facts.services_in_maintenance.get(at).into_iter().flatten();
             let busy = services.filter(|service| service.files_in_use > 0);
@@ -536,6 +538,19 @@ impl Rules<'_> {
         let hosts = facts.maintenance.iter().enumerate().map(in_maintenance).collect();
         self.raise_for(Code::HostInMaintenance, "in maintenance: ", hosts);
     }
+}
+
+/// Those beyond the named ones are only counted.
+fn guests(guests: &TroubledGuests) -> Vec<String> {
+    let describe = |TroubledGuest { path, host, circumstance }: &TroubledGuest| match circumstance {
+        None => format!("{path} on {host}"),
+        Some(Circumstance::HostFenced) => format!("{path} on {host} (fenced)"),
+        Some(Circumstance::HostSilent) => format!("{path} on {host} (fenced and silent)"),
+        Some(Circumstance::WrittenOn(writer)) => format!("{path} on {host} (written on {writer})"),
+    };
+    let mut names: Vec<String> = guests.named.iter().map(describe).collect();
+    names.resize(guests.count, String::new());
+    names
 }
 
 fn name(cs: &CsInfo) -> String {

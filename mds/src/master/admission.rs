@@ -6,6 +6,7 @@
 //! - a request that has waited passes all checks again, so each check must be safe to repeat.
 
 use super::Master;
+use super::clients::guests::GUESTS_REPORTED_AFTER;
 use super::clients::volumes;
 use super::cluster::events::COMPLAIN_AGAIN;
 use super::cluster::{nodes, quorum, recovery, upgrade};
@@ -14,7 +15,9 @@ use super::waiting::Deadline;
 use crate::server::{Asker, Context};
 use crate::state::{Refusal, queries};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, KeyStep, LeaseMode, MdsRequest, Severity, SnapshotRequest, VolumeRequest};
+use wire::mds_api::{
+    ClientNote, FenceRequest, KeyStep, LeaseMode, MdsRequest, Severity, SnapshotRequest, VolumeRequest,
+};
 use wire::{ClientId, FileId, LeaseId, Status};
 
 /// How long a request to open a file for writing waits for clients that only read it.
@@ -93,6 +96,7 @@ impl Master {
         // Preconditions need the sizes of the trees, and to know which servers are up.
         self.check_new_master(request, deadline, cx)?;
         self.check_preconditions(asker, request, cx)?;
+        self.check_old_guests(request, cx)?;
 
         // Last, because a writer's turn is granted for the next log entry.
         self.check_holders(request, deadline, cx)
@@ -134,6 +138,17 @@ impl Master {
             return wait(Wait::Tick);
         }
         Ok(())
+    }
+
+    /// A host that is still silent when it could have reported is unfenced: it may have been rebooted.
+    fn check_old_guests(&self, request: &MdsRequest, cx: &Context<'_>) -> Verdict {
+        let MdsRequest::Fences(request) = request else { return Ok(()) };
+        let FenceRequest::UnfenceUnlessGuests { host, .. } = &**request else { return Ok(()) };
+        let Some(fence) = cx.state.leases().fences().of(host) else { return Ok(()) };
+        self.volumes.guests.check_none_lost(host)?;
+        let fenced_for = Duration::from_millis(cx.wall_ms().abs_diff(fence.since_ms));
+        let is_early = fenced_for.min(cx.now().since(self.since)) < GUESTS_REPORTED_AFTER;
+        if is_early { wait(Wait::Tick) } else { Ok(()) }
     }
 
     /// The checks that only one kind of request has.

@@ -103,6 +103,8 @@ impl Report<'_, '_> {
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             quarantined: self.quarantined(shows_paths),
+            lost_guests: self.lost_guests(shows_paths),
+            waiting_guests: self.waiting_guests(shows_paths),
             unserved: self.unserved(&services, shows_paths),
             fenced_hosts: cx.state.leases().fences().iter().map(|(host, _)| host.clone()).collect(),
             maintenance: maintenance.iter().map(|m| m.host.clone()).collect(),
@@ -151,7 +153,7 @@ impl Report<'_, '_> {
         stat.cs.iter().filter_map(notable).collect()
     }
 
-    fn name(&self, file: FileId, shows_paths: bool) -> String {
+    pub(super) fn name(&self, file: FileId, shows_paths: bool) -> String {
         if shows_paths { self.cx.state.path_of(file) } else { format!("file {file}") }
     }
 

@@ -9,6 +9,7 @@ pub mod copy_time;
 pub mod counting;
 mod due;
 mod explain;
+mod guests;
 mod health;
 mod metrics;
 pub mod protection;

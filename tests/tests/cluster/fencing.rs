@@ -13,7 +13,7 @@ use wire::Status;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a line of shell that finds the agents and the cluster.
-fn shell(c: &Cluster, line: &str) -> Ended {
+pub fn shell(c: &Cluster, line: &str) -> Ended {
     let path = format!(
         "{}:{}/../packaging/pacemaker:/usr/bin:/bin",
         programs().display(),
@@ -69,7 +69,7 @@ fn a_fenced_host_changes_nothing_until_it_is_unfenced() {
     assert_eq!(client_on(&c, &here).err().and_then(|why| why.status()), Some(Status::HostFenced));
     c.admin(&["check-metadata"]);
 
-    c.admin(&["host", "unfence", &here]);
+    c.admin(&["host", "unfence", &here, "--force"]);
     wait_until("the mount has found the master again", TIMEOUT, || {
         let is_mount = |client: &serde_json::Value| client["mount_point"] == c.dir.path("mnt");
         c.json(&["stat"])["clients"].as_array().unwrap().iter().any(is_mount)

@@ -6,6 +6,7 @@ use crate::{Context, Outcome, tables, unexpected_answer};
 use serde_json::json;
 use shards::host::host_name;
 use std::time::Duration;
+use wire::Feature;
 use wire::mds_api::{FenceRequest, KnownHost, MdsReply};
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -22,12 +23,16 @@ pub enum Action {
         #[arg(short = 'f', long)]
         force: bool,
     },
-    /// Lets a fenced host use the cluster again. Files that it had open must be opened anew.
+    /// Lets a fenced host use the cluster again. Files that it had open must be opened anew. Refused on that host itself, and
+    /// while guests that have lost their disks still run there.
     ///
     /// Example: pstorage -c pcs1 host unfence node3
     Unfence {
         /// Name of the host, as in 'host list'.
         host: String,
+        /// Also on the fenced host itself, and although its old guests still run.
+        #[arg(short = 'f', long)]
+        force: bool,
     },
     /// Prints 'fenced', 'fencing' or 'unfenced'.
     ///
@@ -64,13 +69,7 @@ pub fn host(context: &Context, action: Action) -> Outcome {
             }
             context.tell(facts(&known), &format!("{host} is fenced. Its guests can be started elsewhere."))
         }
-        Action::Unfence { host } => {
-            let mut link = context.link()?;
-            let known = await_fence(&mut link, &host)?;
-            link.ask(&FenceRequest::Unfence { host: host.clone(), by: host_name() }.into())?;
-            let outcome = if known.fence.is_some() { "is unfenced" } else { "was not fenced" };
-            context.tell(facts(&KnownHost { fence: None, ..known }), &format!("{host} {outcome}."))
-        }
+        Action::Unfence { host, force } => unfence(context, &host, force),
         Action::Status { host } => {
             let known = find(&mut context.link()?, &host)?;
             context.tell(facts(&known), state(&known))
@@ -80,6 +79,25 @@ pub fn host(context: &Context, action: Action) -> Outcome {
             context.tell_page(json!({ "hosts": hosts.iter().map(facts).collect::<Vec<_>>() }), &table(&hosts))
         }
     }
+}
+
+fn unfence(context: &Context, host: &str, force: bool) -> Outcome {
+    let mut link = context.link()?;
+    let known = await_fence(&mut link, host)?;
+    let by = host_name();
+    if known.fence.is_some() && by.eq_ignore_ascii_case(host) && !force {
+        return Err(format!(
+            "{host} can't unfence itself, because its guests may run elsewhere by now: end its old guests, and then run \
+             this command on another host, or add --force"
+        ));
+    }
+    let request = match !force && link.stamp().level.has(Feature::GuestReports) {
+        true => FenceRequest::UnfenceUnlessGuests { host: host.into(), by },
+        false => FenceRequest::Unfence { host: host.into(), by },
+    };
+    link.ask(&request.into())?;
+    let outcome = if known.fence.is_some() { "is unfenced" } else { "was not fenced" };
+    context.tell(facts(&KnownHost { fence: None, ..known }), &format!("{host} {outcome}."))
 }
 
 fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {

@@ -144,7 +144,7 @@ crate::variant_levels! {
     Explanation { L1: File, Chunk, Cs; }
     FailureDomain { L1: Disk, Host, Rack, Row, Room; }
     Fate { L7: WritesWait, WritesStall, Unavailable, Lost; }
-    FenceRequest { L8: Fence, Unfence, List, Declare; }
+    FenceRequest { L8: Fence, Unfence, List, Declare; L9: UnfenceUnlessGuests; }
     FileKind { L1: File, Directory, Symlink, Special(inner); }
     FragmentState { L5: Ok, Writing, Damaged, Down, Lost; }
     Freshness { L7: Current, Stale, Partial; }
@@ -187,8 +187,8 @@ crate::variant_levels! {
     UsageReply { L4: BusiestFiles, Quota; L9: Records, Spaces; }
     UsageRequest { L4: Report, BusiestFiles, Space; L9: Account, Records, Spaces; }
     VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
-    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; }
-    VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; }
+    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; L9: GuestsNoted; }
+    VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; L9: Guests; }
     AttachmentChange { L8: Put, Remove, Announce, CancelAnnouncement; }
     AttachmentState { L8: Attached, Owned, Incoming, Fenced, TakenOver; }
     WhatIfReply { L7: Page, Paths; L9: Rates; }

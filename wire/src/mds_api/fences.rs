@@ -16,6 +16,10 @@ pub enum FenceRequest {
     List,
     /// Names the host of a connection without a session, before it changes a file. Answered by Done.
     Declare { host: String },
+
+    // Protocol 10.
+    /// As `Unfence`, but refused with `FileBusy` while the host reports guests that have lost their disks.
+    UnfenceUnlessGuests { host: String, by: String },
 }
 
 impl From<FenceRequest> for MdsRequest {
@@ -49,5 +53,7 @@ pub fn is_host_name(name: &str) -> bool {
 
 /// The detail of [`crate::Status::HostFenced`].
 pub fn fenced_text(host: &str) -> String {
-    format!("the host {host} is fenced: end its guests, and then run 'pstorage host unfence {host}'")
+    format!(
+        "the host {host} is fenced: end its guests, and then run 'pstorage host unfence {host}' on another host"
+    )
 }

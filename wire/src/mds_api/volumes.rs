@@ -34,6 +34,23 @@ pub enum VolumeRequest {
     /// As `List`, for the recorded attachments: those of one `host`, unless that is empty. Answered by
     /// [`VolumeReply::Records`].
     Records { top: FileId, after: FileId, host: String },
+
+    // Protocol 10.
+    /// It needs no session, so a fenced host can send it too. Answered by [`VolumeReply::GuestsNoted`].
+    Guests(Box<GuestReport>),
+}
+
+/// All guests of a daemon that can't use their disks. The daemon repeats it every second while there are any, or while it has
+/// no session.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct GuestReport {
+    pub host: String,
+    /// The daemon's name among the programs of its host.
+    pub daemon: String,
+    /// Disks whose guests still run, and can never use them again.
+    pub lost: Vec<FileId>,
+    /// Disks for which guests have waited for some seconds.
+    pub waiting: Vec<FileId>,
 }
 
 impl From<VolumeRequest> for MdsRequest {
@@ -59,6 +76,12 @@ pub enum VolumeReply {
     Records {
         volumes: Vec<RecordedVolume>,
         next: Option<FileId>,
+    },
+
+    // Protocol 10.
+    /// `is_fenced`: the host that has reported is.
+    GuestsNoted {
+        is_fenced: bool,
     },
 }
 

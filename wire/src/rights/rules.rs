@@ -217,7 +217,7 @@ impl MdsRequest {
             },
 
             R::Fences(request) => Demand::of(match **request {
-                FenceRequest::Fence { .. } | FenceRequest::Unfence { .. } => Roles::FENCE,
+                FenceRequest::Fence { .. } | FenceRequest::Unfence { .. } | FenceRequest::UnfenceUnlessGuests { .. } => Roles::FENCE,
                 FenceRequest::List => STATUS.with(Roles::FENCE),
                 FenceRequest::Declare { .. } => Roles::EVERY,
             }),
@@ -241,6 +241,7 @@ impl MdsRequest {
             R::Volumes(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
                 VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Demand::of(CLIENT).by(client),
+                VolumeRequest::Guests(_) => Demand::of(CLIENT),
                 VolumeRequest::List { top, .. } | VolumeRequest::Records { top, .. } => Demand::reads(top),
                 VolumeRequest::Grow { file, .. } => Demand::writes(file),
                 VolumeRequest::Change { client, file, change } => {

@@ -2,7 +2,9 @@
 
 use super::golden::{Sample, sample};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
-use crate::mds_api::{ClientNote, WhatIfReply, WhatIfRequest};
+use crate::mds_api::{
+    ClientNote, FenceRequest, GuestReport, VolumeReply, VolumeRequest, WhatIfReply, WhatIfRequest,
+};
 use crate::space::{ChunkCount, CountOrder, CountQuery, CountReport, Counted, FileSpace};
 use crate::turn::CopyTurn;
 use crate::usage::records::{Activity, RecordKey, RecordPage, RecordQuery, UsageRecord};
@@ -33,6 +35,8 @@ pub(super) fn samples() -> Vec<Sample> {
         RecordPage { records: vec![record], next: Some(key.clone()), open_hour: 18, damaged_hour: Some(19) };
     let records = RecordQuery { top: FileId(20), path: "/b".into(), after: key, end_hour: 21 };
     let space = FileSpace { used_bytes: 1, own_bytes: 2, snapshots_bytes: 3 };
+    let guests =
+        GuestReport { host: "a".into(), daemon: "b".into(), lost: vec![FileId(1)], waiting: vec![FileId(2)] };
     let mut stored = Head::new(Kind::Stored, 0);
     CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
     vec![
@@ -52,6 +56,12 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("UsageReply::Spaces", UsageReply::Spaces(vec![space])),
         sample("WhatIfRequest::Rates", WhatIfRequest::Rates),
         sample("WhatIfReply::Rates", WhatIfReply::Rates(vec![(CsId(1), 2)])),
+        sample("VolumeRequest::Guests", VolumeRequest::Guests(Box::new(guests))),
+        sample("VolumeReply::GuestsNoted", VolumeReply::GuestsNoted { is_fenced: true }),
+        sample(
+            "FenceRequest::UnfenceUnlessGuests",
+            FenceRequest::UnfenceUnlessGuests { host: "a".into(), by: "b".into() },
+        ),
         Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
         Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
     ]

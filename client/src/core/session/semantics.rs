@@ -92,7 +92,10 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
             VolumeRequest::Report { client, .. }
             | VolumeRequest::Quarantined { client, .. }
             | VolumeRequest::Change { client, .. } => Some(client),
-            VolumeRequest::List { .. } | VolumeRequest::Records { .. } | VolumeRequest::Grow { .. } => None,
+            VolumeRequest::List { .. }
+            | VolumeRequest::Records { .. }
+            | VolumeRequest::Grow { .. }
+            | VolumeRequest::Guests(_) => None,
         },
         _ => None,
     }

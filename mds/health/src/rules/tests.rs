@@ -249,6 +249,16 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (DiskQuarantined, "degraded", "/disk on a", |_, f| {
             f.quarantined = vec![("/disk".into(), "a".into())]
         }),
+        (GuestWithoutDisk, "degraded", "/disk on a (fenced) and 19990 more", |_, f| {
+            let circumstance = Some(Circumstance::HostFenced);
+            let guest = TroubledGuest { path: "/disk".into(), host: "a".into(), circumstance };
+            f.lost_guests = TroubledGuests { count: 20_000, named: vec![guest; MAX_NAMED] }
+        }),
+        (GuestWaiting, "degraded", "/disk on a (written on b)", |_, f| {
+            let circumstance = Some(Circumstance::WrittenOn("b".into()));
+            let guest = TroubledGuest { path: "/disk".into(), host: "a".into(), circumstance };
+            f.waiting_guests = TroubledGuests { count: 1, named: vec![guest] }
+        }),
         (DiskNotServed, "degraded", "/disk (gateway on old)", |_, f| {
             let export =
                 wire::mds_api::Export { host: "old".into(), program: "gateway".into(), has_failover: true };

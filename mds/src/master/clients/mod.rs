@@ -1,6 +1,7 @@
 //! The clients, their hosts, and what they hold.
 
 pub mod delegations;
+pub mod guests;
 pub mod hosts;
 pub mod leases;
 pub mod locks;

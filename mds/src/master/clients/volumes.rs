@@ -1,5 +1,6 @@
 //! The attached disks, as their daemons report them, and the resizes that wait for a daemon's next report.
 
+use super::guests::GuestReports;
 use super::hosts::DaemonExports;
 use crate::server::{Asker, Context};
 use crate::state::{Refusal, State, queries};
@@ -25,6 +26,7 @@ pub struct Volumes {
     exports: DaemonExports,
     /// With the time of the last report.
     quarantined: BTreeMap<ClientId, (Timestamp, Vec<FileId>)>,
+    pub guests: GuestReports,
 }
 
 struct Daemon {
@@ -57,6 +59,7 @@ impl Volumes {
                 }
                 Ok(VolumeReply::Resizes(Vec::new()))
             }
+            VolumeRequest::Guests(report) => self.guests.report(asker, *report, cx),
             VolumeRequest::Change { .. } | VolumeRequest::Records { .. } => {
                 unreachable!("the state answers these")
             }
@@ -71,6 +74,7 @@ impl Volumes {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         let (state, now) = (cx.state, cx.now());
         self.exports.tick(cx);
+        self.guests.expire(now);
         self.quarantined.retain(|_, (at, _)| now.since(*at) < REPORT_LASTS);
         self.daemons.retain(|client, daemon| {
             now.since(daemon.reported_at) < REPORT_LASTS && state.leases().session_exists(*client)

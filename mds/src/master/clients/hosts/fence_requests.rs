@@ -45,7 +45,9 @@ impl FenceRequests {
         }
         let op = match request {
             FenceRequest::Fence { host, by, .. } => FenceOp::Begin { host, by },
-            FenceRequest::Unfence { host, by } => FenceOp::End { host, by },
+            FenceRequest::Unfence { host, by } | FenceRequest::UnfenceUnlessGuests { host, by } => {
+                FenceOp::End { host, by }
+            }
             FenceRequest::Declare { host } => {
                 self.declared.insert(asker.conn, host);
                 return cx.reply(asker, &MdsReply::Done);
@@ -58,9 +60,9 @@ impl FenceRequests {
 
 fn check_names(request: &FenceRequest, state: &State) -> Result<(), Refusal> {
     let is_valid = match request {
-        FenceRequest::Fence { host, by, .. } | FenceRequest::Unfence { host, by } => {
-            is_host_name(host) && is_host_name(by)
-        }
+        FenceRequest::Fence { host, by, .. }
+        | FenceRequest::Unfence { host, by }
+        | FenceRequest::UnfenceUnlessGuests { host, by } => is_host_name(host) && is_host_name(by),
         FenceRequest::Declare { host } => host.len() <= MAX_HOST_NAME_BYTES,
         FenceRequest::List => true,
     };
