@@ -275,8 +275,31 @@ impl Sharers {
     }
 }
 
-/// Usually the first file of the crowd is one, or the two have none in common.
+/// Each set skips to the other's next file, so the work follows the smaller set at worst, and is small if they share many.
 fn first_in_both(crowd: &RoaringTreemap, files: &RoaringTreemap) -> Option<FileId> {
-    let first = crowd.min().filter(|first| files.contains(*first));
-    first.or_else(|| if crowd.is_disjoint(files) { None } else { (crowd & files).min() }).map(FileId)
+    let next_from = |set: &RoaringTreemap, from: u64| {
+        let mut rest = set.iter();
+        rest.advance_to(from);
+        rest.next()
+    };
+    let mut candidate = crowd.min()?;
+    while !files.contains(candidate) {
+        candidate = next_from(crowd, next_from(files, candidate)?)?;
+    }
+    Some(FileId(candidate))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn the_first_file_in_both_sets_is_found(sets: [Vec<(bool, bool, u8)>; 2]) {
+            let file = |(is_recovered, is_late, low)| u64::from(is_recovered) << 51 | u64::from(is_late) << 16 | u64::from(low);
+            let [crowd, files]: [RoaringTreemap; 2] = sets.map(|set| set.into_iter().map(file).collect());
+            prop_assert_eq!(first_in_both(&crowd, &files), (&crowd & &files).min().map(FileId));
+        }
+    }
 }
