@@ -15,7 +15,7 @@ use volumed::store::{Attachment, Endpoint, Options};
 use wire::license::size_text;
 
 /// The length of `sun_path`, without its terminator.
-const MAX_SOCKET_BYTES: usize = 107;
+pub(super) const MAX_SOCKET_BYTES: usize = 107;
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("frontend").required(true))]
@@ -36,7 +36,7 @@ pub struct Attach {
     ublk: bool,
     /// Attach all disks of this host, which is dead or fenced, as they were attached there. With PATH: those at or below it.
     #[arg(long, value_name = "HOST", group = "frontend", value_parser = clap::builder::NonEmptyStringValueParser::new(),
-          conflicts_with_all = ["read_only", "incoming", "socket_owner", "queues", "xml", "shared", "allow_resize"])]
+          conflicts_with_all = ["read_only", "incoming", "restored", "socket_owner", "queues", "xml", "shared", "allow_resize"])]
     from_host: Option<String>,
     /// Refuse changes. Several guests and hosts can then use the disk at the same time.
     #[arg(short = 'r', long)]
@@ -44,6 +44,9 @@ pub struct Attach {
     /// The next guest comes by a live migration: it reads at once, and its first write takes the disk from the source.
     #[arg(long)]
     incoming: bool,
+    /// The next guest continues from a saved state that you know to match the disk, although the disk counts as changed.
+    #[arg(long, conflicts_with = "incoming")]
+    restored: bool,
     /// With --nbd: let several processes write through the socket. Otherwise all but the first can only read.
     #[arg(long, conflicts_with_all = ["vhost_user", "ublk"])]
     shared: bool,
@@ -109,7 +112,7 @@ impl Daemon {
 }
 
 /// One spelling for each path, so that a detach finds what an attach has stored.
-fn normalized(path: &str) -> String {
+pub(super) fn normalized(path: &str) -> String {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty() && *name != ".").collect();
     format!("/{}", names.join("/"))
 }
@@ -138,8 +141,12 @@ pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
     };
     let owner = arguments.socket_owner.as_deref().map(user_id).transpose()?;
     let &Attach { read_only, queues, shared, allow_resize, .. } = arguments;
-    let options = Options { endpoint, read_only, owner, queues, shared, allow_resize };
-    let action = if arguments.incoming { Action::AttachIncoming } else { Action::Attach };
+    let options = Options { endpoint, read_only, owner, queues, shared, allow_resize, domain: None };
+    let action = match arguments {
+        Attach { incoming: true, .. } => Action::AttachIncoming,
+        Attach { restored: true, .. } => Action::AttachRestored,
+        _ => Action::Attach,
+    };
     let attached: Attached = arguments.daemon.ask(context.cluster()?, &path, action(options))?;
     let Attached {
         attachment: Attachment { options, path: export, .. },
@@ -152,7 +159,9 @@ pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
         Endpoint::Nbd(socket) => unix_uri(export.trim_start_matches('/'), socket),
         _ => address.display().to_string(),
     };
-    let (frontend, xml) = (options.endpoint.frontend(), libvirt_xml(&attached, &arguments.target));
+    let frontend = options.endpoint.frontend();
+    let xml =
+        libvirt_xml(&attached.attachment, link.as_ref().unwrap_or(&attached.address), &arguments.target);
     let facts = json!({
         "path": path, "size_bytes": size_bytes, "read_only": options.read_only, "frontend": frontend.to_string(),
         "address": address, "link": link, "xml": xml, "can_grow": can_grow,
@@ -166,10 +175,11 @@ pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
     context.tell(facts, &format!("{path} ({size}{how}) is attached by {frontend} at {address}{link}"))
 }
 
-fn libvirt_xml(Attached { attachment, address, link, .. }: &Attached, target: &str) -> String {
+/// `source`: the socket or the device.
+pub(super) fn libvirt_xml(attachment: &Attachment, source: &Path, target: &str) -> String {
     let quoted = |text: &str| escape(shards::output::one_line(text)).into_owned();
-    let (source, options) =
-        (quoted(&link.as_ref().unwrap_or(address).to_string_lossy()), &attachment.options);
+    let source = quoted(&source.to_string_lossy());
+    let options = &attachment.options;
     let serial = format!("  <serial>pcs-{:x}</serial>", attachment.file);
     let mut lines = match options.endpoint {
         Endpoint::VhostUser(_) => vec![
@@ -233,12 +243,10 @@ mod tests {
             queues: None,
             shared: false,
             allow_resize: false,
+            domain: None,
         };
         let attachment = Attachment { file: 26, path, options };
-        let xml = libvirt_xml(
-            &Attached { attachment, size_bytes: 0, address: socket, link: None, can_grow: true },
-            "vdb",
-        );
+        let xml = libvirt_xml(&attachment, &socket, "vdb");
         for part in [
             "name='&lt;b&gt;&amp;&apos;'",
             "socket='/run/a&apos;/&gt;&lt;x'",
