@@ -19,7 +19,6 @@ const MAX_GAP: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct Progress {
     began: Timestamp,
-    first_ended: Timestamp,
     busy_at: Timestamp,
     is_busy: bool,
     done: u64,
@@ -70,9 +69,6 @@ impl Progress {
             }
             None => self.fragments += 1,
         }
-        if self.done == 0 {
-            self.first_ended = copy.ended;
-        }
         self.done += 1;
         self.recent.push_back((copy.ended, sender));
         self.unmeasured.push(copy);
@@ -88,21 +84,13 @@ impl Progress {
         if self.is_busy { self.recent.len() as f64 / self.span(now).as_secs_f64() } else { 0.0 }
     }
 
-    /// How much of a running copy is done, on average. It is a half if they all move, and little if a sender makes one after
-    /// the other. The first copy has waited for no other, so its time and the rate tell how many move at once.
-    fn part_done(&self, running: u64, now: Timestamp) -> f64 {
-        let since_first = now.since(self.first_ended).as_secs_f64();
-        let moving = self.done as f64 * self.first_ended.since(self.began).as_secs_f64() / since_first;
-        (moving / running as f64).min(0.5)
-    }
-
     /// The time for the waiting and running copies, if `recent` ones were made in the span.
-    fn seconds_for(&self, work: Work, part_done: f64, recent: u64, now: Timestamp) -> f64 {
+    fn seconds_for(&self, work: Work, recent: u64, now: Timestamp) -> f64 {
         let span = self.span(now);
-        let begun = work.running as f64 * part_done;
-        // Unless the span began with the work, as much had been begun at its start.
-        let made = recent as f64 + if now.since(self.began) <= span { begun } else { 0.0 };
-        ((work.waiting + work.running) as f64 - begun) * span.as_secs_f64() / made.max(1.0)
+        // The running copies are half done on average. Unless the span began with the work, as many were at its start.
+        let half = work.running as f64 / 2.0;
+        let made = recent as f64 + if now.since(self.began) <= span { half } else { 0.0 };
+        (work.waiting as f64 + half) * span.as_secs_f64() / made.max(1.0)
     }
 
     /// `senders`: the work that nobody takes off each, which may go on when all other work has ended. A slow receiver shows
@@ -111,11 +99,10 @@ impl Progress {
         if !self.is_busy || self.recent.is_empty() || all.waiting + all.running == 0 {
             return None;
         }
-        let part_done = self.part_done(all.running, now);
         let of_sender = |(cs, work): (&CsId, &Work)| {
-            self.seconds_for(*work, part_done, self.recent_by_sender.get(cs).copied().unwrap_or(0), now)
+            self.seconds_for(*work, self.recent_by_sender.get(cs).copied().unwrap_or(0), now)
         };
-        let together = self.seconds_for(all, part_done, self.recent.len() as u64, now);
+        let together = self.seconds_for(all, self.recent.len() as u64, now);
         // Senders can't be compared before each has had the time to end its first copies.
         let senders = senders.iter().filter(|_| self.done >= 2 * all.running);
         Some(senders.map(of_sender).fold(together, f64::max).ceil() as u64)
@@ -215,13 +202,6 @@ mod tests {
         assert_eq!(left(&progress, 1000), None);
         progress.set_busy(true, at(1001));
         assert_eq!((progress.done, progress.per_s(at(1002)), left(&progress, 1002)), (0, 0.0, None));
-    }
-
-    #[test]
-    fn copies_that_wait_at_their_sender_are_not_begun() {
-        let left =
-            after(&[4], 116).seconds_left(Work { waiting: 0, running: 40 }, &SortedMap::new(), at(116));
-        assert!(left.is_some_and(|seconds| (110..=160).contains(&seconds)), "{left:?}");
     }
 
     #[test]
