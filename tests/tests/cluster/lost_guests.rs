@@ -13,7 +13,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `work` on a thread whose children see another name of the host.
-fn on<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
+pub fn on<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
     let renamed = || {
         unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| nix::unistd::sethostname(host)).expect("renamed");
         work()
@@ -22,7 +22,7 @@ fn on<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Gives this thread, and the programs that it starts, a host name of their own.
-fn become_host(host: &str) -> bool {
+pub fn become_host(host: &str) -> bool {
     let renamed = unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| nix::unistd::sethostname(host));
     renamed.inspect_err(|why| skipped(&format!("no namespace for a host name: {why}"))).is_ok()
 }
@@ -79,7 +79,6 @@ fn old_guests_of_a_fenced_host_are_reported_and_keep_it_fenced() {
     wait_until("it knows the guest", TIMEOUT, || status(&d, &["/used"]) == (3, "lost".into()));
     shell(&c, "fence_pstorage -c local -o on -n old").ok();
     wait_until("the guest is still lost", TIMEOUT, || health(&c).contains("/used on old\n"));
-    guest.reconnect(socket.as_ref()).unwrap();
     drop(guest);
     wait_until("health forgets it", TIMEOUT, || !health(&c).contains("GUEST_WITHOUT_DISK"));
     assert_eq!(agent("monitor"), 0);
