@@ -125,6 +125,8 @@ struct Guest {
     arrived_with: Option<Generation>,
     /// A stamp of the present generation may exist, so that generation ends before the guest runs.
     may_be_stamped: bool,
+    /// If it changed nothing, its end would bring the former generation back, and so void its stamps. Observing prevents that.
+    must_observe: bool,
 }
 
 #[derive(Default)]
@@ -230,6 +232,7 @@ impl Keeper {
             must_advance: false,
             arrived_with: None,
             may_be_stamped: false,
+            must_observe: false,
         });
     }
 
@@ -370,6 +373,7 @@ impl Keeper {
             _ if self.is_stopping => Some(Task::Release),
             // The file stays open, so that requests fail with the reason of its loss.
             (Standing::Fenced, _) => None,
+            _ if guest.must_observe => Some(Task::Observe),
             (Standing::Owner(Some(generation)), _) if guest.must_advance => {
                 Some(Task::Own(Some(OwnerClaim::Successor(generation))))
             }
@@ -431,6 +435,7 @@ impl Keeper {
             _ if guest.standing == Standing::Fenced => {}
             (_, Report::Found(found)) => {
                 guest.found = Some(found);
+                guest.must_observe = false;
                 if guest.standing == Standing::Incoming {
                     guest.standing = found.map_or(Standing::New, Standing::Target);
                 }
@@ -440,6 +445,8 @@ impl Keeper {
                 guest.must_advance &= !matches!(task, Task::Own(Some(OwnerClaim::Successor(_))));
                 guest.may_be_stamped &=
                     !matches!(task, Task::Advance(_) | Task::Own(None | Some(OwnerClaim::Successor(_))));
+                guest.must_observe |=
+                    task == Task::Own(None) && guest.activity != Activity::Unknown && !self.is_read_only;
                 guest.arrived_with.take_if(|stamped| task == Task::Own(Some(OwnerClaim::Owner(*stamped))));
                 self.phase = Phase::Open;
             }
@@ -516,7 +523,8 @@ mod tests {
             does(&mut keeper, &[(Task::Observe, Report::Found(Some(AT))), (register, Report::Done)]);
             keeper.guest_acts(Activity::Runs { has_run });
             assert!(!keeper.may_run());
-            does(&mut keeper, &[(Task::Own(claim), OWNED)]);
+            let steps = [(Task::Own(claim), OWNED), (Task::Observe, Report::Found(Some(AT)))];
+            does(&mut keeper, &steps[..if has_run { 1 } else { 2 }]);
             assert!(keeper.may_run());
         }
     }

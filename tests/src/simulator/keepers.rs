@@ -50,6 +50,10 @@ impl Servers {
                 Action::Open => {
                     let opened =
                         self.site.call(host, |done| Call::Open { file, mode: LeaseMode::Write, done })?;
+                    // As in a `Volume`, the new handle takes the place of one that it has.
+                    if opened.is_ok() {
+                        self.close(host)?;
+                    }
                     acquisition.opened(opened.map(|opened| self.servers[host].handle = Some(opened.handle)))
                 }
                 Action::Close => self.close(host).map(|()| acquisition.closed())?,
@@ -272,7 +276,8 @@ pub fn guests_keep_their_disks(seed: u64) -> Result<(), String> {
         Servers { site: Site::new(seed, false)?, servers: Default::default(), tells_activity: seed % 4 >= 2 };
     let mut guest = servers.boot(0)?;
     for _ in 0..EVENTS {
-        let mut next = match servers.site.rng.below(3 + u64::from(servers.tells_activity)) {
+        let event = servers.site.rng.below(3 + u64::from(servers.tells_activity));
+        let mut next = match event {
             0 => servers.site.meets_trouble(&guest).map(|()| Some(guest))?,
             1 => servers.server_restarts(guest)?,
             2 => servers.migrates(guest)?,

@@ -36,8 +36,9 @@ fn a_saved_guest_continues_only_on_the_disk_that_it_has_left() {
     let daemons = ["one", "two"].map(|name| Daemon::start(&c, name));
     let sockets = daemons.each_ref().map(|d| d.attach("a", "--vhost-user"));
     let shelf = daemons[0].attach("shelf", "--vhost-user");
+    // The guest only reads until it is saved for the first time.
     let mut guest = connect(&sockets[0]);
-    assert_eq!(write(&mut guest.queues[0], 0, &pattern(1, 1)), S_OK);
+    read(&mut guest.queues[0], 0, 4096);
 
     let bases = save(&mut guest, &shelf);
     c.admin(&["snapshot", "create", "/a", "nightly"]);
