@@ -274,6 +274,7 @@ impl Servers {
 pub fn guests_keep_their_disks(seed: u64) -> Result<(), String> {
     let mut servers =
         Servers { site: Site::new(seed, false)?, servers: Default::default(), tells_activity: seed % 4 >= 2 };
+    servers.site.stage.wait_ms(500)?; // The lease with which the disk was filled is released.
     let mut guest = servers.boot(0)?;
     for _ in 0..EVENTS {
         let event = servers.site.rng.below(3 + u64::from(servers.tells_activity));
