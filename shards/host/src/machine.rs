@@ -145,7 +145,7 @@ pub fn random_hex<const N: usize>() -> String {
 }
 
 /// A free port on loopback whose next port is free too. The ports are not reserved, so another process may take them
-/// first; but chunk servers (from 20000) and the kernel's outgoing connections (from 32768) do not use this range.
+/// first; but chunk servers (from 23000) and the kernel's outgoing connections (from 32768) do not use this range.
 /// `None`: 200 random ports were tried without success.
 pub fn free_ports() -> Option<u16> {
     let free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
@@ -200,8 +200,19 @@ pub fn unix_ms() -> u64 {
 
 /// Resident memory of this process in bytes; 0 without /proc.
 pub fn resident_bytes() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
+    bytes_in("/proc/self/status", "VmRSS:")
+}
+
+/// This machine's memory in bytes; 0 without /proc.
+pub fn memory_bytes() -> u64 {
+    bytes_in("/proc/meminfo", "MemTotal:")
+}
+
+/// These files count in KiB, whatever the size of a page.
+fn bytes_in(file: &str, name: &str) -> u64 {
+    let text = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
+    let kib = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    kib.unwrap_or(0u64) << 10
 }
 
 /// Blocks SIGTERM and SIGINT in this thread and in those it starts later. Call this first in `main`.
@@ -272,6 +283,12 @@ pub fn create_public_dir(dir: &std::path::Path) -> Result<(), DirError> {
 mod tests {
     use super::*;
     use std::os::unix::net::UnixListener;
+
+    #[test]
+    fn memory_is_counted_in_bytes() {
+        let touched = std::hint::black_box(vec![1u8; 32 << 20]);
+        assert!((touched.len() as u64..memory_bytes()).contains(&resident_bytes()), "{}", resident_bytes());
+    }
 
     #[test]
     fn only_a_socket_that_nobody_uses_is_removed() {

@@ -9,10 +9,9 @@
 //! On a second address, `pstorage/IP:PORT/shared`, the server begins with an *offer*: one byte, and with it the file of
 //! [`SharedFrames`] if it could create one. Older servers lack that address, and older clients don't know it.
 
-use super::is_off;
+use super::{is_off, netlink};
 use crate::shared_frames::SharedFrames;
 use host::descriptors;
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, UnixAddr, sockopt};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind};
@@ -54,16 +53,17 @@ pub(super) fn connect(to: SocketAddr, may_share: bool) -> Option<(RawFd, Flavor)
     if is_off("PSTORAGE_LOCAL_SOCKETS") {
         return None;
     }
-    let owner = is_of_this_host(to.ip()).then(|| owner(to)).flatten()?;
-    let connect = |flavor| connect_to_user(to, flavor, owner).map(|fd| (fd, flavor));
+    let connect = |flavor| connect_to_owner(to, flavor).map(|fd| (fd, flavor));
     let shared = (may_share && !is_off("PSTORAGE_SHARED_MEMORY")).then(|| connect(Flavor::Shared));
     shared.flatten().or_else(|| connect(Flavor::Plain))
 }
 
-fn connect_to_user(to: SocketAddr, flavor: Flavor, owner: u32) -> Option<RawFd> {
+fn connect_to_owner(to: SocketAddr, flavor: Flavor) -> Option<RawFd> {
     // The connect must not wait if the server does not accept connections.
     let stream = socket(SockFlag::SOCK_NONBLOCK).ok()?;
     socket::connect(stream.as_raw_fd(), &name(to, flavor).ok()?).ok()?;
+    // Only now, so that a server that is down or on another host costs no more than the failed call.
+    let owner = is_of_this_host(to.ip()).then(|| owner(to)).flatten()?;
     let listener = socket::getsockopt(&stream, sockopt::PeerCredentials).ok()?;
     if listener.uid() != owner {
         tracing::warn!(%to, owner, listener = listener.uid(), "local_socket_of_another_user: not using it");
@@ -108,16 +108,16 @@ pub(super) fn tune(fd: RawFd) {
 }
 
 pub(super) fn is_of_this_host(ip: IpAddr) -> bool {
-    let has = |interface: InterfaceAddress| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|at| IpAddr::from(at.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|at| at.ip().into()))
-    };
-    ip.is_loopback() || getifaddrs().is_ok_and(|mut all| all.any(|interface| has(interface) == Some(ip)))
+    ip.is_loopback() || netlink::is_routed_here(ip)
 }
 
 /// The user who listens on exactly this TCP address and port of this host.
 fn owner(at: SocketAddr) -> Option<u32> {
+    netlink::listening_user(at).or_else(|| owner_in_table(at))
+}
+
+/// For a kernel without `tcp_diag`. It may visit all sockets of the host.
+fn owner_in_table(at: SocketAddr) -> Option<u32> {
     const LISTENS: &str = "0A";
     let (table, address) = match at.ip() {
         IpAddr::V4(ip) => ("/proc/net/tcp", hex(&ip.octets())),
@@ -155,7 +155,10 @@ mod tests {
         for at in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(at) else { continue };
             let bound = listener.local_addr().unwrap();
-            assert_eq!(owner(bound), Some(nix::unistd::geteuid().as_raw()), "{bound}");
+            let user = Some(nix::unistd::geteuid().as_raw());
+            assert_eq!([owner(bound), owner_in_table(bound)], [user; 2], "{bound}");
+            let other = SocketAddr::from(([127, 0, 0, 2], bound.port()));
+            assert_eq!(owner(other), None);
             drop(listener);
             assert_eq!(owner(bound), None);
         }

@@ -20,6 +20,7 @@ mod local;
 mod locks;
 mod mailbox;
 mod net;
+mod netlink;
 mod queues;
 mod read_batches;
 mod receive;
