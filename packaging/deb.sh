@@ -17,7 +17,6 @@ mkdir "$tree/DEBIAN"
 for script in preinst postinst prerm postrm; do
     install -m 755 "$here/debian/$script" "$tree/DEBIAN/$script"
 done
-install -m 644 "$here/debian/triggers" "$tree/DEBIAN/triggers"
 (cd "$tree" && find etc -type f -printf '/%p\n' | LC_ALL=C sort) >"$tree/DEBIAN/conffiles"
 cat >"$tree/DEBIAN/control" <<END
 Package: pstorage

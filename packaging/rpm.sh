@@ -45,8 +45,6 @@ END
         echo "%$name"
         sed 1d "$here/rpm/$name"
     done
-    echo "%triggerin -- mlocate, plocate"
-    echo "/usr/lib/pstorage/package-hook updatedb"
     echo "%files"
     echo "%dir %attr(750,root,root) /etc/pstorage"
     echo "%dir /etc/pstorage/clusters"
