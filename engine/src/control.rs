@@ -2,6 +2,7 @@
 //! the locations of the server's files that follow from it.
 
 use crate::cache::CacheConfig;
+use crate::memory::Caches;
 use crate::store::StoreConfig;
 use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
@@ -32,10 +33,6 @@ pub const STAMP_FILE: &str = "cluster";
 pub const fn format_at(level: FeatureLevel) -> u32 {
     FORMAT + level.0 as u32 - 1
 }
-
-/// Memory of all shards together for small writes that wait for write-back. With requests in flight, a chunk server of
-/// 16 TB needs 1 GB at most besides its map pages and their pool, whatever the size of its journal.
-const OVERLAY_BYTES: u64 = 192 << 20;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CsControl {
@@ -85,7 +82,7 @@ pub struct CsControl {
     pub journal_tag: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheControl>,
-    /// Memory of all shards together for map pages. `None`: it follows from the capacity (`map_cache.rs`).
+    /// Memory of all shards together for map pages. `None`: it follows from the capacity and the host's budget (`memory.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_cache_bytes: Option<u64>,
 }
@@ -126,6 +123,11 @@ impl CsControl {
 
     pub fn wanted_capacity_bytes(&self) -> u64 {
         self.pending_capacity_bytes.unwrap_or(0).max(self.capacity_bytes)
+    }
+
+    /// The most that one shard may hold.
+    pub fn shard_capacity_bytes(&self) -> u64 {
+        (self.capacity_bytes / u64::from(self.shards)).max(self.max_shard_bytes.unwrap_or(0))
     }
 
     pub fn segments(&self) -> Segments {
@@ -180,7 +182,8 @@ impl CsControl {
         cache.dir.join(name).to_string_lossy().into_owned()
     }
 
-    pub fn store_config(&self, shard: u16) -> StoreConfig {
+    pub fn store_config(&self, shard: u16, caches: Caches) -> StoreConfig {
+        let Caches { map_bytes, overlay_bytes } = caches.per_shard(self.shards);
         let cache = self.cache.as_ref().map(|cache| CacheConfig {
             path: self.cache_path(cache, shard),
             bytes: cache.bytes,
@@ -190,13 +193,12 @@ impl CsControl {
             dir: CsControl::shard_dir(shard),
             journal_path: self.journal_path(shard),
             journal_bytes: self.journal_bytes,
-            capacity_bytes: (self.capacity_bytes / u64::from(self.shards))
-                .max(self.max_shard_bytes.unwrap_or(0)),
+            capacity_bytes: self.shard_capacity_bytes(),
             data_segments: self.segments(),
             sharers: self.shards,
-            map_cache_bytes: crate::map_cache::memory_bytes(self) / u64::from(self.shards),
+            map_cache_bytes: map_bytes,
             map_copy_path: self.map_copy_path(shard),
-            overlay_bytes: OVERLAY_BYTES / u64::from(self.shards),
+            overlay_bytes,
             is_flash: None,
             cache,
         }

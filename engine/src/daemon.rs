@@ -3,6 +3,8 @@
 use crate::budget::Budget;
 use crate::control::{self, CsControl};
 use crate::disk_time::DiskTime;
+use crate::memory::{Caches, HostMemory};
+use crate::ports::Ports;
 use crate::store::StoreConfig;
 use crate::{CsShard, CsShardConfig, HeartbeatBoard, ShardMessage, cores};
 use clap::Parser;
@@ -27,6 +29,7 @@ const ADMITTED_AFTER: Duration = Duration::from_secs(60);
 /// Pause after the control file could not be written.
 const RECORD_RETRY: Duration = Duration::from_secs(5);
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(2);
+const CHECK_MEMORY_EVERY: Duration = Duration::from_secs(5);
 
 /// Chunk server of a pstorage cluster. Ends cleanly on SIGTERM.
 ///
@@ -111,13 +114,23 @@ fn run(args: &Args) -> Result<(), String> {
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
     let heartbeats = HeartbeatBoard::of(control.shards);
     let is_flash = is_flash(&args.dir);
-    let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
+    let pinned = cores::of_shards(&control.cores, &cores::usable(&control.cores), control.shards);
+    let ports = Some(Ports::new(&args.dir, &args.etc, &control));
+    let memory = HostMemory::read(&args.etc).unwrap_or_else(|why| {
+        tracing::warn!(%why, "memory_budget_unreadable: the default applies");
+        HostMemory::by_default(&args.etc)
+    });
+    let mut caches = memory.caches_of(&control);
     let mut mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
-        let store = StoreConfig { is_flash, ..config.store };
-        let config =
-            CsShardConfig { budget: budget.clone(), heartbeats: heartbeats.clone(), store, ..config };
+        let config = CsShardConfig {
+            budget: budget.clone(),
+            heartbeats: heartbeats.clone(),
+            ports: ports.clone(),
+            store: StoreConfig { is_flash, ..control.store_config(shard, caches) },
+            ..config
+        };
         let core = pinned.as_ref().map(|cores| cores[usize::from(shard)]);
         let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
         ring.short_events = true;
@@ -151,6 +164,7 @@ fn run(args: &Args) -> Result<(), String> {
     let mut manager = ServiceManager::of_this_process();
     let mut record_at = Instant::now();
     let mut check_space_at = Instant::now();
+    let mut check_memory_at = Instant::now();
     loop {
         std::thread::sleep(Duration::from_millis(50));
         if control.stamp().level < wire::FeatureLevel::NEWEST
@@ -169,6 +183,10 @@ fn run(args: &Args) -> Result<(), String> {
         if is_serving && record_host_at.is_none() && Instant::now() >= check_space_at {
             check_space_at = Instant::now() + CHECK_SPACE_EVERY;
             follow_file_system(&args.dir, &mut control, &running);
+        }
+        if is_serving && Instant::now() >= check_memory_at {
+            check_memory_at = Instant::now() + CHECK_MEMORY_EVERY;
+            follow_memory(&args.etc, &control, &mut caches, &running);
         }
         manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
         if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
@@ -198,9 +216,25 @@ fn follow_file_system(dir: &Path, control: &mut CsControl, running: &[RunningSha
     }
     *control = larger;
     tracing::info!(control.capacity_bytes, "capacity_fitted");
-    let shard_bytes = control.store_config(0).capacity_bytes;
+    let shard_bytes = control.shard_capacity_bytes();
     for shard in running {
         shard.mailbox().send(ShardMessage::Grow { shard_bytes, server_bytes: control.capacity_bytes });
+    }
+}
+
+/// The server's share changes when the host gets or loses a disk, or another budget. A file with an error changes nothing.
+fn follow_memory(
+    etc: &Path,
+    control: &CsControl,
+    caches: &mut Caches,
+    running: &[RunningShard<ShardMessage>],
+) {
+    let Ok(now) = HostMemory::read(etc).map(|memory| memory.caches_of(control)) else { return };
+    if std::mem::replace(caches, now) != now {
+        tracing::info!(now.map_bytes, now.overlay_bytes, "caches_fitted");
+        for shard in running {
+            shard.mailbox().send(ShardMessage::LimitCaches(now.per_shard(control.shards)));
+        }
     }
 }
 
@@ -235,6 +269,7 @@ fn shard_config(
         shard: ShardIndex(shard),
         shards: control.shards,
         ip: control.ip,
+        ports: None,
         mds: mds.to_vec(),
         incarnation,
         host_id: control.host_id,
@@ -243,7 +278,7 @@ fn shard_config(
         tier: control.tier,
         flags: control.flags(),
         accepts_loss: args.accept_loss,
-        store: control.store_config(shard),
+        store: control.store_config(shard, Caches::USUAL),
         budget: None,
         heartbeats: None,
         slow_after: Duration::from_millis(args.slow_ms),

@@ -1,4 +1,4 @@
-//! How much memory a chunk server takes for its map pages, and how much of its journal's SSD for their copy
+//! How much memory a chunk server can use for its map pages, and how much of its journal's SSD for their copy
 //! (store/pages/copy.rs). Both follow from its capacity.
 //!
 //! The copies are optional, and the journals are not. So journals get their space first, the copies of all servers share a
@@ -17,11 +17,7 @@ use wire::BLOCK_BYTES;
 
 /// The data that a map page describes.
 const PAGE_BYTES: u64 = PAGE_EXTENTS as u64 * EXTENT_BYTES;
-/// Thin images and clones have more map pages than their data suggests, so a small server gets this much.
-const MIN_DEFAULT_BYTES: u64 = 192 << 20;
 const MIN_COPY_BYTES: u64 = 512 << 20;
-/// By default a server takes at most this part of the host's memory, which it shares with other servers and with guests.
-const MEMORY_SHARE: u64 = 64;
 /// The copy takes at most this part of the free space of the SSD.
 const SSD_SHARE: u64 = 4;
 /// The copies of all servers together take at most this part of the SSD.
@@ -32,14 +28,9 @@ const LOCK_WITHIN: Duration = Duration::from_secs(10);
 /// The least that an administrator may set.
 pub const MIN_BYTES: u64 = 16 << 20;
 
-/// Memory of all shards together.
-pub fn memory_bytes(control: &CsControl) -> u64 {
-    let of_host = || nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total());
-    control.map_cache_bytes.unwrap_or_else(|| default_memory_bytes(control.capacity_bytes, of_host()))
-}
-
-fn default_memory_bytes(capacity_bytes: u64, host_bytes: u64) -> u64 {
-    (capacity_bytes / PAGE_BYTES * MAP_PAGE_MEMORY).min(host_bytes / MEMORY_SHARE).max(MIN_DEFAULT_BYTES)
+/// The memory that holds all map pages of a server with this capacity.
+pub fn memory_bytes(capacity_bytes: u64) -> u64 {
+    capacity_bytes / PAGE_BYTES * MAP_PAGE_MEMORY
 }
 
 /// The size of a copy that holds all map pages of a server with this capacity.
@@ -162,14 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_holds_all_pages_within_a_share_of_the_host() {
-        let gib = |capacity: u64, host: u64| {
-            default_memory_bytes(capacity << 30, host << 30) as f64 / f64::from(1 << 30)
-        };
-        assert_eq!(
-            [gib(10, 256), gib(1024, 256), gib(16384, 256), gib(16384, 4)],
-            [0.1875, 1.171875, 4.0, 0.1875]
-        );
+    fn a_copy_holds_all_pages() {
         assert_eq!([copy_bytes(1 << 30), copy_bytes(16 << 40)], [512 << 20, 32 << 30]);
     }
 }

@@ -46,7 +46,9 @@ use crate::archive::{ARCHIVE_OP, ArchiveFiles};
 use crate::budget::Budget;
 use crate::coding::{Coding, OWN};
 use crate::latency::IoWait;
+use crate::memory::Caches;
 use crate::metrics::ShardFigures;
+use crate::ports::{self, Ports};
 use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_kind};
 use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
@@ -71,8 +73,8 @@ const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
 const PORT_OP: OpId = OpId(0x04 << 56 | 1);
 const SCRUB_OP: OpId = OpId(0x04 << 56 | 2);
-/// Where a shard's port is chosen from at its first start.
-pub const PORTS: std::ops::Range<u16> = 20_000..32_000;
+/// For a shard without [`Ports`].
+const RANDOM_PORTS: std::ops::Range<u16> = 20_000..32_000;
 const PORT_TRIES: u32 = 50;
 /// Between attempts to reach a peer or a metadata server.
 const RETRY_EVERY: Duration = Duration::from_millis(200);
@@ -98,6 +100,8 @@ pub enum ShardMessage {
         shard_bytes: u64,
         server_bytes: u64,
     },
+    /// This shard's new limits, after its server's share of the host's memory has changed.
+    LimitCaches(Caches),
 }
 
 /// Settings of a shard.
@@ -113,6 +117,8 @@ pub struct CsShardConfig {
     pub shards: u16,
     /// Address to listen on; the port is chosen at the first start and kept.
     pub ip: IpAddr,
+    /// Without it, as in the simulator, the port is a random one.
+    pub ports: Option<Ports>,
     pub mds: Vec<SocketAddr>,
     /// Grows with every start of the process.
     pub incarnation: u64,
@@ -150,6 +156,7 @@ impl CsShardConfig {
             shard: ShardIndex(0),
             shards: 1,
             ip: IpAddr::from([127, 0, 0, 1]),
+            ports: None,
             mds: Vec::new(),
             incarnation: 1,
             host_id: [0; 16],
@@ -344,7 +351,7 @@ impl CsShard {
     }
 
     fn port_path(&self) -> String {
-        format!("{}/port", self.config.store.dir)
+        format!("{}/{}", self.config.store.dir, ports::FILE)
     }
 
     #[cold]
@@ -388,10 +395,14 @@ impl CsShard {
     fn listen(&mut self, io: &mut dyn Io) {
         let saved = io.get_blob(&self.scrub_path()).ok().flatten();
         self.scrub = Scrub::new(Duration::ZERO, saved.as_deref());
-        let kept = io.get_blob(&self.port_path()).ok().flatten();
-        let kept = kept.and_then(|b| String::from_utf8(b).ok()).and_then(|t| t.trim().parse::<u16>().ok());
-        let bound = match kept {
-            Some(port) => io.listen(SocketAddr::new(self.config.ip, port)),
+        let kept = io.get_blob(&self.port_path()).ok().flatten().and_then(|bytes| ports::parse(&bytes));
+        let may_move = || self.config.ports.as_ref().is_some_and(|ports| !ports.has_twin());
+        let bound = match kept.map(|port| io.listen(SocketAddr::new(self.config.ip, port))) {
+            Some(Err(error)) if error.kind() == ErrorKind::AddrInUse && may_move() => {
+                tracing::warn!(%error, "port_taken: the shard moves to another port");
+                self.listen_anywhere(io)
+            }
+            Some(bound) => bound,
             None => self.listen_anywhere(io),
         };
         match bound {
@@ -407,23 +418,31 @@ impl CsShard {
                 "{error}. Restore this address of the host, or give its servers another one: 'pstorage host set-address \
                  IP', or for this one alone 'pstorage configure-cs -r DIR -a IP'"
             ))),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => io.stop(Err(format!(
+                "{error}. CS#{} already runs on this host ('ss -ltnp' shows its process): one of the two directories is \
+                 a copy, which must not be started",
+                self.config.cs
+            ))),
             Err(error) => io.stop(Err(format!(
-                "{error}. Stop the program that uses it ('ss -ltnp' shows which), or delete {} to have another port \
-                 chosen",
+                "{error}. Delete {} to have another port chosen",
                 self.port_path()
             ))),
         }
     }
 
-    /// Takes a free port below those the kernel gives to outgoing connections, so that none of these can hold it when
-    /// this server starts again.
+    /// Takes a free port of the servers' range, or else any.
     fn listen_anywhere(&self, io: &mut dyn Io) -> std::io::Result<SocketAddr> {
         for _ in 0..PORT_TRIES {
-            let port = PORTS.start + (io.random() % PORTS.len() as u64) as u16;
+            let port = match &self.config.ports {
+                Some(ports) => ports.choose(self.config.shard.0),
+                None => Some(RANDOM_PORTS.start + (io.random() % RANDOM_PORTS.len() as u64) as u16),
+            };
+            let Some(port) = port else { break };
             if let Ok(addr) = io.listen(SocketAddr::new(self.config.ip, port)) {
                 return Ok(addr);
             }
         }
+        tracing::warn!(range = ?ports::PORTS, "no_port_in_range: the kernel chooses one");
         io.listen(SocketAddr::new(self.config.ip, 0))
     }
 
@@ -951,6 +970,9 @@ impl Node for CsShard {
                 if let Some(store) = &mut self.store {
                     store.grow(io, shard_bytes, server_bytes);
                 }
+            }
+            Event::Message(ShardMessage::LimitCaches(caches)) => {
+                self.store.iter_mut().for_each(|store| store.limit_caches(caches));
             }
             Event::Frame { conn, frame } => match Frame::decode(frame) {
                 Ok(frame) => self.on_frame(io, conn, frame),

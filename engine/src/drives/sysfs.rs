@@ -16,6 +16,7 @@ pub struct Disk {
     pub sequence: String,
     pub model: String,
     pub serial: String,
+    pub numa_node: Option<u16>,
 }
 
 /// The directory of a block device in sysfs.
@@ -76,7 +77,26 @@ fn collect(device: &Path, depth: u32, found: &mut Vec<Disk>) {
         sequence: text("diskseq", 0).unwrap_or_else(|| "0".into()),
         model: text("device/model", 0).unwrap_or_default(),
         serial: serial.unwrap_or_default(),
+        numa_node: numa_node_of(&dir),
     });
+}
+
+/// The NUMA node of these disks, if it is known and the same for all.
+pub fn numa_node(disks: &[Disk]) -> Option<u16> {
+    the_only(disks.iter().map(|disk| disk.numa_node))?
+}
+
+/// That of the nearest device above the disk. With multipath, an NVMe disk is below its subsystem instead, which has links
+/// to the controllers. The kernel says -1 if it does not know.
+fn numa_node_of(disk: &Path) -> Option<u16> {
+    let read = |dir: &Path| fs::read_to_string(dir.join("numa_node")).ok();
+    let controllers = || fs::read_dir(disk.join("device")).into_iter().flatten().flatten();
+    let of_controllers = || the_only(controllers().filter_map(|entry| read(&entry.path())));
+    disk.ancestors().find_map(read).or_else(of_controllers)?.trim().parse().ok()
+}
+
+fn the_only<T: PartialEq>(mut values: impl Iterator<Item = T>) -> Option<T> {
+    values.next().filter(|first| values.all(|other| other == *first))
 }
 
 #[cfg(test)]
@@ -106,5 +126,15 @@ mod tests {
         assert_eq!(of("sdb/sdb2"), "/cs (/dev/sdb, ST8000NM000A-2KE, serial WKD0ABCD)");
         assert_eq!(of("dm-0"), "/cs (/dev/nvme0n1, /dev/sdb, ST8000NM000A-2KE, serial S4EWNX0R, WKD0ABCD)");
         assert_eq!(of("gone"), "/cs");
+
+        put("pci/numa_node", b"1\n");
+        put("pci/host0/sdc/size", b"1\n");
+        put("nvme1n1/device/nvme1/numa_node", b"1\n");
+        put("nvme2n1/device/nvme2/numa_node", b"0\n");
+        put("nvme2n1/device/nvme3/numa_node", b"1\n");
+        put("unknown/numa_node", b"-1\n");
+        let node = |device: &str| numa_node(&disks(&sys.path().join(device)));
+        assert_eq!(["pci/host0/sdc", "nvme1n1"].map(node), [Some(1); 2]);
+        assert_eq!(["nvme2n1", "unknown", "dm-0", "gone"].map(node), [None; 4]);
     }
 }

@@ -579,6 +579,12 @@ impl Store {
         }
     }
 
+    /// New limits for this shard. The caches shrink as requests come.
+    pub fn limit_caches(&mut self, caches: crate::memory::Caches) {
+        self.disk.config.map_cache_bytes = caches.map_bytes;
+        self.disk.config.overlay_bytes = caches.overlay_bytes;
+    }
+
     /// Whether a write there needs additional space, as far as is known.
     pub fn needs_room(&self, chunk: ChunkId, blocks: &Range<u32>) -> bool {
         self.chunks.get(chunk).is_none_or(|chunk| Needs::of(chunk, blocks, &self.space).is_new)

@@ -358,6 +358,7 @@ impl Cluster {
             shard: ShardIndex(shard),
             shards: self.shape.shards,
             ip: ip(2, n),
+            ports: None,
             mds: self.mds_addrs(),
             incarnation: self.cs[n].incarnation,
             host_id: host_id(n),

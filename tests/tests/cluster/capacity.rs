@@ -187,6 +187,9 @@ fn each_shard_runs_on_the_core_that_it_was_given() {
         |cores: &str| b.admin(&["make-cs", "-r", &cs, "-s", "8M", "--capacity", "256M", "--cores", cores]);
     make("8000").refused(&["core 8000 is not available"]);
     make(&format!("{first},{last}")).ok();
+    // An isolated core is outside the affinity with which programs start.
+    engine::cores::pin(first);
+    b.admin(&["configure-cs", "-r", &cs, "--cores", &format!("{first},{last}")]).ok();
     let cores_of_shards = || {
         let running = Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]);
         let is = |status: &str| b.admin(&["--json", "stat"]).ok().contains(&format!("\"{status}\""));
@@ -211,5 +214,5 @@ fn each_shard_runs_on_the_core_that_it_was_given() {
     };
     assert_eq!(cores_of_shards(), [Some(first), Some(last)]);
     b.admin(&["configure-cs", "-r", &cs, "--cores", "any"]).ok();
-    assert_eq!(cores_of_shards(), [None, None]);
+    assert_eq!(cores_of_shards(), [Some(first); 2], "as they were started");
 }

@@ -143,11 +143,6 @@ fn taken_ports_are_named_with_what_to_do() {
     drop(taken);
     let b = b.start();
     b.daemon("pstorage-mdsd", "mds").refused(&["another pstorage-mdsd runs in this directory"]);
-    drop(b.start_cs());
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port();
-    fs::write(b.dir.path("cs/shard-000/port"), port.to_string()).unwrap();
-    b.daemon("pstorage-csd", "cs").refused(&[&format!("127.0.0.1:{port}"), "in use", "shard-000/port"]);
 }
 
 #[test]

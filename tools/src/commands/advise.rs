@@ -1,9 +1,10 @@
 //! `advise-configuration`: proposes journals and read caches on an SSD for chunk servers on other disks, and the shards
 //! and cores of new servers.
 
-use super::{cores, make};
+use super::{cores, make, services};
 use crate::tables::{human, table};
 use crate::{Context, Outcome};
+use engine::drives::sysfs;
 use shards::device::Device;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -44,11 +45,11 @@ struct Disk {
 
 /// What is proposed for one server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
-struct Advice {
+pub(super) struct Advice {
     /// 0: leave the journal with the server.
-    journal_bytes: u64,
+    pub journal_bytes: u64,
     /// 0: no cache.
-    cache_bytes: u64,
+    pub cache_bytes: u64,
     why: &'static str,
 }
 
@@ -58,10 +59,8 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
     let ssd_dev = device(&ssd)?;
     let disks: Vec<Disk> = servers.iter().map(|dir| look_at(dir, ssd_dev)).collect::<Outcome<_>>()?;
     let advice = divide(free_bytes, &disks);
-    let shards = shards_for(cores::of_host().saturating_sub(cores::shards_of_host(context)), &disks);
-    let new_shards =
-        disks.iter().zip(&shards).map(|(disk, new)| if disk.shards.is_some() { 0 } else { *new });
-    let cores = cores::assign(&cores::unassigned(context), &new_shards.collect::<Vec<_>>());
+    let mut host = cores::Host::with(context, services::chunk_servers(context).iter().map(|(_, cs)| cs));
+    let (shards, cores): (Vec<u16>, Vec<cores::List>) = place(&mut host, servers, &disks).into_iter().unzip();
     let commands: Vec<Option<String>> = (0..servers.len())
         .map(|n| command(context, &servers[n], &ssd, &advice[n], shards[n], &cores[n]))
         .collect();
@@ -102,39 +101,20 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
 pub(super) struct SharedSsd {
     pub total_bytes: u64,
     pub free_bytes: u64,
+    /// What copies of map pages take. They give way to journals and read caches.
+    pub copies_bytes: u64,
+    /// How many disks it serves.
+    pub served: usize,
     /// How many more disks it is to serve, with the new ones. 0: not known.
     pub free_slots: usize,
 }
 
-pub(super) struct Proposal {
-    /// 0: none on the SSD.
-    pub journal_bytes: u64,
-    pub cache_bytes: u64,
-    pub shards: u16,
-    pub cores: cores::List,
-}
-
-/// For `add-disk`. `kinds`: each disk's size, and whether it rotates. `freed_shards`: of a server that will go.
-pub(super) fn for_new_disks(
-    context: &Context,
-    kinds: &[(u64, Option<bool>)],
-    ssd: Option<SharedSsd>,
-    freed_shards: u16,
-) -> Vec<Proposal> {
+/// For `add-disk`. `kinds`: each disk's size, and whether it rotates.
+pub(super) fn for_new_disks(kinds: &[(u64, Option<bool>)], ssd: Option<SharedSsd>) -> Vec<Advice> {
     let disk =
         |&(total_bytes, rotating)| Disk { total_bytes, rotating, same: false, served: false, shards: None };
     let disks: Vec<Disk> = kinds.iter().map(disk).collect();
-    let advice = ssd.map_or_else(|| divide(0, &disks), |ssd| divide_shared(&ssd, &disks));
-    let taken = cores::shards_of_host(context).saturating_sub(freed_shards.into());
-    let shards = shards_for(cores::of_host().saturating_sub(taken), &disks);
-    let cores = cores::assign(&cores::unassigned(context), &shards);
-    let proposal = |((advice, shards), cores): ((Advice, u16), _)| Proposal {
-        journal_bytes: advice.journal_bytes,
-        cache_bytes: advice.cache_bytes,
-        shards,
-        cores,
-    };
-    advice.into_iter().zip(shards).zip(cores).map(proposal).collect()
+    ssd.map_or_else(|| divide(0, &disks), |ssd| divide_shared(&ssd, &disks))
 }
 
 /// [`divide`] for disks that come at different times: the part that stays free is one of the whole SSD, and disks that are
@@ -143,6 +123,9 @@ fn divide_shared(ssd: &SharedSsd, disks: &[Disk]) -> Vec<Advice> {
     let users = || disks.iter().filter(|disk| disk.rotating != Some(false));
     let expected = users().cycle().take(ssd.free_slots.saturating_sub(users().count()));
     let all: Vec<Disk> = disks.iter().chain(expected).cloned().collect();
+    if let Some(equal) = equal_shares(ssd, &all) {
+        return equal[..disks.len()].into();
+    }
     let reserve = ssd.total_bytes.saturating_sub(ssd.free_bytes) / USED_PERCENT * (100 - USED_PERCENT);
     let regular = divide(ssd.free_bytes.saturating_sub(reserve), &all);
     let spare = divide(ssd.free_bytes, &all);
@@ -151,6 +134,19 @@ fn divide_shared(ssd: &SharedSsd, disks: &[Disk]) -> Vec<Advice> {
         false => regular,
     };
     regular.into_iter().zip(spare).take(disks.len()).map(better).collect()
+}
+
+/// What the `coming` disks would have got together with those that the SSD serves. `None` if their number is not known, or
+/// if that space is gone.
+fn equal_shares(ssd: &SharedSsd, coming: &[Disk]) -> Option<Vec<Advice>> {
+    let user = coming.iter().find(|disk| disk.rotating != Some(false)).filter(|_| ssd.free_slots > 0)?;
+    let all: Vec<Disk> = coming.iter().chain(std::iter::repeat_n(user, ssd.served)).cloned().collect();
+    let mut shares = divide(ssd.total_bytes, &all);
+    shares.truncate(coming.len());
+    let needed: u64 = shares.iter().map(|share| share.journal_bytes + share.cache_bytes).sum();
+    // Half of the reserve is enough, as the file system takes some of it.
+    let reserve = ssd.total_bytes / 100 * (100 - USED_PERCENT) / 2;
+    (needed > 0 && needed + reserve <= ssd.free_bytes + ssd.copies_bytes).then_some(shares)
 }
 
 /// Divides the free space of an SSD among servers.
@@ -190,11 +186,17 @@ fn divide(free_bytes: u64, disks: &[Disk]) -> Vec<Advice> {
 }
 
 /// A server that exists keeps its shards. A disk of unknown kind counts as an SSD, which too few shards would slow down.
-fn shards_for(free_cores: usize, disks: &[Disk]) -> Vec<u16> {
-    let new = disks.iter().filter(|disk| disk.shards.is_none());
-    let rotates: Vec<bool> = new.map(|disk| disk.rotating == Some(true)).collect();
-    let mut proposed = cores::divide(free_cores, &rotates).into_iter();
-    disks.iter().filter_map(|disk| disk.shards.or_else(|| proposed.next())).collect()
+fn place(host: &mut cores::Host, dirs: &[PathBuf], disks: &[Disk]) -> Vec<(u16, cores::List)> {
+    let new_disk = |(dir, disk): (&PathBuf, &Disk)| cores::NewDisk {
+        rotates: disk.rotating == Some(true),
+        node: sysfs::numa_node(&sysfs::below(dir)),
+        shards: None,
+    };
+    let new: Vec<_> =
+        dirs.iter().zip(disks).filter(|(_, disk)| disk.shards.is_none()).map(new_disk).collect();
+    let mut placed = host.place(&new).into_iter().map(|placed| (placed.shards, placed.cores));
+    let kept = |disk: &Disk| disk.shards.map(|shards| (shards, cores::List::default()));
+    disks.iter().filter_map(|disk| kept(disk).or_else(|| placed.next())).collect()
 }
 
 fn megabytes(bytes: u64) -> u64 {
@@ -263,12 +265,19 @@ mod tests {
         let hdd =
             Disk { total_bytes: 4000 * GB, rotating: Some(true), same: false, served: false, shards: None };
         let one_by_one = |slots: usize| {
-            let mut ssd = SharedSsd { total_bytes: 1000 * GB, free_bytes: 1000 * GB, free_slots: slots };
+            let mut ssd = SharedSsd {
+                total_bytes: 1000 * GB,
+                free_bytes: 1000 * GB,
+                copies_bytes: 0,
+                served: 0,
+                free_slots: slots,
+            };
             [(); 4].map(|()| {
                 let advice = divide_shared(&ssd, std::slice::from_ref(&hdd))[0];
                 ssd.free_bytes -= advice.journal_bytes
                     + advice.cache_bytes
                     + engine::map_cache::copy_bytes(hdd.total_bytes);
+                ssd.served += 1;
                 ssd.free_slots = ssd.free_slots.saturating_sub(1);
                 (advice.journal_bytes / GB, advice.cache_bytes / GB)
             })
@@ -277,6 +286,17 @@ mod tests {
         assert_eq!(one_by_one(4), [(4, at_once.cache_bytes / GB); 4]);
         let unplanned = one_by_one(0);
         assert!(unplanned[0].1 > 700 && unplanned[1..] == [(4, 0); 3], "{unplanned:?}");
+    }
+
+    #[test]
+    fn copies_of_map_pages_take_nothing_from_the_shares_of_later_disks() {
+        let share = |served: usize, copies_bytes: u64| {
+            let free_bytes = 20 * GB - served as u64 * 2 * GB - copies_bytes;
+            let ssd =
+                SharedSsd { total_bytes: 20 * GB, free_bytes, copies_bytes, served, free_slots: 4 - served };
+            for_new_disks(&[(4000 * GB, Some(true))], Some(ssd))[0]
+        };
+        assert_eq!([share(1, 4 * GB), share(2, 7 * GB), share(3, 9 * GB)], [share(0, 0); 3]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use crate::tables::human;
 use crate::{Context, Outcome};
 use engine::control::{self, CsControl};
 use engine::journal_move::JournalMove;
+use engine::memory::{Caches, HostMemory};
 use shards::plural;
 use shards::ring::{self, RingConfig};
 use shards::text::{none_if_missing, parse_size};
@@ -83,7 +84,7 @@ pub struct Changes {
     #[arg(long, conflicts_with_all = ["cache_dir", "cache_bytes"])]
     pub no_cache: bool,
     /// Memory for the map of where the data is, such as 2G (bare numbers: MB). 'auto': by the capacity and the host's
-    /// memory.
+    /// budget.
     #[arg(long, value_name = "SIZE", value_parser = parse_map_cache, allow_hyphen_values = true)]
     pub map_cache: Option<Amount>,
     /// Raises the space for chunks, such as to 500G (bare numbers: MB). 'auto': 95 % of the file system, also when it
@@ -351,7 +352,11 @@ fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl, shows_progress
                 human(bytes)
             );
         }
-        let node = JournalMove::new(now.store_config(shard), to.to_string_lossy().into_owned(), bytes);
+        let node = JournalMove::new(
+            now.store_config(shard, Caches::USUAL),
+            to.to_string_lossy().into_owned(),
+            bytes,
+        );
         let ring = RingConfig::new("journal-move", dir, wire::framing);
         let running = ring::spawn(ring, move || node).map_err(|e| format!("starting a thread: {e}"))?;
         running.join().map_err(|e| format!("{e}. The server was not changed"))?;
@@ -368,7 +373,7 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
             "journal_dir": control.journal_dir, "journal_bytes": control.journal_bytes * shards,
             "cache_dir": control.cache.as_ref().map(|c| &c.dir),
             "cache_bytes": control.cache.as_ref().map(|c| c.bytes * shards),
-            "map_cache_bytes": engine::map_cache::memory_bytes(control),
+            "map_cache_bytes": HostMemory::read_or_default(&context.etc).caches_of(control).map_bytes,
         }));
     }
     let journal_dir = control.journal_dir.as_deref().unwrap_or(dir);

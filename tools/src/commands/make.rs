@@ -100,13 +100,13 @@ pub struct NewCs {
           allow_hyphen_values = true)]
     pub cache_bytes: Option<u64>,
     /// Memory for the map of where the data is, such as 2G (bare numbers: MB). [default: 1.2G for each TB of capacity,
-    /// at most 1/64 of the host's memory, at least 192M]
+    /// within the server's share of the host's budget]
     #[arg(long = "map-cache", value_name = "SIZE", value_parser = parse_map_cache, allow_hyphen_values = true)]
     pub map_cache_bytes: Option<u64>,
     /// Address to listen on. [default: the one from which this host reaches the metadata servers]
     #[arg(short = 'a', long = "address", value_parser = input::own_ip)]
     pub ip: Option<IpAddr>,
-    /// Shards (threads); fixed for the life of the server. [default: one for each core]
+    /// Shards (threads); fixed for the life of the server. [default: one for each core of --cores; else 4, or 1 on a hard disk]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256), allow_negative_numbers = true)]
     pub shards: Option<u16>,
     /// Cores for the shards, such as 4-7,12: each shard stays on one of them. [default: any]
@@ -135,14 +135,21 @@ pub fn parse_map_cache(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Creates a chunk server.
 impl NewCs {
+    /// Once the directory exists.
     fn shard_count(&self) -> u16 {
         let given = self.cores.as_ref().map(|cores| cores.0.len()).filter(|count| *count > 0);
-        self.shards.unwrap_or(given.unwrap_or_else(cores::of_host).min(MOST_SHARDS) as u16).max(1)
+        let usual = || {
+            // A virtual disk says that it rotates, whatever is below it.
+            let device = shards::device::Device::below(&self.dir);
+            let rotates = device.rotational == Some(true) && !device.is_virtual;
+            if rotates { 1 } else { cores::of_host().min(cores::SSD_SHARDS) }
+        };
+        self.shards.unwrap_or_else(|| given.unwrap_or_else(usual).min(MOST_SHARDS) as u16).max(1)
     }
 }
 
+/// Creates a chunk server.
 pub fn make_cs(context: &Context, new: &NewCs) -> Outcome {
     advise::warn_of_large_journals(new.journal_bytes);
     let cs = make_cs_quietly(context, new)?;

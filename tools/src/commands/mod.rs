@@ -47,6 +47,7 @@ pub mod setup;
 pub mod snapshot;
 pub mod stat;
 pub mod top;
+mod topology;
 pub mod trace;
 pub mod trash;
 pub mod upgrade;

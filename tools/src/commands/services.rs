@@ -7,6 +7,7 @@
 use crate::mds_link::MdsLink;
 use crate::tables::{cs_status, mds_status, table};
 use crate::{Context, Outcome};
+use engine::host_list::dir_of;
 use shards::input::{self, Line, TextFile};
 use shards::predecessor::holder;
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use wire::mds_api::{ClusterStat, MdsRequest};
 
-pub const FILE: &str = "services";
+pub use engine::host_list::FILE;
+
 /// What a cluster says of a server that it may never have had.
 pub const NOT_KNOWN: &str = "not known";
 
@@ -98,17 +100,17 @@ pub(super) fn real_name(dir: &Path) -> PathBuf {
     dir.ancestors().find_map(real).unwrap_or_else(|| dir.into())
 }
 
-/// Spaces and `#` may belong to a name, so a line is taken as it stands if there is such a directory.
-fn dir_of(line: &Line) -> PathBuf {
-    match (&*line.text, input::bare(line.shell_content())) {
-        (whole, bare) if whole != bare && Path::new(whole).exists() => PathBuf::from(whole),
-        (_, bare) => PathBuf::from(bare),
-    }
-}
-
 /// The directories of the servers that were made on this host.
 pub fn noted(context: &Context) -> Outcome<Vec<PathBuf>> {
-    Ok(TextFile::read_or_empty(&context.etc.join(FILE))?.entries().map(dir_of).collect())
+    Ok(engine::host_list::read(&context.etc)?)
+}
+
+/// The chunk servers of all clusters that this host lists and can read, with their directories.
+pub fn chunk_servers(context: &Context) -> Vec<(PathBuf, engine::control::CsControl)> {
+    let dirs: std::collections::BTreeSet<_> = noted(context).unwrap_or_default().into_iter().collect();
+    dirs.into_iter()
+        .filter_map(|dir| engine::control::read(&dir).ok().map(|control| (dir, control)))
+        .collect()
 }
 
 /// A server that was made on this host.

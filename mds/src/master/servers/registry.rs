@@ -126,6 +126,8 @@ pub struct CsRegistry {
     servers: SortedMap<CsId, Server>,
     /// Which shard each connection is.
     by_conn: SortedMap<ConnId, (CsId, ShardIndex)>,
+    /// The shard that has last registered at each address.
+    by_addr: SortedMap<SocketAddr, (CsId, ShardIndex)>,
     since: Timestamp,
     /// [`GRACE`], and more in a large cluster.
     pub grace: Duration,
@@ -228,6 +230,18 @@ impl CsRegistry {
         )))
     }
 
+    /// A shard may get the port of one that is gone. Primaries tell replicas by their addresses, so no two may have the same.
+    fn take_addr(&mut self, r: &Registration) {
+        let former = self.by_addr.insert(r.addr, (r.cs, r.shard));
+        if let Some((cs, shard)) = former.filter(|former| *former != (r.cs, r.shard))
+            && let Some(server) = self.servers.get_mut(&cs)
+            && server.addrs.get(&shard) == Some(&r.addr)
+            && !server.shards.contains_key(&shard)
+        {
+            server.addrs.remove(&shard);
+        }
+    }
+
     /// Registers a shard. Returns the connection it replaces.
     pub fn register(
         &mut self,
@@ -236,6 +250,7 @@ impl CsRegistry {
         now: Timestamp,
     ) -> Result<Option<ConnId>, NotAdmitted> {
         self.admit(r, now)?;
+        self.take_addr(r);
         // In the grace time all come, and allocations that fail are tried again with the next tick.
         if !self.in_grace(now) {
             self.version += 1;
@@ -639,6 +654,17 @@ mod tests {
         assert_eq!(r.liveness(CsId(1), at(1001), OFFLINE), Liveness::Inactive);
         assert_eq!(r.space(CsId(1)).free_bytes, 100, "it is expected back");
         assert_eq!(r.liveness(CsId(1), at(302_000), OFFLINE), Liveness::Offline);
+    }
+
+    #[test]
+    fn a_shard_that_is_gone_loses_its_address_to_the_next_one_there() {
+        let mut r = CsRegistry::new(at(0));
+        let old = registration(0, 5);
+        r.register(ConnId(1), &old, at(0)).unwrap();
+        r.disconnected(ConnId(1), at(1));
+        assert_eq!(r.shard_addr(CsId(1), old.shard), Some(old.addr));
+        r.register(ConnId(2), &Registration { cs: CsId(2), ..registration(0, 1) }, at(2)).unwrap();
+        assert_eq!([1, 2].map(|cs| r.shard_addr(CsId(cs), old.shard)), [None, Some(old.addr)]);
     }
 
     #[test]

@@ -181,6 +181,25 @@ fn a_failing_ssd_and_a_dead_one_are_replaced_between_kills() {
 }
 
 #[test]
+fn disks_that_are_replaced_one_by_one_share_their_new_ssd() {
+    let Some(site) = Site::new("setup-successors", 1, 5) else { return };
+    site.json(1, "init c1 --replicas 1 --no-mount --no-volumed");
+    site.json(1, "add-disk $D0 $D1 $D2 --journal $D3");
+    let sizes = || site.on(1, "stat -c %s /pstorage/c1-ssd-*/*.journal").ok().to_string();
+    let before = sizes();
+    for cs in 1..=3 {
+        site.disk_of(cs);
+        site.kill(1, cs);
+    }
+    site.unmount(1, "$D3");
+    site.on(1, "wipefs -a $D3").ok();
+    for cs in 1..=3 {
+        site.json(1, &format!("replace-disk {cs} $D{} --wipe --journal $D4", cs - 1));
+    }
+    assert_eq!((site.servers("active"), sizes()), (vec![4, 5, 6], before));
+}
+
+#[test]
 fn a_dead_disk_that_is_still_mounted_is_removed_before_its_ssd_is_replaced() {
     let Some(site) = Site::new("setup-dead-disk", 2, 5) else { return };
     site.cluster(2, &["$D0", "$D1 $D2 --journal $D3 --journal-slots 8"]);
@@ -284,14 +303,14 @@ fn a_firewall_is_found_and_hosts_get_new_addresses() {
     rule(2, "del", "2511");
     site.cluster(2, &["$D0", "$D1"]);
     // On the master's host, a follower connects back.
-    rule(1, "add", "31999");
+    rule(1, "add", "23999");
     site.on(1, "pstorage add-disk $D2").refused(&[
         "10.30.100.102 can't connect",
-        "20000 to 31999",
+        "23000 to 23999",
         "Nothing was changed",
     ]);
     site.json(1, "add-disk $D2 --no-network-check -n");
-    rule(1, "del", "31999");
+    rule(1, "del", "23999");
 
     site.on(2, "pstorage host set-address 10.30.100.112")
         .refused(&["pstorage: 10.30.100.112: this host does not have"]);

@@ -5,12 +5,14 @@ use super::host::name_of;
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
 use shards::host::Mount;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use system::fstab::Entry;
 
 const KIND: &str = "fuse.pstorage";
 const HELPER: &str = "sbin/mount.fuse.pstorage";
 const UNITS: &str = "etc/systemd/system";
+/// The units that run `updatedb` every day. The package's generator hides the mounts of fstab from them.
+const UPDATEDB_UNITS: [&str; 3] = ["plocate-updatedb", "mlocate-updatedb", "mlocate"];
 
 /// `mounted`: all mounts of the host. `is_ours`: whether a mount is of a cluster that is being looked at.
 pub fn mounts(tree: &Tree, mounted: &[Mount], is_ours: impl Fn(&Mount) -> bool) -> Vec<Finding> {
@@ -27,8 +29,10 @@ pub fn mounts(tree: &Tree, mounted: &[Mount], is_ours: impl Fn(&Mount) -> bool) 
             todo,
         ));
     }
-    if !findings.is_empty() || mounted.iter().any(is_ours) {
-        findings.extend(updatedb(tree));
+    if !findings.is_empty() || mounted.iter().any(&is_ours) {
+        let listed: Vec<Mount> = fstab.lines().filter_map(parse_line).map(|(mount, _)| mount).collect();
+        let ours = listed.iter().chain(mounted).filter(|mount| is_ours(mount));
+        findings.extend(updatedb(tree, &ours.map(|mount| &*mount.dir).collect::<Vec<_>>()));
     }
     findings
 }
@@ -72,11 +76,23 @@ fn judge_line(line: &Mount, options: &str, mounted: &[Mount]) -> Vec<Finding> {
     findings
 }
 
-fn updatedb(tree: &Tree) -> Option<Finding> {
+fn updatedb(tree: &Tree, dirs: &[&Path]) -> Option<Finding> {
     let conf = tree.text("etc/updatedb.conf")?;
     let mut lists = conf.lines().filter(|line| line.trim_start().starts_with("PRUNEFS"));
+    let hides_all = |unit: &&str| {
+        let hidden =
+            tree.text(&format!("run/systemd/generator/{unit}.service.d/pstorage.conf")).unwrap_or_default();
+        let paths = || {
+            hidden.lines().filter_map(|line| line.strip_prefix("InaccessiblePaths=\"-")?.strip_suffix('"'))
+        };
+        tree.exists(&format!("usr/lib/systemd/system/{unit}.service"))
+            && dirs.iter().all(|dir| paths().any(|path| dir.starts_with(path)))
+    };
     Some(match lists.any(|list| list.split([' ', '\t', '"']).any(|kind| kind.eq_ignore_ascii_case(KIND))) {
         true => Finding::ok("updatedb", "", "skips mounts of clusters"),
+        false if UPDATEDB_UNITS.iter().any(hides_all) => {
+            Finding::ok("updatedb", "", "its daily run skips the mounts of clusters")
+        }
         false => Finding::warning(
             "updatedb",
             "",
@@ -166,9 +182,20 @@ mod tests {
 
     #[test]
     fn updatedb_must_skip_mounts() {
-        let verdict = |conf| updatedb(&Machine::with(&[("etc/updatedb.conf", conf)]).tree).unwrap().verdict;
+        let verdict =
+            |conf| updatedb(&Machine::with(&[("etc/updatedb.conf", conf)]).tree, &[]).unwrap().verdict;
         assert_eq!(verdict("PRUNEFS=\"NFS fuse.pstorage\""), Ok);
         assert_eq!(verdict("# PRUNEFS=\"fuse.pstorage\"\nPRUNEFS = \"NFS fuse.ceph\""), Warning);
+        let machine = Machine::with(&[
+            ("etc/updatedb.conf", "PRUNEFS=\"NFS\""),
+            ("usr/lib/systemd/system/plocate-updatedb.service", ""),
+            (
+                "run/systemd/generator/plocate-updatedb.service.d/pstorage.conf",
+                "[Service]\nInaccessiblePaths=\"-/mnt/a b\"",
+            ),
+        ]);
+        let verdict = |dir: &str| updatedb(&machine.tree, &[Path::new(dir)]).unwrap().verdict;
+        assert_eq!(["/mnt/a b", "/mnt/by-hand"].map(verdict), [Ok, Warning]);
     }
 
     #[test]

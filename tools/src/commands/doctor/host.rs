@@ -4,7 +4,6 @@ use super::finding::{Finding, Verdict};
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
 use crate::tables::human;
-use shards::plural;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use wire::auth::KEY_FILE;
@@ -14,9 +13,6 @@ const LEAST_KERNEL: (u32, u32) = (6, 1);
 const TIME_SERVICES: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntp-daemon", "ptp4l", "phc2sys"];
 /// Clock sources that need a system call, or are even slower.
 const SLOW_CLOCKS: [&str; 5] = ["hpet", "acpi_pm", "pit", "jiffies", "refined-jiffies"];
-/// What a chunk server of 16 TB takes at most (docs/internals/chunk-store.md), and what the system needs beside it.
-const CS_BYTES: u64 = 1200 << 20;
-const REST_BYTES: u64 = 512 << 20;
 /// Memory that the shards of a chunk server want to lock for disk transfers.
 const LOCKED_BYTES: u64 = 64 << 20;
 /// The bit of a process's capabilities that frees it from the limit on locked memory.
@@ -146,30 +142,6 @@ fn fuse(tree: &Tree) -> Finding {
     }
 }
 
-/// Whether there is enough memory for the chunk servers that were made here.
-pub fn memory(tree: &Tree, chunk_servers: u64) -> Finding {
-    let of = |name| tree.number_of("proc/meminfo", name).map(|kib| kib << 10);
-    let (Some(total), Some(available)) = (of("MemTotal"), of("MemAvailable")) else {
-        return Finding::unknown("memory", "", "its size is not reported by the kernel", "");
-    };
-    let found = format!("{} of {} available", human(available), human(total));
-    let needed = REST_BYTES + chunk_servers * CS_BYTES;
-    if total < needed {
-        let found = format!(
-            "{} in total for {}; a chunk server needs up to {}",
-            human(total),
-            plural(chunk_servers, "chunk server"),
-            human(CS_BYTES)
-        );
-        return Finding::warning("memory", "", found, "add memory, or move chunk servers to other hosts");
-    }
-    if available < REST_BYTES / 2 {
-        let todo = "find out what uses the memory: if it runs out, the kernel may kill servers";
-        return Finding::warning("memory", "", found, todo);
-    }
-    Finding::ok("memory", "", found)
-}
-
 /// The keys of clusters are for root alone.
 pub fn keys(etc: &Path) -> Vec<Finding> {
     let clusters = std::fs::read_dir(etc.join("clusters")).into_iter().flatten().flatten();
@@ -292,7 +264,6 @@ mod tests {
             ("proc/sys/kernel/io_uring_disabled", "0\n"),
             ("proc/1/comm", "systemd\n"),
             ("proc/77/comm", "chronyd\n"),
-            ("proc/meminfo", "MemTotal:  8000000 kB\nMemAvailable:  4000000 kB\n"),
             ("sys/devices/system/clocksource/clocksource0/current_clocksource", "tsc\n"),
             ("dev/fuse", ""),
         ])
@@ -372,15 +343,6 @@ mod tests {
         for said in [services::NOT_KNOWN, "offline", "unknown"] {
             assert!(!todo(said).contains("delete"), "{said}");
         }
-    }
-
-    #[test]
-    fn memory_is_counted_by_chunk_servers() {
-        let m = healthy();
-        assert_eq!(memory(&m.tree, 6).verdict, Verdict::Ok);
-        assert_eq!(memory(&m.tree, 8).verdict, Verdict::Warning);
-        m.set("proc/meminfo", "MemTotal:  8000000 kB\nMemAvailable:  4000 kB\n");
-        assert_eq!(memory(&m.tree, 0).verdict, Verdict::Warning);
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod master;
 mod mounts;
 mod network;
 mod servers;
+mod sizing;
 mod smart;
 mod tree;
 
@@ -110,7 +111,7 @@ fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
             );
             findings.extend(services.iter().flat_map(|service| host::service(&tree, service, &list)));
             findings.extend(services.iter().filter_map(|service| boot::enabled(&tree, service)));
-            findings.push(host::memory(&tree, services.iter().filter(|s| s.service == "cs").count() as u64));
+            findings.extend(sizing::look(&tree, context));
             findings.extend(disks::look(&tree, &services, dirs));
             findings.extend(network::look(&tree, &services));
         }

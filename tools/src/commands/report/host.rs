@@ -104,7 +104,7 @@ pub fn journal(archive: &mut Archive) -> Outcome {
 
 /// Settings below ETC. Of key files only size, mode and owner are reported.
 pub fn settings(archive: &mut Archive, context: &Context) -> Outcome {
-    for name in ["pstorage.conf", "location", "services"] {
+    for name in ["pstorage.conf", "location", "services", "all-cores", "cache-memory"] {
         let path = context.etc.join(name);
         if path.exists() {
             archive.file(&format!("etc/{name}"), &path)?;

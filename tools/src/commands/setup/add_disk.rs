@@ -6,7 +6,9 @@ use super::plan::{Kept, Plan, Planner};
 use super::refusal::{Refusal, unchanged};
 use super::retire::REPLACES_FILE;
 use super::roster::Roster;
+use super::sizing::Sizing;
 use super::{Common, Setup, chunk_server};
+use crate::commands::cores::ALL_CORES_FILE;
 use crate::{Context, Outcome};
 use serde_json::{Value, json};
 use shards::input;
@@ -45,9 +47,12 @@ pub struct Options {
     /// Storage tier, 0 to 3. [default: 0, or that of the replaced disk]
     #[arg(short = 't', long, value_parser = clap::value_parser!(u8).range(0..=3))]
     pub(super) tier: Option<u8>,
-    /// Shards (threads) of each server. [default: 1 for a hard disk; SSDs share the free cores]
+    /// Shards (threads) of each server. [default: 1 for a hard disk; 4 for an SSD, or up to 16 with --all-cores]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(super) shards: Option<u16>,
+    /// This host runs no guests: its chunk servers may take all its threads, not only half of them. The host remembers this.
+    #[arg(long)]
+    pub(super) all_cores: bool,
     /// Address to listen on. [default: that of this host's other servers, or the one from which it reaches the cluster]
     #[arg(short = 'a', long, value_parser = input::own_ip)]
     pub(super) address: Option<IpAddr>,
@@ -64,7 +69,12 @@ pub fn add_disk(context: &Context, Arguments { devices, options }: &Arguments) -
     let added = run(setup, roster, &plan)?;
     let mut lines: Vec<String> = added.iter().map(Added::sentence).collect();
     lines.extend(advice_on_hosts(&*crate::commands::stat::ask(&setup.context)?));
-    setup.end(json!({ "disks": added.iter().map(Added::to_json).collect::<Vec<_>>() }), &lines)
+    let sizing = Some(&plan.sizing).filter(|_| !plan.new.is_empty());
+    sizing.into_iter().flat_map(Sizing::lines).for_each(|line| setup.context.say(&line));
+    setup.end(
+        json!({ "disks": added.iter().map(Added::to_json).collect::<Vec<_>>(), "sizing": sizing }),
+        &lines,
+    )
 }
 
 fn plan(planner: &Planner, devices: &[PathBuf]) -> Outcome<Plan> {
@@ -87,6 +97,13 @@ pub(super) fn advice_on_hosts(stat: &ClusterStat) -> Option<String> {
 
 /// Carries a plan out.
 pub(super) fn run(setup: &Setup, roster: &Roster, plan: &Plan) -> Outcome<Vec<Added>> {
+    if plan.all_cores {
+        let file = setup.context.etc.join(ALL_CORES_FILE);
+        let what = format!("note in {} that this host runs no guests", file.display());
+        setup
+            .steps
+            .ensure(file.exists(), &what, || shards::ring::replace_file(&file, b"").map_err(at(&file)))?;
+    }
     if let Some(ssd) = &plan.ssd {
         ssd.prepare(setup, plan.slots)?;
     }

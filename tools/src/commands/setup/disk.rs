@@ -70,8 +70,8 @@ pub struct Obsolete {
     pub cs: CsId,
     dir: PathBuf,
     pub ssds: Vec<PathBuf>,
-    /// Those that still count as this host's.
-    pub shards: u16,
+    /// This host still counts it among its servers.
+    pub is_listed: bool,
 }
 
 pub struct Disk {
@@ -174,8 +174,7 @@ impl Disk {
             (_, true) => {
                 // The files on an SSD are named after cluster and number, which another cluster's server may have too.
                 let ssds = if is_ours { ssd::dirs_of(control) } else { Vec::new() };
-                let shards = if is_listed && self.is_mounted() { control.shards } else { 0 };
-                return Ok(Some(Obsolete { cs: control.id, dir, ssds, shards }));
+                return Ok(Some(Obsolete { cs: control.id, dir, ssds, is_listed }));
             }
         };
         Err(refusal.into())

@@ -8,7 +8,7 @@
 //! | `init`, `join`, `rejoin`, `set_address`, `remove_host`, `leave` | the commands for hosts |
 //! | `add_disk`, `replace_disk`, `remove_disk`, `replace_ssd` | the commands for disks |
 //! | `roster`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
-//! | `plan`, `disk`, `ssd`, `refusal` | planning: what becomes of each device, or why not |
+//! | `plan`, `disk`, `ssd`, `sizing`, `refusal` | planning: what becomes of each device, or why not |
 //! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
 //! | `idempotent` | requests to the master that may have been carried out meanwhile |
 //! | `steps` | progress, and `--dry-run` |
@@ -38,6 +38,7 @@ mod restarts;
 mod retire;
 mod roster;
 pub mod set_address;
+mod sizing;
 mod ssd;
 mod steps;
 mod system;

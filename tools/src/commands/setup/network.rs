@@ -5,7 +5,7 @@ use super::refusal::Refusal;
 use super::roster::Roster;
 use crate::Outcome;
 use crate::commands::make;
-use engine::PORTS;
+use engine::ports::PORTS;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 use system::wait_for;
@@ -23,7 +23,7 @@ pub struct NetworkCheck {
 }
 
 impl NetworkCheck {
-    /// A shard takes a random port, so both ends of their range are tested.
+    /// A shard may take any port of the range, so both ends are tested.
     pub fn for_chunk_servers(self, setup: &Setup, roster: &Roster, ip: IpAddr) -> Outcome {
         let listen = |port| TcpListener::bind((ip, port)).ok();
         let ends = [{ PORTS }.find_map(listen), PORTS.rev().find_map(listen)];

@@ -4,14 +4,18 @@ use super::add_disk::Options;
 use super::disk::{Disk, Permission, Purpose};
 use super::refusal::Refusal;
 use super::roster::{Roster, is_this_host};
-use super::ssd::{self, Ssd};
-use super::{Setup, address};
+use super::sizing::Sizing;
+use super::ssd::{self, Space, Ssd};
+use super::{Setup, address, chunk_server};
 use crate::Outcome;
-use crate::commands::advise::{self, Proposal};
+use crate::commands::advise::{self, Advice};
+use crate::commands::cores::{self, Placement};
 use crate::commands::make::{self, NewCs};
 use crate::commands::services;
 use engine::control::CsControl;
+use engine::drives::sysfs;
 use shards::{input, plural};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use system::device::{self, BlockDevice};
@@ -28,6 +32,9 @@ pub struct Plan {
     pub new: Vec<(Disk, NewCs)>,
     pub replaces: Option<CsId>,
     pub ip: IpAddr,
+    /// The host is to be marked as one without guests.
+    pub all_cores: bool,
+    pub sizing: Sizing,
 }
 
 /// A disk with a member of the cluster.
@@ -43,8 +50,9 @@ pub struct Predecessor {
     pub cs: CsId,
     pub tier: u8,
     pub location: Option<String>,
-    pub shards: u16,
+    /// Unless the new server is to have another SSD, or none.
     pub journal_dir: Option<PathBuf>,
+    pub old_journal_dir: Option<PathBuf>,
     /// It leaves before the new server is made, which can have its space on the SSD.
     pub leaves_first: bool,
 }
@@ -97,9 +105,31 @@ impl<'a> Planner<'a> {
             kept.push(Kept { disk, cs, missing_ssd });
         }
         self.warn_of_shared_drives(&empty)?;
-        let proposals = self.propose(&empty, ssd.as_ref(), &uses_ssd, predecessor)?;
+        let leaving = self.leaving_ssd(&empty, predecessor)?;
+        let slots = match (&ssd, predecessor) {
+            (Some(ssd), Some(old)) if options.journal_slots.is_none() && !empty.is_empty() => {
+                self.slots_for_successors(ssd, old, &leaving)?
+            }
+            _ => options.journal_slots,
+        };
+        let shared = ssd.as_ref().map(|ssd| ssd.share(setup, slots, &leaving)).transpose()?;
+        let kind = |disk: &Disk| {
+            // A disk of unknown kind gets the shards of an SSD, and a journal.
+            let rotates = disk.device.is_rotating().filter(|rotates| *rotates || !uses_ssd(disk));
+            (disk.device.bytes, rotates)
+        };
+        let shares = advise::for_new_disks(&empty.iter().map(kind).collect::<Vec<_>>(), shared);
+        let (staying, replaced) = self.staying(&empty, predecessor);
+        let mut host = cores::Host::with(&setup.context, staying.iter());
+        host.has_all_cores |= options.all_cores;
+        let new_disk = |disk: &Disk| cores::NewDisk {
+            rotates: disk.device.is_rotating() == Some(true),
+            node: sysfs::numa_node(&disk.device.disks()),
+            shards: options.shards,
+        };
+        let placements = host.place(&empty.iter().map(new_disk).collect::<Vec<_>>());
         let mut new = Vec::new();
-        for (disk, proposal) in empty.into_iter().zip(proposals) {
+        for (disk, proposal) in empty.into_iter().zip(shares.into_iter().zip(placements)) {
             let server =
                 self.shape(&disk, proposal, ssd.as_ref().filter(|_| uses_ssd(&disk)), predecessor, ip)?;
             new.push((disk, server));
@@ -108,7 +138,8 @@ impl<'a> Planner<'a> {
             options.network.for_chunk_servers(setup, roster, ip)?;
         }
         let replaces = predecessor.map(|old| old.cs);
-        Ok(Plan { ssd, slots: options.journal_slots, found_ssds, kept, new, replaces, ip })
+        let sizing = Sizing::of(&setup.context, &host, &staying, &new, replaced);
+        Ok(Plan { ssd, slots, found_ssds, kept, new, replaces, ip, all_cores: options.all_cores, sizing })
     }
 
     fn journal_dir(&self, disk: &Disk, cs: CsId) -> Option<PathBuf> {
@@ -209,8 +240,7 @@ impl<'a> Planner<'a> {
         };
         let servers = services::of_host(&self.setup.context)?.into_iter();
         let staying = servers.filter(|server| server.service == "cs" && !is_replaced(&server.path));
-        let mut taken: Vec<_> =
-            staying.flat_map(|server| engine::drives::sysfs::below(&server.path)).collect();
+        let mut taken: Vec<_> = staying.flat_map(|server| sysfs::below(&server.path)).collect();
         for disk in disks {
             let below = disk.device.disks();
             if let Some(shared) = below.iter().find(|drive| taken.contains(drive)) {
@@ -225,13 +255,8 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn propose(
-        &self,
-        disks: &[Disk],
-        ssd: Option<&Ssd>,
-        uses_ssd: &dyn Fn(&Disk) -> bool,
-        predecessor: Option<&Predecessor>,
-    ) -> Outcome<Vec<Proposal>> {
+    /// The servers whose space on the SSD the new ones can have.
+    fn leaving_ssd(&self, disks: &[Disk], predecessor: Option<&Predecessor>) -> Outcome<Vec<CsId>> {
         let obsolete = || disks.iter().filter_map(|disk| disk.obsolete.as_ref());
         let mut leaving: Vec<CsId> =
             obsolete().filter(|old| !old.ssds.is_empty()).map(|old| old.cs).collect();
@@ -248,29 +273,61 @@ impl<'a> Planner<'a> {
                 unborn.map(|info| info.cs).filter(|cs| !is_listed(cs) && self.roster.data_dir(*cs).is_none()),
             );
         }
-        let shared =
-            ssd.map(|ssd| ssd.share(self.setup, self.options.journal_slots, &leaving)).transpose()?;
-        let kind = |disk: &Disk| {
-            // A disk of unknown kind gets the shards of an SSD, and a journal.
-            let rotates = disk.device.is_rotating().filter(|rotates| *rotates || !uses_ssd(disk));
-            (disk.device.bytes, rotates)
+        Ok(leaving)
+    }
+
+    /// A server that is replaced with its journal on another SSD leaves shares there for the other servers of its old one.
+    /// `None`: the SSD needs no more slots than it has.
+    fn slots_for_successors(&self, ssd: &Ssd, old: &Predecessor, leaving: &[CsId]) -> Outcome<Option<u16>> {
+        let Planner { setup, roster, .. } = *self;
+        let Some(old_dir) = old.old_journal_dir.as_ref().filter(|dir| !ssd.contains(dir)) else {
+            return Ok(None);
         };
-        let kinds: Vec<_> = disks.iter().map(kind).collect();
-        let freed_shards =
-            predecessor.map_or_else(|| obsolete().map(|old| old.shards).sum(), |old| old.shards);
-        Ok(advise::for_new_disks(&self.setup.context, &kinds, shared, freed_shards))
+        let local = chunk_server::of_host(setup)?;
+        let journal_dir = |cs: CsId| match local.iter().find(|(_, control)| control.id == cs) {
+            Some((_, control)) => control.journal_dir.clone(),
+            None => roster.journal_dir(cs),
+        };
+        // Servers that were made by hand may each have a directory of their own on it.
+        let drive = |cs: CsId| {
+            let drive = roster.drives.get(&cs)?.journal.as_ref().filter(|drive| !drive.device.is_empty())?;
+            Some((&drive.device, &drive.serial))
+        };
+        let is_on_old_drive = |cs: CsId| drive(cs).is_some() && drive(cs) == drive(old.cs);
+        let follows = |cs: &CsId| {
+            journal_dir(*cs)
+                .is_some_and(|dir| !ssd.contains(&dir) && (dir == *old_dir || is_on_old_drive(*cs)))
+        };
+        let others = roster.members().filter(|info| info.cs != old.cs && is_this_host(&info.host));
+        let coming = 1 + others.map(|info| info.cs).filter(follows).count();
+        let shared = ssd.share(setup, None, leaving)?;
+        let is_unused = shared.served == 0 && shared.free_slots == 0;
+        let inherited = Space::of(old_dir).ok().and_then(|space| space.slots).filter(|_| is_unused);
+        let slots = ((shared.served + coming) as u16).max(inherited.unwrap_or(0));
+        Ok(Some(slots).filter(|slots| *slots > 1 && coming > shared.free_slots))
+    }
+
+    /// The servers of this host that stay, and the number of those that are replaced, whose cores the new ones can have.
+    fn staying(&self, disks: &[Disk], predecessor: Option<&Predecessor>) -> (Vec<CsControl>, usize) {
+        let Setup { context, cluster, .. } = self.setup;
+        let obsolete = disks.iter().filter_map(|disk| disk.obsolete.as_ref()).filter(|old| old.is_listed);
+        let leaving: BTreeSet<CsId> =
+            obsolete.map(|old| old.cs).chain(predecessor.map(|old| old.cs)).collect();
+        let mut staying: Vec<CsControl> =
+            services::chunk_servers(context).into_iter().map(|(_, cs)| cs).collect();
+        staying.retain(|control| control.cluster != *cluster || !leaving.contains(&control.id));
+        (staying, leaving.len())
     }
 
     fn shape(
         &self,
         disk: &Disk,
-        proposal: Proposal,
+        (proposal, Placement { shards, cores }): (Advice, Placement),
         ssd: Option<&Ssd>,
         predecessor: Option<&Predecessor>,
         ip: IpAddr,
     ) -> Result<NewCs, Refusal> {
         let device = disk.device.path.clone();
-        let shards = self.options.shards.unwrap_or(proposal.shards);
         match ssd {
             Some(ssd) if make::shard_journal_bytes(proposal.journal_bytes, shards).is_err() => {
                 return Err(Refusal::SsdIsFull(ssd.name().into(), device));
@@ -295,7 +352,7 @@ impl<'a> Planner<'a> {
             map_cache_bytes: None,
             ip: Some(ip),
             shards: Some(shards),
-            cores: Some(proposal.cores).filter(|cores| !cores.0.is_empty() && shards == proposal.shards),
+            cores: Some(cores).filter(|cores| !cores.0.is_empty()),
             capacity_bytes: None,
             most_capacity_bytes: None,
             // If the command is interrupted after the cluster has given a number, the next one gets the same.

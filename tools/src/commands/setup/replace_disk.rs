@@ -100,8 +100,14 @@ fn plan(setup: &Setup, roster: &Roster, old: &LocalCs, arguments: &Arguments) ->
         Some(control) => control.location.clone(),
         None => own_location(setup, &old.info)?,
     };
-    let shards = old.control.as_ref().map_or(0, |old| old.shards);
-    let predecessor = Predecessor { cs, tier, location, shards, journal_dir, leaves_first: !adds_first };
+    let predecessor = Predecessor {
+        cs,
+        tier,
+        location,
+        journal_dir,
+        old_journal_dir: old.journal_dir.clone(),
+        leaves_first: !adds_first,
+    };
     let plan = add_disk::with_all_ssds(planner.plan(vec![disk], Some(&predecessor))?)?;
     // Whether the others have room is known only with the new disk. The role is known now.
     if !adds_first || !roster.rights.is_admin() {

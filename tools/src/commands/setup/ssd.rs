@@ -7,6 +7,7 @@ use crate::Outcome;
 use crate::commands::advise::SharedSsd;
 use crate::commands::{make, services};
 use engine::control::CsControl;
+use engine::map_cache;
 use shards::text::at;
 use std::path::{Path, PathBuf};
 use system::device::BlockDevice;
@@ -79,17 +80,27 @@ impl Ssd {
     /// `leaving`: servers whose files there are deleted first.
     pub fn share(&self, setup: &Setup, slots: Option<u16>, leaving: &[CsId]) -> Outcome<SharedSsd> {
         let mut space = match self {
-            Ssd::Device(disk) => disk.space(),
+            // The size by which the first server got its share, before there was a file system.
+            Ssd::Device(disk) => {
+                Space { total_bytes: Space::when_formatted(&disk.device).total_bytes, ..disk.space() }
+            }
             Ssd::Directory(dir) => Space::of(dir)?,
         };
+        let mut copies_bytes = map_cache::bytes_of_copies(self.dir());
         for cs in leaving {
             let files = retire::files_on_ssd(&setup.cluster, *cs, self.dir());
-            space.free_bytes +=
-                files.iter().map(|file| engine::map_cache::allocated_bytes(file)).sum::<u64>();
+            for file in &files {
+                let bytes = map_cache::allocated_bytes(file);
+                space.free_bytes += bytes;
+                if file.extension().is_some_and(|extension| extension == "maps") {
+                    copies_bytes = copies_bytes.saturating_sub(bytes);
+                }
+            }
             space.served = space.served.saturating_sub(usize::from(!files.is_empty()));
         }
-        let free_slots = usize::from(slots.or(space.slots).unwrap_or(0)).saturating_sub(space.served);
-        Ok(SharedSsd { total_bytes: space.total_bytes, free_bytes: space.free_bytes, free_slots })
+        let Space { total_bytes, free_bytes, served, .. } = space;
+        let free_slots = usize::from(slots.or(space.slots).unwrap_or(0)).saturating_sub(served);
+        Ok(SharedSsd { total_bytes, free_bytes, copies_bytes, served, free_slots })
     }
 
     pub fn prepare(&self, setup: &Setup, slots: Option<u16>) -> Outcome {

@@ -13,7 +13,7 @@ use crate::commands::setup::refusal::Refusal;
 use crate::commands::setup::roster::{Roster, is_this_host};
 use crate::commands::setup::ssd::{self, Space, Ssd};
 use crate::commands::setup::{Setup, Target, idempotent};
-use crate::commands::{advise, cores, services};
+use crate::commands::{advise, cores, services, topology};
 use engine::control::CsControl;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -239,7 +239,7 @@ fn divide(
         return Ok(had);
     }
     let kinds: Vec<_> = users.iter().map(|user| (user.control.capacity_bytes, Some(true))).collect();
-    let proposals = advise::for_new_disks(&setup.context, &kinds, Some(shared), 0);
+    let proposals = advise::for_new_disks(&kinds, Some(shared));
     let mut all = Vec::new();
     for ((user, had), proposal) in users.iter().zip(had).zip(proposals) {
         let journal_bytes = had.journal_bytes.min(proposal.journal_bytes);
@@ -267,7 +267,7 @@ fn changes_for(had: Sizes, gets: Sizes, new: Option<&Ssd>) -> Changes {
 fn successor(user: &User, changes: Changes) -> NewCs {
     let old = &user.control;
     let cache = old.cache.as_ref().filter(|_| !changes.no_cache);
-    let allowed = engine::cores::allowed();
+    let allowed = topology::available();
     let has_cores = !old.cores.is_empty() && old.cores.iter().all(|core| allowed.contains(core));
     NewCs {
         dir: user.dir.clone(),
