@@ -61,6 +61,13 @@ put 644 "$here/logrotate" etc/logrotate.d/pstorage
 install -d -m 750 "$tree/etc/pstorage"
 install -d -m 755 "$tree/etc/pstorage/clusters" # OpenStack copies into it, and does not create it.
 
+# libvirt runs the hook. Its guests need the rules to reach the hook's sockets.
+put 755 "$here/libvirt/hook" etc/libvirt/hooks/qemu.d/pstorage
+put 755 "$here/libvirt/guest-has-disks" usr/lib/pstorage/guest-has-disks
+put 644 "$here/libvirt/apparmor" etc/apparmor.d/abstractions/libvirt-qemu.d/pstorage
+put 644 "$here/libvirt/pstorage.cil" usr/share/selinux/packages/pstorage.cil
+put 644 "$here/libvirt/tmpfiles.conf" usr/lib/tmpfiles.d/pstorage.conf
+
 # Pacemaker finds its agents by these names.
 put 755 "$here/pacemaker/fence_pstorage" usr/sbin/fence_pstorage
 put 755 "$here/pacemaker/attachment" usr/lib/ocf/resource.d/pstorage/attachment

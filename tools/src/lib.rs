@@ -292,15 +292,18 @@ fn page_of(lines: &[String]) -> String {
     lines.iter().map(|line| shards::output::one_line(line)).collect::<Vec<_>>().join("\n")
 }
 
+fn is_asking(yes: bool) -> bool {
+    !yes && std::io::stdin().is_terminal()
+}
+
 /// Asks before something is lost, unless `yes`. Without a terminal nothing is asked, so that scripts go on.
 fn confirm(yes: bool, question: &str) -> Outcome {
-    let stdin = std::io::stdin();
-    if yes || !stdin.is_terminal() {
+    if !is_asking(yes) {
         return Ok(());
     }
     eprint!("{} yes or no: ", shards::output::one_line(question));
     let mut answer = String::new();
-    stdin.read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
+    std::io::stdin().read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
     match &*input::keyword(&answer) {
         "yes" | "y" => Ok(()),
         _ => Err("nothing was changed".into()),

@@ -104,7 +104,7 @@ fn run(
     let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
     let door = if is_first { arguments.metrics.listen()? } else { None };
     let store = Store::new(&dir, &arguments.cluster);
-    let attachments = store.load()?;
+    let attachments = store.load()?.into_iter().filter(|one| !one.is_left_over()).collect();
     let commands = kept.take_or_keep(CONTROL, || Ok(OwnedFd::from(control::listen(&dir)?).into()))?;
     let ledger = open_ledger(kept)?;
 

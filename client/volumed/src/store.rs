@@ -59,6 +59,17 @@ pub struct Options {
     /// NBD: any user of the socket may grow the disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_resize: bool,
+    /// `None`: it was attached by hand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<LibvirtDomain>,
+}
+
+/// The guest for which libvirt's hook has attached a disk.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LibvirtDomain {
+    pub name: String,
+    /// A file in /run, which ends with the guest or with the host's boot.
+    pub mark: PathBuf,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -74,6 +85,11 @@ pub struct Attachment {
 impl Attachment {
     pub fn file(&self) -> FileId {
         FileId(self.file)
+    }
+
+    /// Whether its domain has ended without detaching it, as in a crash of the host.
+    pub fn is_left_over(&self) -> bool {
+        self.options.domain.as_ref().is_some_and(|domain| matches!(domain.mark.try_exists(), Ok(false)))
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Server {
 }
 
 /// The name of a file's device, which is the same after a reboot. The number of a device is not.
-fn link_of(dir: &Path, file: FileId) -> PathBuf {
+pub fn link_of(dir: &Path, file: FileId) -> PathBuf {
     dir.join(format!("devices/pcs-{:x}", file.0))
 }
 

@@ -34,7 +34,11 @@ const WHILE_RUNNING: &str = "
     pstorage volume list
     pstorage volume usage /NAME.volumes
     pstorage volume announce /NAME.volumes/NAME
+    pstorage volume allow-resume /NAME.volumes/NAME
     pstorage volume delete /NAME.volumes/NAME
+    pstorage volume create /plain.raw 1M
+    pstorage volume xml /plain.raw
+    pstorage volume libvirt-hook NAME reconnect begin -
     pstorage key create tenant
     pstorage set-attr /NAME.volumes encryption-key=tenant
     pstorage clone --key tenant /NAME/NAME /NAME.volumes/NAME
@@ -60,6 +64,7 @@ const WHILE_RUNNING: &str = "
     pstorage nbd /NAME@two/NAME --bitmap /NAME@one/NAME --socket NAME.nbd &
     pstorage vhost-user-blk /NAME@two/NAME --socket NAME.vhost &
     pstorage volume attach /NAME@two/NAME --nbd NAME.attached --daemon volumed
+    pstorage volume guest-status --daemon volumed
     pstorage volume detach /NAME@two/NAME --daemon volumed
     pstorage snapshot rollback /NAME@one
     pstorage snapshot delete /NAME@one

@@ -68,6 +68,9 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("-rwxr-xr-x", "usr/sbin/umount.fuse.pstorage"),
         ("-rwxr-xr-x", "usr/sbin/fence_pstorage"),
         ("-rwxr-xr-x", "usr/lib/ocf/resource.d/pstorage/attachment"),
+        ("-rwxr-xr-x", "etc/libvirt/hooks/qemu.d/pstorage"),
+        ("-rwxr-xr-x", "usr/lib/pstorage/guest-has-disks"),
+        ("-rw-r--r--", "etc/apparmor.d/abstractions/libvirt-qemu.d/pstorage"),
         ("drwxr-x---", "etc/pstorage/"),
         ("-rw-r--r--", "etc/logrotate.d/pstorage"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-mds@.service"),
@@ -110,10 +113,10 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         said(&mut dpkg)
     };
     let updatedb = Path::new(&root).join("etc/updatedb.conf");
-    fs::write(&updatedb, "# PRUNEFS=\"\"\nPRUNEFS = \"NFS\"\n").unwrap();
+    fs::write(&updatedb, "PRUNEFS = \"NFS\"\n").unwrap();
     dpkg(&["-i", &deb]);
-    said(Command::new(packaging().join("package-hook")).arg("updatedb").env("DPKG_ROOT", &root));
-    assert_eq!(fs::read_to_string(&updatedb).unwrap(), "# PRUNEFS=\"\"\nPRUNEFS = \"fuse.pstorage NFS\"\n");
+    let found = fs::read_to_string(&updatedb).unwrap();
+    assert_eq!(found, "PRUNEFS = \"NFS\"\n", "the file belongs to another package");
     assert!(dpkg(&["-s", "pstorage"]).contains("Status: install ok installed"));
     if is_there("systemd-sysusers") {
         let users = fs::read_to_string(Path::new(&root).join("etc/passwd")).unwrap();
@@ -169,7 +172,9 @@ fn the_rpm_has_what_the_debian_package_has() {
     assert!(ask(&["--scripts"]).contains("/usr/lib/pstorage/restart-servers"));
     let listed = ask(&["-l"]);
     for path in [
+        "/etc/libvirt/hooks/qemu.d/pstorage",
         "/etc/pstorage",
+        "/usr/share/selinux/packages/pstorage.cil",
         "/usr/bin/pstorage-csd",
         "/usr/lib/systemd/system/pstorage-mds@.service",
         "/usr/sbin/mount.fuse.pstorage",
@@ -370,6 +375,68 @@ fn an_upgrade_leaves_the_servers_that_are_needed_and_restarts_all_other_units() 
 }
 
 #[test]
+fn an_upgrade_leaves_a_daemon_of_0_8_whose_guests_would_lose_their_disks() {
+    let dir = Dir::new("old-daemon");
+    ["qemu", "pcs1", "7"].iter().for_each(|name| fs::create_dir(dir.path(name)).unwrap());
+    fs::write(dir.path("7/status"), "PPid:\t5\n").unwrap();
+    fs::write(dir.path("pcs1/attachments.json"), r#"{"endpoint": {"nbd": "/run/ours"}}"#).unwrap();
+    // Nothing is restarted: the script gets these files and programs instead of the host's.
+    let script = fs::read_to_string(packaging().join("restart-servers")).unwrap();
+    let script = script
+        .replace("/run/libvirt/", &dir.path(""))
+        .replace("/var/lib/pstorage/volumed/", &dir.path(""))
+        .replace("/proc/", &dir.path(""));
+    let stand_ins = r#"systemctl() {
+        case "$*" in *active*) echo pstorage-volumed@pcs1.service ;; *MainPID*) echo 5 ;; *restart*) echo did ;; esac
+    }"#;
+    let vhost = "<source type='unix' path='/run/ours'>";
+    let nbd = "<host transport='unix' socket='/run/ours'/>";
+    for (version, state, source, option, is_left) in [
+        ("0.8.0", "paused", vhost, "", true),
+        ("0.8.0", "running", nbd, "", true),
+        ("0.8.0", "running", vhost, "", false),
+        ("0.8.0", "running", &format!("{nbd}\n<reconnect delay='86400'/>"), "", false),
+        ("0.8.0", "paused", &vhost.replace("ours", "other"), "", false),
+        ("0.8.0", "paused", vhost, "--force", false),
+        ("0.10.0", "paused", vhost, "", false),
+    ] {
+        fs::write(
+            dir.path("qemu/web1.xml"),
+            format!("<domstatus state='{state}' pid='9'>\n{source}\n</disk>\n"),
+        )
+        .unwrap();
+        let program = format!("echo 'echo pstorage-volumed {version}' >{0}; chmod +x {0}", dir.path("7/exe"));
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("{program}\n{stand_ins}\n{script}"), "sh", option]);
+        let ended =
+            run_command(command.env("PSTORAGE_RESTART", "volumed").env("PSTORAGE_RESTART_WAIT", "0s"));
+        let told = ended.ok();
+        assert_eq!(
+            (told.contains("lose their disks: web1."), told.contains("did")),
+            (is_left, !is_left),
+            "{source}: {told}"
+        );
+    }
+}
+
+#[test]
+fn the_hook_of_a_removed_package_refuses_only_guests_with_its_disks() {
+    let dir = Dir::new("removed-hook");
+    let hook = packaging().join("libvirt/hook");
+    fs::write(dir.path("pstorage"), "exit 2").unwrap();
+    let code = |socket: &str, operation: &str| {
+        let line = format!(
+            "chmod +x pstorage; echo '{socket}' | PATH=.:$PATH {} web1 {operation} begin -",
+            hook.display()
+        );
+        run_command(Command::new("sh").args(["-c", &line]).current_dir(&dir.0)).code
+    };
+    assert_eq!(code("/run/pstorage/disks/pcs1/a.sock", "start"), 1);
+    assert_eq!(code("/run/pstorage/disks/pcs1/a.sock", "reconnect"), 0);
+    assert_eq!(code("/run/other.sock", "start"), 0);
+}
+
+#[test]
 fn the_report_of_a_drive_that_has_fallen_asleep_is_kept() {
     use std::os::unix::fs::PermissionsExt;
     let dir = Dir::on_disk("package_smart");
@@ -411,4 +478,20 @@ for n in $DRIVES; do echo "/dev/bus/2 -d megaraid,$n # /dev/bus/2 [megaraid_disk
         let report = fs::read_to_string(dir.path("out/megaraid-2-12.json")).unwrap();
         assert!(report.ends_with("-d megaraid,12 /dev/bus/2\n"), "{report}");
     }
+}
+
+#[test]
+fn the_generator_hides_the_mounts_of_fstab_from_updatedb() {
+    if !is_there("systemd-escape") {
+        return skipped("systemd-escape is not installed");
+    }
+    let dir = Dir::new("generator");
+    let fstab = "/dev/sda1 / ext4 rw 0 0\npstorage://a /mnt/a fuse.pstorage _netdev 0 0\n\
+                 pstorage://b /mnt/b\\040c fuse.pstorage _netdev 0 0\npstorage://d /mnt/%d fuse.pstorage _netdev 0 0\n";
+    fs::write(dir.path("fstab"), fstab).unwrap();
+    let mut generator = Command::new(packaging().join("generator"));
+    said(generator.arg(dir.path("out")).env("LIBMOUNT_FSTAB", dir.path("fstab")));
+    let written = fs::read_to_string(dir.path("out/plocate-updatedb.service.d/pstorage.conf")).unwrap();
+    let settings: Vec<&str> = written.lines().filter(|line| *line != "[Service]").collect();
+    assert_eq!(settings, [r#"InaccessiblePaths="-/mnt/a""#, r#"InaccessiblePaths="-/mnt/b c""#]);
 }

@@ -643,7 +643,10 @@ impl Command {
                 Some(paths) => paths,
                 None => return Vec::new(),
             },
-            Command::Volume(action) => action.paths(),
+            Command::Volume(action) => match action.paths() {
+                Some(paths) => paths,
+                None => return Vec::new(),
+            },
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
         };
@@ -679,6 +682,7 @@ impl Command {
                 | Command::AdviseConfiguration { .. }
                 | Command::ListServices { .. }
                 | Command::MayStop(_)
+                | Command::Volume(crate::commands::volume::Action::LibvirtHook(_))
                 | Command::Discover { .. }
                 | Command::CheckFlush(_)
                 | Command::CheckMetadata { backup: Some(_) }
@@ -796,7 +800,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::RotateKey(arguments) => auth::rotate_key(context, &arguments),
         Command::ListNodes => auth::list_nodes(context),
         Command::DeauthNode { dry_run, id } => auth::deauth_node(context, id, dry_run),
-        Command::Volume(action) => crate::commands::volume::volume(context, action),
+        Command::Volume(action) => return crate::commands::volume::volume(context, action),
         Command::Nbd(arguments) => nbd::nbd(context, &arguments),
         Command::VhostUserBlk(arguments) => crate::commands::vhost::vhost_user_blk(context, &arguments),
         Command::LoadLicense { given } => license::load(context, &given, false),

@@ -187,8 +187,8 @@ crate::variant_levels! {
     UsageReply { L4: BusiestFiles, Quota; L9: Records, Spaces; }
     UsageRequest { L4: Report, BusiestFiles, Space; L9: Account, Records, Spaces; }
     VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
-    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; L9: GuestsNoted; }
-    VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; L9: Guests; }
+    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; L8: Records; L9: GuestsNoted, LostOn; }
+    VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; L9: Guests, LostOn; }
     AttachmentChange { L8: Put, Remove, Announce, CancelAnnouncement; }
     AttachmentState { L8: Attached, Owned, Incoming, Fenced, TakenOver; }
     WhatIfReply { L7: Page, Paths; L9: Rates; }

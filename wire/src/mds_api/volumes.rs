@@ -38,6 +38,8 @@ pub enum VolumeRequest {
     // Protocol 10.
     /// It needs no session, so a fenced host can send it too. Answered by [`VolumeReply::GuestsNoted`].
     Guests(Box<GuestReport>),
+    /// Where guests run that have lost this disk. Answered by [`VolumeReply::LostOn`].
+    LostOn { file: FileId },
 }
 
 /// All guests of a daemon that can't use their disks. The daemon repeats it every second while there are any, or while it has
@@ -83,6 +85,8 @@ pub enum VolumeReply {
     GuestsNoted {
         is_fenced: bool,
     },
+    /// The names of hosts.
+    LostOn(Vec<String>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

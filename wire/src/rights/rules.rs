@@ -242,6 +242,7 @@ impl MdsRequest {
                 // The master leaves out the files that the sender does not see.
                 VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Demand::of(CLIENT).by(client),
                 VolumeRequest::Guests(_) => Demand::of(CLIENT),
+                VolumeRequest::LostOn { file } => Demand::reads(file),
                 VolumeRequest::List { top, .. } | VolumeRequest::Records { top, .. } => Demand::reads(top),
                 VolumeRequest::Grow { file, .. } => Demand::writes(file),
                 VolumeRequest::Change { client, file, change } => {

@@ -58,6 +58,8 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("WhatIfReply::Rates", WhatIfReply::Rates(vec![(CsId(1), 2)])),
         sample("VolumeRequest::Guests", VolumeRequest::Guests(Box::new(guests))),
         sample("VolumeReply::GuestsNoted", VolumeReply::GuestsNoted { is_fenced: true }),
+        sample("VolumeRequest::LostOn", VolumeRequest::LostOn { file: FileId(1) }),
+        sample("VolumeReply::LostOn", VolumeReply::LostOn(vec!["a".into()])),
         sample(
             "FenceRequest::UnfenceUnlessGuests",
             FenceRequest::UnfenceUnlessGuests { host: "a".into(), by: "b".into() },

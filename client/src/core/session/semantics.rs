@@ -95,7 +95,8 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
             VolumeRequest::List { .. }
             | VolumeRequest::Records { .. }
             | VolumeRequest::Grow { .. }
-            | VolumeRequest::Guests(_) => None,
+            | VolumeRequest::Guests(_)
+            | VolumeRequest::LostOn { .. } => None,
         },
         _ => None,
     }

@@ -60,6 +60,10 @@ impl Volumes {
                 Ok(VolumeReply::Resizes(Vec::new()))
             }
             VolumeRequest::Guests(report) => self.guests.report(asker, *report, cx),
+            VolumeRequest::LostOn { file } => {
+                let lost = self.guests.lost().filter(|(its, _)| *its == file);
+                Ok(VolumeReply::LostOn(lost.map(|(_, host)| host.into()).collect()))
+            }
             VolumeRequest::Change { .. } | VolumeRequest::Records { .. } => {
                 unreachable!("the state answers these")
             }

@@ -122,7 +122,7 @@ pub fn create_directory(link: &mut MdsLink, path: &str) -> Result<Created<FileAt
     create(link, path, FileKind::Directory, 0o755)
 }
 
-fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u8>) -> Result<()> {
+pub fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u8>) -> Result<()> {
     let request = MdsRequest::SetXattr {
         client: ClientId(0),
         file,

@@ -152,7 +152,12 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
             list(context, &path, name.as_deref(), no_space)
         }
         Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes, .. }) => {
-            confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost."))?;
+            let saved =
+                crate::is_asking(yes).then(|| super::volume::saved_guest_below(context, &path)).flatten();
+            let and_guest = saved.map_or(String::new(), |save| {
+                format!(", and the guest {} that is saved on {} can't be restored", save.name, save.host)
+            });
+            confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost{and_guest}."))?;
             change(context, &path, &name, snapshots::rollback)?;
             context
                 .tell(json!({ "path": path, "name": name }), &format!("{path} was rolled back to '{name}'."))

@@ -1,9 +1,12 @@
 //! `volume`: the disks of virtual machines. Paths are those inside the cluster.
 
 mod attach;
+mod guest_status;
+mod libvirt;
 mod moves;
 mod usage;
 
+pub(super) use libvirt::saved_guest_below;
 pub(super) use moves::forget_attachments;
 
 use crate::operations::listing::{self, Listing};
@@ -12,6 +15,7 @@ use crate::tables::{self, Mood};
 use crate::{Context, Outcome, Paths, confirm, operations};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use std::process::ExitCode;
 use wire::license::size_text;
 
 #[derive(Subcommand)]
@@ -43,6 +47,24 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume detach /vms/web1.raw
     Detach(attach::Detach),
+    /// Asks this host's daemon whether guests can use their disks. Exits with 3 if one has lost its disk, or if a SOCKET is
+    /// that of a disk which another host has taken over. It needs neither the cluster nor a mount.
+    ///
+    /// Example: pstorage -c pcs1 volume guest-status --socket /run/web1.sock
+    GuestStatus(guest_status::Arguments),
+    /// Prints a volume's element for a libvirt domain. libvirt then attaches the volume wherever the guest starts or arrives.
+    ///
+    /// Example: pstorage -c pcs1 volume xml /vms/web1.raw --target vda
+    Xml(libvirt::Xml),
+    /// Lets libvirt restore a saved guest onto a volume, or migrate one there, although the volume may have changed. The
+    /// guest damages it unless it has the contents that the guest has last seen.
+    ///
+    /// Example: pstorage -c pcs1 volume allow-resume /vms/web1.raw
+    AllowResume(libvirt::AllowResume),
+    /// Attaches, checks and detaches the volumes of a domain. libvirt calls it through /etc/libvirt/hooks/qemu.d/pstorage.
+    ///
+    /// Example: pstorage volume libvirt-hook web1 start begin - <web1.xml
+    LibvirtHook(libvirt::Hook),
     /// Announces the live migration of an image on a mount with -o handover=announced.
     ///
     /// Example: pstorage -c pcs1 volume announce /vms/web1.raw
@@ -103,8 +125,8 @@ fn parse_size(text: &str) -> Outcome<VolumeSize> {
 
 impl Action {
     /// The names of files that may be paths on a mount, and the option that says they are not.
-    pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
-        match self {
+    pub fn paths(&mut self) -> Option<(&mut Paths, Vec<&mut String>)> {
+        Some(match self {
             Action::Create { volume: PathAndSize { paths, path, .. }, .. }
             | Action::Resize(PathAndSize { paths, path, .. })
             | Action::Delete { paths, path, .. } => (paths, vec![path]),
@@ -112,17 +134,24 @@ impl Action {
             | Action::Usage(usage::Usage { paths, path, .. })
             | Action::Attach(attach::Attach { paths, path, .. }) => (paths, path.iter_mut().collect()),
             Action::Announce(moves::Announce { paths, path, .. })
+            | Action::Xml(libvirt::Xml { paths, path, .. })
+            | Action::AllowResume(libvirt::AllowResume { paths, path })
             | Action::Detach(attach::Detach { paths, path, .. }) => (paths, vec![path]),
-        }
+            Action::GuestStatus(_) | Action::LibvirtHook(_) => return None,
+        })
     }
 }
 
-pub fn volume(context: &Context, action: Action) -> Outcome {
-    match action {
+pub fn volume(context: &Context, action: Action) -> Outcome<ExitCode> {
+    let done = match action {
+        Action::GuestStatus(arguments) => return guest_status::guest_status(context, arguments),
         Action::Create { volume, parents } => create(context, &volume, parents),
         Action::List(arguments) => list(context, &arguments),
         Action::Usage(arguments) => usage::usage(context, &arguments),
         Action::Attach(arguments) => attach::attach(context, &arguments),
+        Action::Xml(arguments) => libvirt::xml(context, &arguments),
+        Action::AllowResume(arguments) => libvirt::allow_resume(context, &arguments),
+        Action::LibvirtHook(arguments) => libvirt::hook(context, arguments),
         Action::Announce(arguments) => moves::announce(context, &arguments),
         Action::Detach(arguments) => attach::detach(context, &arguments),
         Action::Resize(PathAndSize { path, size, .. }) => {
@@ -135,7 +164,8 @@ pub fn volume(context: &Context, action: Action) -> Outcome {
             volumes::delete(&mut context.link()?, &path)?;
             context.tell(json!({ "path": path }), &format!("{path} was deleted."))
         }
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
 fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, parents: bool) -> Outcome {

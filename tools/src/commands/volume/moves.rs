@@ -92,6 +92,7 @@ fn options_of(record: &AttachmentRecord) -> Result<Options, NotTaken> {
         queues: record.queues,
         shared: record.is_shared,
         allow_resize: record.allows_resize,
+        domain: None,
     })
 }
 

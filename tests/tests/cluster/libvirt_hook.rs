@@ -1,0 +1,257 @@
+//! `volume libvirt-hook`, called as libvirt calls it. `tests/hosts/libvirt.sh` has libvirt itself.
+
+use crate::common::*;
+use crate::lost_guests::{become_host, on};
+use crate::volumed::{Daemon, Nbd, cluster, create};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HOSTS: [(&str, &str); 2] =
+    [("a", "a/var/lib/pstorage/volumed/local"), ("b", "b/var/lib/pstorage/volumed/local")];
+
+/// A hypervisor, whose files are below a directory of the test.
+struct Host<'a> {
+    c: &'a Cluster,
+    name: &'static str,
+    daemon: Daemon<'a>,
+    /// Short, because sockets are below it.
+    root: String,
+}
+
+impl<'a> Host<'a> {
+    fn start(c: &'a Cluster, index: usize) -> Host<'a> {
+        let (name, dir) = HOSTS[index];
+        for dir in [dir, &format!("{name}/run/libvirt/qemu"), &format!("{name}/var/lib/libvirt/qemu/save")] {
+            fs::create_dir_all(c.dir.path(dir)).unwrap();
+        }
+        Host { c, name, daemon: on(name, || Daemon::start(c, dir)), root: c.dir.path(name) }
+    }
+
+    fn file(&self, path: &str) -> PathBuf {
+        Path::new(&self.root).join(path)
+    }
+
+    fn socket(&self, disk: &str) -> PathBuf {
+        self.file(&format!("run/pstorage/disks/local/{disk}.sock"))
+    }
+
+    fn element(&self, path: &str, options: &[&str]) -> String {
+        on(self.name, || self.c.admin(&[&["volume", "xml", path, "--root", &self.root], options].concat()))
+    }
+
+    fn call(&self, name: &str, elements: &str, operation: &str) -> Ended {
+        let (disks, metadata) = elements.split_at(elements.find("<metadata>").unwrap_or(elements.len()));
+        let xml = format!(
+            "<domain><name>{name}</name><uuid>uuid-{name}</uuid>{metadata}<devices>{disks}</devices></domain>"
+        );
+        let mut hook = Command::new("sh");
+        hook.args(["-c", r#"printf %s "$0" | "$@""#, &xml]).arg(programs().join("pstorage"));
+        hook.args(["--etc", &self.c.dir.path("etc"), "volume", "libvirt-hook", "--root", &self.root]);
+        on(self.name, || run_command(hook.args(["--", name, operation, "begin", "-"])))
+    }
+
+    fn calls(&self, name: &str, elements: &str, operations: &[&str]) {
+        for operation in operations {
+            assert_eq!(self.call(name, elements, operation).ok(), "", "libvirt would take that for XML");
+        }
+    }
+
+    /// Starts the guest of `/disk` by NBD, which writes.
+    fn run(&self, disk: &str, before: &[&str]) -> Nbd {
+        self.calls("web", disk, &[before, &["start"]].concat());
+        let mut guest = Nbd::connect(&self.socket("disk")).unwrap();
+        self.calls("web", disk, &["started"]);
+        guest.write(0, &[1; 512]);
+        guest
+    }
+
+    /// After its QEMU has ended.
+    fn save(&self, disk: &str) -> Ended {
+        let status = self.file("run/libvirt/qemu/web.xml");
+        fs::write(&status, "<domstatus>\n  <job type='none' async='save'/>\n").unwrap();
+        fs::write(self.file("var/lib/libvirt/qemu/save/web.save"), "").unwrap();
+        self.calls("web", disk, &["stopped"]);
+        fs::remove_file(status).unwrap();
+        self.call("web", disk, "release")
+    }
+}
+
+/// Two hosts, and the element of `/disk` on each. `None`: hosts can't have names of their own here.
+fn hosts(c: &Cluster) -> Option<[(Host<'_>, String); 2]> {
+    create(c, "disk");
+    become_host("admin").then(|| {
+        [0, 1].map(|index| {
+            let host = Host::start(c, index);
+            let element = host.element("/disk", &["--nbd"]);
+            (host, element)
+        })
+    })
+}
+
+#[test]
+fn a_disk_follows_its_guest_and_no_second_guest_gets_it() {
+    let c = cluster("hook-moves", "1");
+    let Some([(a, at_a), (b, at_b)]) = hosts(&c) else { return };
+    let source = a.run(&at_a, &[]);
+    std::thread::scope(|threads| {
+        threads.spawn(|| _ = b.call("web", &at_b, "start").refused(&["/disk", "guest on a"]));
+        a.call("twin", &at_a, "start").refused(&["/disk is in use by"]);
+    });
+    b.calls("web", &at_b, &["stopped", "release"]);
+    a.calls("twin", &at_a, &["stopped", "release"]);
+    assert!(a.socket("disk").exists() && !b.socket("disk").exists());
+
+    b.calls("web", &at_b, &["migrate", "start", "stopped", "release"]);
+    assert!(!b.socket("disk").exists(), "a failed migration leaves nothing");
+    let mut target = b.run(&at_b, &["migrate"]);
+    drop(source);
+    a.calls("web", &at_a, &["stopped", "release"]);
+    assert!(!a.socket("disk").exists());
+    target.write(0, &[2; 512]);
+
+    drop(target);
+    b.calls("web", &at_b, &["stopped", "release"]);
+    a.calls("web", &at_a, &["migrate"]);
+    // An offline migration ends by defining the domain, and the next start is an ordinary one.
+    std::thread::sleep(Duration::from_millis(20));
+    fs::create_dir_all(a.file("etc/libvirt/qemu")).unwrap();
+    fs::write(a.file("etc/libvirt/qemu/web.xml"), "").unwrap();
+    a.run(&at_a, &[]);
+}
+
+#[test]
+fn a_guest_that_has_lost_its_disk_gets_it_back_neither_by_a_migration_nor_by_a_save() {
+    let c = cluster("hook-lost", "1");
+    let Some([(a, at_a), (b, at_b)]) = hosts(&c) else { return };
+    let lost = a.run(&at_a, &[]);
+    c.admin(&["host", "fence", "a"]);
+    let good = b.run(&at_b, &[]);
+    wait_until("the lost guest is reported", TIMEOUT, || {
+        c.try_admin(&["health"]).text.contains("GUEST_WITHOUT_DISK")
+    });
+    b.calls("web", &at_b, &["migrate"]);
+    b.call("web", &at_b, "start").refused(&["a guest on a has lost /disk"]);
+    drop(good);
+    b.calls("web", &at_b, &["stopped", "release"]);
+
+    c.admin(&["host", "unfence", "a", "--force"]);
+    drop(lost);
+    a.save(&at_a).refused(&["had lost /disk"]);
+    a.call("web", &at_a, "restore").refused(&["allow-resume /disk"]);
+    wait_until("nobody is reported", TIMEOUT, || {
+        !c.try_admin(&["health"]).text.contains("GUEST_WITHOUT_DISK")
+    });
+    b.calls("web", &at_b, &["migrate"]);
+    b.call("web", &at_b, "start").refused(&["no other host has /disk open"]);
+}
+
+#[test]
+fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
+    let c = cluster("hook-saves", "1");
+    let Some([(a, at_a), (b, at_b)]) = hosts(&c) else { return };
+    drop(a.run(&at_a, &[]));
+    a.save(&at_a).ok();
+    let image = c.dir.path("web.state");
+    fs::write(&image, format!("{:4096}", "LibvirtQemudSave<uuid>uuid-web</uuid>")).unwrap();
+    c.admin(&["snapshot", "create", "/disk", "nightly"]);
+    // QEMU fails after it has opened the disk.
+    a.calls("web", &at_a, &["restore", "start"]);
+    drop(Nbd::connect(&a.socket("disk")).unwrap());
+    a.calls("web", &at_a, &["stopped", "release", "restore"]);
+    a.call("other", &at_a, "restore").refused(&["/disk", "other was saved"]);
+
+    drop(b.run(&at_b, &["restore"]));
+    b.save(&at_b).ok();
+    a.call("web", &at_a, "restore").refused(&["/disk", "--force-boot web", "allow-resume /disk"]);
+    b.calls("web", &at_b, &["restore"]);
+    // libvirt has the image open that it restores, here an earlier one.
+    fs::remove_file(b.file("var/lib/libvirt/qemu/save/web.save")).unwrap();
+    let earlier = fs::File::open(image).unwrap();
+    b.call("web", &at_b, "restore").refused(&["/disk"]);
+    drop(earlier);
+    b.calls("web", &at_b, &["restore"]);
+    c.admin(&["snapshot", "rollback", "/disk", "nightly"]);
+    b.call("web", &at_b, "restore").refused(&["/disk"]);
+    c.admin(&["volume", "allow-resume", "/disk"]);
+    drop(a.run(&at_a, &["restore"]));
+    a.calls("web", &at_a, &["stopped", "release"]);
+    b.call("web", &at_b, "restore").refused(&["/disk"]);
+}
+
+#[test]
+fn a_saved_guest_on_a_mount_is_refused_after_a_write() {
+    let c = cluster("hook-mount", "1");
+    create(&c, "disk");
+    // The mount has this machine's name.
+    let name = shards::host::host_name().leak();
+    if !become_host(name) {
+        return;
+    }
+    let a = Host { name, ..Host::start(&c, 0) };
+    let disk = format!("<disk type='file'><source file='{}'/></disk>", c.mnt("disk").display());
+    fs::write(a.file("var/lib/libvirt/qemu/save/web.save"), "").unwrap();
+    a.calls("web", &disk, &["restore", "start", "started"]);
+    write_synced(&c.mnt("disk"), &[1; 512]);
+    a.save(&disk).ok();
+    assert_eq!(fs::read(c.mnt("disk")).unwrap()[..512], [1; 512]);
+    a.calls("web", &disk, &["restore"]);
+    write_synced(&c.mnt("disk"), &[2; 512]);
+    a.call("web", &disk, "restore").refused(&["/disk has changed since web was saved"]);
+}
+
+#[test]
+fn the_hook_ends_its_own_attachments_and_a_boot_ends_them_too() {
+    let c = cluster("hook-own", "1");
+    let long = "x".repeat(120);
+    let Some([(a, disk), _]) = hosts(&c) else { return };
+    [&long, "plugged", "by-hand"].iter().for_each(|disk| create(&c, disk));
+    let by_hand = a.element("/by-hand", &[]);
+    a.daemon.ask(&["attach", "/by-hand", "--vhost-user", a.socket("by-hand").to_str().unwrap()]).ok();
+    let all = format!("{disk}{by_hand}{}", a.element(&format!("/{long}"), &[]));
+    let attached = |daemon: &Daemon| daemon.ask(&["guest-status"]).ok().matches(".sock").count();
+
+    a.call("web", all.split("<metadata>").next().unwrap(), "start").refused(&["names no volume"]);
+    a.calls("web", &all, &["start", "started"]);
+    fs::write(a.file("run/libvirt/qemu/web.xml"), "").unwrap();
+    a.element("/plugged", &["--hotplug", "web"]);
+    assert_eq!(attached(&a.daemon), 4);
+    a.calls("web", &all, &["stopped", "release"]);
+    assert!(attached(&a.daemon) == 1 && a.socket("by-hand").exists());
+
+    a.calls("web", &all, &["start"]);
+    a.daemon.upgrade();
+    assert_eq!(attached(&a.daemon), 3);
+    let of_this_boot = a.file("run/pstorage");
+    a.daemon.end("-TERM");
+    fs::remove_dir_all(of_this_boot).unwrap();
+    assert_eq!(attached(&on("a", || Daemon::start(&c, HOSTS[0].1))), 1);
+}
+
+#[test]
+fn other_domains_need_neither_a_daemon_nor_a_cluster() {
+    let dir = Dir::new("hook-others");
+    let disks = "<disk type='vhostuser'><source type='unix' path='/run/spdk'/></disk><disk><source file='/srv/a'/></disk>";
+    for xml in
+        [&format!("<domain><name>web</name><uuid>u</uuid><devices>{disks}</devices></domain>"), "<damaged"]
+    {
+        for operation in ["migrate", "restore", "start", "started", "stopped", "release", "unknown"] {
+            let mut hook = Command::new("sh");
+            hook.args(["-c", r#"printf %s "$0" | "$@""#, xml]).arg(programs().join("pstorage"));
+            hook.args([
+                "--etc",
+                &dir.path("etc"),
+                "volume",
+                "libvirt-hook",
+                "--root",
+                &dir.path(""),
+                "web",
+                operation,
+            ]);
+            assert_eq!(run_command(&mut hook).ok(), "");
+        }
+    }
+    assert_eq!(fs::read_dir(&dir.0).unwrap().count(), 0);
+}

@@ -1,0 +1,316 @@
+//! What is done at each of libvirt's calls. libvirt holds the domain's lock meanwhile, so nothing here may call it or
+//! take long.
+//!
+//! ```text
+//!  [migrate | restore] ──▶ start ──▶ started ──▶ stopped ──▶ release
+//! ```
+//!
+//! Invariants:
+//! - a domain without volumes is never refused, and waits for no daemon and no cluster;
+//! - only attachments that carry the domain's name are detached.
+
+use super::disks::{Daemon, Wanted, Way, Written};
+use super::domain::Domain;
+use super::places::Places;
+use super::saves::{self, Image, Look, Save, Verdict};
+use super::{image, owners};
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome};
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, SystemTime};
+use volumed::control::Action;
+use volumed::store::{Attachment, Options};
+
+const CALL_WITHIN: Duration = Duration::from_secs(40);
+/// `start` follows `migrate` or `restore` within this time, unless libvirt has given up in between.
+const ARRIVAL_LASTS: Duration = Duration::from_secs(30);
+
+#[derive(Args)]
+pub struct Hook {
+    /// The name of the domain, whose XML is on standard input.
+    #[arg(allow_hyphen_values = true)]
+    domain: String,
+    /// What libvirt does, such as start or release.
+    operation: String,
+    /// begin or end.
+    #[arg(default_value = "-")]
+    phase: String,
+    /// At the release, why the domain has ended.
+    #[arg(default_value = "-")]
+    reason: String,
+    #[command(flatten)]
+    places: Places,
+}
+
+/// Where a domain is between two calls.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Stage {
+    #[default]
+    Unknown,
+    Migrates,
+    Restores(Restore),
+    /// Its guest has not run yet.
+    Starts(Option<Restore>),
+    /// The same for the target of a migration.
+    Arrives,
+    Runs(Run),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Run {
+    /// The first generation of each disk on NBD or ublk, by [`key_of`]. It lasts for as long as the guest has the disk.
+    generations: BTreeMap<String, u64>,
+    started_at: Option<SystemTime>,
+    has_arrived: bool,
+    is_saved: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Restore {
+    /// `None`: no disk had a note of it.
+    save: Option<Save>,
+    /// The disks that may have changed.
+    allowed: Vec<String>,
+}
+
+fn key_of(cluster: &str, path: &str) -> String {
+    format!("{cluster}:{path}")
+}
+
+/// For a domain that may have had no volume so far.
+pub fn mark_running(places: &Places, name: &str) -> Outcome {
+    let record = places.run(name);
+    if record.exists() { Ok(()) } else { record.write(&Stage::Runs(Run::default())) }
+}
+
+pub fn hook(context: &Context, arguments: Hook) -> Outcome {
+    let facts = json!({ "domain": arguments.domain, "operation": arguments.operation });
+    let (tell, hear) = sync_channel(1);
+    let of_thread = context.clone();
+    std::thread::spawn(move || _ = tell.send(answer(of_thread, arguments)));
+    let late = |_| format!("no answer within {} s: see 'pstorage health'", CALL_WITHIN.as_secs());
+    hear.recv_timeout(CALL_WITHIN).map_err(late)??;
+    // libvirt would take any other output for the domain's new XML.
+    context.tell_json(facts)
+}
+
+fn answer(context: Context, Hook { operation, reason, places, .. }: Hook) -> Outcome {
+    let xml = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
+    let domain = match Domain::parse(&xml) {
+        Ok(domain) => domain,
+        Err(why) if operation == "start" && xml.contains(&*places.sockets().to_string_lossy()) => {
+            return Err(format!("the domain's XML: {why}"));
+        }
+        Err(_) => return Ok(()),
+    };
+    let wanted = match Wanted::of(&domain, &places) {
+        Err(why) if operation == "start" => return Err(why),
+        wanted => wanted.unwrap_or_default(),
+    };
+    let written = Written::of(&context, &domain, &places, &wanted);
+    let call = Call { context, places, domain, wanted, written };
+    match &*operation {
+        // A disk that was unplugged is in no XML.
+        "release" => call.release(&reason),
+        _ if call.wanted.is_empty() && call.written.is_empty() => Ok(()),
+        // libvirt refuses both for a domain that runs here.
+        "migrate" | "restore" if call.places.is_active(&call.domain.name) => Ok(()),
+        "migrate" => call.enter(&Stage::Migrates),
+        "restore" => call.restore(),
+        "start" => call.start(),
+        "started" => {
+            // libvirt would end the guest for an error.
+            if let Err(why) = call.started() {
+                eprintln!("pstorage: {why}");
+            }
+            Ok(())
+        }
+        "stopped" => call.stopped(),
+        _ => Ok(()),
+    }
+}
+
+struct Call {
+    context: Context,
+    places: Places,
+    domain: Domain,
+    wanted: Vec<Wanted>,
+    written: Vec<Written>,
+}
+
+impl Call {
+    fn stage(&self) -> Stage {
+        self.places.run(&self.domain.name).read().unwrap_or_default()
+    }
+
+    fn enter(&self, stage: &Stage) -> Outcome {
+        self.places.run(&self.domain.name).write(stage)
+    }
+
+    fn restore(&self) -> Outcome {
+        self.places.run(&self.domain.name).remove()?;
+        let is_managed = self.places.has_managed_save(&self.domain.name);
+        let seen = self.places.save(&self.domain.uuid);
+        let mut restore = Restore::default();
+        // A guest that was saved before the hook was installed has left no note.
+        if !is_managed || seen.exists() {
+            let id = is_managed.then(|| seen.read::<Save>().map_or(0, |save| save.id));
+            let image = Image { id, written_at: image::written_at(&self.domain.uuid) };
+            for disk in &self.written {
+                match saves::check(disk, &self.domain, image)? {
+                    Verdict::Unchanged(save) => restore.save = Some(save),
+                    Verdict::Allowed => restore.allowed.push(key_of(disk.cluster(), &disk.path)),
+                    Verdict::Unknown => {}
+                }
+            }
+        }
+        self.enter(&Stage::Restores(restore))
+    }
+
+    /// The stage that `migrate` or `restore` has left for this start.
+    fn arrival(&self) -> Stage {
+        let Some(at) = self.places.run(&self.domain.name).written_at() else { return Stage::Unknown };
+        let is_recent = at.elapsed().unwrap_or_default() < ARRIVAL_LASTS;
+        // An offline migration calls `migrate` too, and then only defines the domain.
+        let is_defined_since = self.places.defined_at(&self.domain.name).is_some_and(|defined| defined > at);
+        if is_recent && !is_defined_since { self.stage() } else { Stage::Unknown }
+    }
+
+    fn start(&self) -> Outcome {
+        let arrival = self.arrival();
+        let is_incoming = matches!(arrival, Stage::Migrates);
+        let restore = if let Stage::Restores(restore) = arrival { Some(restore) } else { None };
+        let allowed = restore.as_ref().map(|restore| restore.allowed.clone()).unwrap_or_default();
+        self.enter(&if is_incoming { Stage::Arrives } else { Stage::Starts(None) })?;
+        if is_incoming {
+            self.written.iter().try_for_each(owners::check_source)?;
+            self.on_mounts().try_for_each(|disk| owners::announce_on_mount(disk, true))?;
+        }
+        for wanted in &self.wanted {
+            let is_allowed = allowed.contains(&key_of(&wanted.entry.cluster, &wanted.entry.path));
+            let action = match (is_incoming, is_allowed) {
+                (true, _) => Action::AttachIncoming,
+                (_, true) => Action::AttachRestored,
+                _ => Action::Attach,
+            };
+            let mut link =
+                Context { cluster: Some(wanted.entry.cluster.clone()), ..self.context.clone() }.link()?;
+            link.resolve(&wanted.entry.path)?;
+            owners::await_unfenced(&mut link)?;
+            if !is_incoming {
+                owners::await_free(&mut link, wanted)?;
+            }
+            wanted.attach(&self.places, action(self.options_for(wanted)?))?;
+            if !is_incoming && !wanted.entry.read_only {
+                owners::forget_lost_hosts(&mut link, wanted)?;
+            }
+        }
+        for disk in self.written.iter().filter(|disk| allowed.contains(&key_of(disk.cluster(), &disk.path))) {
+            disk.expect_restored_guest()?;
+        }
+        restore.map_or(Ok(()), |restore| self.enter(&Stage::Starts(Some(restore))))
+    }
+
+    fn on_mounts(&self) -> impl Iterator<Item = &Written> {
+        self.written.iter().filter(|disk| disk.way == Way::Mount)
+    }
+
+    /// Clears the socket of what an earlier call has left. An attachment that was made by hand is used as it is.
+    fn options_for(&self, wanted: &Wanted) -> Outcome<Options> {
+        let daemon = wanted.daemon(&self.places);
+        let is_there = |one: &Attachment| one.options.endpoint.socket() == wanted.endpoint.socket();
+        if let Some(present) = daemon.attachments().into_iter().find(is_there) {
+            match &present.options.domain {
+                None if present.options.endpoint == wanted.endpoint => return Ok(present.options),
+                None => {}
+                Some(other) if other.name != self.domain.name && !present.is_left_over() => {
+                    return Err(format!(
+                        "{} is in use by the guest {} on this host",
+                        present.path, other.name
+                    ));
+                }
+                Some(_) => daemon.detach(&present)?,
+            }
+        }
+        Ok(wanted.options(Some(self.places.domain(&self.domain.name)), self.domain.user()))
+    }
+
+    fn started(&self) -> Outcome {
+        let has_arrived = matches!(self.stage(), Stage::Arrives);
+        let started_at = Some(SystemTime::now());
+        let mut generations = BTreeMap::new();
+        self.enter(&Stage::Runs(Run { started_at, has_arrived, ..Run::default() }))?;
+        self.places.save(&self.domain.uuid).remove()?;
+        for disk in self.written.iter().filter(|disk| matches!(disk.way, Way::Nbd | Way::Ublk(_))) {
+            if let Some((mut link, file)) = disk.find()? {
+                generations
+                    .insert(key_of(disk.cluster(), &disk.path), saves::ownership(&mut link, file)?.first.0);
+            }
+        }
+        self.enter(&Stage::Runs(Run { generations, started_at, has_arrived, is_saved: false }))
+    }
+
+    fn stopped(&self) -> Outcome {
+        let is_saved = self.places.is_being_saved(&self.domain.name);
+        match self.stage() {
+            Stage::Runs(run) => self.enter(&Stage::Runs(Run { is_saved, ..run })),
+            // It has run since before the hook was installed.
+            Stage::Unknown => self.enter(&Stage::Runs(Run { is_saved, ..Run::default() })),
+            _ => Ok(()),
+        }
+    }
+
+    /// Does all that it can, and returns the first error.
+    fn release(&self, reason: &str) -> Outcome {
+        let stage = self.stage();
+        let is_announced = matches!(stage, Stage::Arrives | Stage::Runs(Run { has_arrived: true, .. }));
+        let (save, generations) = match stage {
+            Stage::Runs(Run { generations, started_at, is_saved, .. }) if is_saved || reason == "saved" => {
+                (Some(Save::new(&self.domain, started_at)), generations)
+            }
+            // The restore has failed. QEMU may have opened the disks, and the next attempt must not count that.
+            Stage::Starts(Some(Restore { save, allowed })) if allowed.is_empty() => (save, BTreeMap::new()),
+            _ => (None, BTreeMap::new()),
+        };
+        let mut results = vec![self.places.run(&self.domain.name).remove()];
+        let mut looks = Vec::new();
+        if let Some(save) = &save {
+            results.push(self.places.save(&self.domain.uuid).write(save));
+            looks.extend(self.written.iter().map(|disk| (disk, last_look(disk, &generations))));
+        }
+        for daemon in Daemon::all(&self.context, &self.places, &self.wanted) {
+            let is_own = |one: &Attachment| {
+                one.options.domain.as_ref().is_some_and(|its| its.name == self.domain.name)
+            };
+            results.extend(daemon.attachments().into_iter().filter(is_own).map(|own| daemon.detach(&own)));
+        }
+        if is_announced {
+            results.extend(self.on_mounts().map(|disk| owners::announce_on_mount(disk, false)));
+        }
+        for (disk, look) in looks {
+            results.push(match (look, &save) {
+                (Ok(Some((mut link, look))), Some(save)) => saves::note(&mut link, &disk.path, look, save),
+                (look, _) => look.map(drop),
+            });
+        }
+        results.into_iter().collect()
+    }
+}
+
+/// Fails for a disk that the guest had lost: a restore must not give it back.
+fn last_look(disk: &Written, generations: &BTreeMap<String, u64>) -> Outcome<Option<(MdsLink, Look)>> {
+    let Some((mut link, file)) = disk.find()? else { return Ok(None) };
+    let look = Look::at(&mut link, file, &disk.way)?;
+    let first = saves::ownership(&mut link, file)?.first.0;
+    match generations.get(&key_of(disk.cluster(), &disk.path)) {
+        Some(own) if *own != 0 && *own != first => {
+            Err(format!("the guest had lost {} when it was saved", disk.path))
+        }
+        _ => Ok(Some((link, look))),
+    }
+}

@@ -1,0 +1,140 @@
+//! Whether a guest may have its disks on this host. These checks only spare libvirt a QEMU that waits: leases and
+//! generations exclude a second writer.
+
+use super::super::moves::forget_attachments;
+use super::disks::{Wanted, Way, Written};
+use super::saves;
+use crate::mds_link::{BUSY_WAIT, MdsLink};
+use crate::operations::{self, volumes};
+use crate::{Outcome, attached, unexpected_answer};
+use std::time::{Duration, Instant};
+use wire::mds_api::{
+    AttachmentChange, FenceRequest, MdsReply, MdsRequest, VolumeInfo, VolumeReply, VolumeRequest,
+};
+use wire::{Feature, FileId};
+
+/// 400 guests may ask at once.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+
+pub fn is_this_host(host: &str) -> bool {
+    host.eq_ignore_ascii_case(&shards::host::host_name())
+}
+
+/// Its `hosts` are those that have it open or reserved.
+pub fn describe(link: &mut MdsLink, file: FileId) -> Outcome<VolumeInfo> {
+    match link.ask(&MdsRequest::ListVolumes { top: file, after: String::new(), limit: 1 })? {
+        MdsReply::VolumePage(mut page) => page.volumes.pop().map_or_else(unexpected_answer, Ok),
+        _ => unexpected_answer(),
+    }
+}
+
+/// Repeats a look for as long as it finds an obstacle, which may be a lease that is just being returned.
+pub fn await_no_obstacle(within: Duration, mut look: impl FnMut() -> Outcome<Option<String>>) -> Outcome {
+    let began = Instant::now();
+    while let Some(obstacle) = look()? {
+        if began.elapsed() >= within {
+            return Err(obstacle);
+        }
+        std::thread::sleep(ASK_EVERY);
+    }
+    Ok(())
+}
+
+/// A node that may not list the hosts is not told.
+fn fence_of_this_host(link: &mut MdsLink) -> Option<String> {
+    let Ok(MdsReply::KnownHosts(hosts)) = link.ask(&FenceRequest::List.into()) else { return None };
+    let own = hosts.into_iter().find(|known| is_this_host(&known.host) && known.fence.is_some())?;
+    Some(format!("this host is fenced: run 'pstorage host unfence {}' on another", own.host))
+}
+
+/// Pacemaker unfences a host that returns while it starts the host's guests.
+pub fn await_unfenced(link: &mut MdsLink) -> Outcome {
+    await_no_obstacle(BUSY_WAIT, || Ok(fence_of_this_host(link)))
+}
+
+/// For a guest that does not come by a migration.
+pub fn await_free(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
+    let path = &wanted.entry.path;
+    let file = operations::resolve_file(link, path)?.file;
+    if !link.stamp().level.has(Feature::WriterGenerations) {
+        return Ok(());
+    }
+    await_no_obstacle(BUSY_WAIT, || {
+        let served = attached::list(link, file)?;
+        let users = served.iter().filter(|one| one.report.is_in_use);
+        if let Some(user) = users.clone().find(|one| !wanted.entry.read_only || !one.report.is_read_only) {
+            return Ok(Some(format!(
+                "{path} is in use by a guest on {}: stop or migrate that one",
+                user.host
+            )));
+        }
+        if wanted.entry.read_only || operations::snapshots::origin(link, file)?.is_some() {
+            return Ok(None);
+        }
+        // What this host holds without a guest may be left from before its crash. The guest waits until that expires.
+        let other = describe(link, file)?.hosts.into_iter().find(|host| !is_this_host(host));
+        Ok(other.map(|host| {
+            format!("{path} is open on {host}: close it there, or run 'pstorage host fence {host}' if that host is lost")
+        }))
+    })
+}
+
+/// A host that has crashed under this guest no longer has to serve its disk.
+pub fn forget_lost_hosts(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
+    let file = operations::resolve_file(link, &wanted.entry.path)?.file;
+    for record in volumes::records(link, file, "")?.into_iter().flat_map(|volume| volume.records) {
+        if !is_this_host(&record.host) && wanted.entry.socket.as_os_str() == &*record.socket {
+            forget_attachments(link, file, &record.host)?;
+        }
+    }
+    Ok(())
+}
+
+/// Lets a mount with `handover=announced` open the image while the source has it, or ends that.
+pub fn announce_on_mount(disk: &Written, is_coming: bool) -> Outcome {
+    let Ok(Some((mut link, file))) = disk.find() else { return Ok(()) };
+    if link.stamp().level.has(Feature::RecordedOwners) {
+        let host = shards::host::host_name();
+        let change = if is_coming {
+            AttachmentChange::Announce { host }
+        } else {
+            AttachmentChange::CancelAnnouncement { host }
+        };
+        link.ask(&change.request(file))?;
+    }
+    Ok(())
+}
+
+/// None below the feature level at which daemons report them.
+fn hosts_that_lost(link: &mut MdsLink, file: FileId) -> Outcome<Vec<String>> {
+    if !link.stamp().level.has(Feature::GuestReports) {
+        return Ok(Vec::new());
+    }
+    let MdsReply::Volumes(reply) = link.ask(&VolumeRequest::LostOn { file }.into())? else {
+        return unexpected_answer();
+    };
+    if let VolumeReply::LostOn(hosts) = *reply { Ok(hosts) } else { unexpected_answer() }
+}
+
+/// Refuses a migration whose source may have lost the disk. libvirt does not say which host the source is.
+pub fn check_source(disk: &Written) -> Outcome {
+    // A file that is missing is one that libvirt is going to copy. Other errors stop QEMU too.
+    let Ok(Some((mut link, file))) = disk.find() else { return Ok(()) };
+    if saves::is_allowed(&mut link, file)? {
+        return Ok(());
+    }
+    let path = &disk.path;
+    let VolumeInfo { hosts, used_bytes, .. } = describe(&mut link, file)?;
+    if let Some(host) = hosts_that_lost(&mut link, file)?.first() {
+        return Err(format!("a guest on {host} has lost {path}, and must not migrate: end that guest first"));
+    }
+    // A vhost-user guest takes its disk only when it first uses it. An empty file is the target of a copy.
+    if disk.way != Way::VhostUser && used_bytes > 0 && hosts.iter().all(|host| is_this_host(host)) {
+        return Err(format!(
+            "no other host has {path} open, so the guest has lost it and must start anew. If the migration copies the disk, \
+             run {}",
+            disk.remedy()
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,269 @@
+//! Keeps a saved guest from continuing on a disk that has changed. At the save each of its volumes gets a [`Note`], as an
+//! extended attribute, which any host can compare with the volume (docs/formats.md).
+//!
+//! Invariant: a note that is missing, damaged or outdated allows nothing.
+
+use super::disks::{Way, Written};
+use super::domain::Domain;
+use super::owners::{await_no_obstacle, describe, is_this_host};
+use crate::mds_link::MdsLink;
+use crate::operations::{self, listing};
+use crate::{Context, Outcome, unexpected_answer};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+use wire::mds_api::{ANNOUNCEMENT_LASTS, MdsReply, MdsRequest, OwnerAction, Ownership};
+use wire::{FileId, Status};
+
+const NOTE_XATTR: &str = "pstorage.saved";
+/// How long a mount or the daemon may take to return the lease of a guest that has ended.
+const RELEASED_WITHIN: Duration = Duration::from_secs(10);
+/// Of a directory, a rollback looks at so many volumes.
+const MAX_VOLUMES_ASKED: u32 = 100;
+const SECTORS_WRITTEN_COLUMN: usize = 6;
+const SECTORS_DISCARDED_COLUMN: usize = 13;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Save {
+    pub uuid: String,
+    pub name: String,
+    pub host: String,
+    /// Tells it from other saves of the domain.
+    pub id: u64,
+    /// When the guest had started. An image from before is that of an earlier save.
+    started_at: Option<SystemTime>,
+}
+
+/// What is known of the save that libvirt restores.
+#[derive(Clone, Copy)]
+pub struct Image {
+    pub id: Option<u64>,
+    pub written_at: Option<SystemTime>,
+}
+
+impl Save {
+    pub fn new(domain: &Domain, started_at: Option<SystemTime>) -> Save {
+        let id = u64::from_ne_bytes(shards::host::random_bytes());
+        Save {
+            uuid: domain.uuid.clone(),
+            name: domain.name.clone(),
+            host: shards::host::host_name(),
+            id,
+            started_at,
+        }
+    }
+
+    fn has_made(&self, image: Image, domain: &Domain) -> bool {
+        let is_earlier =
+            image.written_at.zip(self.started_at).is_some_and(|(written, started)| written < started);
+        self.uuid == domain.uuid && image.id.is_none_or(|id| id == self.id) && !is_earlier
+    }
+}
+
+/// A volume at one moment.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Look {
+    /// A clone has the attributes of its origin.
+    file: u64,
+    written_by: u64,
+    size_bytes: u64,
+    at_ns: i64,
+    mtime_ns: i64,
+    device: Option<Device>,
+}
+
+/// A block device keeps the lease between its guests, and takes a new one at each boot. So its own counters tell more.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+struct Device {
+    /// A new device has a new one.
+    generation: u64,
+    changed_sectors: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Note {
+    /// `None`: the administrator has allowed any guest.
+    save: Option<Save>,
+    look: Look,
+}
+
+impl Look {
+    pub fn at(link: &mut MdsLink, file: FileId, way: &Way) -> Outcome<Look> {
+        let Ownership { current, written_by, .. } = ownership(link, file)?;
+        let MdsReply::Attr(attr) = link.ask(&MdsRequest::GetAttr { file })? else {
+            return unexpected_answer();
+        };
+        let device = match way {
+            Way::Ublk(device) => {
+                Some(Device { generation: current.0, changed_sectors: changed_sectors(device)? })
+            }
+            _ => None,
+        };
+        let at_ns = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+        Ok(Look {
+            file: file.0,
+            written_by: written_by.0,
+            size_bytes: attr.size_bytes,
+            at_ns,
+            mtime_ns: attr.mtime_ns,
+            device,
+        })
+    }
+
+    fn is_unchanged_at(&self, later: &Look) -> bool {
+        let is_unwritten = match (&self.device, &later.device) {
+            (Some(then), Some(now)) if then.generation == now.generation => then == now,
+            (Some(_), Some(now)) => now.changed_sectors == 0 && later.mtime_ns <= self.at_ns,
+            _ => self.written_by == later.written_by,
+        };
+        is_unwritten && self.file == later.file && self.size_bytes == later.size_bytes
+    }
+}
+
+impl Note {
+    fn allows_any(&self, now: &Look) -> bool {
+        let age_ns = now.at_ns.saturating_sub(self.look.at_ns);
+        self.save.is_none() && age_ns < ANNOUNCEMENT_LASTS.as_nanos() as i64 && self.look.is_unchanged_at(now)
+    }
+}
+
+pub fn ownership(link: &mut MdsLink, file: FileId) -> Outcome<Ownership> {
+    match link.ask(&OwnerAction::Get.request(file))? {
+        MdsReply::Ownership(ownership) => Ok(ownership),
+        _ => unexpected_answer(),
+    }
+}
+
+fn changed_sectors(device: &Path) -> Outcome<u64> {
+    let device = device.canonicalize().map_err(shards::text::at(device))?;
+    let path = Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()).join("stat");
+    let text = fs::read_to_string(&path).map_err(shards::text::at(&path))?;
+    let column = |index| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+    Ok([SECTORS_WRITTEN_COLUMN, SECTORS_DISCARDED_COLUMN].into_iter().filter_map(column).sum())
+}
+
+fn read(link: &mut MdsLink, file: FileId) -> Outcome<Option<Note>> {
+    match link.ask(&MdsRequest::GetXattr { file, name: NOTE_XATTR.into() }) {
+        Ok(MdsReply::Xattr { value }) => Ok(serde_json::from_slice(&value).ok()),
+        Ok(_) => unexpected_answer(),
+        Err(why) if why.status() == Some(Status::NoAttribute) => Ok(None),
+        Err(why) => Err(why.into()),
+    }
+}
+
+fn write(link: &mut MdsLink, note: &Note) -> Outcome {
+    let value = serde_json::to_vec(note).map_err(|why| why.to_string())?;
+    Ok(operations::set_xattr(link, FileId(note.look.file), NOTE_XATTR, value)?)
+}
+
+/// Notes a save, given a look from the moment at which the guest had ended.
+pub fn note(link: &mut MdsLink, path: &str, mut look: Look, save: &Save) -> Outcome {
+    let file = FileId(look.file);
+    if look.device.is_none() {
+        // Until the lease is returned, this host could write under it without a trace.
+        await_no_obstacle(RELEASED_WITHIN, || match &describe(link, file)?.hosts[..] {
+            [] => Ok(None),
+            [host] if is_this_host(host) => Ok(Some(format!("{path} is still open on this host"))),
+            hosts => Err(format!("{path} is open on {}", hosts.join(" and "))),
+        })?;
+        // A lease under which nothing was changed leaves the number that the file had before it.
+        let released = Look::at(link, file, &Way::Mount)?;
+        look = Look { written_by: look.written_by.min(released.written_by), ..released };
+    }
+    write(link, &Note { save: Some(save.clone()), look })
+}
+
+pub fn allow(link: &mut MdsLink, file: FileId) -> Outcome {
+    let look = Look::at(link, file, &Way::Mount)?;
+    write(link, &Note { save: None, look })
+}
+
+pub fn is_allowed(link: &mut MdsLink, file: FileId) -> Outcome<bool> {
+    let now = Look::at(link, file, &Way::Mount)?;
+    Ok(read(link, file)?.is_some_and(|note| note.allows_any(&now)))
+}
+
+pub enum Verdict {
+    Unchanged(Save),
+    /// By the administrator.
+    Allowed,
+    /// The cluster's feature level is too low.
+    Unknown,
+}
+
+pub fn check(disk: &Written, domain: &Domain, image: Image) -> Outcome<Verdict> {
+    let Some((mut link, file)) = disk.find()? else { return Ok(Verdict::Unknown) };
+    let now = Look::at(&mut link, file, &disk.way)?;
+    let why = match read(&mut link, file)? {
+        Some(note) if note.allows_any(&now) => return Ok(Verdict::Allowed),
+        Some(Note { save: Some(save), look }) if save.has_made(image, domain) => {
+            if look.is_unchanged_at(&now) {
+                return Ok(Verdict::Unchanged(save));
+            }
+            "has changed since"
+        }
+        _ => "was used, rolled back or replaced since, or could not be reached when",
+    };
+    let Domain { name, .. } = domain;
+    Err(format!(
+        "{} {why} {name} was saved, and the guest would damage it. Boot the guest anew, as with 'virsh start --force-boot \
+         {name}', or run {} if the disk has the contents of that time",
+        disk.path,
+        disk.remedy()
+    ))
+}
+
+/// A guest that is saved with a volume at or below the path, and could still be restored.
+pub fn saved_guest_below(context: &Context, path: &str) -> Option<Save> {
+    let mut link = context.link().ok()?;
+    let (volumes, _) = listing::page(&mut link, path, "", MAX_VOLUMES_ASKED).ok()?;
+    volumes.into_iter().find_map(|volume| {
+        let file = FileId(volume.id);
+        let Note { save, look } = read(&mut link, file).ok()??;
+        let now = Look::at(&mut link, file, &Way::Mount).ok()?;
+        save.filter(|_| look.is_unchanged_at(&now))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAVED: Look =
+        Look { file: 7, written_by: 20, size_bytes: 512, at_ns: 100, mtime_ns: 90, device: None };
+
+    #[test]
+    fn a_volume_has_changed_with_its_writer_its_size_or_its_file() {
+        assert!(SAVED.is_unchanged_at(&Look { at_ns: 500, mtime_ns: 400, ..SAVED }));
+        for later in
+            [Look { written_by: 21, ..SAVED }, Look { size_bytes: 1024, ..SAVED }, Look { file: 8, ..SAVED }]
+        {
+            assert!(!SAVED.is_unchanged_at(&later), "{later:?}");
+        }
+    }
+
+    #[test]
+    fn a_block_device_has_changed_with_its_counters_or_between_two_devices() {
+        let on = |generation, changed_sectors, written_by, mtime_ns| Look {
+            device: Some(Device { generation, changed_sectors }),
+            written_by,
+            mtime_ns,
+            ..SAVED
+        };
+        let saved = on(5, 80, 20, 90);
+        assert!(saved.is_unchanged_at(&on(5, 80, 23, 95)), "its daemon was upgraded");
+        assert!(!saved.is_unchanged_at(&on(5, 88, 20, 90)), "this host has written");
+        assert!(saved.is_unchanged_at(&on(6, 0, 30, 95)), "after a reboot");
+        assert!(!saved.is_unchanged_at(&on(6, 8, 30, 95)), "the new device was written to");
+        assert!(!saved.is_unchanged_at(&on(6, 0, 30, 101)), "another host has written");
+    }
+
+    #[test]
+    fn an_allowance_ends_after_an_hour_or_with_the_next_writer() {
+        let note = Note { save: None, look: SAVED };
+        assert!(note.allows_any(&SAVED));
+        assert!(!note.allows_any(&Look { written_by: 21, ..SAVED }));
+        assert!(!note.allows_any(&Look { at_ns: 4_000_000_000_000, ..SAVED }));
+    }
+}
