@@ -21,10 +21,10 @@ make_base() {
     if ! tr , '\n' <<< "systemd,$packages" | xargs dpkg-query --admindir="$base/var/lib/dpkg" -s > /dev/null 2>&1; then
         command -v mmdebstrap > /dev/null || { apt-get update -q && apt-get install -y -q mmdebstrap; } > /dev/null 2>&1 || skip "there is no mmdebstrap, and apt-get can't get it"
         say "making a Debian in $base"
-        rm -rf "$base"
+        rm -rf "$base" && mkdir -p "$(dirname "$base")"
         timeout 900 mmdebstrap --quiet --mode=root --variant=minbase \
             --include="systemd,systemd-sysv,dbus,fuse3,iproute2,procps,$packages" \
-            bookworm "$base.new" > /dev/null || { rm -rf "$base.new"; skip "mmdebstrap can't make a Debian here"; }
+            "${SUITE:-bookworm}" "$base.new" > /dev/null || { rm -rf "$base.new"; skip "mmdebstrap can't make a Debian here"; }
         mv "$base.new" "$base"
     fi
 }
@@ -44,6 +44,8 @@ outside() {
     mkdir -p "$dir" "$cgroups"
     trap finish EXIT
     trap 'exit 130' INT TERM
+    # What the script needs from the network.
+    [ "$(type -t prepare)" != function ] || prepare
     # Everything that is started or mounted is in namespaces, and ends with their first process.
     CGROUPS=$cgroups INSIDE=yes unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$dir" &
     inside=$!
@@ -56,8 +58,8 @@ outside() {
 finish() {
     local status=$?
     # End the sleep of the time limit first, or it would remain.
-    kill "$(pgrep -P "$limit")" "$limit" 2> /dev/null || true
-    { kill -9 "$inside" && wait "$inside"; } 2> /dev/null || true
+    [ -z "${limit:-}" ] || kill "$(pgrep -P "$limit")" "$limit" 2> /dev/null || true
+    [ -z "${inside:-}" ] || { kill -9 "$inside" && wait "$inside"; } 2> /dev/null || true
     for _ in $(seq 50); do
         find "$cgroups" -depth -type d -exec rmdir {} + 2> /dev/null && break
         sleep 0.1
