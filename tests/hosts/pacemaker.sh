@@ -131,6 +131,27 @@ cut_off_host() {
     say "high availability: the old copies have changed nothing and were ended, and the good ones have migrated to their host"
 }
 
+# Pacemaker ends on a host that learns of its own fence, and leaves the guests running. Its probes then find two copies.
+fenced_host() {
+    local began=$SECONDS before
+    before=$(boots web1)
+    must 1 'crm node online host1'
+    settled 1
+    must 1 'stonith_admin --fence host2'
+    failed_over 2 1 $began fenced
+    must 2 '[ $(pgrep -cf "[g]uest=web") = 2 ]'
+    soon 30 1 'pstorage health | grep GUEST_WITHOUT_DISK'
+    never 1 'pstorage host unfence host2'
+    must 2 "timeout 240 $(guide_line 'restart corosync pacemaker')"
+    soon 180 2 "$(is_host 2 unfenced)"
+    soon 120 2 '! pgrep -f "[g]uest=web"'
+    settled 1
+    works 1 web1 web2
+    webs_have_booted $((before + 1)) "the probes of host2"
+    healthy
+    say "high availability: the probes of a fenced host have ended its copies, and left the good ones"
+}
+
 high_availability() {
     local n
     start_pacemaker
@@ -138,6 +159,7 @@ high_availability() {
     silent_switch
     killed_host
     cut_off_host
+    fenced_host
     must 1 'crm --wait configure property stop-all-resources=true'
     for n in 1 2 3; do must $n 'systemctl disable --now pacemaker corosync && systemctl enable --now libvirt-guests'; done
 }

@@ -68,6 +68,14 @@ impl<'a> Host<'a> {
         guest
     }
 
+    /// How the hook answers a restore, which libvirt then gives up.
+    fn try_restore(&self, name: &str, disk: &str) -> Ended {
+        self.calls(name, disk, &["restore"]);
+        let answer = self.call(name, disk, "start");
+        self.calls(name, disk, &["stopped", "release"]);
+        answer
+    }
+
     /// After its QEMU has ended.
     fn save(&self, disk: &str) -> Ended {
         let status = self.file("run/libvirt/qemu/web.xml");
@@ -140,7 +148,7 @@ fn a_guest_that_has_lost_its_disk_gets_it_back_neither_by_a_migration_nor_by_a_s
     c.admin(&["host", "unfence", "a", "--force"]);
     drop(lost);
     a.save(&at_a).refused(&["had lost /disk"]);
-    a.call("web", &at_a, "restore").refused(&["allow-resume /disk"]);
+    a.try_restore("web", &at_a).refused(&["allow-resume /disk"]);
     wait_until("nobody is reported", TIMEOUT, || {
         !c.try_admin(&["health"]).text.contains("GUEST_WITHOUT_DISK")
     });
@@ -160,25 +168,26 @@ fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
     // QEMU fails after it has opened the disk.
     a.calls("web", &at_a, &["restore", "start"]);
     drop(Nbd::connect(&a.socket("disk")).unwrap());
-    a.calls("web", &at_a, &["stopped", "release", "restore"]);
-    a.call("other", &at_a, "restore").refused(&["/disk", "other was saved"]);
+    a.calls("web", &at_a, &["stopped", "release"]);
+    a.try_restore("web", &at_a).ok();
+    a.try_restore("other", &at_a).refused(&["/disk", "other was saved"]);
 
     drop(b.run(&at_b, &["restore"]));
     b.save(&at_b).ok();
-    a.call("web", &at_a, "restore").refused(&["/disk", "--force-boot web", "allow-resume /disk"]);
-    b.calls("web", &at_b, &["restore"]);
+    a.try_restore("web", &at_a).refused(&["/disk", "--force-boot web", "allow-resume /disk"]);
+    b.try_restore("web", &at_b).ok();
     // libvirt has the image open that it restores, here an earlier one.
     fs::remove_file(b.file("var/lib/libvirt/qemu/save/web.save")).unwrap();
     let earlier = fs::File::open(image).unwrap();
-    b.call("web", &at_b, "restore").refused(&["/disk"]);
+    b.try_restore("web", &at_b).refused(&["/disk"]);
     drop(earlier);
-    b.calls("web", &at_b, &["restore"]);
+    b.try_restore("web", &at_b).ok();
     c.admin(&["snapshot", "rollback", "/disk", "nightly"]);
-    b.call("web", &at_b, "restore").refused(&["/disk"]);
+    b.try_restore("web", &at_b).refused(&["/disk"]);
     c.admin(&["volume", "allow-resume", "/disk"]);
     drop(a.run(&at_a, &["restore"]));
     a.calls("web", &at_a, &["stopped", "release"]);
-    b.call("web", &at_b, "restore").refused(&["/disk"]);
+    b.try_restore("web", &at_b).refused(&["/disk"]);
 }
 
 #[test]
@@ -197,9 +206,9 @@ fn a_saved_guest_on_a_mount_is_refused_after_a_write() {
     write_synced(&c.mnt("disk"), &[1; 512]);
     a.save(&disk).ok();
     assert_eq!(fs::read(c.mnt("disk")).unwrap()[..512], [1; 512]);
-    a.calls("web", &disk, &["restore"]);
+    a.try_restore("web", &disk).ok();
     write_synced(&c.mnt("disk"), &[2; 512]);
-    a.call("web", &disk, "restore").refused(&["/disk has changed since web was saved"]);
+    a.try_restore("web", &disk).refused(&["/disk has changed since web was saved"]);
 }
 
 #[test]

@@ -54,6 +54,8 @@ enum Stage {
     Unknown,
     Migrates,
     Restores(Restore),
+    /// Why it must not be restored.
+    Refused(String),
     /// Its guest has not run yet.
     Starts(Option<Restore>),
     /// The same for the target of a migration.
@@ -152,8 +154,15 @@ impl Call {
         self.places.run(&self.domain.name).write(stage)
     }
 
+    /// Leaves a refusal to `start`. libvirt 11.3 takes a failure of this call for a success, and deletes the managed save.
     fn restore(&self) -> Outcome {
-        self.places.run(&self.domain.name).remove()?;
+        self.enter(&Stage::Refused(
+            "the cluster has not said whether the saved guest's disks have changed".into(),
+        ))?;
+        self.enter(&self.check_save().map_or_else(Stage::Refused, Stage::Restores))
+    }
+
+    fn check_save(&self) -> Outcome<Restore> {
         let is_managed = self.places.has_managed_save(&self.domain.name);
         let seen = self.places.save(&self.domain.uuid);
         let mut restore = Restore::default();
@@ -169,22 +178,32 @@ impl Call {
                 }
             }
         }
-        self.enter(&Stage::Restores(restore))
+        Ok(restore)
     }
 
     /// The stage that `migrate` or `restore` has left for this start.
     fn arrival(&self) -> Stage {
         let Some(at) = self.places.run(&self.domain.name).written_at() else { return Stage::Unknown };
-        let is_recent = at.elapsed().unwrap_or_default() < ARRIVAL_LASTS;
+        let age = at.elapsed().unwrap_or_default();
         // An offline migration calls `migrate` too, and then only defines the domain.
         let is_defined_since = self.places.defined_at(&self.domain.name).is_some_and(|defined| defined > at);
-        if is_recent && !is_defined_since { self.stage() } else { Stage::Unknown }
+        match self.stage() {
+            Stage::Migrates if is_defined_since => Stage::Unknown,
+            // However late it is, this start may be that of the restore.
+            refused @ Stage::Refused(_) => refused,
+            stage if age < ARRIVAL_LASTS => stage,
+            _ => Stage::Unknown,
+        }
     }
 
     fn start(&self) -> Outcome {
         let arrival = self.arrival();
         let is_incoming = matches!(arrival, Stage::Migrates);
-        let restore = if let Stage::Restores(restore) = arrival { Some(restore) } else { None };
+        let restore = match arrival {
+            Stage::Refused(why) => return self.enter(&Stage::Starts(None)).and(Err(why)),
+            Stage::Restores(restore) => Some(restore),
+            _ => None,
+        };
         let allowed = restore.as_ref().map(|restore| restore.allowed.clone()).unwrap_or_default();
         self.enter(&if is_incoming { Stage::Arrives } else { Stage::Starts(None) })?;
         if is_incoming {
