@@ -45,6 +45,8 @@ pub struct Guest<'a> {
     remembers: bool,
     /// The queues have stopped since they last started, so a copy of the guest's memory may exist.
     has_stopped: bool,
+    /// It has come with a stamp, and has not run here yet.
+    is_arriving: bool,
     is_fenced: bool,
 }
 
@@ -56,6 +58,7 @@ impl Guest<'_> {
             has_started: false,
             remembers: false,
             has_stopped: false,
+            is_arriving: false,
             is_fenced: false,
         }
     }
@@ -77,7 +80,11 @@ impl Guest<'_> {
             record.store(standing);
         }
         if standing == Standing::Fenced && !std::mem::replace(&mut self.is_fenced, true) {
+            let or_restore = self
+                .is_arriving
+                .then_some("if its saved state matches the disk, restore it after '--restored'");
             tracing::error!(
+                or_restore,
                 "vhost_guest_fenced: the lease was lost to another writer, a rollback or a revocation: start the guest anew"
             );
         }
@@ -92,6 +99,7 @@ impl Guest<'_> {
     pub fn starts(&mut self, stamp: Option<Stamp>) {
         if !self.has_started && !self.remembers {
             self.kept.guest_arrives(stamp);
+            self.is_arriving = stamp.is_some();
         } else if self.has_stopped || stamp.is_some() {
             self.kept.guest_resumes();
         }
@@ -110,6 +118,7 @@ impl Guest<'_> {
     pub fn runs(&mut self, has_run: bool) -> bool {
         let may_run = self.kept.guest_acts(Activity::Runs { has_run });
         self.has_started = true;
+        self.is_arriving &= !may_run;
         self.store();
         may_run
     }

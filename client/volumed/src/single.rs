@@ -29,15 +29,19 @@ pub struct SingleDisk {
 }
 
 impl SingleDisk {
-    /// `volume` is released: its lease is taken for each guest.
+    /// `volume` is released: its lease is taken for each guest. `is_restored`: the administrator vouches for the first one.
     pub fn vhost_user(
         volume: Volume,
         path: &str,
         socket: &Path,
         owner: Option<u32>,
         queues: Option<u16>,
+        is_restored: bool,
     ) -> Result<SingleDisk> {
         let kept = keep(volume)?;
+        if is_restored {
+            kept.expect_restored_guest();
+        }
         let protocol = Protocol::VhostUser(vhost::Server::new(kept.clone(), queues)?);
         let guests = Guests::start(kept, Some(socket), Sharing::Refused, true)?;
         SingleDisk::start(SocketServer { guests, protocol }, Listener::bind(socket, owner), path)

@@ -50,6 +50,8 @@ fn a_saved_guest_continues_only_on_the_disk_that_it_has_left() {
     restore(&mut guest, &sockets[1], &bases);
     expect_fenced(&daemons[1], &mut guest, 1);
 
+    assert!(daemons[1].log().contains("--restored"));
+
     // Nor does a migration bring it back.
     daemons[0].attach_with("a", "--vhost-user", &["--incoming"]);
     guest.start_log().and_then(|()| guest.migrate(&sockets[0])).unwrap();

@@ -34,13 +34,16 @@ pub struct Arguments {
     /// Refuse changes. Several hosts can then serve the file at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
+    /// The first guest continues from a saved state that you know to match the disk, although the disk counts as changed.
+    #[arg(long)]
+    restored: bool,
     /// How long requests, and the start, wait during an outage before they fail; or 'forever'. Writes also wait for space.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
           value_parser = parse_timeout)]
     timeout_s: u64,
     /// Do not serve: ask the server at SOCKET to grow the file to this size, and to tell the guest.
     #[arg(long, value_name = "SIZE", value_parser = disk_size, allow_hyphen_values = true,
-          conflicts_with_all = ["create", "read_only", "queues", "socket_owner"])]
+          conflicts_with_all = ["create", "read_only", "queues", "socket_owner", "restored"])]
     resize: Option<u64>,
 }
 
@@ -75,7 +78,7 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     // The lease is taken when the guest starts a queue: until then another host may be writing the file.
     let volume = Volume::standby(&cluster, path, read_only).map_err(failed)?;
     let size = volume.size() / SECTOR_BYTES * SECTOR_BYTES;
-    let disk = SingleDisk::vhost_user(volume, path, socket, owner, arguments.queues)?;
+    let disk = SingleDisk::vhost_user(volume, path, socket, owner, arguments.queues, arguments.restored)?;
     announce_disk(context, name, path, size, read_only, &socket.to_string_lossy());
     termination.wait();
     disk.stop(cluster).map_err(failed)
