@@ -90,6 +90,12 @@ limit_all_disks() {
     done
 }
 
+# set_rotational 0|1: both systems choose their settings by it.
+set_rotational() {
+    local number
+    for number in 1 2 3; do echo "$1" > "/sys/dev/block/$(mountpoint --fs-devno "$work/disk$number")/queue/rotational"; done
+}
+
 with_limit() {
     limit_disk "$@"
     pid_of "${server}3" > "$group/cgroup.procs"
@@ -185,8 +191,9 @@ strike() {
 }
 
 measure() {
-    local iops=500
-    [ "$1" != rebuild_on_hard_disks ] || iops=5
+    local iops=500 is_rotational=0
+    [ "$1" != rebuild_on_hard_disks ] || iops=5 is_rotational=1
+    set_rotational $is_rotational
     "${system}_begin"
     guest+=(--name=guest --direct=1 --size="${image_mib}m" --thread)
     "${guest[@]}" --rw=write --bs=1m --iodepth=8 > /dev/null
@@ -205,7 +212,7 @@ measure() {
 
 make_disks
 make_hosts
-trap 'limit_all_disks 0 0' EXIT
+trap 'limit_all_disks 0 0; set_rotational 0' EXIT
 [[ $systems != *ceph* ]] || prepare_ceph
 echo "| fault | system | longest wait, ms | after the first 10 s | p99, ms | errors | rebuild, MiB/s |"
 echo "|---|---|---|---|---|---|---|"

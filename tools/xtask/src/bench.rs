@@ -77,12 +77,20 @@ const MEASUREMENTS: &[Measurement] = &[
                 | a disk dies, hangs or is slow | its server is killed, or limited to 2 bytes or to 10 requests a second in each direction |\n\
                 | a host or the master vanishes | all packets of that host are dropped |\n\
                 | wrong MTU | the network has jumbo frames, and one host's packets above 1,500 bytes are dropped |\n\
-                | rolling restart | all six servers are restarted in turn, as in an upgrade, but with the same release and without a maintenance mode |\n\
-                | rebuild | a server is killed and replaced by an empty one. The rate counts from that one's start |\n\
-                | rebuild on hard disks | the same, with each disk limited to 120 requests and 150 MB a second in each direction, and a guest that reads and writes 5 times a second each. The limits give a hard disk's rates, but not the delay of a seek |\n\n\
+                | rolling restart | all six servers are restarted in turn, as in an upgrade, but with the same release and without a maintenance mode |\n\n\
                 Times are in milliseconds. A wait of 40 s or more has lasted as long as the fault. A stalled guest sends nothing, so its p99 understates a stall, and the second\n\
                 figure is missing if it has begun no request after the first 10 s. The rows without a fault show the noise of the machine.",
-        script: "SECONDS_EACH=40 perf/failures.sh DIR",
+        script: "SECONDS_EACH=40 FAULTS='none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart' perf/failures.sh DIR",
+    },
+    Measurement {
+        name: "rebuilds",
+        title: "Rebuilds",
+        about: "In the same cluster and beside the same guest, a server is killed and replaced by an empty one. The rate counts from that one's start. In the rows with hard disks,\n\
+                each disk says that it rotates, and is limited to 120 requests and 150 MB a second in each direction. The guest then reads and writes 5 times a second each.\n\
+                These limits give a hard disk's rates, but not the delay of a seek.\n\n\
+                Here one disk receives everything. In a larger cluster all disks that may take a copy share the work. At half of the rate below, because a disk also sends, 200 hard\n\
+                disks in one room rebuild 16 TB in about 75 minutes. A single one would need five days.",
+        script: "FAULTS='rebuild rebuild_on_hard_disks' perf/failures.sh DIR",
     },
     Measurement {
         name: "counts",
