@@ -191,6 +191,31 @@ fn a_saved_guest_is_restored_only_onto_the_disk_that_it_has_left() {
 }
 
 #[test]
+fn a_restore_ends_after_a_write_before_qemu_has_the_disk_and_after_an_exchange_of_names() {
+    let c = cluster("hook-gap", "1");
+    let Some([(a, disk), _]) = hosts(&c) else { return };
+    drop(a.run(&disk, &[]));
+    a.save(&disk).ok();
+    a.calls("web", &disk, &["restore", "start"]);
+    write_synced(&c.mnt("disk"), &[2; 512]);
+    let qemu = Nbd::connect(&a.socket("disk")).unwrap();
+    a.call("web", &disk, "started").refused(&["/disk has changed since web was saved"]);
+    drop(qemu);
+    a.calls("web", &disk, &["stopped", "release"]);
+    a.try_restore("web", &disk).refused(&["/disk has changed since web was saved"]);
+
+    create(&c, "data");
+    let both = disk + &a.element("/data", &["--nbd", "--target", "vdz"]);
+    drop(a.run(&both, &[]));
+    a.save(&both).ok();
+    a.try_restore("web", &both).ok();
+    for (from, to) in [("disk", "old"), ("data", "disk"), ("old", "data")] {
+        fs::rename(c.mnt(from), c.mnt(to)).unwrap();
+    }
+    a.try_restore("web", &both).refused(&["/disk was vdz and not"]);
+}
+
+#[test]
 fn a_saved_guest_on_a_mount_is_refused_after_a_write() {
     let c = cluster("hook-mount", "1");
     create(&c, "disk");

@@ -142,6 +142,11 @@ impl MdsLink {
         MdsLink { answer: HASTY_ANSWER, timeout: Duration::ZERO, ..self }
     }
 
+    /// Looks for a master for so long before a request fails.
+    pub fn waiting(self, timeout: Duration) -> MdsLink {
+        MdsLink { timeout, ..self }
+    }
+
     /// Another link to the same cluster, for another thread.
     pub fn another(&self) -> MdsLink {
         let taken_out = self.rules.taken_out.clone();

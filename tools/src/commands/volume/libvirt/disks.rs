@@ -1,6 +1,6 @@
 //! Which disks of a domain are volumes, and the attachments that the hook makes for them.
 
-use super::domain::{Domain, Entry};
+use super::domain::{Disk, Domain, Entry};
 use super::places::Places;
 use crate::commands::report::etc_of_mount;
 use crate::commands::vhost::user_id;
@@ -133,6 +133,9 @@ pub struct Written {
     /// Its file may have got another name since.
     attached: Option<(Daemon, Attachment)>,
     pub way: Way,
+    /// See [`Disk::target`] and [`Disk::is_raw`].
+    pub target: String,
+    pub is_raw: bool,
 }
 
 impl Written {
@@ -144,41 +147,44 @@ impl Written {
             .filter(|(_, one)| !one.is_left_over())
             .collect();
         let within = |cluster: &str| Context { cluster: Some(cluster.into()), ..context.clone() };
-        let of_attachment = |(daemon, one): &(&Daemon, Attachment), way| {
-            let written = Written {
-                context: within(&daemon.cluster),
-                path: one.path.clone(),
-                attached: Some(((*daemon).clone(), one.clone())),
-                way,
-            };
-            (!one.options.read_only && !one.options.shared).then_some(written)
+        let written = |disk: &Disk, context, path: &str, way| Written {
+            context,
+            path: path.into(),
+            attached: None,
+            way,
+            target: disk.target().into(),
+            is_raw: disk.is_raw(),
         };
-        let at_socket = |endpoint: Endpoint| {
+        let of_attachment = |disk: &Disk, (daemon, one): &(&Daemon, Attachment), way| {
+            let attached = Some(((*daemon).clone(), one.clone()));
+            (!one.options.read_only && !one.options.shared)
+                .then(|| Written { attached, ..written(disk, within(&daemon.cluster), &one.path, way) })
+        };
+        let at_socket = |disk: &Disk, endpoint: Endpoint| {
             let way = if matches!(endpoint, Endpoint::Nbd(_)) { Way::Nbd } else { Way::VhostUser };
             if let Some(found) = attached.iter().find(|(_, one)| one.options.endpoint == endpoint) {
-                return of_attachment(found, way);
+                return of_attachment(disk, found, way);
             }
             let entry = &wanted.iter().find(|wanted| wanted.endpoint == endpoint)?.entry;
-            let written =
-                Written { context: within(&entry.cluster), path: entry.path.clone(), attached: None, way };
-            (!entry.read_only).then_some(written)
+            (!entry.read_only).then(|| written(disk, within(&entry.cluster), &entry.path, way))
         };
-        let at_file = |file: &Path| {
+        let at_file = |disk: &Disk| {
+            let file = disk.file()?;
             if let Some(found) = attached.iter().find(|(daemon, one)| daemon.is_device_of(one, file)) {
-                return of_attachment(found, Way::Ublk(file.into()));
+                return of_attachment(disk, found, Way::Ublk(file.into()));
             }
             let mount = on_mount(file.to_str()?)?;
             let etc = etc_of_mount(&mount).unwrap_or_else(|| context.etc.clone());
-            let context = Context { etc, ..within(&mount.cluster) };
-            Some(Written { context, path: mount.inside, attached: None, way: Way::Mount })
+            Some(written(disk, Context { etc, ..within(&mount.cluster) }, &mount.inside, Way::Mount))
         };
         let own = domain.disks().iter().filter(|disk| !disk.is_read_only() && !disk.is_shareable());
-        own.filter_map(|disk| disk.endpoint().map_or_else(|| at_file(disk.file()?), at_socket)).collect()
+        own.filter_map(|disk| disk.endpoint().map_or_else(|| at_file(disk), |socket| at_socket(disk, socket)))
+            .collect()
     }
 
     /// `None`: the cluster's feature level is too low to say who has the file.
     pub fn find(&self) -> Outcome<Option<(MdsLink, FileId)>> {
-        let mut link = self.context.link()?;
+        let mut link = self.context.link()?.waiting(super::hook::CLUSTER_WITHIN);
         let file = match &self.attached {
             // The first answer brings the level.
             Some((_, attachment)) => link.resolve("/").map(|_| attachment.file())?,

@@ -67,8 +67,24 @@ pub struct Disk {
     kind: String,
     #[serde(default)]
     source: Source,
+    #[serde(default)]
+    target: Target,
+    #[serde(default)]
+    driver: Driver,
     readonly: Option<IgnoredAny>,
     shareable: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize, Default)]
+struct Target {
+    #[serde(default, rename = "@dev")]
+    name: String,
+}
+
+#[derive(Deserialize, Default)]
+struct Driver {
+    #[serde(rename = "@type")]
+    format: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -128,6 +144,16 @@ impl Disk {
     /// Its file or block device.
     pub fn file(&self) -> Option<&Path> {
         self.source.file.as_deref()
+    }
+
+    /// Its place in the guest, such as `vda`.
+    pub fn target(&self) -> &str {
+        &self.target.name
+    }
+
+    /// In other formats QEMU may write to it before its guest runs.
+    pub fn is_raw(&self) -> bool {
+        self.driver.format.as_ref().is_none_or(|format| format == "raw")
     }
 
     pub fn is_read_only(&self) -> bool {

@@ -12,7 +12,7 @@
 use super::disks::{Daemon, Wanted, Way, Written};
 use super::domain::Domain;
 use super::places::Places;
-use super::saves::{self, Image, Look, Save, Verdict};
+use super::saves::{self, Image, LastSave, Look, Save, Verdict};
 use super::{image, owners};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
@@ -26,6 +26,8 @@ use volumed::control::Action;
 use volumed::store::{Attachment, Options};
 
 const CALL_WITHIN: Duration = Duration::from_secs(40);
+/// How long one step waits for a master, or for the lease of a guest that has ended. 400 guests may be saved at once.
+pub const CLUSTER_WITHIN: Duration = Duration::from_secs(30);
 /// `start` follows `migrate` or `restore` within this time, unless libvirt has given up in between.
 const ARRIVAL_LASTS: Duration = Duration::from_secs(30);
 
@@ -78,6 +80,8 @@ struct Restore {
     save: Option<Save>,
     /// The disks that may have changed.
     allowed: Vec<String>,
+    /// How the other raw disks were at the check, by [`key_of`]. Nothing keeps a writer from them until QEMU has them.
+    checked: BTreeMap<String, Look>,
 }
 
 fn key_of(cluster: &str, path: &str) -> String {
@@ -126,6 +130,7 @@ fn answer(context: Context, Hook { operation, reason, places, .. }: Hook) -> Out
         "restore" => call.restore(),
         "start" => call.start(),
         "started" => {
+            call.check_again()?;
             // libvirt would end the guest for an error.
             if let Err(why) = call.started() {
                 eprintln!("pstorage: {why}");
@@ -168,11 +173,16 @@ impl Call {
         let mut restore = Restore::default();
         // A guest that was saved before the hook was installed has left no note.
         if !is_managed || seen.exists() {
-            let id = is_managed.then(|| seen.read::<Save>().map_or(0, |save| save.id));
-            let image = Image { id, written_at: image::written_at(&self.domain.uuid) };
+            let last = seen.read::<LastSave>();
+            let id = is_managed.then(|| last.as_ref().map_or(0, |last| last.save.id));
+            let failure = last.and_then(|last| last.failure);
+            let image = Image { id, written_at: image::written_at(&self.domain.uuid), failure };
             for disk in &self.written {
-                match saves::check(disk, &self.domain, image)? {
-                    Verdict::Unchanged(save) => restore.save = Some(save),
+                match saves::check(disk, &self.domain, &image)? {
+                    Verdict::Unchanged(save, look) => {
+                        restore.save = Some(save);
+                        restore.checked.extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), look)));
+                    }
                     Verdict::Allowed => restore.allowed.push(key_of(disk.cluster(), &disk.path)),
                     Verdict::Unknown => {}
                 }
@@ -259,6 +269,20 @@ impl Call {
         Ok(wanted.options(Some(self.places.domain(&self.domain.name)), self.domain.user()))
     }
 
+    /// Ends a restore if a disk was written between the check and QEMU's opening of it. The guest has not run yet.
+    fn check_again(&self) -> Outcome {
+        let Stage::Starts(Some(Restore { checked, .. })) = self.stage() else { return Ok(()) };
+        for disk in &self.written {
+            let Some(then) = checked.get(&key_of(disk.cluster(), &disk.path)) else { continue };
+            let Some((mut link, file)) = disk.find()? else { continue };
+            if !then.is_unmodified_at(&Look::at(&mut link, file, &disk.way)?) {
+                let why = format!("has changed since {} was saved", self.domain.name);
+                return Err(saves::refusal(disk, &self.domain, &why));
+            }
+        }
+        Ok(())
+    }
+
     fn started(&self) -> Outcome {
         let has_arrived = matches!(self.stage(), Stage::Arrives);
         let started_at = Some(SystemTime::now());
@@ -288,18 +312,26 @@ impl Call {
     fn release(&self, reason: &str) -> Outcome {
         let stage = self.stage();
         let is_announced = matches!(stage, Stage::Arrives | Stage::Runs(Run { has_arrived: true, .. }));
+        let mut results = Vec::new();
         let (save, generations) = match stage {
             Stage::Runs(Run { generations, started_at, is_saved, .. }) if is_saved || reason == "saved" => {
                 (Some(Save::new(&self.domain, started_at)), generations)
             }
             // The restore has failed. QEMU may have opened the disks, and the next attempt must not count that.
-            Stage::Starts(Some(Restore { save, allowed })) if allowed.is_empty() => (save, BTreeMap::new()),
+            Stage::Starts(Some(Restore { save, allowed, .. }))
+                if allowed.is_empty() && self.check_again().is_ok() =>
+            {
+                (save, BTreeMap::new())
+            }
             _ => (None, BTreeMap::new()),
         };
-        let mut results = vec![self.places.run(&self.domain.name).remove()];
+        results.push(self.places.run(&self.domain.name).remove());
+        let remember = |save: &Save, failure| {
+            self.places.save(&self.domain.uuid).write(&LastSave { save: save.clone(), failure })
+        };
         let mut looks = Vec::new();
         if let Some(save) = &save {
-            results.push(self.places.save(&self.domain.uuid).write(save));
+            results.push(remember(save, Some("the cluster has not answered in time".into())));
             looks.extend(self.written.iter().map(|disk| (disk, last_look(disk, &generations))));
         }
         for daemon in Daemon::all(&self.context, &self.places, &self.wanted) {
@@ -311,11 +343,14 @@ impl Call {
         if is_announced {
             results.extend(self.on_mounts().map(|disk| owners::announce_on_mount(disk, false)));
         }
-        for (disk, look) in looks {
-            results.push(match (look, &save) {
-                (Ok(Some((mut link, look))), Some(save)) => saves::note(&mut link, &disk.path, look, save),
-                (look, _) => look.map(drop),
-            });
+        if let Some(save) = &save {
+            let mut noted = Ok(());
+            for (disk, look) in looks {
+                noted = noted.and(look.and_then(|look| {
+                    look.map_or(Ok(()), |(mut link, look)| saves::note(&mut link, disk, look, save))
+                }));
+            }
+            results.extend([noted.clone(), remember(save, noted.err())]);
         }
         results.into_iter().collect()
     }

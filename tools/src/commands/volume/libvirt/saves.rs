@@ -5,6 +5,7 @@
 
 use super::disks::{Way, Written};
 use super::domain::Domain;
+use super::hook::CLUSTER_WITHIN;
 use super::owners::{await_no_obstacle, describe, is_this_host};
 use crate::mds_link::MdsLink;
 use crate::operations::{self, listing};
@@ -12,13 +13,11 @@ use crate::{Context, Outcome, unexpected_answer};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use wire::mds_api::{ANNOUNCEMENT_LASTS, MdsReply, MdsRequest, OwnerAction, Ownership};
 use wire::{FileId, Status};
 
 const NOTE_XATTR: &str = "pstorage.saved";
-/// How long a mount or the daemon may take to return the lease of a guest that has ended.
-const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 /// Of a directory, a rollback looks at so many volumes.
 const MAX_VOLUMES_ASKED: u32 = 100;
 const SECTORS_WRITTEN_COLUMN: usize = 6;
@@ -35,11 +34,21 @@ pub struct Save {
     started_at: Option<SystemTime>,
 }
 
+/// The last save on this host.
+#[derive(Serialize, Deserialize)]
+pub struct LastSave {
+    #[serde(flatten)]
+    pub save: Save,
+    /// Why a volume has no note of it.
+    pub failure: Option<String>,
+}
+
 /// What is known of the save that libvirt restores.
-#[derive(Clone, Copy)]
 pub struct Image {
     pub id: Option<u64>,
     pub written_at: Option<SystemTime>,
+    /// See [`LastSave::failure`].
+    pub failure: Option<String>,
 }
 
 impl Save {
@@ -54,7 +63,7 @@ impl Save {
         }
     }
 
-    fn has_made(&self, image: Image, domain: &Domain) -> bool {
+    fn has_made(&self, image: &Image, domain: &Domain) -> bool {
         let is_earlier =
             image.written_at.zip(self.started_at).is_some_and(|(written, started)| written < started);
         self.uuid == domain.uuid && image.id.is_none_or(|id| id == self.id) && !is_earlier
@@ -85,6 +94,8 @@ struct Device {
 struct Note {
     /// `None`: the administrator has allowed any guest.
     save: Option<Save>,
+    /// The volume's place in that guest. Two volumes may exchange their names.
+    target: String,
     look: Look,
 }
 
@@ -118,6 +129,12 @@ impl Look {
             _ => self.written_by == later.written_by,
         };
         is_unwritten && self.file == later.file && self.size_bytes == later.size_bytes
+    }
+
+    /// For a volume that QEMU has opened in between, which hides the writer before it.
+    pub fn is_unmodified_at(&self, later: &Look) -> bool {
+        let contents = |look: &Look| (look.file, look.size_bytes, look.mtime_ns, look.device.clone());
+        contents(self) == contents(later)
     }
 }
 
@@ -158,11 +175,12 @@ fn write(link: &mut MdsLink, note: &Note) -> Outcome {
 }
 
 /// Notes a save, given a look from the moment at which the guest had ended.
-pub fn note(link: &mut MdsLink, path: &str, mut look: Look, save: &Save) -> Outcome {
+pub fn note(link: &mut MdsLink, disk: &Written, mut look: Look, save: &Save) -> Outcome {
+    let path = &disk.path;
     let file = FileId(look.file);
     if look.device.is_none() {
         // Until the lease is returned, this host could write under it without a trace.
-        await_no_obstacle(RELEASED_WITHIN, || match &describe(link, file)?.hosts[..] {
+        await_no_obstacle(CLUSTER_WITHIN, || match &describe(link, file)?.hosts[..] {
             [] => Ok(None),
             [host] if is_this_host(host) => Ok(Some(format!("{path} is still open on this host"))),
             hosts => Err(format!("{path} is open on {}", hosts.join(" and "))),
@@ -171,12 +189,12 @@ pub fn note(link: &mut MdsLink, path: &str, mut look: Look, save: &Save) -> Outc
         let released = Look::at(link, file, &Way::Mount)?;
         look = Look { written_by: look.written_by.min(released.written_by), ..released };
     }
-    write(link, &Note { save: Some(save.clone()), look })
+    write(link, &Note { save: Some(save.clone()), target: disk.target.clone(), look })
 }
 
 pub fn allow(link: &mut MdsLink, file: FileId) -> Outcome {
     let look = Look::at(link, file, &Way::Mount)?;
-    write(link, &Note { save: None, look })
+    write(link, &Note { save: None, target: String::new(), look })
 }
 
 pub fn is_allowed(link: &mut MdsLink, file: FileId) -> Outcome<bool> {
@@ -185,33 +203,44 @@ pub fn is_allowed(link: &mut MdsLink, file: FileId) -> Outcome<bool> {
 }
 
 pub enum Verdict {
-    Unchanged(Save),
+    Unchanged(Save, Look),
     /// By the administrator.
     Allowed,
     /// The cluster's feature level is too low.
     Unknown,
 }
 
-pub fn check(disk: &Written, domain: &Domain, image: Image) -> Outcome<Verdict> {
+pub fn check(disk: &Written, domain: &Domain, image: &Image) -> Outcome<Verdict> {
     let Some((mut link, file)) = disk.find()? else { return Ok(Verdict::Unknown) };
     let now = Look::at(&mut link, file, &disk.way)?;
+    let name = &domain.name;
     let why = match read(&mut link, file)? {
         Some(note) if note.allows_any(&now) => return Ok(Verdict::Allowed),
-        Some(Note { save: Some(save), look }) if save.has_made(image, domain) => {
-            if look.is_unchanged_at(&now) {
-                return Ok(Verdict::Unchanged(save));
+        Some(Note { save: Some(save), target, look }) if save.has_made(image, domain) => {
+            if target != disk.target {
+                format!("was {target} and not {} when {name} was saved", disk.target)
+            } else if look.is_unchanged_at(&now) {
+                return Ok(Verdict::Unchanged(save, now));
+            } else {
+                format!("has changed since {name} was saved")
             }
-            "has changed since"
         }
-        _ => "was used, rolled back or replaced since, or could not be reached when",
+        _ => match &image.failure {
+            Some(why) => format!("may have changed, because the save of {name} could not be noted ({why})"),
+            None => format!("was used, rolled back or replaced since {name} was saved"),
+        },
     };
-    let Domain { name, .. } = domain;
-    Err(format!(
-        "{} {why} {name} was saved, and the guest would damage it. Boot the guest anew, as with 'virsh start --force-boot \
-         {name}', or run {} if the disk has the contents of that time",
+    Err(refusal(disk, domain, &why))
+}
+
+pub fn refusal(disk: &Written, domain: &Domain, why: &str) -> String {
+    format!(
+        "{} {why}, and the guest would damage it. Boot the guest anew, as with 'virsh start --force-boot {}', or run {} if \
+         the disk has the contents of that time",
         disk.path,
+        domain.name,
         disk.remedy()
-    ))
+    )
 }
 
 /// A guest that is saved with a volume at or below the path, and could still be restored.
@@ -220,7 +249,7 @@ pub fn saved_guest_below(context: &Context, path: &str) -> Option<Save> {
     let (volumes, _) = listing::page(&mut link, path, "", MAX_VOLUMES_ASKED).ok()?;
     volumes.into_iter().find_map(|volume| {
         let file = FileId(volume.id);
-        let Note { save, look } = read(&mut link, file).ok()??;
+        let Note { save, look, .. } = read(&mut link, file).ok()??;
         let now = Look::at(&mut link, file, &Way::Mount).ok()?;
         save.filter(|_| look.is_unchanged_at(&now))
     })
@@ -261,7 +290,7 @@ mod tests {
 
     #[test]
     fn an_allowance_ends_after_an_hour_or_with_the_next_writer() {
-        let note = Note { save: None, look: SAVED };
+        let note = Note { save: None, target: String::new(), look: SAVED };
         assert!(note.allows_any(&SAVED));
         assert!(!note.allows_any(&Look { written_by: 21, ..SAVED }));
         assert!(!note.allows_any(&Look { at_ns: 4_000_000_000_000, ..SAVED }));
