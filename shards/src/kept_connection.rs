@@ -2,7 +2,7 @@
 //!
 //! A supervisor keeps each connection's socket, the files that have come through it, and a *record* in memory. The record
 //! has the protocol's state, and says whether the connection is *at rest*: all bytes that were read from the socket have
-//! been answered, and the state shows their effect. A successor continues the connections that are at rest, and closes the
+//! been answered or are in the state, and the state shows their effect. A successor continues the connections that are at rest, and closes the
 //! others.
 //!
 //! Invariant: the socket, the state and the files change only while the connection is not at rest.
@@ -260,6 +260,7 @@ impl KeptConnection {
         if state != self.state {
             let length = u32::try_from(state.len()).map_err(io::Error::other)?;
             self.record.write_all_at(&[&length.to_le_bytes()[..], &state].concat(), LENGTH_AT)?;
+            self.record.set_len(STATE_AT + u64::from(length))?;
             self.state = state;
         }
         Ok(())

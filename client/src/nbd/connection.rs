@@ -45,6 +45,20 @@ enum Waiting {
     Data,
 }
 
+struct InFlight {
+    request: protocol::Request,
+    waiting: Waiting,
+    /// What a write carries, for the next process.
+    payload: Buf,
+}
+
+/// How a connection has ended in this process.
+pub enum End {
+    Closed(io::Result<()>),
+    /// The next process continues it with these bytes, which hold all requests that have no answer yet.
+    HandedOver(Vec<u8>),
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Output {
     Open,
@@ -66,8 +80,10 @@ pub struct Terms {
     pub client_reconnects: bool,
     pub access: Access,
     pub is_fenced: bool,
-    /// Of a kept connection, which is at rest.
+    /// Of a kept connection, which is at rest unless it has `unanswered` requests.
     pub rest: Option<RestFlag>,
+    /// See [`End::HandedOver`].
+    pub unanswered: Vec<u8>,
 }
 
 pub struct Connection {
@@ -86,7 +102,7 @@ pub struct Connection {
     /// The intake may have requests that the last turn did not take.
     has_backlog: bool,
     /// Requests in flight by their tags, and the unused tags.
-    requests: Vec<(protocol::Request, Waiting)>,
+    requests: Vec<Option<InFlight>>,
     free_tags: Vec<usize>,
     /// Counts each request until its reply is sent.
     budget: BudgetShare,
@@ -101,7 +117,7 @@ pub struct Connection {
     is_at_rest: bool,
     zeros: Buf,
     outcome: io::Result<()>,
-    ended: SyncSender<io::Result<()>>,
+    ended: SyncSender<End>,
 }
 
 impl Connection {
@@ -110,8 +126,8 @@ impl Connection {
         socket: OwnedFd,
         volume: Volume,
         resizer: Resizer,
-        Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced, rest }: Terms,
-    ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
+        Terms { offer, agreed, bitmaps, selected, client_reconnects, access, is_fenced, rest, unanswered }: Terms,
+    ) -> io::Result<(Connection, Receiver<End>)> {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES));
@@ -121,6 +137,10 @@ impl Connection {
         // Any context permits BLOCK_STATUS.
         let permitted = Agreed { allocation: agreed.allocation || selected != 0, ..agreed };
         let mut intake = Intake::new(socket.as_raw_fd(), offer, permitted);
+        let is_at_rest = unanswered.is_empty();
+        if !is_at_rest {
+            intake.begin_with(unanswered);
+        }
         if is_fenced {
             intake.refuse_all(Errno::Io);
         }
@@ -146,7 +166,7 @@ impl Connection {
             output: Output::Open,
             polling: Polling::default(),
             rest,
-            is_at_rest: true,
+            is_at_rest,
             zeros: Buf::empty(),
             outcome: Ok(()),
             ended,
@@ -178,6 +198,24 @@ impl Connection {
             self.is_at_rest = true;
             self.rest.iter().for_each(RestFlag::rest);
         }
+    }
+
+    /// What the next process has to carry out, if this one can stop here. A request may wait for hours, as for space, and
+    /// chunk servers refuse this process's writes once the next has begun.
+    fn unanswered(&self) -> Option<Vec<u8>> {
+        let is_due = !self.is_at_rest && self.rest.as_ref().is_some_and(RestFlag::is_handing_over);
+        // A reply about bitmaps is sent in pieces.
+        let is_between_replies = self.replies.is_empty() && self.selected == 0;
+        if !(is_due && is_between_replies && self.resizing.is_none() && self.intake.is_open()) {
+            return None;
+        }
+        let mut bytes = Vec::new();
+        for InFlight { request, waiting, payload } in self.requests.iter().flatten() {
+            bytes.extend(protocol::request_header(*request, matches!(waiting, Waiting::Zeros { .. })));
+            bytes.extend_from_slice(payload);
+        }
+        bytes.extend(self.intake.not_passed_on()?);
+        Some(bytes)
     }
 
     fn take_requests(&mut self, lane: &mut Queue<'_>) {
@@ -281,8 +319,10 @@ impl Connection {
             self.zeros = BufMut::zeroed(ZEROS_BYTES as usize).freeze();
         }
         let next = end.min((offset / ZEROS_BYTES + 1) * ZEROS_BYTES);
-        let waiting = if next == end { Waiting::Result } else { Waiting::Zeros { next } };
-        (Request::Write { offset, data: self.zeros.slice(0..(next - offset) as usize) }, waiting)
+        (
+            Request::Write { offset, data: self.zeros.slice(0..(next - offset) as usize) },
+            Waiting::Zeros { next },
+        )
     }
 
     fn submit(
@@ -293,15 +333,20 @@ impl Connection {
         waiting: Waiting,
     ) {
         let tag = self.free_tags.pop().unwrap_or(self.requests.len());
+        let payload = match (&submitted, request.command) {
+            (Request::Write { data, .. }, Command::Write) if self.rest.is_some() => data.clone(),
+            _ => Buf::empty(),
+        };
+        let in_flight = Some(InFlight { request, waiting, payload });
         match self.requests.get_mut(tag) {
-            Some(entry) => *entry = (request, waiting),
-            None => self.requests.push((request, waiting)),
+            Some(entry) => *entry = in_flight,
+            None => self.requests.push(in_flight),
         }
         lane.submit(&self.volume, tag as u64, submitted);
     }
 
     fn complete(&mut self, lane: &mut Queue<'_>, Completion { tag, result }: Completion) {
-        let (request, waiting) = self.requests[tag as usize];
+        let InFlight { request, waiting, .. } = self.requests[tag as usize].take().expect("it is in flight");
         self.free_tags.push(tag as usize);
         let protocol::Request { command, offset_bytes: offset, length_bytes, .. } = request;
         let end = offset + u64::from(length_bytes);
@@ -329,7 +374,7 @@ impl Connection {
                 let structured = Answer::Data { offset_bytes: offset, length_bytes };
                 return self.answer(request, if is_structured { structured } else { Answer::Done }, data);
             }
-            (Waiting::Zeros { next }, _) => {
+            (Waiting::Zeros { next }, _) if next < end => {
                 let (submitted, waiting) = self.write_zeros(next, end);
                 return self.submit(lane, request, submitted, waiting);
             }
@@ -433,12 +478,16 @@ impl FrontEnd for Connection {
             self.intake.client_closed();
         }
         self.try_rest();
+        if let Some(bytes) = self.unanswered() {
+            let _ = self.ended.send(End::HandedOver(bytes)); // `serve` waits for it.
+            return false;
+        }
         // Other connections may hold the budget for long, and requests that get no reply need not be read.
         let is_read = self.intake.has_ended()
             || self.intake.is_aborted() && !self.has_window() && is_gone(&self.socket);
         let has_ended = is_read && self.budget.bytes() == 0;
         if has_ended {
-            let _ = self.ended.send(std::mem::replace(&mut self.outcome, Ok(()))); // `serve` waits for it.
+            let _ = self.ended.send(End::Closed(std::mem::replace(&mut self.outcome, Ok(())))); // `serve` waits for it.
         }
         !has_ended
     }

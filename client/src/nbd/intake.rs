@@ -96,6 +96,26 @@ impl Intake {
         }
     }
 
+    /// These bytes come before those of the socket: an earlier process has read them.
+    pub fn begin_with(&mut self, mut bytes: Vec<u8>) {
+        assert!(self.is_between_requests());
+        self.unread = 0..bytes.len();
+        bytes.resize(bytes.len().max(BUFFER_BYTES), 0);
+        self.buffer = bytes;
+    }
+
+    /// All that was read and not passed on, for [`Self::begin_with`]. `None` amid a refused request, and after the last one.
+    pub fn not_passed_on(&self) -> Option<Vec<u8>> {
+        let unread = &self.buffer[self.unread.clone()];
+        match &self.state {
+            State::Header => Some(unread.to_vec()),
+            State::Payload { request, payload, filled } => {
+                Some([&protocol::request_header(*request, false), &payload[..*filled], unread].concat())
+            }
+            State::Skip { .. } | State::Ended => None,
+        }
+    }
+
     /// The export has grown to this size.
     pub fn resized(&mut self, size_bytes: u64) {
         self.offer.size_bytes = size_bytes;
@@ -343,6 +363,27 @@ mod tests {
                 io::Read::read_to_end(&mut server, &mut left).unwrap();
                 assert!(left == [if known > 0 { &[] } else { &first[..] }, &write(512, 9)].concat());
             }
+        }
+    }
+
+    #[test]
+    fn another_intake_continues_at_any_byte() {
+        let bytes = [write(512, 300_000), write(0, 9)].concat();
+        for known in [0, 5, REQUEST_BYTES, REQUEST_BYTES + 5, 100_000] {
+            let (mut first, server, mut client) = connected();
+            client.write_all(&bytes[..known]).unwrap();
+            assert_eq!(first.next().unwrap(), None);
+            let mut next = Intake::new(server.as_raw_fd(), first.offer.clone(), Agreed::default());
+            next.begin_with([write(4096, 250_000), first.not_passed_on().unwrap()].concat());
+            let mut again = Vec::new();
+            for part in bytes[known..].chunks(50_000) {
+                client.write_all(part).unwrap();
+                next.wake();
+                while let Some(Item::Request { request, payload, .. }) = next.next().unwrap() {
+                    again.extend([&protocol::request_header(request, false), &payload[..]].concat());
+                }
+            }
+            assert!(again == [write(4096, 250_000), bytes.clone()].concat(), "{known}");
         }
     }
 

@@ -403,6 +403,24 @@ pub fn request(
     }
 }
 
+/// The header from which [`request`] reads this request again.
+pub(super) fn request_header(request: Request, forbids_hole: bool) -> Vec<u8> {
+    let kind = match request.command {
+        Command::Read => 0,
+        Command::Write => 1,
+        Command::Disconnect => 2,
+        Command::Flush => 3,
+        Command::Trim => 4,
+        Command::WriteZeroes => 6,
+        Command::BlockStatus => 7,
+        Command::Resize => 8,
+    };
+    let flags = if forbids_hole { NO_HOLE } else { 0 };
+    let head = [REQUEST_MAGIC, u32::from(flags) << 16 | kind].map(u32::to_be_bytes);
+    let place = [request.cookie, request.offset_bytes].map(u64::to_be_bytes);
+    [head.as_flattened(), place.as_flattened(), &request.length_bytes.to_be_bytes()].concat()
+}
+
 /// Whether a WRITE_ZEROES has the flag NO_HOLE: its range must stay allocated.
 pub(super) fn forbids_hole(bytes: &[u8; REQUEST_BYTES]) -> bool {
     flags(bytes) & NO_HOLE != 0
@@ -436,11 +454,10 @@ pub(super) fn choose_export(name: &str) -> Vec<u8> {
 
 /// A client's RESIZE, and then its DISC.
 pub(super) fn resize_and_disconnect(size: u64) -> Vec<u8> {
-    let request = |kind: u32, offset: u64| {
-        let head = [REQUEST_MAGIC, kind, 0, 0].map(u32::to_be_bytes);
-        [head.as_flattened(), &offset.to_be_bytes(), &[0; 4]].concat()
+    let request = |command, offset_bytes| {
+        request_header(Request { command, cookie: 0, offset_bytes, length_bytes: 0 }, false)
     };
-    [request(8, size), request(2, 0)].concat()
+    [request(Command::Resize, size), request(Command::Disconnect, 0)].concat()
 }
 
 /// What an answer says.

@@ -2,7 +2,7 @@
 //! connection ([`super::connection`]).
 
 use super::bitmap::{Bitmap, MAX_BITMAPS};
-use super::connection::{Connection, Terms};
+use super::connection::{Connection, End, Terms};
 use super::protocol::{
     self, Agreed, CLIENT_FLAGS_BYTES, GREETING, MAX_OPTION_BYTES, Next, OPTION_HEAD_BYTES, Offer,
 };
@@ -97,16 +97,20 @@ impl Export {
     }
 
     /// Serves the requests of a connection on the lane with the fewest, and returns when all have ended.
-    fn serve_on_lane(&self, socket: OwnedFd, terms: Terms) -> io::Result<()> {
+    /// Returns what [`End::HandedOver`] has, if the connection ends so.
+    fn serve_on_lane(&self, socket: OwnedFd, terms: Terms) -> io::Result<Option<Vec<u8>>> {
         let loads = self.lane_loads.iter().enumerate();
         let (lane, load) =
             loads.min_by_key(|(_, load)| load.load(Ordering::Relaxed)).expect("there is a lane");
         let (connection, ended) = Connection::new(socket, self.volume.clone(), self.resizer.clone(), terms)?;
         self.lanes.lane(self.volume.cluster(), lane).map_err(io::Error::other)?.host(Box::new(connection));
         load.fetch_add(1, Ordering::Relaxed);
-        let outcome = ended.recv().unwrap_or_else(|_| Err(io::Error::other("the client has stopped")));
+        let end = ended.recv();
         load.fetch_sub(1, Ordering::Relaxed);
-        outcome
+        match end.map_err(|_| io::Error::other("the client has stopped"))? {
+            End::Closed(outcome) => outcome.map(|()| None),
+            End::HandedOver(unanswered) => Ok(Some(unanswered)),
+        }
     }
 }
 
@@ -213,6 +217,18 @@ pub fn serve_kept<S: Stream>(
     serve_client(export, stream, access.unwrap_or(of_fenced), access.is_none(), Some(kept))
 }
 
+/// The start of a kept connection's state, which holds the result of its negotiation.
+const TERMS_BYTES: usize = 8;
+
+/// Leaves the connection to the next process, and waits for the exit of this one.
+fn hand_over(kept: &mut KeptConnection, unanswered: &[u8]) -> io::Result<()> {
+    kept.save([kept.state(), unanswered].concat())?;
+    kept.flag().rest();
+    loop {
+        std::thread::park();
+    }
+}
+
 /// Negotiates, unless the connection's state has the result (docs/formats.md).
 fn kept_terms(
     export: &Export,
@@ -222,19 +238,24 @@ fn kept_terms(
     kept: &mut KeptConnection,
 ) -> io::Result<Option<Terms>> {
     let rest = Some(kept.flag().clone());
-    if let Some((&[structured, allocation, may_write, was_fenced], selected)) =
-        kept.state().split_first_chunk()
-    {
-        let selected = selected.first_chunk().ok_or_else(|| invalid("the kept state is too short".into()))?;
+    if let Some((&[structured, allocation, may_write, was_fenced], more)) = kept.state().split_first_chunk() {
+        let (&selected, unanswered) =
+            more.split_first_chunk().ok_or_else(|| invalid("the kept state is too short".into()))?;
+        let unanswered = unanswered.to_vec();
+        if !unanswered.is_empty() {
+            kept.leave_rest();
+            kept.save(kept.state()[..TERMS_BYTES].to_vec())?;
+        }
         return Ok(Some(Terms {
             offer: Offer { size_bytes: export.volume.size(), ..export.offer.clone() },
             agreed: Agreed { structured: structured != 0, allocation: allocation != 0 },
             bitmaps: export.bitmaps.clone(),
-            selected: u32::from_le_bytes(*selected),
+            selected: u32::from_le_bytes(selected),
             client_reconnects: export.clients_reconnect,
             access: Access { may_write: access.may_write && may_write != 0, ..access },
             is_fenced: is_fenced || was_fenced != 0,
             rest,
+            unanswered,
         }));
     }
     kept.leave_rest();
@@ -250,9 +271,9 @@ fn serve_client(
     mut stream: impl Stream,
     access: Access,
     is_fenced: bool,
-    kept: Option<&mut KeptConnection>,
+    mut kept: Option<&mut KeptConnection>,
 ) -> io::Result<()> {
-    let terms = match kept {
+    let terms = match &mut kept {
         Some(kept) => kept_terms(export, &mut stream, access, is_fenced, kept),
         None => negotiate(export, &mut stream, access, is_fenced),
     };
@@ -269,8 +290,11 @@ fn serve_client(
     let own =
         (!export.offer.read_only && !is_fenced).then(|| export.connections.enter(&stream)).transpose()?;
     let outcome = match stream.is_plain() {
-        true => export.serve_on_lane(socket, terms),
-        false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, terms)),
+        true => export.serve_on_lane(socket, terms).and_then(|unanswered| match kept.zip(unanswered) {
+            Some((kept, unanswered)) => hand_over(kept, &unanswered),
+            None => Ok(()),
+        }),
+        false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, terms).map(drop)),
     };
     stream.end();
     if let Some(own) = own {
@@ -360,6 +384,7 @@ fn negotiate(
                         access,
                         is_fenced,
                         rest: None,
+                        unanswered: Vec::new(),
                     })
                 });
             }

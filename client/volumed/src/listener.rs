@@ -94,9 +94,18 @@ impl Listener {
         kept: Option<&Arc<KeptConnections>>,
     ) {
         let serve_next = || serve_connection(self.accept(kept)?, frontend.clone(), file, path.into());
+        let mut is_failing = false;
         while !self.is_closed.load(SeqCst) {
             // Each connection's thread holds the front end. Further clients wait in the socket's backlog.
-            if Arc::strong_count(frontend) > MAX_CONNECTIONS || serve_next().is_err() {
+            let served = (Arc::strong_count(frontend) <= MAX_CONNECTIONS).then(serve_next);
+            if let Some(Err(why)) = &served
+                && !is_failing
+                && !self.is_closed.load(SeqCst)
+            {
+                tracing::warn!(path, %why, "connection_not_accepted: trying again");
+            }
+            is_failing = !matches!(served, Some(Ok(())));
+            if is_failing {
                 std::thread::sleep(ACCEPT_AGAIN_AFTER);
             }
         }

@@ -137,7 +137,7 @@ fn run(
             if busy > 0 {
                 tracing::warn!(
                     busy,
-                    "connections_not_handed_over: their requests still wait, so their clients must reconnect"
+                    "connections_not_handed_over: their clients neither send nor read, and must reconnect"
                 );
             }
             ublk_queues::prepare_exit();

@@ -111,13 +111,13 @@ codes! {
     IoWaiting "IO_WAITING" Warning
         "start the servers that are down, add space or raise the quota; 'explain CHUNK' shows a chunk's servers";
     DiskNotServed "DISK_NOT_SERVED" Warning
-        "start that program there, and see its log; if the host is gone or renamed, start the disk on another host, and \
+        "start that program there, or unfence its host, and see its log; if the host is gone or renamed, start the disk on another host, and \
          remove the old one (volume detach --lost-host HOST, or pstorage-iscsi unregister -f --host HOST)";
     DiskQuarantined "DISK_QUARANTINED" Error
         "see the daemon's log on that host, stop the guest or upgrade the daemon, and repeat the disk's 'volume attach'";
     GuestWithoutDisk "GUEST_WITHOUT_DISK" Error
-        "end these guests ('virsh destroy'), and start them anew unless they run on another host; if their host is fenced, \
-         first run 'pstorage volume attach --from-host HOST' on the host that is to run them";
+        "end these guests ('virsh destroy'), and start them anew unless they run on another host; if their host is fenced \
+         and their disks were attached by hand, first run 'pstorage volume attach --from-host HOST' on their new host";
     GuestWaiting "GUEST_WAITING" Warning
         "end the waiting guest, or the program that writes its disk; for a fenced host run 'pstorage host unfence HOST' on \
          another one; in other cases the daemon's log on the guest's host has the reason";

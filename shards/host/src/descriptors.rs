@@ -35,6 +35,14 @@ pub fn try_receive(socket: &impl AsRawFd, into: &mut [u8], files: &mut Vec<File>
     receive_with(socket.as_raw_fd(), into, files, MsgFlags::MSG_DONTWAIT)
 }
 
+/// The kernel does not say why it has dropped files of a message.
+fn files_dropped() -> io::Error {
+    io::Error::other(
+        "files that came with a message were dropped: this process is at its limit of open files (LimitNOFILE, ulimit -n), \
+         or the peer has sent too many",
+    )
+}
+
 fn receive_with(socket: RawFd, into: &mut [u8], files: &mut Vec<File>, flags: MsgFlags) -> io::Result<usize> {
     let mut control = nix::cmsg_space!([RawFd; MAX_FILES]);
     loop {
@@ -44,7 +52,7 @@ fn receive_with(socket: RawFd, into: &mut [u8], files: &mut Vec<File>, flags: Ms
                 Err(Errno::EINTR) => continue,
                 received => received?,
             };
-        for part in message.cmsgs()? {
+        for part in message.cmsgs().map_err(|_| files_dropped())? {
             if let ControlMessageOwned::ScmRights(numbers) = part {
                 // SAFETY: the kernel has just opened these descriptors for this process, and nothing else knows them.
                 files.extend(numbers.into_iter().map(|number| unsafe { File::from_raw_fd(number) }));

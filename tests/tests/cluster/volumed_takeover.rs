@@ -74,6 +74,19 @@ fn an_nbd_connection_outlasts_an_upgrade_and_a_crash_unless_that_loses_a_request
     d.crash();
     assert!(nbd.read(0, 129 * 4096) == pattern(1, 129));
 
+    // Writes that wait for longer than an upgrade does go to the next process.
+    halt(c.pid("cs1"));
+    for block in 0..3 {
+        nbd.begin_write(block * 4096, &pattern(4 + block, 1));
+        assert!(!nbd.answers_within(Duration::from_millis(300)));
+        d.upgrade();
+    }
+    c.signal("cs1", "-CONT");
+    assert_eq!([(); 3].map(|()| nbd.errno()), [0; 3]);
+    nbd.write(4096, &pattern(9, 1));
+    d.upgrade();
+    assert!(nbd.read(0, 3 * 4096) == [pattern(4, 1), pattern(9, 1), pattern(6, 1)].concat());
+
     halt(c.pid("cs1"));
     nbd.begin_write(0, &pattern(3, 1));
     assert!(!nbd.answers_within(Duration::from_secs(1)));

@@ -181,7 +181,9 @@ impl Call {
                 match saves::check(disk, &self.domain, &image)? {
                     Verdict::Unchanged(save, look) => {
                         restore.save = Some(save);
-                        restore.checked.extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), look)));
+                        restore
+                            .checked
+                            .extend(disk.is_raw.then(|| (key_of(disk.cluster(), &disk.path), look)));
                     }
                     Verdict::Allowed => restore.allowed.push(key_of(disk.cluster(), &disk.path)),
                     Verdict::Unknown => {}
