@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.."
 bin=$(realpath -m "${BIN:-target/release}")
 ceph=$(realpath -m "${CEPH:-target/ceph}")
 systems=${SYSTEMS:-pstorage ceph}
-faults=${FAULTS:-none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart rebuild rebuild_on_hard_disks}
+faults=${FAULTS:-none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu link_is_cut port_is_lossy rolling_restart rebuild rebuild_on_hard_disks}
 seconds=${SECONDS_EACH:-60}
 image_mib=${IMAGE_MIB:-1024}
 DISK_MIB=${DISK_MIB:-$((3 * image_mib))}
@@ -103,15 +103,30 @@ with_limit() {
     limit_disk "$1" 0
 }
 
-# with_loss HOST BYTES: the host's port loses all larger packets.
-with_loss() {
-    on_host "$1" nft "table inet loss { chain in { type filter hook input priority 0; iif card meta length > $2 drop; }; }"
-    local other rule="table inet loss { chain in { type filter hook input priority 0; ip saddr 10.77.1.$1 meta length > $2 drop; }; }"
-    nft "$rule"
-    for other in 1 2 3; do [ "$other" = "$1" ] || on_host "$other" nft "$rule"; done
+# lose CONDITION [COMMAND...]: this namespace, or that of the command, drops the packets that arrive and meet the condition.
+lose() { "${@:2}" nft "table inet loss { chain in { type filter hook input priority 0; $1 drop; }; }"; }
+
+end_losses_later() {
+    local number
     sleep "$seconds"
-    nft delete table inet loss
-    for other in 1 2 3; do on_host "$other" nft delete table inet loss; done
+    nft flush ruleset
+    for number in 1 2 3; do on_host "$number" nft flush ruleset; done
+}
+
+# with_loss HOST CONDITION: the host's port loses these packets, in both directions.
+with_loss() {
+    local other
+    lose "iif card $2" on_host "$1"
+    lose "ip saddr 10.77.1.$1 $2"
+    for other in 1 2 3; do [ "$other" = "$1" ] || lose "ip saddr 10.77.1.$1 $2" on_host "$other"; done
+    end_losses_later
+}
+
+# with_cut HOST HOST
+with_cut() {
+    lose "ip saddr 10.77.1.$1" on_host "$2"
+    lose "ip saddr 10.77.1.$2" on_host "$1"
+    end_losses_later
 }
 
 stat_of() { "$bin/pstorage" --json stat | python3 -c "import json, sys; stat = json.load(sys.stdin); print($1)"; }
@@ -167,9 +182,13 @@ strike() {
         disk_dies) end KILL "${server}3" && sleep "$seconds" ;; # Both servers exit when their disk fails.
         disk_hangs) with_limit bps 2 ;;
         disk_is_slow) with_limit iops 10 ;;
-        host_vanishes) with_loss $(($("${system}_master") % 3 + 1)) 0 ;;
-        master_vanishes) with_loss "$("${system}_master")" 0 ;;
-        wrong_mtu) with_loss $(($("${system}_master") % 3 + 1)) 1500 ;;
+        host_vanishes) with_loss $(($("${system}_master") % 3 + 1)) "" ;;
+        master_vanishes) with_loss "$("${system}_master")" "" ;;
+        wrong_mtu) with_loss $(($("${system}_master") % 3 + 1)) "meta length > 1500" ;;
+        link_is_cut)
+            number=$("${system}_master")
+            with_cut $((number % 3 + 1)) $(((number + 1) % 3 + 1)) ;;
+        port_is_lossy) with_loss $(($("${system}_master") % 3 + 1)) "numgen random mod 100 lt 3" ;;
         rolling_restart)
             for number in 1 2 3; do restart "$monitor${number#1}" "$number"; done
             for number in 1 2 3; do restart "$server$number" "$number"; done ;;

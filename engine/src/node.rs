@@ -7,6 +7,7 @@
 //! | `master` | what the master's commands and answers do |
 //! | `heartbeats` | the heartbeat that the shards of a server share |
 //! | `progress`, `disk_watch`, `probes` | what is overdue here, and the probes that the master asks for |
+//! | `losses` | the reports of lost packets |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of files and clients that compete |
@@ -32,6 +33,7 @@ mod fairness;
 mod heartbeats;
 mod ledger;
 mod level;
+mod losses;
 mod master;
 mod peers;
 mod permits;
@@ -217,6 +219,7 @@ pub struct CsShard {
     links: Links,
     relays: relay::Relays,
     progress: progress::Progress,
+    losses: losses::LossWatch,
     session: Session,
     /// When to try again to save a renewed certificate.
     renew_at: Timestamp,
@@ -261,6 +264,7 @@ impl CsShard {
                 config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
             ),
             progress: progress::Progress::new(&config),
+            losses: losses::LossWatch::default(),
             config,
             store: None,
             replication,
@@ -905,6 +909,7 @@ impl CsShard {
             self.watch_links(io);
             self.watch_session(io);
             self.report_progress(io);
+            self.report_losses(io);
             self.scrub_on(io);
             self.store.iter_mut().for_each(|store| self.session.report(io, store));
             self.store.iter().for_each(|store| self.session.report_deleted(io, store));
@@ -923,6 +928,16 @@ impl CsShard {
         let messages = self.progress.tick(io, store, &self.replication, self.silence_timeout);
         if self.session.is_registered() && self.level.has(Feature::ProgressReports) {
             messages.iter().for_each(|message| self.session.send(io, 0, message));
+        }
+    }
+
+    fn report_losses(&mut self, io: &mut dyn Io) {
+        let conns = || self.links.conns().chain(self.accepted.conns()).collect();
+        if self.level.has(Feature::LinkProbes)
+            && let Some(peers) = self.losses.tick(io, self.config.ip, conns)
+            && self.session.is_registered()
+        {
+            self.session.send(io, 0, &CsRequest::Losses(peers));
         }
     }
 

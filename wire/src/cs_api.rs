@@ -105,6 +105,8 @@ pub enum CsRequest {
     Probed(Box<crate::progress::ProbeReport>),
     /// Level 9. Answered by [`CsReply::Count`].
     Counts(Box<crate::space::CountReport>),
+    /// Level 9. A sample of what this shard has sent to other hosts in the last seconds. Not answered.
+    Losses(Vec<crate::progress::PeerLoss>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.

@@ -4,7 +4,7 @@
 
 use crate::{ChunkId, CsId, Epoch};
 use rkyv::{Archive, Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Most entries in each list of a report.
@@ -78,4 +78,12 @@ pub struct ProbeReport {
     pub disk: DiskState,
     /// The time since the shard has started, or was last paused.
     pub running_ms: u64,
+}
+
+/// The TCP segments that a shard has sent to one address, and how many of them it has had to send again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct PeerLoss {
+    pub peer: IpAddr,
+    pub sent: u32,
+    pub lost: u32,
 }

@@ -82,6 +82,10 @@ impl Connections {
         self.by_conn.contains_key(&conn)
     }
 
+    pub fn conns(&self) -> impl Iterator<Item = ConnId> {
+        self.by_conn.keys().copied()
+    }
+
     pub fn forget(&mut self, conn: ConnId) {
         self.by_conn.remove(&conn);
     }

@@ -81,6 +81,10 @@ impl Links {
         self.by_addr.get(&addr)?.dialer.as_ref().filter(|dialer| dialer.is_open()).map(Dialer::conn)
     }
 
+    pub fn conns(&self) -> impl Iterator<Item = ConnId> {
+        self.addr_of.keys().copied()
+    }
+
     pub fn waiting_frames(&self) -> usize {
         self.by_addr.values().map(|link| link.waiting.len()).sum()
     }

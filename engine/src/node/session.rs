@@ -4,6 +4,7 @@
 use super::RETRY_EVERY;
 use super::heartbeats::Rounds;
 use crate::store::Store;
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
 use std::collections::VecDeque;
@@ -321,7 +322,10 @@ impl Session {
         self.pending.insert(id, request);
     }
 
-    pub fn repeat_pending(&self, io: &mut dyn Io) {
+    /// Reports of slow replicas are dropped: this shard may have been the one that was cut off.
+    pub fn repeat_pending(&mut self, io: &mut dyn Io) {
+        self.pending
+            .retain(|_, request| !matches!(request, CsRequest::Slow { .. }) || on(Sabotage::TrustOwnOutage));
         self.pending.iter().for_each(|(id, request)| self.send(io, *id, request));
     }
 

@@ -134,8 +134,11 @@ pub(super) fn review(cx: &mut Context, chunks: &mut Chunks, now: Timestamp) {
     if !cx.slow.is_due(now) {
         return;
     }
-    // Writes in flight that some replicas have stored and others have not.
-    for primary in chunks.busy(cx.agenda) {
+    // Writes in flight that some replicas have stored and others have not. Those of a chunk that has lost a member wait
+    // for a new set, and say nothing of anybody's speed.
+    for primary in
+        chunks.busy(cx.agenda).filter(|primary| primary.is_active() || on(Sabotage::TrustOwnOutage))
+    {
         for flight in primary.flights().values() {
             if let Some((began, times)) = flight.client().and_then(|write| write.times.as_ref())
                 && !times.is_empty()

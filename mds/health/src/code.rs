@@ -72,9 +72,13 @@ codes! {
     CsFull "CS_FULL" Error
         "add chunk servers, or delete files; free the space that other programs use on these disks";
     CsPathBroken "CS_PATH_BROKEN" Warning
-        "check routes, firewalls and MTU between these servers, and whether the disk of the second hangs";
+        "check the cables, switches, routes, firewalls and MTU between these hosts, and run 'pstorage doctor' on both; their \
+         replicas catch up by themselves when the link works again";
     ClientPathBroken "CLIENT_PATH_BROKEN" Warning
         "check routes, firewalls and MTU between these hosts: 'pstorage doctor' on the client's host tries them";
+    PacketsLost "PACKETS_LOST" Warning
+        "check the cables, transceivers and switch ports of these hosts ('pstorage doctor' there counts damaged packets), and \
+         whether the link is overloaded; until then 'pstorage maintenance start HOST' keeps requests off a host's disks";
     HostIdShared "HOST_ID_SHARED" Warning
         "on all of these hosts but one, write 32 new random hexadecimal digits to /etc/pstorage/host_id and restart the \
          chunk servers; after renaming a host, only restart them";
@@ -97,7 +101,8 @@ codes! {
     ChunksMisplaced "CHUNKS_MISPLACED" Warning
         "wait until the replicas have moved; if they stay, 'explain FILE' shows why";
     RepairLoop "REPAIR_LOOP" Warning
-        "see the logs of the target and of the chunk's primary ('explain CHUNK'): a disk may be full or failing";
+        "see the logs of the target and of the chunk's primary ('explain CHUNK'): 'silent' and 'timed out' mean the \
+         network between them, such as one cable of a bond; other errors mean a full or failing disk";
     PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning
         "add chunk servers, or change the attributes (set-attr -R)";
     EncodingUnsatisfiable "ENCODING_UNSATISFIABLE" Warning

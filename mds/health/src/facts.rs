@@ -26,8 +26,9 @@ pub struct Facts {
     pub is_old_copy: bool,
     /// The first can't reach the second, though the master reaches both.
     pub mds_paths: Vec<(MdsId, MdsId)>,
-    pub cs_paths: Vec<(CsId, CsId)>,
+    pub cs_paths: Vec<crate::BadLink>,
     pub client_paths: Vec<(ClientId, CsId)>,
+    pub packet_losses: Vec<crate::PacketLoss>,
     /// Files whose requests wait, the longest first, and the paths of the first [`crate::MAX_NAMED`].
     pub waiting: Vec<(ClientId, WaitingFile)>,
     pub waiting_paths: Vec<String>,

@@ -239,8 +239,8 @@ impl Rules<'_> {
         let (stat, facts) = (self.stat, self.facts);
         // Only those that are named are looked up: a broken switch may cut thousands of paths.
         let mut of_servers = vec![String::new(); facts.cs_paths.len()];
-        for (text, (from, to)) in of_servers.iter_mut().zip(&facts.cs_paths).take(MAX_NAMED) {
-            *text = format!("{} can't reach {}", self.cs(*from), self.cs(*to));
+        for (text, link) in of_servers.iter_mut().zip(&facts.cs_paths).take(MAX_NAMED) {
+            *text = link.fault.describe(&self.cs(link.from), &self.cs(link.to));
         }
         self.raise_for(Code::CsPathBroken, "", of_servers);
         let mut of_clients = vec![String::new(); facts.client_paths.len()];
@@ -250,6 +250,20 @@ impl Rules<'_> {
             *text = format!("client {client}{place} can't reach {}", self.cs(*to));
         }
         self.raise_for(Code::ClientPathBroken, "", of_clients);
+        let mut losses = vec![String::new(); facts.packet_losses.len()];
+        for (text, loss) in losses.iter_mut().zip(&facts.packet_losses).take(MAX_NAMED) {
+            *text = loss.describe(|ip| self.host_at(ip));
+        }
+        self.raise_for(Code::PacketsLost, "", losses);
+    }
+
+    /// A host without a chunk server is known by its address alone.
+    fn host_at(&self, ip: IpAddr) -> String {
+        let is_there = |cs: &&CsInfo| {
+            cs.shard_addrs.iter().any(|addr| addr.ip() == ip)
+                || self.facts.placed(cs.cs).is_some_and(|placed| placed.source == Some(ip))
+        };
+        self.stat.cs.iter().find(is_there).map_or_else(|| ip.to_string(), |cs| format!("{} ({ip})", cs.host))
     }
 
     /// The servers of one host have one host name, and reach the master from one address.
@@ -375,6 +389,17 @@ impl Rules<'_> {
             *text = format!("{path} on {place} for {} s ({reason})", waiting.waited_s);
         }
         self.raise_for(Code::IoWaiting, "requests wait: ", files);
+        let are_up = stat.cs.iter().all(|cs| matches!(cs.status, CsStatus::Active | CsStatus::Dropped));
+        let await_answers =
+            facts.waiting.iter().all(|(_, file)| matches!(file.reason, WaitReason::Replicas(_)));
+        if let Some(raised) = self.raised.last_mut().filter(|raised| raised.code == Code::IoWaiting.name())
+            && are_up
+            && await_answers
+        {
+            raised.remedy = "all chunk servers are up: follow the other conditions, or else look for an overloaded link or \
+                             disk among the chunk's servers ('explain CHUNK', 'top')"
+                .into();
+        }
     }
 
     fn snapshots(&mut self) {

@@ -18,8 +18,6 @@ use wire::{ChunkId, Status};
 
 /// Longest text of a CS in the event log, bytes.
 const MAX_EVENT_BYTES: usize = 1024;
-/// A server whose writes take so long on average counts as one whose disk hangs.
-const HANGS_US: u64 = 5_000_000;
 
 impl Master {
     pub(super) fn on_cs_request(&mut self, asker: Asker, request: CsRequest, cx: &mut Context<'_>) {
@@ -52,7 +50,15 @@ impl Master {
                 self.progress.shard_reports((cs, shard), own_disk, &requests, self.registry.servers(cx))
             }
             CsRequest::Counts(report) => self.space.on_report(asker, cs, *report, &self.registry, cx),
-            CsRequest::Probed(report) => self.progress.probed(asker.conn, *report),
+            CsRequest::Probed(report) => {
+                self.registry.links.probed(asker.conn, &report);
+                self.progress.probed(asker.conn, *report)
+            }
+            CsRequest::Losses(peers) => {
+                if let Some(addr) = self.registry.shard_addr(cs, shard) {
+                    self.health.losses.report(addr.ip(), &peers, cx.now());
+                }
+            }
             CsRequest::Slow { chunks, cs: slow, .. }
                 if self.progress.distrusts(cs, &[slow], self.registry.servers(cx)) =>
             {
@@ -63,11 +69,7 @@ impl Master {
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Slow { chunks, cs: slow, takes_us, others_us } => {
-                let text = format!(
-                    "its writes took {takes_us} us, those of others {others_us} us (measured by CS#{cs})"
-                );
-                let hangs = others_us == 0 || takes_us >= HANGS_US;
-                let changes = self.complaints().slow(cs, &chunks, slow, hangs, &text, cx);
+                let changes = self.complaints().slow(cs, &chunks, slow, takes_us, others_us, cx);
                 self.announce_exclusions(cx);
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }

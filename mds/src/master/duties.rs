@@ -29,6 +29,9 @@ impl Master {
         self.keep_silence_timeout(cx);
         self.progress.tick(&mut self.registry, &self.sessions, cx);
         self.announce_exclusions(cx);
+        for (cs, change) in super::servers::links::tick(&mut self.registry, cx) {
+            self.announce(cs, change, cx);
+        }
         let parked = self.waiting.take_parked();
         self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);

@@ -70,6 +70,7 @@ impl Report<'_, '_> {
             mds_paths: watch.paths.between_mds(cx),
             cs_paths: watch.paths.between_cs(servers),
             client_paths: watch.paths.of_clients(servers),
+            packet_losses: watch.losses.found(now),
             hosts: views.values().map(placed).collect(),
             slow: views.keys().copied().filter(|cs| servers.fitness(*cs).is_excluded()).collect(),
             causes: views.keys().filter_map(|cs| Some((*cs, registry.exclusions.cause(*cs)?))).collect(),

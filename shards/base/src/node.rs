@@ -62,6 +62,17 @@ pub enum Channel {
     Encrypted { certificate: [u8; 32] },
 }
 
+/// What a TCP connection has sent since it began. The counts of segments wrap around.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TcpCounts {
+    pub peer: IpAddr,
+    pub bytes: u64,
+    /// Segments with data.
+    pub sent: u32,
+    /// Those that were sent again, unless the peer has said that it had them already.
+    pub lost: u32,
+}
+
 /// Bytes of the fixed header in front of every frame.
 pub const HEAD_BYTES: usize = 64;
 
@@ -213,6 +224,10 @@ pub trait Io {
     fn send(&mut self, conn: ConnId, frame: RawFrame);
     /// Bytes that are queued and not yet accepted by the kernel, for back-pressure.
     fn unsent_bytes(&self, conn: ConnId) -> usize;
+    /// `None` unless the connection uses TCP, and its peer acknowledges at present. It takes system calls.
+    fn tcp_counts(&self, _conn: ConnId) -> Option<TcpCounts> {
+        None
+    }
     /// Closes after the queued frames are sent. `Closed` follows, and no other event of the connection.
     fn close(&mut self, conn: ConnId);
     /// The peer is authenticated. Until then, the memory for its frames counts towards a limit of 64 MiB for all

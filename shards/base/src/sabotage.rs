@@ -309,6 +309,18 @@ pub enum Sabotage {
     TakeFromPausedGuest,
     /// A client takes each chunk that a discard has touched for empty.
     DropChunkWithData,
+    /// Repair does not wait for a replica that its primary can't reach.
+    ReplaceUnreachable,
+    /// A set that can't spare a replica behind a broken link stays as it is.
+    WaitBehindLink,
+    /// A link stays broken although its probes pass.
+    LinkStaysBroken,
+    /// What a primary has measured during its own outage gets another server excluded.
+    TrustOwnOutage,
+    /// Shards do not report lost packets.
+    HideLostPackets,
+    /// Packets that were lost in one short burst make a port lossy.
+    BlameBurstOfLosses,
 }
 
 impl Sabotage {

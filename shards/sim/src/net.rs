@@ -52,11 +52,26 @@ pub(super) struct End {
     /// Packets on their way to this end.
     pub coming: VecDeque<Packet>,
     pub last_due: Timestamp,
+    /// The packets that were sent to this end: their bytes, their number, and how many were lost and sent again.
+    pub bytes: u64,
+    pub packets: u32,
+    pub lost: u32,
 }
 
 impl End {
     pub fn new(host: HostId, life: Life, conn: ConnId) -> End {
-        End { host, life, conn, open: true, closing: false, coming: VecDeque::new(), last_due: Timestamp(0) }
+        End {
+            host,
+            life,
+            conn,
+            open: true,
+            closing: false,
+            coming: VecDeque::new(),
+            last_due: Timestamp(0),
+            bytes: 0,
+            packets: 0,
+            lost: 0,
+        }
     }
 }
 
@@ -102,6 +117,8 @@ pub(super) struct Net {
     pub weather: BTreeMap<IpAddr, Weather>,
     /// The largest frame that passes, by source and destination.
     pub mtus: BTreeMap<(IpAddr, IpAddr), usize>,
+    /// One packet in this many is lost, by source and destination.
+    pub losses: BTreeMap<(IpAddr, IpAddr), u64>,
     /// For hosts with limited bandwidth: when the network card will have sent everything.
     pub card_free_at: BTreeMap<IpAddr, Timestamp>,
     pub generation: u64,

@@ -364,6 +364,11 @@ impl World {
         self.net.mtus.insert((from, to), bytes);
     }
 
+    /// One packet in this many is lost in this direction, and arrives when TCP has sent it again.
+    pub fn set_loss(&mut self, from: IpAddr, to: IpAddr, one_in: u64) {
+        self.net.losses.insert((from, to), one_in);
+    }
+
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
         if weather == Weather::default() {
@@ -411,6 +416,7 @@ impl World {
 
     pub fn heal_all(&mut self) {
         self.net.mtus.clear();
+        self.net.losses.clear();
         for (a, b) in self.net.cut_pairs() {
             self.heal(a, b);
         }
@@ -617,18 +623,22 @@ impl World {
         wait + Duration::from_micros(bytes as u64 / self.speeds.net_bytes_per_us)
     }
 
-    /// Additional delay of a packet due to the network problems at both of its ends.
-    fn weather_delay(&mut self, (from, to): (IpAddr, IpAddr), bytes: usize) -> Duration {
-        let mut wait = Duration::ZERO;
+    /// The time that a packet loses in retransmissions, which are added to `lost`.
+    fn loss_delay(&mut self, one_in: u64, lost: &mut u32) -> Duration {
+        let mut again = RETRANSMIT_AFTER;
+        while one_in > 0 && self.rng.one_in(one_in) && again < RETRANSMIT_MOST {
+            *lost += 1;
+            again *= 2;
+        }
+        again - RETRANSMIT_AFTER
+    }
+
+    /// Additional delay of a packet due to the network problems of its link, and at both of its ends.
+    fn weather_delay(&mut self, (from, to): (IpAddr, IpAddr), bytes: usize, lost: &mut u32) -> Duration {
+        let mut wait = self.loss_delay(self.net.losses.get(&(from, to)).copied().unwrap_or(0), lost);
         for ip in [from, to] {
             let Some(&weather) = self.net.weather.get(&ip) else { continue };
-            wait += weather.delay;
-            let mut again = RETRANSMIT_AFTER;
-            while weather.loses_one_in > 0 && self.rng.one_in(weather.loses_one_in) && again < RETRANSMIT_MOST
-            {
-                wait += again;
-                again *= 2;
-            }
+            wait += weather.delay + self.loss_delay(weather.loses_one_in, lost);
             if let Some(send_us) = (bytes as u64).checked_div(weather.bytes_per_us) {
                 let begin = self.net.card_free_at.get(&ip).map_or(self.now, |at| self.now.max(*at));
                 let end = begin.after(Duration::from_micros(send_us));
@@ -690,7 +700,8 @@ impl World {
             Packet::Fin => 0,
         };
         let Some(way) = self.net.connections.get(&wire).map(|c| c.way_to(to)) else { return };
-        let wait = self.net_delay(bytes) + self.weather_delay(way, bytes);
+        let mut lost = 0;
+        let wait = self.net_delay(bytes) + self.weather_delay(way, bytes, &mut lost);
         let at = self.now.after(wait);
         let Some(connection) = self.net.connections.get_mut(&wire) else { return };
         connection.is_stalled |= self.net.mtus.get(&way).is_some_and(|mtu| bytes > *mtu);
@@ -706,6 +717,9 @@ impl World {
             }
             return;
         }
+        end.bytes += bytes as u64;
+        end.packets += 1 + lost;
+        end.lost += lost;
         end.last_due = end.last_due.max(at);
         let wait = end.last_due.since(self.now);
         end.coming.push_back(packet);
@@ -892,6 +906,15 @@ impl Io for NodeIo<'_> {
             return;
         }
         self.world.send_packet(wire, side.other(), Packet::Frame(frame));
+    }
+    fn tcp_counts(&self, conn: ConnId) -> Option<base::node::TcpCounts> {
+        let net = &self.world.net;
+        let (wire, side) = net.ends.get(&(self.host, conn))?;
+        let connection =
+            net.connections.get(wire).filter(|c| !c.is_stalled && !net.is_cut_either_way(c.ips))?;
+        let far = if *side == Side::Caller { connection.listener.as_ref()? } else { &connection.caller };
+        let (_, peer) = connection.way_to(side.other());
+        Some(base::node::TcpCounts { peer, bytes: far.bytes, sent: far.packets, lost: far.lost })
     }
     fn unsent_bytes(&self, conn: ConnId) -> usize {
         let net = &self.world.net;

@@ -162,6 +162,19 @@ impl Connection {
         self.dead || self.unsent_bytes == 0 && self.loans.is_settled()
     }
 
+    pub fn tcp_counts(&self) -> Option<base::node::TcpCounts> {
+        if self.is_local || !self.connected || self.dead {
+            return None;
+        }
+        let info = tcp_info(self.fd).filter(|info| info.tcpi_retransmits < SILENT_AFTER_TIMEOUTS)?;
+        Some(base::node::TcpCounts {
+            peer: peer_address(self.fd)?.ip().to_canonical(),
+            bytes: info.tcpi_bytes_acked,
+            sent: info.tcpi_data_segs_out,
+            lost: info.tcpi_total_retrans.wrapping_sub(info.tcpi_dsack_dups),
+        })
+    }
+
     pub fn channel(&self) -> Channel {
         self.tls.as_ref().and_then(|tls| tls.channel()).unwrap_or_default()
     }
@@ -650,6 +663,20 @@ fn socket(family_of: SocketAddr) -> io::Result<RawFd> {
 pub(super) fn set_option(fd: RawFd, level: i32, name: i32, value: i32) {
     // SAFETY: passes a live i32 with its size. If the option is refused, that only costs speed.
     unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size_of::<i32>() as u32) };
+}
+
+/// A peer that has let so many retransmissions in a row time out is gone, or cut off.
+const SILENT_AFTER_TIMEOUTS: u8 = 2;
+
+fn tcp_info(fd: RawFd) -> Option<libc::tcp_info> {
+    // SAFETY: the struct consists of integers, for which zeros are valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut len = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: passes a live struct with its size, and the kernel writes no more than that.
+    let result = unsafe {
+        libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len)
+    };
+    (result == 0).then_some(info)
 }
 
 /// Makes a TCP socket readable only when it has so many bytes, is full, or has ended.

@@ -405,6 +405,10 @@ impl Io for World {
         self.connections.get(conn).map_or(0, |c| c.unsent_bytes)
     }
 
+    fn tcp_counts(&self, conn: ConnId) -> Option<base::node::TcpCounts> {
+        self.connections.get(conn)?.tcp_counts()
+    }
+
     fn is_local(&self, ip: std::net::IpAddr) -> bool {
         super::local::is_of_this_host(ip)
     }

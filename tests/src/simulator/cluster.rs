@@ -85,6 +85,8 @@ pub struct Cluster {
     pub(super) upgrade: super::upgrade::Upgrade,
     pub(super) shard_capacity_bytes: u64,
     pub(super) slow_after: Duration,
+    /// The chunk servers stand in so many rooms, in turn.
+    pub(super) rooms: usize,
 }
 
 /// A request of the administrator whose answer nobody waits for.
@@ -190,6 +192,7 @@ impl Cluster {
             has_tenants: options.tenants,
             upgrade: Default::default(),
             slow_after: Duration::from_secs(1),
+            rooms: 1,
             shard_capacity_bytes: 1 << 30,
         }
     }
@@ -363,7 +366,7 @@ impl Cluster {
             incarnation: self.cs[n].incarnation,
             host_id: host_id(n),
             host: format!("host{}", n + 1),
-            location: format!("room.row.{}", n % self.shape.racks),
+            location: format!("room{}.row.{}", n % self.rooms, n % self.shape.racks),
             tier: 0,
             flags: "CD".into(),
             accepts_loss: self.untrusted() == Some(Place::Cs(n)),

@@ -3,6 +3,7 @@
 //! also meets a coded file and `may-stop`.
 
 mod coded_file;
+pub mod links;
 
 use super::plan::{DiskKind, Place};
 use super::timed_guest::{CHUNKS, Guest, MAX_WAIT, SECOND};

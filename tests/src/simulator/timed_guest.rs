@@ -63,6 +63,11 @@ impl Guest {
     }
 
     pub fn with_servers(seed: u64, disks: DiskKind, servers: Range<u64>) -> Result<Guest, String> {
+        Guest::in_rooms(seed, disks, servers, 1)
+    }
+
+    /// With several rooms, these are the failure domains.
+    pub fn in_rooms(seed: u64, disks: DiskKind, servers: Range<u64>, rooms: usize) -> Result<Guest, String> {
         let mut rng = Rng::new(seed);
         let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };
         let mut shape = Plan::of_seed(1, options.chaos).shape;
@@ -76,7 +81,12 @@ impl Guest {
         let mut cluster = Cluster::new(seed, &shape, &options);
         cluster.upgrade.stamp.level = wire::FeatureLevel::NEWEST;
         cluster.slow_after = 10 * SECOND;
+        cluster.rooms = rooms;
         open_alone(&mut cluster)?;
+        if rooms > 1 {
+            let (name, value) = ("failure-domain".into(), "room".into());
+            cluster.ask(MdsRequest::SetPolicy { file: ROOT, name, value, recursive: false })?;
+        }
         cluster.configure("net.silence.timeout", wire::SILENCE_TIMEOUT.as_millis() as u64)?;
         cluster.configure("mds.lease.timeout", 10_000)?;
         cluster.configure("mds.wd.slow_tout", 60_000)?;

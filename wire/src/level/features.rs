@@ -108,6 +108,7 @@ features! {
     L9 CopyRates "telling the measured rates of copies";
     L9 CopyTurns "giving copies the time that the clients of another server leave";
     L9 GuestReports "reporting guests that have no disk";
+    L9 LinkProbes "probing the links between hosts, and reporting lost packets";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 SpaceCounts "counting the space of files on the chunk servers";

@@ -99,7 +99,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
         L8: ForksMade, FenceKnown, Overdue, Probed;
-        L9: Counts;
+        L9: Counts, Losses;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;

@@ -42,6 +42,10 @@ pub(super) fn samples() -> Vec<Sample> {
     vec![
         sample("ClusterStamp at level 9", stamp),
         sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
+        sample(
+            "CsRequest::Losses",
+            CsRequest::Losses(vec![progress::PeerLoss { peer: [10, 0, 0, 1].into(), sent: 2, lost: 3 }]),
+        ),
         sample("CsReply::Count", CsReply::Count(Box::new(order))),
         sample("CsCommand::ReportCounts", CsCommand::ReportCounts),
         sample("ClientNote::AllLimits", ClientNote::AllLimits(vec![(FileId(9), limits)])),

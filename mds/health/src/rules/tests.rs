@@ -157,8 +157,17 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         }),
         (CsFull, "degraded", "CS#1", |s, _| s.cs[0].free_bytes = 1 << 20),
         (CsPathBroken, "degraded", "CS#1 (host1) can't reach CS#2 (host2) and 2 more", |_, f| {
-            f.cs_paths = vec![(CsId(1), CsId(2)); 12]
+            f.cs_paths = vec![crate::BadLink { from: CsId(1), to: CsId(2), fault: crate::LinkFault::Cut }; 12]
         }),
+        (
+            PacketsLost,
+            "degraded",
+            "the network port of host4 (10.0.1.4) loses 3.1 % of its packets",
+            |_, f| {
+                f.packet_losses =
+                    vec![crate::PacketLoss { at: [10, 0, 1, 4].into(), other: None, per_mille: 31 }]
+            },
+        ),
         (ClientPathBroken, "degraded", "client 7 can't reach CS#2", |_, f| {
             f.client_paths = vec![(ClientId(7), CsId(2))]
         }),

@@ -2,7 +2,7 @@
 //! sets that follow from it.
 
 use super::repair::Repair;
-use super::sets::{leave_out, leave_outdated};
+use super::sets::{lead_around, leave_out, leave_outdated};
 use crate::master::cluster::health::HealthWatch;
 use crate::master::servers::progress::ProgressWatch;
 use crate::master::servers::registry::CsRegistry;
@@ -12,7 +12,10 @@ use shards::sabotage::{Sabotage, on};
 use std::cell::LazyCell;
 use wire::cs_api::{BEHIND, ChunkReport, EMPTY};
 use wire::mds_api::Severity;
-use wire::{CsId, Role, Status};
+use wire::{CsId, Feature, Role, Status};
+
+/// A server whose writes take so long on average counts as one whose disk hangs.
+const HANGS_US: u64 = 5_000_000;
 
 /// Why a primary suspects a replica. The wire carries a text, so the wording of some texts is part of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,13 +58,18 @@ impl Complaints<'_> {
         cx: &mut Context<'_>,
     ) -> Vec<SetChange> {
         let reason = Reason::parse(text);
+        if reason == Reason::Path {
+            self.doubt_links(primary, suspects, chunks, cx);
+        }
         let servers = self.registry.servers(cx);
         let now = servers.now;
         if reason == Reason::Path {
             if self.progress.distrusts(primary, suspects, servers) {
                 return Vec::new();
             }
-            self.health.paths.complaint(primary, suspects, now);
+            if !cx.state.level().has(Feature::LinkProbes) {
+                self.health.paths.complaint(primary, suspects, now);
+            }
         }
         tracing::warn!(by = primary.0, ?suspects, chunks = chunks.len(), reason = text, "replicas_suspected");
         if let (&[outdated], Reason::Outdated) = (suspects, reason) {
@@ -81,12 +89,19 @@ impl Complaints<'_> {
                 suspects.iter().copied().filter(|cs| *cs != primary && view.role_of(*cs).is_some()).collect();
             // Only the current primary may change the set; others are answered with the current one.
             if view.epoch == report.epoch && view.primary() == Some(primary) {
-                changes.extend(leave_out(&view, cs, servers, || &candidates));
+                changes.extend(
+                    lead_around(&view, &cs, servers)
+                        .or_else(|| leave_out(&view, cs, servers, || &candidates)),
+                );
             }
         }
         drop(candidates);
         if let Some(report) = chunks.first().filter(|_| changes.is_empty() && reason == Reason::Path) {
             self.progress.unreached(report.chunk, suspects, servers);
+            // The primary may go on below the minimum only if its own port is well.
+            if suspects.iter().any(|cs| !servers.reaches(primary, *cs)) {
+                self.progress.unreached(report.chunk, &[primary], servers);
+            }
         }
         // A suspect that must stay is reported again and again: marked each time, it would never get repairs again.
         for &cs in suspects.iter().filter(|_| !changes.is_empty()) {
@@ -102,6 +117,16 @@ impl Complaints<'_> {
             }
         }
         changes
+    }
+
+    /// Has the primary probe its links to those of the suspects that the master hears.
+    fn doubt_links(&mut self, primary: CsId, suspects: &[CsId], chunks: &[ChunkReport], cx: &Context<'_>) {
+        let Some(report) = chunks.first() else { return };
+        for &cs in suspects {
+            if self.registry.servers(cx).fitness(cs).answers_master() {
+                self.registry.links.doubt(primary, cs, report.chunk, cx.state);
+            }
+        }
     }
 
     /// The changes that have outdated replicas backfilled whole, as the primary of their chunks has found them.
@@ -129,17 +154,31 @@ impl Complaints<'_> {
         changes
     }
 
-    /// A primary finds a replica, or itself, much slower than the others. Sets that can spare it drop it for a while.
+    /// A primary finds a replica, or itself, much slower than the others. Sets that can spare it drop it for a while,
+    /// if that server's own figures agree. Otherwise it is only a suspect, and probes decide.
     pub fn slow(
         &mut self,
         primary: CsId,
         chunks: &[ChunkReport],
         slow: CsId,
-        hangs: bool,
-        text: &str,
+        takes_us: u64,
+        others_us: u64,
         cx: &mut Context<'_>,
     ) -> Vec<SetChange> {
+        let text = format!(
+            "its writes took {takes_us} us, those of others {others_us} us (measured by CS#{primary})"
+        );
+        let hangs = others_us == 0 || takes_us >= HANGS_US;
+        self.doubt_links(primary, &[slow], chunks, cx);
         let servers = self.registry.servers(cx);
+        let is_confirmed = slow == primary
+            || servers.fitness(slow).is_excluded()
+            || servers.fitness(slow).admits_taking(takes_us) && !servers.has_bad_link(primary, slow)
+            || !cx.state.level().has(Feature::LinkProbes)
+            || on(Sabotage::TrustOwnOutage);
+        if let Some(report) = chunks.first().filter(|_| !is_confirmed) {
+            self.progress.unreached(report.chunk, &[slow], servers);
+        }
         let change = |report: &ChunkReport| {
             let view = cx.state.chunk(report.chunk)?;
             let left = view
@@ -152,7 +191,8 @@ impl Complaints<'_> {
             (spared && told).then_some(SetChange { chunk: report.chunk, epoch: report.epoch, action })
         };
         let changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
-        if !changes.is_empty() && !self.registry.exclusions.complained(slow, text, cx.state, cx.now()) {
+        let exclusions = &mut self.registry.exclusions;
+        if !(changes.is_empty() || is_confirmed && exclusions.complained(slow, &text, cx.state, cx.now())) {
             if !hangs {
                 return Vec::new();
             }

@@ -301,7 +301,12 @@ impl Repair {
         if !self.held_up.contains(&view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
             return None;
         }
-        let is_ready = |cs| is_up(cs) && !world.is_excused(view, cs) && !self.pauses(view, cs, world.now);
+        let is_ready = |cs| {
+            is_up(cs)
+                && world.is_reachable(view, cs)
+                && !world.is_excused(view, cs)
+                && !self.pauses(view, cs, world.now)
+        };
         let ready = view.ahead_of_learners().filter(|(cs, _)| is_ready(*cs));
         ready.max_by_key(|(_, until)| *until).map(|(cs, _)| cs)
     }
@@ -483,7 +488,11 @@ impl Repair {
         random: &mut dyn FnMut() -> u64,
         actions: &mut Vec<Action>,
     ) {
-        let is_calm = self.scanned && self.mending() == 0 && self.has_settled() && !scheduler.is_repairing();
+        let is_calm = self.scanned
+            && self.mending() == 0
+            && self.has_settled()
+            && !scheduler.is_repairing()
+            && !world.registry.links.is_any_broken();
         let (fills, proposed) = (&self.fills, &self.proposed);
         let is_changing = &|chunk: ChunkId| fills.contains_key(&chunk) || proposed.contains_key(&chunk);
         let mut launcher = Launcher { world, scheduler, is_changing, orders: Orders::default() };
@@ -531,7 +540,7 @@ impl Repair {
                     .get(&(primary, cs))
                     .is_some_and(|(_, at)| world.now.since(*at) < TRY_AGAIN_AFTER)
             };
-            !is_busy && !view.in_sync().any(is_cut_off)
+            !is_busy && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
         };
         for change in self.leads.step(world, &consent) {
             self.proposed.insert(change.chunk, None);
@@ -853,7 +862,8 @@ impl Repair {
             };
         }
         let failures = |cs| self.failures(&view, cs, world.now);
-        let is_unfillable = |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER);
+        let is_unfillable =
+            |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER) || !world.is_reachable(&view, cs);
         if let Some(action) =
             world.needless_learner(&view, is_unfillable).or_else(|| world.slow_member(&view))
         {

@@ -7,6 +7,7 @@ use crate::master::chunks::placement::CsView;
 use crate::master::servers::Servers;
 use crate::server::Asker;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use wire::{ChunkId, CsId, Epoch, Role};
 
@@ -87,7 +88,7 @@ impl SetQueue {
 
 /// The change that leaves lost replicas out, if their set can do without them: they are learners, or enough others are
 /// left, or the primary is among them (nothing goes on with a lost one). Otherwise they leave once this server has lost
-/// them too and another one can take a copy: writes wait until it has one, as they would anyway.
+/// them too, or their link to the primary is broken, and another one can take a copy: writes wait until it has one, as they would anyway.
 pub fn leave_out<'a>(
     view: &ChunkView,
     lost: Vec<CsId>,
@@ -111,13 +112,32 @@ pub fn leave_out<'a>(
     let is_spared = view.in_sync().all(|cs| !lost.contains(&cs))
         || view.primary().is_some_and(|cs| lost.contains(&cs))
         || left.len() >= usize::from(view.policy.minimum);
-    let can_take = |cs: CsId| view.role_of(cs) != Some(Role::InSync) && is_there(cs);
+    let primary = view.primary()?;
+    let can_take =
+        |cs: CsId| view.role_of(cs) != Some(Role::InSync) && is_there(cs) && servers.reaches(primary, cs);
     // Who has a stale copy, or is being filled, needs no more room.
     let force = !is_spared
-        && lost.iter().all(is_gone)
+        && lost.iter().all(|cs| is_gone(cs) || servers.is_only_link_broken(primary, *cs))
         && (view.replicas.iter().any(|r| can_take(r.0)) || candidates().iter().any(|c| can_take(c.cs)));
     let action = SetAction::Drop { cs: lost, force };
     (is_spared || force).then_some(SetChange { chunk: view.chunk, epoch: view.epoch, action })
+}
+
+/// The change that gives the lead to a replica that reaches all others, if the set can't spare those that are `lost` behind
+/// a broken link of the primary.
+pub fn lead_around(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> Option<SetChange> {
+    let primary = view.primary()?;
+    let is_spared =
+        view.in_sync().filter(|cs| !lost.contains(cs)).count() >= usize::from(view.policy.minimum);
+    if is_spared || lost.iter().all(|cs| servers.reaches(primary, *cs)) || on(Sabotage::WaitBehindLink) {
+        return None;
+    }
+    let reaches_all = |cs: &CsId| {
+        view.in_sync()
+            .all(|other| servers.fitness(other).serves_chunk(view.chunk) && servers.reaches(*cs, other))
+    };
+    let cs = view.in_sync().filter(|cs| *cs != primary).find(reaches_all)?;
+    Some(SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Lead { cs } })
 }
 
 /// The change that takes an outdated replica out of its set, and forgets until when it was in sync. Only the primary of the

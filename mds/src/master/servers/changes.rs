@@ -18,6 +18,8 @@ pub enum Change {
     Excluded(String),
     /// Probes have proved a fault, found that it has changed or lasted for long, or cleared the server.
     Probed,
+    /// A link of its host has broken, has been broken for long, or works again.
+    Link,
     Readmitted,
     Unsuspected,
     MaintenanceBegan,
@@ -40,7 +42,7 @@ impl Master {
             self.coding.servers_changed();
         }
         // The backfills that have failed are explained, or their cause may be repaired.
-        if is_back || matches!(change, Dropped | Probed) {
+        if is_back || matches!(change, Dropped | Probed | Link) {
             self.repair.forget_server(cs);
         }
         // The chunks of a server that is shown as active were queued when it registered.
@@ -54,6 +56,7 @@ impl Master {
         let (severity, text) = match change {
             Session | Dropped => return self.health.forget_server(cs),
             Unsuspected => return self.repair.suspicion_ended(cs, cx.state),
+            Link => return self.health.loops.forget_server(cs),
             Probed | MaintenanceBegan | MaintenanceEnded => return,
             // That the servers have found a new master is no news.
             Shown(Active, _) if now.since(self.since) < self.registry.grace => return,

@@ -129,6 +129,11 @@ impl Fitness<'_> {
         self.registry().is_heard(self.cs, self.servers.now)
     }
 
+    /// Whether the server's own figures explain most of the time that a primary has measured for its writes.
+    pub fn admits_taking(self, takes_us: u64) -> bool {
+        self.registry().longest_io_us(self.cs) >= takes_us - takes_us / 4
+    }
+
     /// Whether the server's word about another one counts.
     pub(super) fn may_witness(self) -> bool {
         self.answers_master() && !self.is_excluded()

@@ -5,6 +5,7 @@ pub mod drives;
 mod exclusion;
 mod fitness;
 pub mod heartbeats;
+pub mod links;
 pub mod progress;
 pub mod registry;
 pub mod seating;

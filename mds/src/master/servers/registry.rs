@@ -140,6 +140,7 @@ pub struct CsRegistry {
     /// Servers that were dropped under this master.
     dropped_at: SortedMap<CsId, Timestamp>,
     pub exclusions: Exclusions,
+    pub links: super::links::Links,
 }
 
 impl CsRegistry {
@@ -445,6 +446,20 @@ impl CsRegistry {
     pub(super) fn is_heard(&self, cs: CsId, now: Timestamp) -> bool {
         let is_punctual = |session: &Session| now.since(session.heard) <= self.silence_timeout;
         self.servers.get(&cs).is_some_and(|s| s.missing_since.is_none() && s.shards.values().all(is_punctual))
+    }
+
+    /// Whether the server was away, and its connections to other servers may not be back yet.
+    pub(super) fn has_just_returned(&self, cs: CsId, now: Timestamp) -> bool {
+        let returned = self.servers.get(&cs).map(|server| server.returned);
+        returned.is_some_and(|(at, away)| {
+            away >= self.silence_timeout && now.since(at) < self.silence_timeout * 2
+        })
+    }
+
+    /// The longest operation of the server's disk of late, by its own heartbeats.
+    pub(super) fn longest_io_us(&self, cs: CsId) -> u64 {
+        let sessions = self.servers.get(&cs).into_iter().flat_map(|server| server.shards.values());
+        sessions.map(|session| session.load.io_latency.max_us.into()).max().unwrap_or(0)
     }
 
     /// All connections of shards.

@@ -80,7 +80,7 @@ impl CodedFile {
         Ok(CodedFile { file })
     }
 
-    fn bases(&self, guest: &Guest) -> Result<Vec<Vec<Fragment>>, String> {
+    pub fn bases(&self, guest: &Guest) -> Result<Vec<Vec<Fragment>>, String> {
         let state = guest.cluster.newest_state().ok_or("no metadata server runs")?;
         let bases =
             state.chunks_of(self.file, 0).filter_map(|view| state.chunks().coded().base_of(view.chunk));

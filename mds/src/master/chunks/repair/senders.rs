@@ -123,6 +123,7 @@ fn may_lead(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
     let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
     view.role_of(cs) == Some(Role::InSync)
         && world.fitness(cs).is_sound()
+        && world.reaches_all(cs, view)
         && [Some(view.policy.tier), view.primary().and_then(tier)].contains(&tier(cs))
         && view.replicas.iter().all(|&(cs, role)| world.fitness(cs).serves() == (role == Role::InSync))
 }

@@ -1,8 +1,8 @@
 //! The server to which repair copies a chunk, and the space that the copy may take there.
 
 use super::queue::Urgency;
-use super::{Plan, World, dismiss, families, has_surplus, source_of, space};
-use crate::master::chunks::placement::{self, Claim, CsView, Missing};
+use super::{Plan, World, dismiss, families, has_surplus, lacks_minimum, source_of, space};
+use crate::master::chunks::placement::{self, Claim, CsView, Deviation, Missing};
 use crate::master::servers::Servers;
 use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
 use wire::data::MAX_REPLICAS;
@@ -11,7 +11,8 @@ use wire::{CsId, Role};
 /// Stale replicas on offline servers don't occupy a failure domain: they may never come back.
 fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
     let remains = |&&(cs, role): &&(CsId, Role)| {
-        role != Role::Stale || world.fitness(cs).for_repair() != Liveness::Offline
+        role != Role::Stale
+            || ![world.fitness(cs).for_repair(), world.by_link(view, cs)].contains(&Liveness::Offline)
     };
     world.views(view.replicas.iter().filter(remains).map(|r| r.0))
 }
@@ -26,17 +27,36 @@ fn missing_replica<'a>(view: &'a ChunkView, beside: &'a [&'a CsView], world: &Wo
     }
 }
 
-/// A server for one more replica, if the set has room for it.
+/// A server for one more replica, if the set has room for it. While a link is waited for, a chunk that can wait does not go
+/// into a shared domain for lack of that link.
 pub(super) fn new_place(
     view: &ChunkView,
     world: &World<'_>,
+    random: &mut dyn FnMut() -> u64,
+) -> Option<CsId> {
+    let best = place_among(view, world, &|_| true, random)?;
+    if world.is_reachable(view, best) {
+        return Some(best);
+    }
+    let other = place_among(view, world, &|cs| world.is_reachable(view, cs), random)?;
+    let shared = |cs| {
+        Deviation::of(&[remaining(view, world), world.views([cs].into_iter())].concat(), &view.policy).shared
+    };
+    let can_wait = !lacks_minimum(view) && world.by_link(view, best) == Liveness::Inactive;
+    (!can_wait || shared(other) <= shared(best)).then_some(other)
+}
+
+fn place_among(
+    view: &ChunkView,
+    world: &World<'_>,
+    is_allowed: &dyn Fn(CsId) -> bool,
     random: &mut dyn FnMut() -> u64,
 ) -> Option<CsId> {
     if view.replicas.len() >= MAX_REPLICAS {
         return None;
     }
     let beside = remaining(view, world);
-    let is_new = |c: &CsView| view.role_of(c.cs).is_none();
+    let is_new = |c: &CsView| view.role_of(c.cs).is_none() && is_allowed(c.cs);
     let replica = missing_replica(view, &beside, world);
     if let Some(chosen) = replica.place(world.pool, &is_new, random) {
         let fits = |c: &CsView| is_new(c) && replica.fits_on(c, world.pool);

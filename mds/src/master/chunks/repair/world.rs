@@ -91,9 +91,32 @@ impl<'a> World<'a> {
         self.state.chunks().weight_of(chunk).div_ceil(4)
     }
 
-    pub(super) fn fitness(&self, cs: CsId) -> Fitness<'a> {
+    fn at_present(&self) -> Servers<'a> {
         let World { state, registry, now, offline_after, .. } = *self;
-        Servers { state, registry, now, offline_after }.fitness(cs)
+        Servers { state, registry, now, offline_after }
+    }
+
+    pub(super) fn fitness(&self, cs: CsId) -> Fitness<'a> {
+        self.at_present().fitness(cs)
+    }
+
+    /// What the link from the chunk's primary makes of a server: one behind a broken link is like one that is down.
+    pub(super) fn by_link(&self, view: &ChunkView, cs: CsId) -> Liveness {
+        match view.primary().and_then(|primary| self.at_present().unreachable_for(primary, cs)) {
+            Some(_) if on(Sabotage::ReplaceUnreachable) => Liveness::Active,
+            Some(time) if time < self.offline_after && !self.is_leaving(cs) => Liveness::Inactive,
+            Some(_) => Liveness::Offline,
+            None => Liveness::Active,
+        }
+    }
+
+    pub(super) fn is_reachable(&self, view: &ChunkView, cs: CsId) -> bool {
+        self.by_link(view, cs) == Liveness::Active
+    }
+
+    /// Whether a new primary would keep all replicas that are in sync.
+    pub(super) fn reaches_all(&self, primary: CsId, view: &ChunkView) -> bool {
+        view.in_sync().all(|cs| self.at_present().reaches(primary, cs))
     }
 
     /// Whether a stale replica stays so, because its host is in maintenance and writes go on without it.
@@ -120,6 +143,7 @@ impl<'a> World<'a> {
     pub(super) fn step(&self, view: &ChunkView, live: &dyn Fn(CsId) -> Liveness) -> Option<RepairStep> {
         let live = |cs| match live(cs) {
             Liveness::Active if self.is_excused(view, cs) => Liveness::Inactive,
+            Liveness::Active if view.role_of(cs) == Some(Role::Stale) => self.by_link(view, cs),
             live => live,
         };
         queries::repair_step(self.state, view, &live)

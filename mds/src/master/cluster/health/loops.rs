@@ -36,7 +36,7 @@ impl Loops {
         }
     }
 
-    pub(super) fn forget_server(&mut self, cs: CsId) {
+    pub fn forget_server(&mut self, cs: CsId) {
         self.0.retain(|(_, to), _| *to != cs);
     }
 

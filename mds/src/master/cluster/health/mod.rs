@@ -2,6 +2,7 @@
 //! `health` has the rules. All of it is volatile: a new master learns it from reports that are repeated.
 
 mod loops;
+mod losses;
 mod paths;
 mod policies;
 mod waits;
@@ -31,6 +32,7 @@ pub struct HealthWatch {
     pub paths: Paths,
     pub waits: Waits,
     pub loops: Loops,
+    pub losses: losses::Losses,
     pub policies: Policies,
     /// When a server last reported an overdue scrub, and the age of its last pass then.
     late_scrubs: SortedMap<CsId, (Timestamp, Duration)>,
@@ -66,6 +68,7 @@ impl HealthWatch {
         self.judge_at = servers.now.after(JUDGE_EVERY + LATER_PER_SERVER * count);
         self.paths.expire(servers.now);
         self.waits.expire(servers.now);
+        self.losses.expire(servers.now);
         self.loops.expire(servers.state, servers.now);
         true
     }

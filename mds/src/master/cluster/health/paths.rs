@@ -3,6 +3,7 @@
 
 use crate::master::servers::Servers;
 use crate::server::Context;
+use health::{BadLink, LinkFault};
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
@@ -43,7 +44,7 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// A primary fails to reach replicas.
+    /// A primary fails to reach replicas, at a feature level at which links are not probed.
     pub fn complaint(&mut self, from: CsId, to: &[CsId], now: Timestamp) {
         for to in to.iter().filter(|to| **to != from) {
             let seen = self.of_cs.entry((from, *to)).or_insert(Seen::at(now));
@@ -90,11 +91,17 @@ impl Paths {
         self.of_clients.retain(|_, (at, _)| now.since(*at) < CLIENT_REPORT_LASTS);
     }
 
-    pub fn between_cs(&self, servers: Servers<'_>) -> Vec<(CsId, CsId)> {
+    pub fn between_cs(&self, servers: Servers<'_>) -> Vec<BadLink> {
         let is_up = |cs: CsId| servers.fitness(cs).answers_master();
-        let broken =
-            self.of_cs.iter().filter(|((from, to), seen)| seen.is_lasting() && is_up(*from) && is_up(*to));
-        broken.map(|(path, _)| *path).collect()
+        let unprobed = self.of_cs.iter().filter(|(_, seen)| seen.is_lasting());
+        let unprobed = unprobed.map(|(&(from, to), _)| BadLink { from, to, fault: LinkFault::Cut });
+        servers
+            .registry
+            .links
+            .lasting()
+            .chain(unprobed)
+            .filter(|link| is_up(link.from) && is_up(link.to))
+            .collect()
     }
 
     pub fn between_mds(&self, cx: &Context<'_>) -> Vec<(MdsId, MdsId)> {

@@ -19,6 +19,7 @@ use wire::mds_api::{
     ChunkMap, FileKind, Health, HostReply, HostRequest, MaintenanceRequest, MdsReply, MdsRequest,
     STOP_GRANT_S,
 };
+use wire::progress::{PathState, ProbeReport};
 use wire::{
     ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, MdsId, ROOT, Role, ShardIndex,
     decode, encode,
@@ -41,6 +42,8 @@ struct Script {
     space: Space,
     /// A server that it fails to backfill.
     cut_from: Option<CsId>,
+    /// The longest operation of its disk, as its heartbeats tell.
+    longest_io_us: u32,
     /// `None`: its disk refuses the archive.
     archive: Option<[SlotContents; SLOTS]>,
 }
@@ -50,6 +53,7 @@ enum Order {
     Tell(CsRequest),
     Free(u64),
     CutFrom(Option<CsId>),
+    DiskTakes(u32),
     TakesArchive(bool),
 }
 
@@ -83,6 +87,18 @@ impl Script {
                 None => ArchiveReply::Failed { status: wire::Status::IoError, detail: String::new() },
             };
             self.tell(&CsRequest::Archive(Box::new(reply)), io);
+        } else if frame.head.kind == Kind::CsCommand
+            && let Ok(CsCommand::Probe(probe)) = decode!(CsCommand, &frame.meta)
+        {
+            let path = |to: &SocketAddr| match self.cut_from {
+                Some(cs) if to.port() == 20_000 + cs.0 as u16 => PathState::Unreachable,
+                _ => PathState::Works { round_trip_us: 100 },
+            };
+            let paths = probe.targets.iter().map(path).collect();
+            self.tell(
+                &CsRequest::Probed(Box::new(ProbeReport { id: probe.id, paths, ..Default::default() })),
+                io,
+            );
         } else if frame.head.kind == Kind::CsCommand
             && let Ok(CsCommand::Repair { set }) = decode!(CsCommand, &frame.meta)
             && let Some(learner) = set.grant.replicas.iter().find(|replica| replica.role == Role::Learner)
@@ -128,10 +144,9 @@ impl Node for Script {
                 }
             }
             Event::Timer { id } => {
-                self.tell(
-                    &CsRequest::Heartbeat { space: self.space, load: Load::default(), generation: 0 },
-                    io,
-                );
+                let mut load = Load::default();
+                load.io_latency.max_us = self.longest_io_us;
+                self.tell(&CsRequest::Heartbeat { space: self.space, load, generation: 0 }, io);
                 io.set_timer(heartbeat_at, id);
             }
             Event::Message(Order::Ask(request)) => {
@@ -141,6 +156,7 @@ impl Node for Script {
             Event::Message(Order::Tell(request)) => self.tell(&request, io),
             Event::Message(Order::Free(bytes)) => self.space.free_bytes = bytes,
             Event::Message(Order::TakesArchive(takes)) => self.archive = takes.then(Default::default),
+            Event::Message(Order::DiskTakes(us)) => self.longest_io_us = us,
             Event::Message(Order::CutFrom(cs)) => self.cut_from = cs,
             _ => {}
         }
@@ -233,6 +249,7 @@ impl Cluster {
             registration,
             space: Space { total_bytes: 100 * GB, free_bytes: 100 * GB, ..Space::default() },
             cut_from: None,
+            longest_io_us: 0,
             archive: Some(Default::default()),
         };
         self.world.start(host, script);
@@ -531,8 +548,29 @@ fn a_moved_disk_and_a_cloned_host() {
 }
 
 #[test]
+fn a_replica_behind_a_broken_link_is_waited_for_until_the_offline_timeout() {
+    let mut c = Cluster::new(1, 4);
+    for is_for_good in [false, true] {
+        let (chunk, servers) = c.chunk();
+        let (primary, other) = (servers[0], servers[2]);
+        c.order(primary, Order::CutFrom(Some(other)));
+        c.order(primary, Order::Tell(suspect(chunk, other, "timed out")));
+        c.run(290);
+        c.expect(&[CsPathBroken, ChunksDegraded]);
+        assert_eq!(c.chunk().1, servers[..2]);
+        c.run(if is_for_good { 15 } else { 0 });
+        c.order(primary, Order::CutFrom(None));
+        c.run(4);
+        assert_eq!(c.health().conditions, []);
+        assert_eq!(c.chunk().1.contains(&other), !is_for_good);
+    }
+}
+
+#[test]
 fn broken_paths_and_the_repair_that_keeps_trying_them() {
-    let mut c = Cluster::new(1, 3);
+    // At this level links are not probed.
+    let stamp = ClusterStamp { level: wire::FeatureLevel::L8, ..ClusterStamp::of_new_cluster([1; 16]) };
+    let mut c = Cluster::at(stamp, 1, 3);
     // One reset connection is no broken path, and neither is a replica that answers with errors.
     let (chunk, servers) = c.chunk();
     c.order(servers[0], Order::Tell(suspect(chunk.clone(), servers[1], "connection reset")));
@@ -575,6 +613,10 @@ fn what_chunk_servers_report_of_their_disks() {
     let (chunk, servers) = c.chunk();
     let slow =
         CsRequest::Slow { chunks: vec![chunk.clone()], cs: servers[1], takes_us: 900_000, others_us: 100 };
+    c.order(servers[0], Order::Tell(slow.clone()));
+    c.order(servers[1], Order::DiskTakes(900_000));
+    c.run(2);
+    assert_eq!(c.health().conditions, [], "nobody is excluded on one server's word");
     c.order(servers[0], Order::Tell(slow));
     c.expect(&[CsSlow, ChunksDegraded]);
     c.expect(&[]);

@@ -28,6 +28,8 @@ pub(super) struct Answers {
     pub witnesses: Vec<ProbeReport>,
     /// It was asked after they had answered.
     pub suspect: Option<ProbeReport>,
+    /// The first witness whose pings have all reached the suspect.
+    pub reached_by: Option<wire::CsId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -208,7 +210,8 @@ mod tests {
             let mut witnesses = [own.clone(), own.clone()];
             change(round, &mut witnesses, &mut own);
             let began = Timestamp(round * 1_000_000_000);
-            let answers = Answers { began, witnesses: witnesses.into(), suspect: Some(own) };
+            let answers =
+                Answers { began, witnesses: witnesses.into(), suspect: Some(own), reached_by: None };
             evidence.add(&answers, wire::SILENCE_TIMEOUT, began.after(Duration::from_millis(500))).1
         })
     }

@@ -40,6 +40,8 @@ struct Suspect {
     doubts_disk: bool,
     /// The shards that have reported it. Unless it is at fault, they may be.
     reporters: SortedMap<CsId, ShardIndex>,
+    /// The last witness that has reached it.
+    reached_by: Option<CsId>,
     round: Option<Round>,
     next_round_at: Timestamp,
     evidence: Evidence,
@@ -133,10 +135,15 @@ impl ProgressWatch {
     /// It would drop good replicas, which are needed when the primary is excluded.
     pub fn distrusts(&self, primary: CsId, others: &[CsId], servers: Servers<'_>) -> bool {
         let Servers { registry, now, .. } = servers;
-        let Some(suspect) = self.suspects.get(&primary) else { return false };
-        let is_new = suspect.since.is_some_and(|since| now.since(since) < registry.silence_timeout)
-            && !suspect.evidence.was_reached_within(registry.silence_timeout * 2, now);
-        (is_new || suspect.evidence.blames_network())
+        let is_in_doubt = self.suspects.get(&primary).is_some_and(|suspect| {
+            let is_new = suspect.since.is_some_and(|since| now.since(since) < registry.silence_timeout)
+                && !suspect.evidence.was_reached_within(registry.silence_timeout * 2, now);
+            is_new || suspect.evidence.blames_network()
+        });
+        let tells_of_own_outage = registry.has_just_returned(primary, now)
+            && others.iter().all(|cs| servers.reaches(primary, *cs))
+            && !on(Sabotage::TrustOwnOutage);
+        (is_in_doubt || tells_of_own_outage)
             && others.iter().all(|cs| *cs != primary && servers.fitness(*cs).may_witness())
     }
 
@@ -176,7 +183,9 @@ impl ProgressWatch {
         due.sort_by_key(|(_, suspect)| suspect.next_round_at);
         for (cs, suspect) in due.into_iter().take(MAX_ROUNDS - running) {
             let writes = suspect.doubts_disk && registry.exclusions.stalled_for(*cs, now).is_none();
-            suspect.round = Round::begin((*cs, suspect.shard), writes, &doubtful_disks, registry, cx);
+            let reached_by = suspect.reached_by.filter(|_| !suspect.doubts_disk);
+            suspect.round =
+                Round::begin((*cs, suspect.shard), writes, reached_by, &doubtful_disks, registry, cx);
             suspect.next_round_at = now.after(overdue_after(registry.silence_timeout));
             if suspect.round.is_none() {
                 suspect.close();
@@ -188,6 +197,10 @@ impl ProgressWatch {
         let now = cx.now();
         let suspect = self.suspects.get_mut(&cs).expect("its round has just ended");
         suspect.round = None;
+        suspect.reached_by = answers.reached_by;
+        if answers.reached_by.is_some() {
+            registry.links.witness_has_reached(cs, now);
+        }
         let (finding, proved) = suspect.evidence.add(answers, registry.silence_timeout, now);
         tracing::debug!(cs = cs.0, ?finding, ?proved, "cs_probed");
         let reporters = std::mem::take(&mut suspect.reporters);

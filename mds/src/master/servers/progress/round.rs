@@ -7,7 +7,7 @@ use shards::sorted::SortedSet;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::CsCommand;
-use wire::progress::{PING_BYTES, Probe, ProbeReport, overdue_after};
+use wire::progress::{PING_BYTES, PathState, Probe, ProbeReport, overdue_after};
 use wire::{CsId, ShardIndex};
 
 /// The steps of a probe, each with its own timeout: the connection, two of the handshake, the pings, and the report.
@@ -24,9 +24,13 @@ pub(super) struct Round {
 
 /// Up to two servers that are well, on two other hosts unless all are on one. They take turns, and those with
 /// `doubtful_disks` come last: two hung disks would otherwise excuse each other.
+///
+/// Two witnesses behind one broken link would blame the suspect's port. So the one that has `reached_by` it stays, and the
+/// second is as far from the first as the locations allow.
 fn witnesses(
     suspect: CsId,
     turn: u64,
+    reached_by: Option<CsId>,
     doubtful_disks: &SortedSet<CsId>,
     registry: &CsRegistry,
     cx: &Context<'_>,
@@ -37,17 +41,25 @@ fn witnesses(
     let is_one_host = others.iter().all(|(_, host)| hosts.contains(host));
     let (behind, ahead) = others.split_at(turn as usize % others.len().max(1));
     let servers = registry.servers(cx);
-    let choose = |&(cs, host): &(CsId, [u8; 16])| {
-        let is_apart = is_one_host || !hosts.contains(&host);
-        let conn = registry
-            .shard_conn(cs, ShardIndex(0))
-            .filter(|_| is_apart && servers.fitness(cs).may_witness())?;
-        hosts.push(host);
-        Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
+    let mut in_turn = Vec::from_iter(ahead.iter().chain(behind).copied());
+    let mut choose = |in_turn: &[(CsId, [u8; 16])]| {
+        in_turn.iter().find_map(|&(cs, host)| {
+            let is_apart = is_one_host || !hosts.contains(&host);
+            let conn = registry
+                .shard_conn(cs, ShardIndex(0))
+                .filter(|_| is_apart && servers.fitness(cs).may_witness())?;
+            hosts.push(host);
+            Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
+        })
     };
-    let mut in_turn = Vec::from_iter(ahead.iter().chain(behind));
-    in_turn.sort_by_key(|(cs, _)| doubtful_disks.contains(cs));
-    in_turn.into_iter().filter_map(choose).take(2).collect()
+    in_turn.sort_by_key(|(cs, _)| (doubtful_disks.contains(cs), Some(*cs) != reached_by));
+    let Some(first) = choose(&in_turn) else { return Vec::new() };
+    let location = |cs| cx.state.cluster().cs(cs).map_or("", |record| &record.location).split('.');
+    let of_first = location(first.0);
+    let nearness = |cs| location(cs).zip(of_first.clone()).take_while(|(one, other)| one == other).count();
+    in_turn.retain(|(cs, _)| *cs != first.0);
+    in_turn.sort_by_cached_key(|(cs, _)| (doubtful_disks.contains(cs), nearness(*cs)));
+    [first].into_iter().chain(choose(&in_turn)).collect()
 }
 
 impl Round {
@@ -55,6 +67,7 @@ impl Round {
     pub fn begin(
         suspect: (CsId, ShardIndex),
         writes: bool,
+        reached_by: Option<CsId>,
         doubtful_disks: &SortedSet<CsId>,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
@@ -62,7 +75,7 @@ impl Round {
         let target = registry.shard_addr(suspect.0, suspect.1)?;
         // A report for an earlier master must not count.
         let id = cx.io.random();
-        let witnesses = witnesses(suspect.0, id, doubtful_disks, registry, cx);
+        let witnesses = witnesses(suspect.0, id, reached_by, doubtful_disks, registry, cx);
         for (cs, conn, _) in &witnesses {
             let other = witnesses.iter().filter(|other| other.0 != *cs).map(|other| other.2);
             let targets = [target].into_iter().chain(other).collect();
@@ -83,6 +96,10 @@ impl Round {
     }
 
     pub fn answered(&mut self, conn: ConnId, report: ProbeReport) {
+        if let Some(PathState::Works { .. }) = report.paths.first() {
+            let witness = self.awaited.iter().find(|awaited| awaited.1 == conn).map(|awaited| awaited.0);
+            self.answers.reached_by = self.answers.reached_by.or(witness);
+        }
         self.awaited.retain(|awaited| awaited.1 != conn);
         if self.has_asked_suspect {
             self.answers.suspect = Some(report);
