@@ -63,6 +63,9 @@ pub struct MdsControl {
     pub peers: Vec<MdsPeer>,
     /// Size of the log's journal when it is made.
     pub journal_bytes: u64,
+    /// It was made as a witness. Once it has run, the flag in the cluster's state counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 /// Room for 65,000 single changes (a block each) between two snapshots of the state, and for 160,000 while one is
@@ -123,6 +126,7 @@ impl MdsControl {
             bootstrap: false,
             peers: peers.to_vec(),
             journal_bytes: JOURNAL_BYTES,
+            witness: false,
         }
     }
 

@@ -90,6 +90,12 @@ fn run(args: &Args) -> Result<(), String> {
     config.license_makers = license_makers(&args.etc)?;
     config.slow_request = Duration::from_millis(args.slow_request_ms);
     config.memory_bytes = shards::host::resident_bytes;
+    config.host = shards::host::host_name();
+    // The quorum must not depend on this file.
+    config.location = read_location(&args.etc).unwrap_or_else(|why| {
+        tracing::error!(why, "location_not_read");
+        String::new()
+    });
     config.cpu_time = shards::host::cpu_time;
     shards::closer::start();
     config.mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
@@ -126,6 +132,12 @@ fn run(args: &Args) -> Result<(), String> {
         std::thread::sleep(Duration::from_millis(50));
     }
     shard.join().map_err(|e| e.to_string())
+}
+
+/// The location of this host; empty if it has none.
+pub fn read_location(etc: &Path) -> Result<String, String> {
+    let file = shards::input::TextFile::read_or_empty(&etc.join("location"))?;
+    Ok(file.value(|text| wire::check_location(text).map(|()| text.to_string()))?.unwrap_or_default())
 }
 
 /// The public keys of those whose licenses are accepted: 64 hexadecimal digits on each line of ETC/license-makers; `#`

@@ -141,6 +141,8 @@ pub enum Kind {
     Clock = 96,
     /// Between metadata servers: the offset of a part of the usage records. Without a payload, it asks for that part.
     UsagePart = 97,
+    /// Between metadata servers: a [`crate::mds_api::SiteReport`]. Level 9.
+    Site = 104,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -170,7 +170,8 @@ mod tests {
         use Kind::*;
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
-        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock, UsagePart];
+        let of_mds =
+            [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock, UsagePart, Site];
         let of_peer = [
             Sums,
             Forward,

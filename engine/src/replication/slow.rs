@@ -113,7 +113,7 @@ impl SlowWatch {
             if std::mem::take(&mut member.has_throttled) {
                 member.slow_windows = 0;
             } else if enough
-                && takes >= FLOOR
+                && (takes >= FLOOR || on(Sabotage::DistanceIsSlow))
                 && takes.as_micros() as u64 >= FACTOR * others.as_micros() as u64
             {
                 member.slow_windows += 1;

@@ -47,10 +47,14 @@ impl Master {
                 self.inventory.on_report(asker, cs, chunks, &mut self.registry, cx);
             }
             CsRequest::Overdue { own_disk, requests } => {
+                if !requests.is_empty() {
+                    self.split.watch(self.registry.servers(cx));
+                }
                 self.progress.shard_reports((cs, shard), own_disk, &requests, self.registry.servers(cx))
             }
             CsRequest::Counts(report) => self.space.on_report(asker, cs, *report, &self.registry, cx),
             CsRequest::Probed(report) => {
+                self.split.probed(asker.conn, &report);
                 self.registry.links.probed(asker.conn, &report);
                 self.progress.probed(asker.conn, *report)
             }
@@ -151,8 +155,8 @@ impl Master {
     }
 
     fn complaints(&mut self) -> Complaints<'_> {
-        let Master { registry, repair, progress, health, .. } = self;
-        Complaints { registry, repair, progress, health }
+        let Master { registry, repair, progress, health, split, .. } = self;
+        Complaints { registry, repair, progress, health, split }
     }
 
     fn register(&mut self, asker: Asker, request: CsRequest, cx: &mut Context<'_>) {

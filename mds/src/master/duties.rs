@@ -20,6 +20,9 @@ const SLOW_TICK: Duration = Duration::from_millis(500);
 impl Master {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         self.reads.notice_pause(cx.now());
+        if super::cluster::lead::witness_must_yield(cx) {
+            return super::cluster::lead::leave_witness(cx.now().since(self.since), cx);
+        }
         if !self.ready {
             return;
         }
@@ -32,6 +35,7 @@ impl Master {
         for (cs, change) in super::servers::links::tick(&mut self.registry, cx) {
             self.announce(cs, change, cx);
         }
+        self.watch_sites(cx);
         let parked = self.waiting.take_parked();
         self.retry(parked, cx);
         self.forks.release_late(&self.registry, cx);

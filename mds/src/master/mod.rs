@@ -27,6 +27,7 @@ mod queries;
 pub mod reads;
 mod requests;
 pub mod servers;
+mod sites;
 mod waiting;
 
 pub use waiting::Request;
@@ -94,6 +95,8 @@ pub struct Master {
     fence_requests: clients::hosts::FenceRequests,
     removals: chunks::removal::Removals,
     quorum: Quorum,
+    lead: cluster::lead::Lead,
+    split: servers::split::SplitWatch,
     license: LicenseWatch,
     limits: files::limits::LimitWatch,
     space: files::space::SpaceWatch,
@@ -164,6 +167,9 @@ impl Master {
         if self.ready || !cx.consensus.caught_up() || cluster::upgrade::awaits_first_level(cx) {
             return;
         }
+        if cluster::lead::witness_must_yield(cx) {
+            return;
+        }
         let now = cx.now();
         self.ready = true;
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);
@@ -216,7 +222,7 @@ impl Master {
         if let Request::Mds(request) = &request {
             cx.times.begins(asker.conn, &asker.head, request, cx.io.now());
         }
-        if self.ready {
+        if self.ready && !cluster::lead::witness_must_yield(cx) {
             self.dispatch(asker, request, cx);
         } else if self.waiting.takes_early() {
             self.waiting.keep_early(asker, request);

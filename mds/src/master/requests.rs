@@ -113,6 +113,9 @@ impl Master {
             MdsRequest::Fences(request) if *request != FenceRequest::List => {
                 self.fence_requests.on_request(asker, *request, cx)
             }
+            MdsRequest::SetConfig { key, value } if key == wire::mds_api::PREFERRED_SITE => {
+                super::sites::set_preferred(asker, value, cx)
+            }
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
             MdsRequest::NewAuthority => {
                 let begin = KeyStep::Begin(Box::new(Authority::new(cx.io.nonce())));
@@ -132,6 +135,7 @@ impl Master {
                 cx.reply(asker, &MdsReply::Done);
             }
             MdsRequest::Overdue { client, requests, slow } => {
+                self.split.watch(self.registry.servers(cx));
                 for cs in self.progress.client_reports(&requests, &slow, self.registry.servers(cx)) {
                     self.sessions.tell(client, &wire::mds_api::ClientNote::Outdated { cs }, cx);
                 }
@@ -368,6 +372,7 @@ impl Master {
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         if complains && deadline.is_over(now) {
+            self.split.watch(servers);
             self.progress.unreached(chunk, &unreachable, servers);
         }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };

@@ -39,6 +39,9 @@ pub struct MdsConfig {
     pub cpu_time: fn() -> Duration,
     /// Keeps this host's list of metadata servers current.
     pub mds_list: discovery::mds_list::Writer,
+    /// The name of this host, and its location (room.row.rack, or empty).
+    pub host: String,
+    pub location: String,
 }
 
 impl MdsConfig {
@@ -55,6 +58,8 @@ impl MdsConfig {
             memory_bytes: || 0,
             cpu_time: || Duration::ZERO,
             mds_list: Default::default(),
+            host: String::new(),
+            location: String::new(),
         }
     }
 }

@@ -95,6 +95,7 @@ pub struct Consensus {
     /// cleared for all of them at each check of the quorum, twice a second.
     heard_ticks_ago: SortedMap<u64, u32>,
     lost_entry: Option<u64>,
+    is_witness: bool,
 }
 
 /// Where a proposal of this server will be in the log, if it is committed.
@@ -148,7 +149,13 @@ impl Consensus {
             has_answered: false,
             heard_ticks_ago: SortedMap::new(),
             lost_entry: None,
+            is_witness: false,
         })
+    }
+
+    /// A witness stands for an election only when the others have had their turn.
+    pub fn set_witness(&mut self, is_witness: bool) {
+        self.is_witness = is_witness;
     }
 
     pub fn tick(&mut self) {
@@ -173,7 +180,9 @@ impl Consensus {
         };
         let spread = (MAX_ELECTION_TICKS - ELECTION_TICKS) as u64;
         let drawn = mix(self.seed ^ mix(raft.term.wrapping_mul(4) + raft.state as u64)) % spread;
-        raft.set_randomized_election_timeout((ELECTION_TICKS + drawn as usize) << in_vain);
+        let is_reluctant = self.is_witness && raft.state == StateRole::Follower;
+        let later = if is_reluctant { MAX_ELECTION_TICKS } else { 0 };
+        raft.set_randomized_election_timeout(((ELECTION_TICKS + drawn as usize) << in_vain) + later);
         self.node.tick();
     }
 
@@ -182,7 +191,7 @@ impl Consensus {
         self.node.ping();
     }
 
-    fn hangs(&self) -> bool {
+    pub fn hangs(&self) -> bool {
         self.held_up_ticks >= HUNG_TICKS
     }
 

@@ -88,6 +88,13 @@ impl Context<'_> {
         id == self.me || heard && self.net.way_to(id).is_some()
     }
 
+    /// Hands over to one of these servers, and to a witness only if no other can lead. False if none can.
+    pub fn hand_over_to_any(&mut self, may_lead: impl Fn(MdsId) -> bool) -> bool {
+        let cluster = self.state.cluster();
+        self.consensus.hand_over(|id| may_lead(id) && !cluster.is_witness(id))
+            || self.consensus.hand_over(may_lead)
+    }
+
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
     pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
         assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());

@@ -13,6 +13,7 @@ mod metrics;
 mod pace;
 mod proposals;
 mod requests;
+pub mod site_reports;
 mod times;
 mod upgrade;
 mod usage;
@@ -101,6 +102,7 @@ pub struct Server {
     clocks: Clocks,
     report_clock_at: Timestamp,
     fence: fence::Fence,
+    site_reports: site_reports::SiteReports,
 }
 
 impl Server {
@@ -121,6 +123,7 @@ impl Server {
             clocks: Clocks::new(config.control.addr.ip(), io.wall_ms(), io.now()),
             report_clock_at: Timestamp(0),
             fence: fence::Fence::default(),
+            site_reports: Default::default(),
             recorder: Recorder::new(config.control.stamp()),
             config,
             me,
@@ -294,6 +297,7 @@ impl Server {
         let delay = pause.max(io.now().since(now));
         self.pace = self.pace.after(delay);
         self.leave_if_disk_is_slow();
+        self.consensus.set_witness(self.state.cluster().is_witness(self.me));
         self.consensus.tick();
         // Raft counts ticks between heartbeats, and the followers' ticks are on time.
         if delay > TICK {
@@ -317,6 +321,16 @@ impl Server {
         self.send_usage(output, io);
         self.update_mds_list();
         self.report_clock(io);
+        self.report_site(io);
+    }
+
+    fn report_site(&mut self, io: &mut dyn Io) {
+        let mut reports = std::mem::take(&mut self.site_reports);
+        let (master, mut cx) = self.lend(io);
+        if let (Some(report), Some(master)) = (reports.tick(&mut cx), master) {
+            master.site_reported(cx.me, report, &mut cx);
+        }
+        self.site_reports = reports;
     }
 
     /// The others commit without this server, but it applies only what it has written: while it is the master, everybody
@@ -326,7 +340,8 @@ impl Server {
         let is_late = self.consensus.is_leader() && self.applied < committed;
         let ticks = if is_late { ticks + 1 } else { ticks.saturating_sub(1) };
         self.held_up = (self.consensus.commit(), ticks);
-        if ticks >= HUNG_TICKS && self.consensus.hand_over(|id| id != self.me) {
+        let may_lead = |id| id != self.me && !self.state.cluster().is_witness(id);
+        if ticks >= HUNG_TICKS && self.consensus.hand_over(may_lead) {
             self.held_up.1 = 0;
             tracing::error!(
                 "disk_slow: writes to the journal hang, or take far longer than on others; another server takes over"
@@ -372,7 +387,8 @@ impl Server {
     }
 
     fn shutdown(&mut self, io: &mut dyn Io) {
-        let handing_over = self.consensus.is_leader() && self.consensus.hand_over(|id| id != self.me);
+        let me = self.me;
+        let handing_over = self.consensus.is_leader() && self.lend(io).1.hand_over_to_any(|id| id != me);
         tracing::info!(mds = self.me.0, handing_over, "mds_stopping");
         if handing_over {
             self.stopping = Some(io.now());
@@ -691,6 +707,14 @@ impl Server {
                     master.peers_down(mds, down, &cx);
                 }
             }),
+            (Kind::Site, Peer::Mds { mds, .. }) => {
+                wire::decode!(wire::mds_api::SiteReport, &frame.meta).map(|report| {
+                    self.site_reports.heard(mds, io.now());
+                    if let (Some(master), mut cx) = self.lend(io) {
+                        master.site_reported(mds, report, &mut cx);
+                    }
+                })
+            }
             (Kind::UsagePart, Peer::Mds { mds, .. }) => wire::decode!(u64, &frame.meta)
                 .map(|offset| self.usage_file.on_peer(mds, offset, frame.payload.clone(), &self.state, io)),
             (Kind::Clock, Peer::Mds { mds, .. }) => Ok(self.on_clock(conn, ClockOwner::Mds(mds), &frame, io)),

@@ -5,7 +5,7 @@
 use super::State;
 use super::answer::{Effect, Outcome, Refusal, Reply};
 use super::command::{Command, Internal, Op};
-use crate::state::cluster::MdsRecord;
+use crate::state::cluster::{MdsRecord, site_op};
 use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
 use crate::state::ops::{Committed, NewFile, Rebirth, Tables, nanoseconds, parse_attribute};
@@ -67,6 +67,7 @@ impl State {
     /// Works off some of what large commands have left. Every server calls it at each tick; it changes no answer of the log.
     pub fn advance_backlogs(&mut self) {
         self.chunks.enter_sharers(SHARERS_PER_TICK);
+        self.chunks.count_by_site(self.cluster.two_sites().map(super::TwoSites::of_servers));
         self.sort_sharers();
         self.quotas.advance(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
     }
@@ -332,6 +333,7 @@ impl State {
             Internal::DropCs { cs, force } => ops::drop_cs(tables, now, *cs, *force)?,
             Internal::SetDrives { cs, drives } => tables.cluster.drives_mut().set(*cs, (**drives).clone()),
             Internal::SetSeats { seats } => tables.cluster.set_seats(seats, tables.effects),
+            Internal::Sites(op) => site_op(tables.cluster, now, op, tables.effects)?,
             Internal::JournalsAt { journals } => tables.cluster.note_journals(journals),
             Internal::Stamped { cs } => tables.cluster.note_stamped(cs),
             &Internal::SetMds { id, addr, raft_addr } => {

@@ -382,6 +382,7 @@ pub enum Internal {
     SetSeats {
         seats: Vec<super::SeatChange>,
     },
+    Sites(Box<super::SiteOp>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

@@ -56,6 +56,7 @@ pub use cluster::{
     Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, Seat, SeatChange, ServerId,
     no_such_mds,
 };
+pub use cluster::{MdsPlace, Site, SiteOp, TwoSites, room_of};
 pub use command::{COMMAND_VERSION, Command, CommandError, Internal, Op, Placement, SetAction, SetChange};
 pub use format::{ReadError, StateReader, StateWriter};
 pub use leases::{Fence, Fences, Leases, Obstacle};
@@ -168,6 +169,11 @@ impl State {
 
     pub fn stamp(&self) -> ClusterStamp {
         self.cluster.stamp()
+    }
+
+    /// How many chunks have no in-sync replica in each of two sites, by [`Site::index`]. `None` while they are counted.
+    pub fn missing_in_sites(&self) -> Option<[u64; 2]> {
+        self.chunks.missing_in_sites(self.cluster.two_sites()?.of_servers())
     }
 
     /// The recovery that the administrator has not finished yet.

@@ -321,6 +321,18 @@ pub enum Sabotage {
     HideLostPackets,
     /// Packets that were lost in one short burst make a port lossy.
     BlameBurstOfLosses,
+    /// A primary drops the replicas of the other site at once, so that each chunk has a winner of its own.
+    SplitByChunk,
+    /// No site ever loses a split.
+    SplitStaysUndecided,
+    /// A site that lacks chunks can win a split.
+    StaleSiteWins,
+    /// One link that fails makes a site lose.
+    OneLinkSplits,
+    /// A witness stays the master.
+    WitnessLeads,
+    /// A primary takes a replica for slow after any delay.
+    DistanceIsSlow,
 }
 
 impl Sabotage {

@@ -25,6 +25,7 @@ pub mod poll;
 pub mod properties;
 #[doc(hidden)]
 pub mod sample;
+pub mod sites;
 
 pub use access::Access;
 pub use client::absent_writer;

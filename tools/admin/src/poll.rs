@@ -18,6 +18,8 @@ pub struct News {
     pub files: Vec<BusyFile>,
     /// `None` if no chunk is coded.
     pub coding: Option<CodingStat>,
+    /// Only from [`Watch::look_at_files_too`].
+    pub sites: Option<wire::mds_api::SitesStat>,
 }
 
 /// The pause after a costly question, so that asking takes at most a fifth of the time.
@@ -48,6 +50,7 @@ impl Watch {
                     files: Vec::new(),
                     outage: None,
                     coding: None,
+                    sites: None,
                 };
             }
         };
@@ -57,12 +60,21 @@ impl Watch {
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
         let coding = crate::coding::stat(&mut self.link);
-        News { stat: Ok(stat), health, outage, events: self.new_events(), files: Vec::new(), coding }
+        News {
+            stat: Ok(stat),
+            health,
+            outage,
+            events: self.new_events(),
+            files: Vec::new(),
+            coding,
+            sites: None,
+        }
     }
 
     /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.
     pub fn look_at_files_too(&mut self) -> News {
         let mut news = self.look();
+        news.sites = news.stat.as_ref().ok().and_then(|_| crate::sites::stat(&mut self.link));
         if news.stat.is_ok()
             && !self.link.has_answered_below(Feature::FileLoads.level())
             && let Ok(MdsReply::Usage(reply)) =

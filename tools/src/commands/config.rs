@@ -4,7 +4,10 @@ use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, unexpected_answer};
 use shards::input::keyword;
 use std::collections::BTreeMap;
-use wire::mds_api::{MdsReply, MdsRequest, Setting};
+use wire::mds_api::{MdsReply, MdsRequest, PREFERRED_SITE, Setting};
+
+const MEANING_OF_PREFERRED_SITE: &str =
+    "Of two rooms, this one has the master, and wins a split if it has all chunks.";
 
 /// The cluster's settings.
 pub fn settings(link: &mut MdsLink) -> Outcome<Vec<Setting>> {
@@ -16,18 +19,45 @@ pub fn settings(link: &mut MdsLink) -> Outcome<Vec<Setting>> {
 
 /// All settings, or those named. `verbose` tells what they mean.
 pub fn get_config(context: &Context, keys: &[String], verbose: bool) -> Outcome {
-    let mut settings = settings(&mut context.link()?)?;
+    let mut link = context.link()?;
+    let mut settings = settings(&mut link)?;
     let keys: Vec<String> = keys.iter().map(|key| keyword(key)).collect();
-    if let Some(unknown) = keys.iter().find(|key| settings.iter().all(|s| s.key != **key)) {
+    if let Some(unknown) =
+        keys.iter().find(|key| *key != PREFERRED_SITE && settings.iter().all(|s| s.key != **key))
+    {
         return Err(no_such_setting(unknown, &settings));
     }
     settings.retain(|s| keys.is_empty() || keys.contains(&s.key));
+    // Its value is no number, and only a cluster with a witness lists it unasked.
+    let preferred = match keys.iter().any(|key| key == PREFERRED_SITE) {
+        true => Some(admin::sites::ask(&mut link, false)?),
+        false => keys.is_empty().then(|| admin::sites::stat(&mut link)).flatten(),
+    };
+    let preferred = preferred.map(|sites| sites.preferred.unwrap_or_default());
     if context.json && verbose {
-        return crate::print_json(&settings);
+        #[derive(serde::Serialize)]
+        #[serde(untagged)]
+        enum Row {
+            Number(Setting),
+            Name { key: &'static str, value: String, meaning: &'static str },
+        }
+        let name = preferred.map(|value| Row::Name {
+            key: PREFERRED_SITE,
+            value,
+            meaning: MEANING_OF_PREFERRED_SITE,
+        });
+        return crate::print_json(&Vec::from_iter(settings.into_iter().map(Row::Number).chain(name)));
     }
     if context.json {
-        let values: BTreeMap<_, _> = settings.into_iter().map(|s| (s.key, s.value.to_string())).collect();
+        let mut values: BTreeMap<_, _> = settings.into_iter().map(|s| (s.key, s.value.to_string())).collect();
+        values.extend(preferred.map(|room| (PREFERRED_SITE.to_string(), room)));
         return crate::print_json(&values);
+    }
+    if let Some(room) = preferred {
+        println!("{PREFERRED_SITE}={}", shards::output::one_line(&room));
+        if verbose {
+            println!("    {MEANING_OF_PREFERRED_SITE}");
+        }
     }
     for s in settings {
         println!("{}={}", s.key, s.value);
@@ -45,6 +75,9 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
     let mut changes = Vec::new();
     for assignment in assignments {
         let change = match assignment.split_once('=') {
+            Some((key, room)) if keyword(key) == PREFERRED_SITE => {
+                Ok((PREFERRED_SITE.into(), room.trim().into()))
+            }
             Some((key, value)) => match settings.iter().find(|s| s.key == keyword(key)) {
                 Some(setting) => {
                     crate::typed::setting_value(setting, value).map(|value| (setting.key.clone(), value))

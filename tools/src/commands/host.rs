@@ -1,10 +1,12 @@
 //! `host`: fences hosts, so that their guests can be started elsewhere. `setup` removes them and changes their address.
 
+use super::room;
 use super::setup::{remove_host, set_address};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, tables, unexpected_answer};
 use serde_json::json;
 use shards::host::host_name;
+use std::process::ExitCode;
 use std::time::Duration;
 use wire::Feature;
 use wire::mds_api::{FenceRequest, KnownHost, MdsReply};
@@ -18,8 +20,12 @@ pub enum Action {
     /// Example: pstorage -c pcs1 host fence node3
     Fence {
         /// Name of the host, as in 'host list'.
-        host: String,
-        /// Fence it although the cluster knows no host of this name.
+        #[arg(required_unless_present = "room")]
+        host: Option<String>,
+        /// Of two sites: all hosts that have a server in this room.
+        #[arg(long, conflicts_with = "host")]
+        room: Option<String>,
+        /// Fence it although the cluster knows no host of this name, or the room has won a split.
         #[arg(short = 'f', long)]
         force: bool,
     },
@@ -29,7 +35,11 @@ pub enum Action {
     /// Example: pstorage -c pcs1 host unfence node3
     Unfence {
         /// Name of the host, as in 'host list'.
-        host: String,
+        #[arg(required_unless_present = "room")]
+        host: Option<String>,
+        /// Of two sites: all hosts that have a server in this room.
+        #[arg(long, conflicts_with = "host")]
+        room: Option<String>,
         /// Also on the fenced host itself, and although its old guests still run.
         #[arg(short = 'f', long)]
         force: bool,
@@ -39,7 +49,22 @@ pub enum Action {
     /// Example: pstorage -c pcs1 host status node3
     Status {
         /// Name of the host, as in 'host list'.
-        host: String,
+        #[arg(required_unless_present = "room")]
+        host: Option<String>,
+        /// Of two sites: probe the link, and tell whether this room goes on. Exit status 0: 'up' or 'won'; 3: 'lost',
+        /// 'behind' or 'undecided'; 1: no answer. [default: the room of this host]
+        #[arg(long, conflicts_with = "host")]
+        room: Option<Option<String>>,
+    },
+    /// Makes a metadata server the witness of two sites: it votes, and never stays the master while another one can be.
+    ///
+    /// Example: pstorage -c pcs1 host set-witness node3
+    SetWitness {
+        /// Name of its host, or its number as stat shows it.
+        server: String,
+        /// Make it an ordinary metadata server.
+        #[arg(long)]
+        clear: bool,
     },
     /// Lists the hosts that the cluster knows, and which of them are fenced.
     ///
@@ -56,11 +81,17 @@ pub enum Action {
     SetAddress(set_address::Arguments),
 }
 
-pub fn host(context: &Context, action: Action) -> Outcome {
-    match action {
+pub fn host(context: &Context, action: Action) -> Outcome<ExitCode> {
+    let done = match action {
+        Action::Status { host: None, room } => return room::status(context, room.flatten().as_deref()),
+        Action::Fence { host: None, room, force } => room::fence(context, &room.unwrap_or_default(), force),
+        Action::Unfence { host: None, room, force } => {
+            room::unfence(context, &room.unwrap_or_default(), force)
+        }
+        Action::SetWitness { server, clear } => room::set_witness(context, &server, !clear),
         Action::Remove(arguments) => remove_host::remove_host(context, &arguments),
         Action::SetAddress(arguments) => set_address::set_address(context, &arguments),
-        Action::Fence { host, force } => {
+        Action::Fence { host: Some(host), force, .. } => {
             let mut link = context.link()?;
             link.ask(&FenceRequest::Fence { host: host.clone(), by: host_name(), force }.into())?;
             let known = await_fence(&mut link, &host)?;
@@ -69,8 +100,12 @@ pub fn host(context: &Context, action: Action) -> Outcome {
             }
             context.tell(facts(&known), &format!("{host} is fenced. Its guests can be started elsewhere."))
         }
-        Action::Unfence { host, force } => unfence(context, &host, force),
-        Action::Status { host } => {
+        Action::Unfence { host: Some(host), force, .. } => {
+            let (known, was_fenced) = unfence_one(&mut context.link()?, &host, force)?;
+            let outcome = if was_fenced { "is unfenced" } else { "was not fenced" };
+            context.tell(facts(&known), &format!("{host} {outcome}."))
+        }
+        Action::Status { host: Some(host), .. } => {
             let known = find(&mut context.link()?, &host)?;
             context.tell(facts(&known), state(&known))
         }
@@ -78,12 +113,13 @@ pub fn host(context: &Context, action: Action) -> Outcome {
             let hosts = list(&mut context.link()?)?;
             context.tell_page(json!({ "hosts": hosts.iter().map(facts).collect::<Vec<_>>() }), &table(&hosts))
         }
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
-fn unfence(context: &Context, host: &str, force: bool) -> Outcome {
-    let mut link = context.link()?;
-    let known = await_fence(&mut link, host)?;
+/// Also returns whether the host was fenced.
+pub(super) fn unfence_one(link: &mut MdsLink, host: &str, force: bool) -> Outcome<(KnownHost, bool)> {
+    let known = await_fence(link, host)?;
     let by = host_name();
     if known.fence.is_some() && by.eq_ignore_ascii_case(host) && !force {
         return Err(format!(
@@ -96,11 +132,11 @@ fn unfence(context: &Context, host: &str, force: bool) -> Outcome {
         false => FenceRequest::Unfence { host: host.into(), by },
     };
     link.ask(&request.into())?;
-    let outcome = if known.fence.is_some() { "is unfenced" } else { "was not fenced" };
-    context.tell(facts(&KnownHost { fence: None, ..known }), &format!("{host} {outcome}."))
+    let was_fenced = known.fence.is_some();
+    Ok((KnownHost { fence: None, ..known }, was_fenced))
 }
 
-fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
+pub(super) fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
     match link.ask(&FenceRequest::List.into())? {
         MdsReply::KnownHosts(hosts) => Ok(hosts),
         _ => unexpected_answer(),
@@ -141,7 +177,7 @@ fn state(host: &KnownHost) -> &'static str {
     }
 }
 
-fn facts(host: &KnownHost) -> serde_json::Value {
+pub(super) fn facts(host: &KnownHost) -> serde_json::Value {
     let fence = host.fence.as_ref();
     json!({
         "host": host.host, "state": state(host), "cs": host.cs, "clients": host.clients,

@@ -39,9 +39,10 @@ pub fn make_first_mds(
     dir: &Path,
     password: Option<&str>,
     authority: Option<Authority>,
+    is_witness: bool,
 ) -> Outcome {
     check_first_mds(context, addr, dir)?;
-    create_first_mds(context, addr, dir, password, authority)?;
+    create_first_mds(context, addr, dir, password, authority, is_witness)?;
     tell_made(context, "mds", 1, dir)
 }
 
@@ -61,11 +62,13 @@ pub(super) fn create_first_mds(
     dir: &Path,
     password: Option<&str>,
     authority: Option<Authority>,
+    is_witness: bool,
 ) -> Outcome {
     let cluster = context.cluster()?;
     let peer = MdsPeer::at(MdsId(1), addr)?;
     let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
         .stamped(wire::ClusterStamp::of_new_cluster(shards::host::random_bytes()));
+    let control = MdsControl { witness: is_witness, ..control };
     let found = |password| super::auth::found(cluster, password, authority);
     let founding = password.map(super::auth::new_digest).transpose()?.map(found);
     let foundation = founding.as_ref().map(|(foundation, _)| foundation);
@@ -122,9 +125,15 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
 }
 
 /// Adds a metadata server to a running cluster.
-pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[SocketAddr]) -> Outcome {
+pub fn add_mds(
+    context: &Context,
+    addr: SocketAddr,
+    dir: &Path,
+    bootstrap: &[SocketAddr],
+    is_witness: bool,
+) -> Outcome {
     check_added_mds(addr, dir)?;
-    let id = create_added_mds(context, addr, dir, bootstrap, None)?.expect("there is no limit");
+    let id = create_added_mds(context, addr, dir, bootstrap, None, is_witness)?.expect("there is no limit");
     tell_made(context, "mds", id.0, dir)
 }
 
@@ -144,12 +153,16 @@ pub(super) fn create_added_mds(
     dir: &Path,
     bootstrap: &[SocketAddr],
     max_count: Option<usize>,
+    is_witness: bool,
 ) -> Outcome<Option<MdsId>> {
     let cluster = context.cluster()?;
     let raft_addr = mds::control::raft_addr_of(addr)?;
     mds::control::KIND.make_ready(dir)?;
     let mut link = context.link_by(bootstrap)?;
     let mut others = link.members()?;
+    if is_witness {
+        link.stamp().level.require(wire::Feature::Sites)?;
+    }
     let id = add_member(&mut link, &others, addr, raft_addr)?;
     if let Some(max_count) = max_count {
         // The numbers tell hosts that join at the same time who was first.
@@ -164,6 +177,7 @@ pub(super) fn create_added_mds(
     }
     let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others)
         .stamped(link.stamp());
+    let control = MdsControl { witness: is_witness, ..control };
     if let Err(why) = mds::control::create(dir, &control, None) {
         let after = match link.ask(&MdsRequest::RemoveMds { id }) {
             Ok(_) => "The cluster was not changed".to_string(),

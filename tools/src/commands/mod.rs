@@ -41,6 +41,7 @@ pub mod report;
 pub mod revoke;
 pub mod roles;
 pub mod roll_forward;
+mod room;
 pub mod salvage;
 pub mod services;
 pub mod setup;

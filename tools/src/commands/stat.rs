@@ -18,13 +18,16 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let mut link = context.link()?;
     let (s, health) = super::health::ask_with_stat(&mut link)?;
     let trash = super::trash::totals(&mut link);
-    let extras = Extras { trash, coding: admin::coding::stat(&mut link) };
+    let sites = admin::sites::stat(&mut link);
+    let extras = Extras { trash, coding: admin::coding::stat(&mut link), sites: sites.as_ref() };
     if context.json {
         // The master may have gone meanwhile: what it said before still stands.
         let drives = super::drives::ask(&mut link).unwrap_or_default();
         return crate::print_json(&WithExtras { stat: super::drives::stat_with_drives(&s, &drives), extras });
     }
-    match (trash.is_some() || extras.coding.is_some()).then_some(WithExtras { stat: &s, extras }) {
+    match (trash.is_some() || extras.coding.is_some() || sites.is_some())
+        .then_some(WithExtras { stat: &s, extras })
+    {
         Some(all) if xml => print_page(as_xml(&all)?),
         None if xml => print_page(as_xml(&s)?),
         _ => print_page(page_with(&s, &health, conf, extras)?),
@@ -34,19 +37,21 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
 
 /// What is shown only in a cluster that has it.
 #[derive(Clone, Copy, Default, Serialize)]
-struct Extras {
+struct Extras<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     trash: Option<TrashTotals>,
     #[serde(skip_serializing_if = "Option::is_none")]
     coding: Option<CodingStat>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sites: Option<&'a wire::mds_api::SitesStat>,
 }
 
 #[derive(Serialize)]
-struct WithExtras<S> {
+struct WithExtras<'a, S> {
     #[serde(flatten)]
     stat: S,
     #[serde(flatten)]
-    extras: Extras,
+    extras: Extras<'a>,
 }
 
 pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
@@ -58,7 +63,7 @@ pub fn page(s: &ClusterStat, health: &Health, conf: &Conf) -> Outcome<String> {
     page_with(s, health, conf, Extras::default())
 }
 
-fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras) -> Outcome<String> {
+fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras<'_>) -> Outcome<String> {
     let hosts = !conf.numeric_addrs;
     let mds = sorted(tables::mds(&s.mds), conf.mds_sort.as_deref())?;
     let cs = sorted(tables::cs_at_once(&s.cs, hosts), conf.cs_sort.as_deref())?;
@@ -76,6 +81,7 @@ fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras) -> O
         fs_line,
         io_line,
     ];
+    lines.extend(extras.sites.map(admin::sites::line));
     lines.extend(extras.coding.map(|coding| format!("Erasure coding: {}", admin::coding::line(&coding))));
     lines.extend(extras.trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
     let r = &s.repair;

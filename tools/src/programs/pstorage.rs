@@ -97,6 +97,9 @@ struct NewMds {
     /// A running metadata server, where discovery is not set up.
     #[arg(short = 'b', long = "bootstrap", value_name = "HOST[:PORT]", value_parser = make_mds::parse_addr)]
     bootstrap: Vec<SocketAddr>,
+    /// The server decides between two sites, and never stays the master while another one can be.
+    #[arg(long)]
+    witness: bool,
 }
 
 #[derive(Subcommand)]
@@ -764,10 +767,17 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
             let password = (password || password_file.is_some())
                 .then(|| auth::new_password(prompt, password_file.as_deref()))
                 .transpose()?;
-            make_mds::make_first_mds(context, new.address, &new.dir, password.as_deref(), authority)
+            make_mds::make_first_mds(
+                context,
+                new.address,
+                &new.dir,
+                password.as_deref(),
+                authority,
+                new.witness,
+            )
         }
         Command::MakeMds { new, .. } | Command::AddMds { new } => {
-            make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap)
+            make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap, new.witness)
         }
         Command::RecoverMds { dir, address, force, archive } => {
             recover::recover_mds(context, &dir, address, force, &archive)
@@ -785,7 +795,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MayStop(arguments) => crate::commands::may_stop::may_stop(context, &arguments),
-        Command::Host(action) => crate::commands::host::host(context, action),
+        Command::Host(action) => return crate::commands::host::host(context, action),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),

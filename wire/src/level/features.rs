@@ -111,6 +111,7 @@ features! {
     L9 LinkProbes "probing the links between hosts, and reporting lost packets";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
+    L9 Sites "a witness, or two sites";
     L9 SpaceCounts "counting the space of files on the chunk servers";
     L9 UsageRecords "keeping usage records";
 }

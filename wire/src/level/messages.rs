@@ -33,7 +33,7 @@ impl Kind {
             PutFragment => 6,
             Clock => 8,
             CommitNotes => 9,
-            UsagePart => 10,
+            UsagePart | Site => 10,
         }
     }
 }
@@ -150,8 +150,8 @@ crate::variant_levels! {
     Freshness { L7: Current, Stale, Partial; }
     HealthSeverity { L3: Warning, Error; }
     Holding { L4: Locks, Delegation(inner); }
-    HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; }
-    HostRequest { L7: MayStop, Services, SetExport, Unserved; L8: ConnectBack, SetMdsAddress, MdsNodes; }
+    HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; L9: Sites; }
+    HostRequest { L7: MayStop, Services, SetExport, Unserved; L8: ConnectBack, SetMdsAddress, MdsNodes; L9: Sites, SetWitness; }
     JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
     KeyStep { L1: Begin, Finish, Cancel; }
     LeaseMode { L1: Read, Write, Look; }
@@ -179,6 +179,7 @@ crate::variant_levels! {
     Role { L1: InSync, Learner, Stale; }
     SalvageRequest { L7: List, Get, Replace; L8: Ancestors; }
     Severity { L1: Info, Warn, Err; }
+    SiteState { L9: Up, Won, Lost, Behind, Undecided; }
     SlotContents { L7: Empty, Partial, Complete; }
     SnapshotReply { L4: List, Origins, Unshared; L7: Lineage; }
     SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; L7: Lineage; }

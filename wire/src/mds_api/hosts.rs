@@ -30,6 +30,10 @@ pub enum HostRequest {
     SetMdsAddress { mds: MdsId, addr: Box<SocketAddr> },
     /// Answered by MdsNodes.
     MdsNodes,
+    /// Answered by Sites. `probes`: the master also begins to probe the link between the sites. Level 9, as is the next.
+    Sites { probes: bool },
+    /// Answered by Done.
+    SetWitness { mds: MdsId, is_witness: bool },
 }
 
 impl From<HostRequest> for MdsRequest {
@@ -50,6 +54,7 @@ pub enum HostReply {
     Unserved(Vec<Export>),
     /// The node on which each metadata server has last run, where that is known.
     MdsNodes(Vec<(MdsId, NodeId)>),
+    Sites(Box<super::SitesStat>),
 }
 
 /// A program that is meant to serve a file as a disk, also after a restart.

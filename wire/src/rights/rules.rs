@@ -35,7 +35,7 @@ impl Kind {
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp | Share | PutFragment => Roles::CS,
-            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart => Roles::MDS,
+            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart | Site => Roles::MDS,
             Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
@@ -212,6 +212,8 @@ impl MdsRequest {
                 HostRequest::Services { .. } | HostRequest::SetMdsAddress { .. } | HostRequest::MdsNodes => Demand::of(ADMIN),
                 // A node with such a role can already name any address as that of its server.
                 HostRequest::ConnectBack { .. } => Demand::of(Roles::CS.with(Roles::MDS)),
+                HostRequest::Sites { .. } => Demand::of(STATUS.with(Roles::FENCE)),
+                HostRequest::SetWitness { .. } => Demand::of(ADMIN),
                 HostRequest::SetExport { file, .. } => Demand::writes(file),
                 HostRequest::Unserved { file } => Demand::reads(file),
             },

@@ -12,6 +12,21 @@ use crate::usage::{AllLimits, FileCounts, Limits, Rate, Throughput, UsageReply, 
 use crate::*;
 use std::time::Duration;
 
+fn sites() -> mds_api::SitesStat {
+    let state = mds_api::SiteState::Won;
+    mds_api::SitesStat {
+        sites: vec![mds_api::SiteStat {
+            room: "a".into(),
+            state,
+            missing_chunks: Some(1),
+            hosts: vec!["b".into()],
+        }],
+        mds: vec![mds_api::MdsSite { mds: MdsId(2), host: "c".into(), room: "d".into(), witness: true }],
+        preferred: Some("e".into()),
+        connected_ms_ago: Some(3),
+    }
+}
+
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
     let query = CountQuery { chunk: ChunkId(3), original: Some(ChunkId(2)), shared: Some(ChunkId(1)) };
@@ -70,5 +85,20 @@ pub(super) fn samples() -> Vec<Sample> {
         ),
         Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
         Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
+        sample("HostRequest::Sites", mds_api::HostRequest::Sites { probes: true }),
+        sample(
+            "HostRequest::SetWitness",
+            mds_api::HostRequest::SetWitness { mds: MdsId(1), is_witness: true },
+        ),
+        sample("HostReply::Sites", mds_api::HostReply::Sites(Box::new(sites()))),
+        sample("SiteState::Up", mds_api::SiteState::Up),
+        sample("SiteState::Won", mds_api::SiteState::Won),
+        sample("SiteState::Lost", mds_api::SiteState::Lost),
+        sample("SiteState::Behind", mds_api::SiteState::Behind),
+        sample("SiteState::Undecided", mds_api::SiteState::Undecided),
+        sample(
+            "SiteReport",
+            mds_api::SiteReport { host: "a".into(), room: "b".into(), witness: true, hears: vec![MdsId(1)] },
+        ),
     ]
 }

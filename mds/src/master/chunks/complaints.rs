@@ -6,6 +6,7 @@ use super::sets::{lead_around, leave_out, leave_outdated};
 use crate::master::cluster::health::HealthWatch;
 use crate::master::servers::progress::ProgressWatch;
 use crate::master::servers::registry::CsRegistry;
+use crate::master::servers::split::{Screened, SplitWatch};
 use crate::server::Context;
 use crate::state::{ChunkView, SetAction, SetChange, State};
 use shards::sabotage::{Sabotage, on};
@@ -45,6 +46,7 @@ pub struct Complaints<'a> {
     pub repair: &'a mut Repair,
     pub progress: &'a mut ProgressWatch,
     pub health: &'a mut HealthWatch,
+    pub split: &'a mut SplitWatch,
 }
 
 impl Complaints<'_> {
@@ -89,10 +91,21 @@ impl Complaints<'_> {
                 suspects.iter().copied().filter(|cs| *cs != primary && view.role_of(*cs).is_some()).collect();
             // Only the current primary may change the set; others are answered with the current one.
             if view.epoch == report.epoch && view.primary() == Some(primary) {
-                changes.extend(
-                    lead_around(&view, &cs, servers)
+                let screened = if reason == Reason::Path {
+                    self.split.screen(&view, &cs, servers)
+                } else {
+                    Screened::Counts
+                };
+                changes.extend(match screened {
+                    Screened::Counts => lead_around(&view, &cs, servers)
                         .or_else(|| leave_out(&view, cs, servers, || &candidates)),
-                );
+                    Screened::Waits => None,
+                    Screened::PrimaryYields => Some(SetChange {
+                        chunk: view.chunk,
+                        epoch: view.epoch,
+                        action: SetAction::Yield { cs: primary },
+                    }),
+                });
             }
         }
         drop(candidates);

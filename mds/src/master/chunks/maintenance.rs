@@ -71,7 +71,9 @@ impl Evacuations {
                 cx.propose_own(Internal::EndMaintenance { host: host.clone(), until_ms: *until_ms });
                 self.retry_at = servers.now.after(RETRY_AFTER);
             } else if state.cluster().mds_in_maintenance(cx.me)
-                && cx.consensus.hand_over(|id| !state.cluster().mds_in_maintenance(id))
+                && cx.consensus.hand_over(|id| {
+                    !state.cluster().mds_in_maintenance(id) && !state.cluster().is_witness(id)
+                })
             {
                 // The replicas are left to the next master: clients need one when their sets change.
                 self.retry_at = servers.now.after(RETRY_AFTER);

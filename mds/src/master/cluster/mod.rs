@@ -5,6 +5,7 @@ pub mod archive;
 pub mod copy_rates;
 pub mod events;
 pub mod health;
+pub mod lead;
 pub mod license;
 pub mod nodes;
 pub mod quorum;

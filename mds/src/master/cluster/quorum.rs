@@ -162,7 +162,8 @@ pub fn complete_first_quorum(cx: &mut Context<'_>) {
 
 /// Takes one step towards the members that the state lists.
 pub fn reconcile_members(cx: &mut Context<'_>) {
-    if cx.removed.contains(&cx.me) && cx.consensus.hand_over(|id| !cx.removed.contains(&id)) {
+    let removed = cx.removed;
+    if removed.contains(&cx.me) && cx.hand_over_to_any(|id| !removed.contains(&id)) {
         return;
     }
     let members = cx.consensus.members();

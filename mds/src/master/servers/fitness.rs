@@ -34,7 +34,14 @@ impl Fitness<'_> {
     }
 
     fn stalled_for(self) -> Option<Duration> {
-        self.registry().exclusions.stalled_for(self.cs, self.servers.now)
+        let stalled_for = self.registry().exclusions.stalled_for(self.cs, self.servers.now);
+        // The data of a site that has lost a split is waited for however long that lasts.
+        stalled_for.or_else(|| self.has_lost_split().then_some(Duration::ZERO))
+    }
+
+    fn has_lost_split(self) -> bool {
+        let sites = self.servers.state.cluster().two_sites();
+        sites.is_some_and(|sites| sites.lost().is_some_and(|lost| sites.of_cs(self.cs) == Some(lost)))
     }
 
     fn in_maintenance(self) -> bool {
@@ -100,7 +107,7 @@ impl Fitness<'_> {
 
     /// Whether the server leaves the sets that can spare it.
     pub fn is_excluded(self) -> bool {
-        self.registry().exclusions.is_slow(self.cs, self.servers.now)
+        self.registry().exclusions.is_slow(self.cs, self.servers.now) || self.has_lost_split()
     }
 
     /// Whether it also leaves those that fall below their minimum, as their requests would never end.

@@ -9,6 +9,7 @@ pub mod links;
 pub mod progress;
 pub mod registry;
 pub mod seating;
+pub mod split;
 pub mod topology;
 
 pub use fitness::Fitness;

@@ -1,6 +1,8 @@
 //! What is derived from the replica sets: the chunks on each server, and how many chunks wait after a recovery.
 
+use super::coverage::Coverage;
 use super::record::{ChunkRecord, Replicas};
+use crate::state::cluster::SiteOfServers;
 use crate::state::table::Table;
 use crate::state::verify::Report;
 use roaring::RoaringTreemap;
@@ -14,6 +16,8 @@ const BATCH: usize = 200_000;
 pub(super) struct ReplicaIndex {
     on_cs: SortedMap<CsId, RoaringTreemap>,
     waiting: u64,
+    /// In a cluster with two sites.
+    coverage: Option<Coverage>,
     /// Replicas that were read, and are not in `on_cs` yet. They are entered in large batches, sorted by server: one by
     /// one, each would miss the CPU's cache.
     batch: Vec<(CsId, ChunkId)>,
@@ -28,6 +32,19 @@ impl ReplicaIndex {
         self.waiting
     }
 
+    pub fn missing_in_sites(&self, sites: &SiteOfServers) -> Option<[u64; 2]> {
+        self.coverage.as_ref()?.missing(sites)
+    }
+
+    pub fn count_by_site(&mut self, sites: Option<&SiteOfServers>, records: &Table<ChunkId, ChunkRecord>) {
+        let Some(sites) = sites else {
+            self.coverage = None;
+            return;
+        };
+        let has_replicas = |cs: CsId| self.on_cs.get(&cs).is_some_and(|chunks| !chunks.is_empty());
+        self.coverage.get_or_insert_with(|| Coverage::new(sites)).advance(sites, has_replicas, records);
+    }
+
     /// A chunk has come, has gone, or has another set.
     pub fn update(&mut self, chunk: ChunkId, old: Option<&Replicas>, new: Option<&Replicas>) {
         for (cs, _) in old.into_iter().flat_map(Replicas::iter) {
@@ -38,6 +55,7 @@ impl ReplicaIndex {
         for (cs, _) in new.into_iter().flat_map(Replicas::iter) {
             self.on_cs.entry(cs).or_default().insert(chunk.0);
         }
+        self.coverage.iter_mut().for_each(|coverage| coverage.update(chunk, old, new));
         self.waiting += u64::from(new.is_some_and(Replicas::is_waiting));
         self.waiting -= u64::from(old.is_some_and(Replicas::is_waiting));
     }
@@ -64,6 +82,7 @@ impl ReplicaIndex {
     }
 
     pub fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
+        self.coverage.iter().for_each(|coverage| coverage.verify(records, report));
         let mut rebuilt = ReplicaIndex::default();
         records.iter().for_each(|(chunk, record)| rebuilt.load(chunk, &record.replicas));
         rebuilt.flush();

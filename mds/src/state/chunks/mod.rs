@@ -11,6 +11,7 @@ mod ancestry;
 mod bases;
 mod coded;
 mod counts;
+mod coverage;
 mod deletions;
 mod families;
 mod forks;
@@ -343,6 +344,17 @@ impl Chunks {
     }
 
     /// The number of chunks of which no replica is known to be in sync.
+    pub(in crate::state) fn missing_in_sites(
+        &self,
+        sites: &super::cluster::SiteOfServers,
+    ) -> Option<[u64; 2]> {
+        self.index.missing_in_sites(sites)
+    }
+
+    pub(in crate::state) fn count_by_site(&mut self, sites: Option<&super::cluster::SiteOfServers>) {
+        self.index.count_by_site(sites, &self.records);
+    }
+
     pub(in crate::state) fn waiting_count(&self) -> u64 {
         self.index.waiting()
     }

@@ -11,6 +11,7 @@ mod nodes;
 mod rights;
 mod rows;
 mod seats;
+mod sites;
 mod verify;
 
 pub(super) use drives::Drives;
@@ -20,6 +21,8 @@ pub use rights::ServerId;
 pub(super) use rights::{RightsTable, TokenRecord};
 pub(super) use rows::{LevelRow, from_head, load, write};
 pub use seats::{Seat, SeatChange, Seats};
+pub use sites::{MdsPlace, Site, SiteOp, TwoSites, room_of};
+pub(super) use sites::{SiteOfServers, SiteRows, site_op};
 pub(super) use verify::verify;
 
 use crate::state::answer::{Effect, Refusal, refuse};
@@ -121,6 +124,8 @@ pub struct Cluster {
     license: Option<SignedLicense>,
     drives: Drives,
     seats: Seats,
+    site_rows: SiteRows,
+    two_sites: Option<TwoSites>,
     nodes: Nodes,
     rights: RightsTable,
     events: EventLog,
@@ -144,6 +149,31 @@ impl Cluster {
         if known.filter(|change| self.seats.set(**change)).count() > 0 {
             effects.push(Effect::PolicyChanged);
         }
+    }
+
+    pub fn two_sites(&self) -> Option<&TwoSites> {
+        self.two_sites.as_ref()
+    }
+
+    pub fn place_of(&self, mds: MdsId) -> Option<&MdsPlace> {
+        self.site_rows.places.get(&mds)
+    }
+
+    pub fn is_witness(&self, mds: MdsId) -> bool {
+        self.place_of(mds).is_some_and(|place| place.is_witness)
+    }
+
+    /// `mds.site.preferred`.
+    pub fn preferred_site(&self) -> Option<&str> {
+        self.site_rows.preferred.as_deref()
+    }
+
+    /// Whether a follower may pass sessions on to the master. A witness does not keep the site that has lost a split in
+    /// touch with the one that has won.
+    pub fn may_relay(&self, follower: MdsId, master: MdsId) -> bool {
+        let has_won =
+            |sites: &TwoSites| sites.lost().is_some_and(|lost| sites.of_mds(master) == Some(lost.other()));
+        !(self.is_witness(follower) && self.two_sites().is_some_and(has_won))
     }
 
     pub fn nodes(&self) -> &Nodes {
@@ -319,6 +349,7 @@ impl Cluster {
             return refuse(Status::StaleHandle, format!("CS#{cs} was dropped or never created"));
         };
         *record = CsRecord { host_id, host: host.into(), location: location.into(), tier, shards, ..*record };
+        sites::refresh(self);
         Ok(())
     }
 
@@ -332,6 +363,7 @@ impl Cluster {
         let record = self.cs.get_mut(&cs).ok_or_else(|| no_such_cs(cs))?;
         record.dropped = true;
         record.draining = false;
+        sites::refresh(self);
         Ok(())
     }
 
@@ -379,6 +411,9 @@ impl Cluster {
         let Some(gone) = self.mds.remove(&id) else {
             return refuse(Status::NotFound, no_such_mds(id));
         };
+        let had_verdict = self.site_rows.lost.is_some();
+        sites::refresh(self);
+        effects.extend(had_verdict.then_some(Effect::PolicyChanged));
         effects.push(Effect::MdsChanged { id, removed: true });
         self.log(now, "MDS", Severity::Info, format!("MDS#{id} at {} was removed", gone.addr), effects);
         Ok(MdsReply::Done)
@@ -490,6 +525,8 @@ impl Cluster {
         let mut others = std::mem::take(&mut self.mds);
         others.remove(&id);
         self.set_mds(id, record);
+        self.site_rows.lost = None;
+        sites::refresh(self);
         (id, others)
     }
 }

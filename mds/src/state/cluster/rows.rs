@@ -6,6 +6,7 @@ use super::events::EventLog;
 use super::nodes::Nodes;
 use super::rights::RightsTable;
 use super::seats::Seats;
+use super::sites::{self, SiteRows};
 use crate::state::format::stored::Stored;
 use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
 use base::cow::CowMap;
@@ -36,6 +37,8 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
         license,
         drives: Drives::default(),
         seats: Seats::default(),
+        site_rows: SiteRows::default(),
+        two_sites: None,
         nodes: Nodes::from_row(membership),
         rights: RightsTable::default(),
         events: EventLog::starting_at(counters.next_event),
@@ -52,6 +55,10 @@ pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
         Block::Maintenance(hosts) => cluster.maintenance = hosts,
         Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| cluster.drives.set(cs, drives)),
         Block::Seats(rows) => rows.into_iter().for_each(|(cs, seat)| _ = cluster.seats.set((cs, Some(seat)))),
+        Block::Sites(rows) => {
+            cluster.site_rows = *rows;
+            sites::refresh(cluster);
+        }
         Block::Rights(rights) => cluster.rights = *rights,
         Block::Events(rows) => cluster.events.load(rows.load()),
         _ => unreachable!("the block is of another part"),
@@ -78,6 +85,8 @@ pub(in crate::state) fn write(
         license,
         drives,
         seats,
+        site_rows,
+        two_sites: _,
         nodes,
         rights,
         events,
@@ -101,6 +110,9 @@ pub(in crate::state) fn write(
     }
     if !seats.is_empty() {
         sections.add(Order::Seats, once(Block::Seats(seats.all().collect())));
+    }
+    if site_rows != SiteRows::default() {
+        sections.add(Order::Sites, once(Block::Sites(Box::new(site_rows))));
     }
     if !maintenance.is_empty() {
         sections.add(Order::Maintenance, once(Block::Maintenance(maintenance)));

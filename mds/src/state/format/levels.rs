@@ -6,7 +6,7 @@
 use super::Block;
 use crate::state::SpaceOp;
 use crate::state::chunks::{AncestryRows, CodedRows, Replicas, Stage};
-use crate::state::cluster::ServerId;
+use crate::state::cluster::{ServerId, SiteOp};
 use crate::state::command::{Command, Internal, Op, SetAction, SetChange};
 use crate::state::format::stored::Reply;
 use crate::state::leases::Answer;
@@ -55,9 +55,10 @@ wire::variant_levels! {
         L5: Coding(inner);
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
         L8: Fence(inner);
-        L9: Space(inner), SetSeats;
+        L9: Space(inner), SetSeats, Sites(inner);
     }
     SpaceOp { L9: Counts, Sums, Record, Close, Expire; }
+    SiteOp { L9: Place, SetWitness, Prefer, Split, Rejoin; }
     FenceOp { L8: Begin, Complete, End; }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; }
@@ -87,7 +88,7 @@ wire::variant_levels! {
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
-        L9: Counts, Spaces, Usage(inner), Seats;
+        L9: Counts, Spaces, Usage(inner), Seats, Sites;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

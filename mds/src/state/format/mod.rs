@@ -95,6 +95,7 @@ pub(in crate::state) enum Block {
     Spaces(Vec<(FileId, super::StoredSpace)>),
     Usage(Box<super::usage::UsageRows>),
     Seats(Vec<(CsId, super::Seat)>),
+    Sites(Box<super::cluster::SiteRows>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

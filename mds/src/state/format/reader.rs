@@ -118,6 +118,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Maintenance(_)
         | B::Drives(_)
         | B::Seats(_)
+        | B::Sites(_)
         | B::Rights(_)
         | B::Events(_) => cluster::load(cluster, block),
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),

@@ -61,6 +61,7 @@ pub(in crate::state) enum Order {
     Space,
     Usage,
     Seats,
+    Sites,
     End,
 }
 

@@ -256,6 +256,11 @@ fn internals() -> Vec<Internal> {
         Internal::Space(Box::new(SpaceOp::Close { hour: 4 })),
         Internal::Space(Box::new(SpaceOp::Expire { before_hour: 5 })),
         Internal::SetSeats { seats: vec![(cs, Some(SEAT)), (CsId(9), None)] },
+        Internal::Sites(Box::new(crate::state::SiteOp::Place { mds: MdsId(1), place: witness_place() })),
+        Internal::Sites(Box::new(crate::state::SiteOp::SetWitness { mds: MdsId(1), is_witness: true })),
+        Internal::Sites(Box::new(crate::state::SiteOp::Prefer { site: "a".into() })),
+        Internal::Sites(Box::new(crate::state::SiteOp::Split { lost: "b".into() })),
+        Internal::Sites(Box::new(crate::state::SiteOp::Rejoin { why: "c".into() })),
         Internal::SetExports {
             export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
             started: vec![FileId(2)],
@@ -365,7 +370,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
         | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports
-        | Fence | Space | SetSeats));
+        | Fence | Space | SetSeats | Sites));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -617,6 +622,10 @@ fn state_at_level_5() -> State {
     state
 }
 
+fn witness_place() -> crate::state::MdsPlace {
+    crate::state::MdsPlace { host: "h".into(), room: "r".into(), is_witness: true }
+}
+
 fn drives() -> wire::drive::ServerDrives {
     let drive = |dir: &str, smart_warnings| {
         let [dir, device, model, serial] = [dir, "/dev/sdb", "a long model", "serial"].map(String::from);
@@ -697,6 +706,9 @@ fn state_at_level_9() -> State {
     );
     let taken = Seat { number: CsId(8), is_new: false, vacant_since_ms: None };
     load(&mut state, [Block::Seats(vec![(CsId(9), SEAT), (CsId(10), taken)])]);
+    let places = [(MdsId(1), witness_place())].into();
+    let sites = crate::state::cluster::SiteRows { places, preferred: Some("a".into()), lost: None };
+    load(&mut state, [Block::Sites(Box::new(sites))]);
     let part = usage::Part { hour: 3, offset: 4096, len: 4096, last: ("/a".into(), FileId(4)) };
     let rows = [
         UsageRows::Head { closed_before: 4, end: 8192 },
@@ -733,7 +745,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
-        | Counts | Spaces | Usage | Seats
+        | Counts | Spaces | Usage | Seats | Sites
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

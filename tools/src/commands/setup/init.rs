@@ -132,7 +132,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<(PathBuf, Option<Stri
             std::fs::remove_file(&control).map_err(at(&control))?;
         }
         shards::host::create_public_dir(&setup.base_dir)?;
-        make_mds::create_first_mds(context, addr, &dir, Some(&password), None)
+        make_mds::create_first_mds(context, addr, &dir, Some(&password), None, false)
     })?;
     Ok((dir, None))
 }

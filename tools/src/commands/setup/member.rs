@@ -99,7 +99,7 @@ pub fn add_mds(
     let mut is_surplus = false;
     let created = setup.steps.run(&create_text(&dir, addr), || {
         shards::host::create_public_dir(&setup.base_dir)?;
-        let id = make_mds::create_added_mds(&setup.context, addr, &dir, &[], max_count)?;
+        let id = make_mds::create_added_mds(&setup.context, addr, &dir, &[], max_count, false)?;
         is_surplus = id.is_none();
         id.ok_or_else(String::new)
     });

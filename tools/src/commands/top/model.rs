@@ -47,6 +47,7 @@ pub struct Model {
     /// The codes of the conditions that keep the cluster from being healthy.
     pub conditions: String,
     pub coding: Option<wire::coding::CodingStat>,
+    pub sites: Option<wire::mds_api::SitesStat>,
     pub trouble: Option<String>,
     events: VecDeque<Event>,
     files: Vec<wire::usage::BusyFile>,
@@ -81,6 +82,7 @@ impl Model {
             stat: None,
             conditions: String::new(),
             coding: None,
+            sites: None,
             trouble: None,
             events: VecDeque::new(),
             files: Vec::new(),
@@ -134,6 +136,7 @@ impl Model {
                 point(&mut self.reads, stat.cs.iter().map(|cs| cs.read_bytes_per_s).sum());
                 point(&mut self.writes, stat.cs.iter().map(|cs| cs.write_bytes_per_s).sum());
                 self.stat = Some(stat);
+                self.sites = news.sites;
                 (self.files, self.coding) = (news.files, news.coding);
                 if !self.panes().contains(&self.focus) {
                     self.focus = Pane::Cs;

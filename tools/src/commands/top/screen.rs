@@ -127,6 +127,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
         Line::from(fs_line),
         Line::from(io_line),
     ];
+    lines.extend(model.sites.as_ref().map(|sites| Line::from(admin::sites::line(sites))));
     let coding = model.coding.as_ref().map(admin::coding::line);
     lines.extend(coding.map(|line| Line::from(format!("Erasure coding: {line}"))));
     let r = &stat.repair;

@@ -67,6 +67,16 @@ impl Master {
             HostRequest::SetMdsAddress { mds, addr } => {
                 return addresses::set_mds_address(asker, *mds, **addr, cx);
             }
+            HostRequest::Sites { probes } => {
+                if *probes {
+                    self.split.watch(servers);
+                }
+                Ok(HostReply::Sites(Box::new(self.sites_stat(cx))))
+            }
+            &HostRequest::SetWitness { mds, is_witness } => {
+                let op = crate::state::SiteOp::SetWitness { mds, is_witness };
+                return cx.propose_for_admin(asker, crate::state::Internal::Sites(Box::new(op)));
+            }
             HostRequest::MdsNodes => Ok(HostReply::MdsNodes(mds_nodes(cx))),
             HostRequest::Unserved { file } => {
                 let services = Services::new(&self.sessions, cx.state);

@@ -148,7 +148,7 @@ impl ProgressWatch {
     }
 
     /// A server begins to leave all its sets.
-    pub(super) fn tell_clients_soon(&mut self, cs: CsId, now: Timestamp) {
+    pub fn tell_clients_soon(&mut self, cs: CsId, now: Timestamp) {
         self.announcements.extend(ANNOUNCE_AFTER_MS.map(|ms| (now.after(Duration::from_millis(ms)), cs)));
     }
 
@@ -156,7 +156,9 @@ impl ProgressWatch {
         let now = cx.now();
         while let Some(&(_, cs)) = self.announcements.first().filter(|(at, _)| *at <= now) {
             self.announcements.pop_first();
-            if registry.exclusions.is_slow(cs, now) && cx.state.level().has(Feature::ProgressReports) {
+            if registry.servers(cx).fitness(cs).is_excluded()
+                && cx.state.level().has(Feature::ProgressReports)
+            {
                 for client in cx.state.leases().clients() {
                     sessions.tell(client.client, &ClientNote::Evacuated { cs }, cx);
                 }

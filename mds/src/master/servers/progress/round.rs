@@ -52,7 +52,9 @@ fn witnesses(
             Some((cs, conn, registry.shard_addr(cs, ShardIndex(0))?))
         })
     };
-    in_turn.sort_by_key(|(cs, _)| (doubtful_disks.contains(cs), Some(*cs) != reached_by));
+    // From the other site, a split or the distance would look like a fault of the suspect's port.
+    let is_far = |cs: CsId| cx.state.cluster().two_sites().is_some_and(|sites| sites.are_apart(suspect, cs));
+    in_turn.sort_by_key(|(cs, _)| (doubtful_disks.contains(cs), is_far(*cs), Some(*cs) != reached_by));
     let Some(first) = choose(&in_turn) else { return Vec::new() };
     let location = |cs| cx.state.cluster().cs(cs).map_or("", |record| &record.location).split('.');
     let of_first = location(first.0);
