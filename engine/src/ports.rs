@@ -57,7 +57,10 @@ struct Chooser {
 impl Ports {
     pub fn new(dir: &Path, etc: &Path, control: &CsControl) -> Ports {
         let host = shards::text::hex(&control.host_id);
-        let own_name = format!("{host}/{:08x}/cs{}", wire::crc(control.cluster.as_bytes()), control.id);
+        // Clusters can have the same name. An upgrade gives a running server an identity, and a recovery changes its first half.
+        let identity = control.cluster_id.filter(|id| !id.is_upgraded()).map(|id| id.0[8..].to_vec());
+        let cluster = wire::crc(&[control.cluster.as_bytes(), &identity.unwrap_or_default()].concat());
+        let own_name = format!("{host}/{cluster:08x}/cs{}", control.id);
         let stride = usize::from(control.shards).next_multiple_of(STRIDE.into());
         Ports(Arc::new(Mutex::new(Chooser {
             etc: etc.into(),
