@@ -455,10 +455,15 @@ impl CsShard {
         Peer::CsShard { cs: self.config.cs, shard: self.config.shard, generation: self.generation }
     }
 
-    fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr, callee: Callee) -> Dialer {
+    fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr) -> Dialer {
         let peer = self.me();
         let CsShardConfig { credentials, cluster, .. } = &self.config;
-        Dialer::dial(io, addr, Caller { credentials, cluster, stamp: self.rules.stamp, peer }, callee)
+        Dialer::dial(
+            io,
+            addr,
+            Caller { credentials, cluster, stamp: self.rules.stamp, peer },
+            Callee::AnyServer,
+        )
     }
 
     /// Applies new rules, to open connections too.
@@ -506,8 +511,26 @@ impl CsShard {
         if self.session.is_registered() && self.level.has(Feature::ServerHeartbeats) {
             self.share_heartbeat(io);
         }
+        if !self.session.is_registered() && self.has_waiting_peers(io.now()) {
+            self.session.hurry();
+        }
+        let CsShardConfig { credentials, cluster, .. } = &self.config;
+        self.session
+            .watch_route(io, Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool });
         let may_dial = self.addr.is_some() && self.stopping_since.is_none();
         let event = self.session.watch(io, &self.config.mds, may_dial);
+        self.on_session_event(io, event);
+    }
+
+    fn has_waiting_peers(&self, now: Timestamp) -> bool {
+        self.replication.clients_work(now)
+            || self.replication.clients_wait()
+            || self.early.as_ref().is_some_and(|early| !early.is_empty())
+    }
+
+    #[cold]
+    fn master_probe_frame(&mut self, io: &mut dyn Io, frame: Frame) {
+        let event = self.session.on_probe_frame(io, frame, &self.rules);
         self.on_session_event(io, event);
     }
 
@@ -521,8 +544,10 @@ impl CsShard {
         let Some(event) = event else { return };
         match event {
             SessionEvent::Dial(addr) => {
-                let dialer = self.dial(io, addr, Callee::Mds);
-                self.session.attach(dialer, addr, self.generation);
+                let peer = self.me();
+                let CsShardConfig { credentials, cluster, .. } = &self.config;
+                let caller = Caller { credentials, cluster, stamp: self.rules.stamp, peer };
+                self.session.dial(io, addr, caller, self.generation);
             }
             SessionEvent::Opened(stamp) => {
                 self.stamping.offered = stamp;
@@ -607,7 +632,7 @@ impl CsShard {
     }
 
     fn dial_peer(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        let dialer = self.dial(io, addr, Callee::AnyServer);
+        let dialer = self.dial(io, addr);
         self.links.attach(io, addr, dialer);
     }
 
@@ -647,6 +672,7 @@ impl CsShard {
                 None if self.relays.leads_to_target(conn) => {
                     self.relays.on_target_frame(conn, frame, &self.rules, io)
                 }
+                None if self.session.is_probe(conn) => self.master_probe_frame(io, frame),
                 // Unless it is that of a probe, the connection is being closed.
                 None => self.progress.probes.on_frame(io, conn, frame, &self.rules),
             },

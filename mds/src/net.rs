@@ -15,8 +15,13 @@
 //!   get the log entries with the new one's address;
 //! - while the cluster encrypts, plain connections carry nothing but refusals; in a cluster with a password lines
 //!   between metadata servers always use TLS, as the log holds the cluster's secrets;
-//! - from one address [`MOST_TRIES`] passwords can be tried per minute.
+//! - from one address [`MOST_TRIES`] passwords can be tried per minute;
+//! - a connection that a follower relays has the address and the channel of its caller, who shakes hands like any other
+//!   peer. It ends when the follower's node loses its rights.
 
+mod relays;
+
+use self::relays::Relays;
 use crate::master::cluster::access::{Caller, Sender};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
@@ -29,6 +34,7 @@ use wire::hello::{
     Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, check_claim, check_protocol,
 };
 use wire::join::{Gate, GateStep};
+use wire::master_route::{PeerHeard, RelayToMaster, RelayedFrom};
 use wire::mds_api::MdsLoad;
 use wire::rights::{Rights, RightsRoster};
 use wire::token::{TokenDigest, TokenId};
@@ -43,6 +49,8 @@ const MAX_UNSENT_BYTES: usize = 64 << 20;
 /// stay silent for minutes.
 const LINE_PING: Duration = Duration::from_secs(1);
 const LINE_DEAD: Duration = Duration::from_secs(3);
+/// A line that works is never silent for longer: a ping's interval, a tick and a round trip.
+pub const LINE_ANSWERS_WITHIN: Duration = Duration::from_millis(1300);
 /// The search for connections that hang reads all, so it skips a tick for each so many of them.
 const CONNS_PER_TICK: usize = 1000;
 const MAX_TICKS_WITHOUT_SWEEP: usize = 9;
@@ -129,6 +137,12 @@ impl Conn {
     }
 }
 
+/// The follower that relays an accepted connection.
+struct Via {
+    from: RelayedFrom,
+    member: Option<Member>,
+}
+
 struct Line {
     addr: SocketAddr,
     conn: Option<ConnId>,
@@ -138,6 +152,9 @@ struct Line {
     node: Option<NodeId>,
     retry_at: Timestamp,
     pinged_at: Timestamp,
+    /// When the last handshake ended, and when the server last answered after one.
+    opened_at: Timestamp,
+    heard_at: Timestamp,
     /// Why the last attempt failed, so that it is logged once and not five times a second.
     failed: Option<String>,
 }
@@ -186,6 +203,9 @@ pub struct Net {
     /// Accepted connections whose other end still has to prove who it is, the oldest first.
     strangers: SortedSet<(Timestamp, ConnId)>,
     lines: SortedMap<MdsId, Line>,
+    /// What this server relays to the master, and those of `conns` that others relay to this one.
+    relays: Relays,
+    relayed: SortedMap<ConnId, Via>,
     /// When a line, or an attempt to open one, last failed.
     line_lost_at: Timestamp,
     rules: Rules,
@@ -225,6 +245,7 @@ impl Net {
             && let Some((_, oldest)) = self.strangers.pop_first()
         {
             self.conns.remove(&oldest);
+            self.relayed.remove(&oldest);
             io.close(oldest);
         }
         let acceptor = Acceptor::new(self.credentials.clone(), &self.cluster, self.identity(), io.nonce());
@@ -260,6 +281,8 @@ impl Net {
                 node: None,
                 retry_at: now,
                 pinged_at: now,
+                opened_at: Timestamp(0),
+                heard_at: Timestamp(0),
                 failed: None,
             });
         }
@@ -281,12 +304,13 @@ impl Net {
             if is_new_stamp && entry.follows_stamp() {
                 io.send(conn, self.rules.stamp.frame().into_raw());
             }
-            if self.rules.encrypts && io.channel(conn) == Channel::Plain {
+            if self.rules.encrypts && self.channel(conn, io) == Channel::Plain {
                 broken.push((conn, "the cluster encrypts from now on".to_string()));
             } else if let Err(refused) = self.admit(entry.member.as_ref(), entry.agreed.as_ref()) {
                 broken.push((conn, refused.reason));
             }
         }
+        broken.extend(self.untrusted_relays());
         broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
     }
 
@@ -313,6 +337,7 @@ impl Net {
                 Err(refused) => broken.push((conn, refused.reason)),
             }
         }
+        broken.extend(self.untrusted_relays());
         broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
     }
 
@@ -341,6 +366,7 @@ impl Net {
         };
         self.conns_that(is_over)
             .into_iter()
+            .chain(self.untrusted_relays().into_iter().map(|(conn, _)| conn))
             .flat_map(|conn| self.drop_conn(conn, "the cluster's keys have changed", io))
             .collect()
     }
@@ -370,6 +396,7 @@ impl Net {
         let now = io.now();
         let mut events = Vec::new();
         self.tries.forget_old(now);
+        self.relays.tick(io);
         let overdue = |c: &Conn| match c.role {
             Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn(_) => now.since(c.since) > GREETING_TIMEOUT,
             Role::Line(..) => now.since(c.heard) > LINE_DEAD,
@@ -411,7 +438,12 @@ impl Net {
         }
     }
 
+    fn encrypts_lines(&self) -> bool {
+        self.rules.encrypts || self.others_encrypt || !self.credentials.is_open()
+    }
+
     fn connect(&mut self, id: MdsId, io: &mut dyn Io) {
+        io.encrypt(self.encrypts_lines());
         self.generation += 1;
         let peer = self.identity();
         let caller = dialer::Caller {
@@ -421,7 +453,6 @@ impl Net {
             peer,
         };
         let line = self.lines.get_mut(&id).expect("only known servers are connected to");
-        io.encrypt(self.rules.encrypts || self.others_encrypt || !self.credentials.is_open());
         let dialer = Dialer::dial(io, line.addr, caller, Callee::Mds);
         (line.conn, line.peer) = (Some(dialer.conn()), None);
         self.conns.insert(dialer.conn(), Conn::new(Role::Line(id, dialer), line.addr, io.now()));
@@ -429,7 +460,10 @@ impl Net {
 
     /// Handles a frame; returns what the node has to handle.
     pub fn on_frame(&mut self, conn: ConnId, raw: RawFrame, io: &mut dyn Io) -> Vec<NetEvent> {
-        let Some(entry) = self.conns.get_mut(&conn) else { return Vec::new() };
+        let Some(entry) = self.conns.get_mut(&conn) else {
+            self.relays.on_frame(conn, raw, &self.rules, io);
+            return Vec::new();
+        };
         entry.heard = io.now();
         let frame = match Frame::decode(raw) {
             Ok(frame) => frame,
@@ -451,7 +485,7 @@ impl Net {
                 self.refused(conn, failed, io)
             }
             Role::Greeting(acceptor) => {
-                let step = acceptor.on_frame(&frame, io.channel(conn), &self.rules);
+                let step = acceptor.on_frame(&frame, channel(&self.relayed, conn, io), &self.rules);
                 self.greeted(conn, step, io)
             }
             Role::AtTheGate(_) => self.at_the_gate(conn, &frame, io),
@@ -465,6 +499,24 @@ impl Net {
                     let why = format!("{kind:?} from {peer:?}, which has the role '{}'", entry.rights.roles);
                     tracing::warn!(why, "bad_request");
                     self.drop_conn(conn, &why, io)
+                }
+                // As large as the ping, which so tests the path in both directions.
+                Kind::Ping if *peer == Peer::Tool => {
+                    let pong = Frame::bare(frame.head.reply(Kind::Pong, Status::Ok));
+                    io.send(conn, Frame { meta: frame.meta, ..pong }.into_raw());
+                    Vec::new()
+                }
+                Kind::RelayToMaster | Kind::RelayedFrom
+                    if *peer == Peer::Tool && !self.relayed.contains_key(&conn) =>
+                {
+                    let begun = match frame.head.kind {
+                        Kind::RelayToMaster => self.relay_to_master(conn, &frame, io),
+                        _ => self.accept_relayed(conn, &frame, io),
+                    };
+                    match begun {
+                        Ok(()) => vec![NetEvent::Gone { conn, peer: Peer::Tool, why: "relayed".into() }],
+                        Err(why) => self.refused(conn, HandshakeFailed::new(Status::NotMaster, why), io),
+                    }
                 }
                 Kind::Ping => {
                     io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode());
@@ -489,6 +541,92 @@ impl Net {
         }
     }
 
+    /// Sets the master to which this server relays, or `None` if it must not.
+    pub fn set_relay_target(&mut self, master: Option<(MdsId, SocketAddr)>, io: &mut dyn Io) {
+        self.relays.lead_to(master, io);
+    }
+
+    /// The driver says that a connection is gone, which may be one that this server relays.
+    pub fn end_relay(&mut self, conn: ConnId, io: &mut dyn Io) {
+        self.relays.close(conn, io);
+    }
+
+    fn relay_to_master(&mut self, conn: ConnId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
+        let RelayToMaster { master } = wire::decode!(RelayToMaster, &frame.meta)?;
+        let mds = self.relays.admit(master)?;
+        if self.line(mds).is_none() || io.now().since(self.heard_at(mds)) > LINE_ANSWERS_WITHIN {
+            return Err(format!("this server can't reach MDS#{mds} at {master} either"));
+        }
+        let addr = self.conns.remove(&conn).and_then(|entry| entry.addr).expect("it was accepted");
+        let from = RelayedFrom::new(self.me, addr, io.channel(conn));
+        io.encrypt(self.encrypts_lines() || from.certificate.is_some());
+        let (credentials, cluster) = (&self.credentials, &self.cluster);
+        // Under this server's name, the connection would replace its line.
+        let me = dialer::Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool };
+        self.relays.open(conn, from, me, io);
+        Ok(())
+    }
+
+    /// From now on a follower's connection is that of its caller, who has yet to prove who it is.
+    fn accept_relayed(&mut self, conn: ConnId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
+        let from = wire::decode!(RelayedFrom, &frame.meta)?;
+        let entry = &self.conns[&conn];
+        let via = Via { from, member: entry.member };
+        self.check_relay(&via)?;
+        if io.channel(conn) == Channel::Plain && (from.certificate.is_some() || !self.credentials.is_open()) {
+            return Err("the relay needs TLS".into());
+        }
+        // Such a caller is on the follower's host, not on this one.
+        let addr = entry.addr.filter(|_| from.addr.ip().is_loopback()).unwrap_or(from.addr);
+        self.accepted(conn, addr, io);
+        self.relayed.insert(conn, via);
+        io.send(conn, Frame::bare(frame.head.reply(Kind::Relayed, Status::Ok)).into_raw());
+        Ok(())
+    }
+
+    /// Only a node that may be this metadata server is trusted to relay: it could speak for its callers.
+    fn check_relay(&self, via: &Via) -> Result<(), String> {
+        let follower = Peer::Mds { mds: via.from.follower, generation: 0 };
+        if via.member.as_ref().is_some_and(|member| !self.credentials.trusts(member)) {
+            return Err("the cluster's keys have changed".into());
+        }
+        let admitted = self.rules.admit(via.member.as_ref());
+        let rights = admitted.and_then(|()| self.roll.rights_as(&follower, via.member.as_ref()));
+        rights.map(drop).map_err(|refused| refused.reason)
+    }
+
+    fn untrusted_relays(&self) -> Vec<(ConnId, String)> {
+        self.relayed.iter().filter_map(|(conn, via)| Some((*conn, self.check_relay(via).err()?))).collect()
+    }
+
+    /// How the peer's frames travel. A relay is at least as safe on its way to this server.
+    pub fn channel(&self, conn: ConnId, io: &dyn Io) -> Channel {
+        channel(&self.relayed, conn, io)
+    }
+
+    /// The peers whose connections others relay, with their addresses and since when.
+    pub fn relayed_peers(&self) -> impl Iterator<Item = (Peer, SocketAddr, Timestamp)> {
+        self.relayed.keys().filter_map(|conn| match self.conns.get(conn)? {
+            &Conn { role: Role::Peer(peer), addr: Some(addr), since, .. } => Some((peer, addr, since)),
+            _ => None,
+        })
+    }
+
+    /// When another server last answered on the line to it.
+    pub fn heard_at(&self, mds: MdsId) -> Timestamp {
+        self.lines.get(&mds).map_or(Timestamp(0), |line| line.heard_at)
+    }
+
+    /// The servers that answer this one. A server that has just started is left out: the master may not have dialled it yet.
+    pub fn peers_heard(&self, now: Timestamp) -> Vec<PeerHeard> {
+        let is_settled = |line: &Line| line.peer.is_some() && now.since(line.opened_at) >= LINE_DEAD;
+        let heard = |(mds, line): (&MdsId, &Line)| PeerHeard {
+            mds: *mds,
+            ago_ms: now.since(line.heard_at).as_millis() as u32,
+        };
+        self.lines.iter().filter(|(_, line)| is_settled(line)).map(heard).collect()
+    }
+
     fn greeted(
         &mut self,
         conn: ConnId,
@@ -501,7 +639,7 @@ impl Net {
                 Vec::new()
             }
             Ok(Step::Finished { peer: Peer::Mds { .. }, .. })
-                if !self.credentials.is_open() && io.channel(conn) == Channel::Plain =>
+                if !self.credentials.is_open() && self.channel(conn, io) == Channel::Plain =>
             {
                 let detail = "metadata servers of a cluster with a password connect through TLS";
                 self.refused(conn, HandshakeFailed::new(Status::NotEncrypted, detail.into()), io)
@@ -539,6 +677,9 @@ impl Net {
     }
 
     fn line_frame(&mut self, conn: ConnId, id: MdsId, dialed: Dialed, io: &mut dyn Io) -> Vec<NetEvent> {
+        if let Some(line) = self.lines.get_mut(&id).filter(|line| line.peer.is_some()) {
+            line.heard_at = io.now();
+        }
         match dialed {
             Dialed::Nothing | Dialed::Proved => Vec::new(),
             Dialed::Frame(frame) => match (self.lines.get(&id).and_then(|line| line.peer), frame.head.kind) {
@@ -566,6 +707,8 @@ impl Net {
                 line.peer = Some(peer);
                 line.node = member.map(|m| m.node);
                 line.failed = None;
+                line.opened_at = io.now();
+                line.heard_at = io.now();
                 tracing::info!(mds = id.0, addr = %line.addr, "mds_reached");
                 Vec::new()
             }
@@ -588,7 +731,7 @@ impl Net {
         else {
             return Vec::new();
         };
-        let (now, channel) = (io.now(), io.channel(conn));
+        let (now, channel) = (io.now(), channel(&self.relayed, conn, io));
         // Only the master counts the tries, and it knows the current password.
         let is_try = matches!(frame.head.kind, Kind::Try | Kind::TokenTry);
         if is_try && !self.is_master {
@@ -689,6 +832,7 @@ impl Net {
     fn forget(&mut self, conn: ConnId, why: &str, now: Timestamp) -> Vec<NetEvent> {
         let Some(entry) = self.conns.remove(&conn) else { return Vec::new() };
         self.strangers.remove(&(entry.since, conn));
+        self.relayed.remove(&conn);
         match entry.role {
             Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn(_) => {
                 tracing::debug!(from = ?entry.addr, why, "handshake_ended");
@@ -900,6 +1044,10 @@ impl Roll {
     }
 }
 
+fn channel(relayed: &SortedMap<ConnId, Via>, conn: ConnId, io: &dyn Io) -> Channel {
+    relayed.get(&conn).map_or_else(|| io.channel(conn), |via| via.from.channel())
+}
+
 fn gate(
     cluster: &str,
     credentials: &Credentials,
@@ -951,6 +1099,41 @@ mod tests {
             greet_as(Peer::Client { client, generation: 1 }, &mut net, Credentials::Open, &mut io);
         net.on_frame(next, proof.encode(), &mut io);
         assert_eq!(net.conns.keys().collect::<Vec<_>>(), [&next]);
+    }
+
+    /// Node 2 connects, and says that it relays for a caller with a plain connection from this address.
+    fn relay_for(caller: SocketAddr, net: &mut Net, io: &mut TestIo) -> ConnId {
+        let conn = io.new_conn();
+        net.accepted(conn, SocketAddr::from(([10, 0, 0, 2], 1)), io);
+        shake_hands(conn, 2, io.channel(conn), net, io);
+        net.on_frame(conn, RelayedFrom::new(MdsId(2), caller, Channel::Plain).frame().into_raw(), io);
+        conn
+    }
+
+    fn shake_hands(conn: ConnId, node: u32, channel: Channel, net: &mut Net, io: &mut TestIo) {
+        let key = Credentials::for_test(1, node);
+        let (mut caller, hello) = wire::hello::Initiator::new(key, "c", Peer::Tool, io.nonce());
+        net.on_frame(conn, hello.encode(), io);
+        let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
+        let challenge = Frame::decode(challenge).expect("a frame");
+        let Ok(Step::Send(proof)) = caller.on_frame(&challenge, channel) else { panic!("no proof") };
+        net.on_frame(conn, proof.encode(), io);
+    }
+
+    #[test]
+    fn a_relayed_peer_has_its_own_node_address_and_channel_and_ends_with_the_rights_of_its_relay() {
+        let (mut io, mut net) = (TestIo::new(1), Net::new("c", Credentials::for_test(1, 1), MdsId(1), 1));
+        let caller = SocketAddr::from(([10, 0, 0, 3], 7));
+        let in_plain = relay_for(caller, &mut net, &mut io);
+        assert_eq!(net.addr_of(in_plain), None);
+        io.encrypt(true);
+        let conn = relay_for(caller, &mut net, &mut io);
+        assert!(matches!(net.sender(conn), Sender::Gone), "it has the rights of the follower");
+        shake_hands(conn, 3, Channel::Plain, &mut net, &mut io);
+        assert_eq!(net.member_of(conn).map(|member| member.node), Some(NodeId(3)));
+        assert_eq!((net.addr_of(conn), net.channel(conn, &io)), (Some(caller), Channel::Plain));
+        net.set_rules(Rules { taken_out: [NodeId(2)].into(), ..Rules::default() }, &mut io);
+        assert!(net.conns.is_empty() && net.relayed.is_empty());
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use crate::auth::{Credentials, Member};
 use crate::hello::{Agreed, HandshakeFailed, Initiator, Peer, Rules, Step};
+use crate::master_route::RelayToMaster;
 use crate::progress::LARGE_PING_BYTES;
 use crate::{ClusterStamp, Frame, Head, Kind, Status};
 use base::{BufMut, ConnId, Io, Timestamp};
@@ -50,12 +51,23 @@ enum PacketTest {
     SentTo(Peer),
 }
 
+/// What follows the handshake with a follower that is to relay: see [`Dialer::dial_through`].
+#[derive(Debug)]
+struct Relay {
+    master: SocketAddr,
+    initiator: Initiator,
+    hello: Frame,
+    is_asked: bool,
+}
+
 #[derive(Debug)]
 pub struct Dialer {
     conn: ConnId,
     initiator: Box<Initiator>,
     is_open: bool,
+    was_answered: bool,
     test: PacketTest,
+    relay: Option<Box<Relay>>,
     /// Silence counts from here.
     heard: Timestamp,
     pinged: Timestamp,
@@ -72,10 +84,27 @@ impl Dialer {
             conn,
             initiator: Box::new(initiator.stamped(caller.stamp)),
             is_open: false,
+            was_answered: false,
             test: PacketTest::None,
+            relay: None,
             heard: now,
             pinged: now,
         }
+    }
+
+    /// Dials the master through a follower ([`crate::master_route`]). The owner hears only of the handshake with the
+    /// master, or of a refusal: [`Status::NotMaster`] if the follower does not relay.
+    pub fn dial_through(
+        io: &mut dyn Io,
+        follower: SocketAddr,
+        master: SocketAddr,
+        caller: Caller<'_>,
+    ) -> Dialer {
+        let (initiator, hello) =
+            Initiator::new(caller.credentials.clone(), caller.cluster, caller.peer, io.nonce());
+        let initiator = initiator.expecting_mds().stamped(caller.stamp);
+        let relay = Some(Box::new(Relay { master, initiator, hello, is_asked: false }));
+        Dialer { relay, ..Dialer::dial(io, follower, Caller { peer: Peer::Tool, ..caller }, Callee::Mds) }
     }
 
     /// A connection that counts as open without a handshake, for tests of its owner.
@@ -87,7 +116,9 @@ impl Dialer {
             conn,
             initiator: Box::new(initiator),
             is_open: true,
+            was_answered: true,
             test: PacketTest::None,
+            relay: None,
             heard: now,
             pinged: now,
         }
@@ -110,6 +141,11 @@ impl Dialer {
 
     pub fn is_open(&self) -> bool {
         self.is_open
+    }
+
+    /// Whether anything has arrived, if only a refusal.
+    pub fn was_answered(&self) -> bool {
+        self.was_answered
     }
 
     /// The node at the other end, from [`Dialed::Proved`] on. `None` without a password.
@@ -143,6 +179,18 @@ impl Dialer {
 
     #[cold]
     fn shake_hands(&mut self, io: &mut dyn Io, frame: &Frame, rules: &Rules) -> Dialed {
+        self.was_answered = true;
+        if let Some(relay) = self.relay.take_if(|relay| relay.is_asked && frame.head.kind == Kind::Relayed) {
+            *self.initiator = relay.initiator;
+            io.send(self.conn, relay.hello.into_raw());
+            return Dialed::Nothing;
+        }
+        // A metadata server may send its stamp right behind its Welcome.
+        let is_welcomed =
+            matches!(self.test, PacketTest::SentTo(_)) || self.relay.as_ref().is_some_and(|r| r.is_asked);
+        if is_welcomed && frame.head.kind == Kind::ClusterStamp {
+            return Dialed::Nothing;
+        }
         if let (PacketTest::SentTo(peer), Kind::Pong) = (self.test, frame.head.kind) {
             self.is_open = true;
             return Dialed::Open(peer);
@@ -151,7 +199,13 @@ impl Dialer {
         match step.and_then(|step| rules.admit(self.member()).map(|()| step)) {
             Ok(Step::Send(proof)) => {
                 io.send(self.conn, proof.into_raw());
-                Dialed::Proved
+                if self.relay.is_some() { Dialed::Nothing } else { Dialed::Proved }
+            }
+            Ok(Step::Finished { .. }) if self.relay.is_some() => {
+                let relay = self.relay.as_mut().expect("the guard has seen it");
+                relay.is_asked = true;
+                io.send(self.conn, RelayToMaster { master: relay.master }.frame().into_raw());
+                Dialed::Nothing
             }
             Ok(Step::Finished { peer, .. }) if matches!(self.test, PacketTest::Wanted) => {
                 self.test = PacketTest::SentTo(peer);

@@ -133,10 +133,14 @@ pub enum Kind {
     CsCommand = 74,
     /// From the MDS to a client, unsolicited ([`crate::mds_api::ClientNote`]).
     ClientNote = 75,
+    /// To a follower, and from it to the master: relay this connection ([`crate::master_route`]). Level 9.
+    RelayToMaster = 76, RelayedFrom = 77,
     // MDS to MDS.
     Raft = 80, RaftSnapshot = 81, RaftSnapshotDone = 82, RaftSnapshotTaken = 83,
     /// To the master: the [`crate::MdsId`]s of the servers to which the sender has no connection. Level 3.
     PeersDown = 88,
+    /// To the master: a [`crate::master_route::PeerHeard`] for each server that answers the sender. Level 9.
+    PeersHeard = 89,
     /// Any server to a metadata server: its wall clock ([`crate::identity::clock_report`]). Level 7.
     Clock = 96,
     /// Between metadata servers: the offset of a part of the usage records. Without a payload, it asks for that part.

@@ -30,6 +30,7 @@ pub mod ids;
 pub mod join;
 pub mod level;
 pub mod license;
+pub mod master_route;
 pub mod mds_api;
 pub mod name;
 pub mod progress;

@@ -113,6 +113,8 @@ fn act(cx: &mut Context, action: Action) {
 fn on_mds_frame(cx: &mut Context, conn: ConnId, raw: RawFrame) {
     let (session, mut env) = cx.session_with_env();
     match wire::Frame::decode(raw) {
+        Ok(frame) if session.is_path_probe(conn) => session.on_path_probe_frame(&mut env, frame),
+        Err(_) if session.is_path_probe(conn) => {} // The probe fails at its time.
         Ok(frame) => session.on_frame(&mut env, frame),
         Err(error) => {
             tracing::warn!(?conn, %error, "bad_frame");
@@ -190,8 +192,10 @@ pub fn tick(cx: &mut Context) {
         cx.transfers.paused(pause, now);
         cx.session.paused(pause, now);
     }
+    let is_awaited = cx.requests.rows().next().is_some() || cx.transfers.parts().len() > 0;
     let (session, mut env) = cx.session_with_env();
     session.tick(&mut env);
+    session.search_on(&mut env, is_awaited);
     let jobs = [
         lanes::tick,
         transfers::tick,

@@ -284,7 +284,9 @@ impl Node for ClientCore {
     fn handle(&mut self, event: Event<Call>, io: &mut dyn Io) {
         match event {
             // The short path of lane 0: most answers of shards need nothing of the control node.
-            Event::Frame { conn, frame } if self.session.conn() != Some(conn) => {
+            Event::Frame { conn, frame }
+                if self.session.conn() != Some(conn) && !self.session.is_path_probe(conn) =>
+            {
                 self.lanes.own().on_frame(io, conn, frame);
                 return self.deliver(io);
             }

@@ -168,10 +168,11 @@ mod tests {
     #[test]
     fn every_kind_of_frame_is_tried_with_every_role() {
         use Kind::*;
-        let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
+        let of_all = [Ping, Pong, Identify, Refused, MdsRequest, RelayToMaster];
         let of_client = [Read, Write, Discard];
         let of_mds =
             [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock, UsagePart, Site];
+        let of_mds = [&of_mds[..], &[RelayedFrom, PeersHeard]].concat();
         let of_peer = [
             Sums,
             Forward,

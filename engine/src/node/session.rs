@@ -11,9 +11,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsReply, CsRequest, ShardHeartbeat};
-use wire::dialer::{Dialed, Dialer};
+use wire::dialer::{Caller, Dialed, Dialer};
 use wire::hello::{HandshakeFailed, Rules};
 use wire::identity::{CLOCK_EVERY, clock_report};
+use wire::master_route::MasterRoute;
 use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, Status, decode, encode};
 
 /// Longest time between heartbeats: their answers bring the settings of the cluster.
@@ -28,6 +29,12 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 const FIND_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A server that knows of no new master is asked so often again before others are tried: for most of an election.
 const ASK_AGAIN: u32 = 4;
+/// The same after a long search. Asking costs far less than dialling, and is as quick to find a new master.
+const ASK_AGAIN_IN_LONG_SEARCH: u32 = 25;
+/// The longest pause between dials in a long search: about as long as an election, which follows any restart.
+const LONGEST_PAUSE: Duration = Duration::from_millis(700);
+/// One server of any majority is dialled within this time, so a new master hears of this shard in its grace period.
+const MAJORITY_WITHIN: Duration = Duration::from_millis(1400);
 /// Ids of requests that are repeated. The ids of others count from 1.
 pub(super) const JOURNAL_REQUEST: u64 = u64::MAX;
 const REPORT_REQUEST: u64 = u64::MAX - 1;
@@ -44,7 +51,7 @@ const REPORT_DELETED_EVERY: Duration = Duration::from_secs(2);
 
 /// What the node has to do for the session.
 pub(super) enum SessionEvent {
-    /// Open a connection, and hand it to [`Session::attach`].
+    /// Call [`Session::dial`].
     Dial(SocketAddr),
     /// The handshake has ended, and the metadata server has shown this stamp.
     Opened(ClusterStamp),
@@ -79,7 +86,13 @@ pub(super) struct Session {
     /// The last redirect since this shard was registered, and how often the present server has refused to register it.
     followed: Option<SocketAddr>,
     refusals: u32,
+    /// So many more servers are asked only once. A silence lasts longer than an election, so a server that knows no master
+    /// after one is probably cut from it too.
+    hurried: usize,
     retry_at: Timestamp,
+    /// When the last connection ended.
+    lost_at: Timestamp,
+    route: MasterRoute,
     /// The generation with which `dialer` has begun.
     generation: u64,
     /// When this shard sends its own heartbeat, unless the master vouches for it by then.
@@ -157,13 +170,14 @@ impl Session {
     ) -> Option<SessionEvent> {
         let now = io.now();
         let Some(dialer) = &self.dialer else {
-            let is_due = may_dial && now >= self.retry_at;
-            return if is_due { self.choose_server(configured).map(SessionEvent::Dial) } else { None };
+            let is_due = may_dial && now >= self.retry_at && !self.rests(configured, now);
+            return if is_due { self.choose_server(configured, now).map(SessionEvent::Dial) } else { None };
         };
         let timeout = if self.registered { REGISTER_TIMEOUT } else { FIND_TIMEOUT };
         if dialer.silent_for(now) > timeout {
             io.close(dialer.conn());
-            let lost = self.lose("no answer", now);
+            let lost = self.end_connection("no answer", true, now);
+            self.hurried = if self.route.is_long_search(now) { 0 } else { self.known(configured).len() - 1 };
             self.retry_at = now; // No further wait.
             Some(lost)
         } else if self.registered {
@@ -174,17 +188,51 @@ impl Session {
         }
     }
 
-    fn choose_server(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
+    /// Whether a long search pauses between two dials.
+    fn rests(&self, configured: &[SocketAddr], now: Timestamp) -> bool {
+        let majority = self.known(configured).len() as u32 / 2 + 1;
+        self.redirect.is_none()
+            && self.route.is_long_search(now)
+            && now.since(self.lost_at) < LONGEST_PAUSE.min(MAJORITY_WITHIN / majority)
+    }
+
+    /// A client may be waiting for this shard to find the master.
+    pub fn hurry(&mut self) {
+        self.route.restart_search();
+    }
+
+    fn choose_server(&mut self, configured: &[SocketAddr], now: Timestamp) -> Option<SocketAddr> {
         let known = self.known(configured);
-        let in_turn = known[self.next.checked_rem(known.len())?];
-        let to = self.redirect.unwrap_or(in_turn);
+        let first = self.next.checked_rem(known.len())?;
+        let mut in_turn = known[first..].iter().chain(&known[..first]).copied();
+        let in_turn = in_turn.find(|addr| !self.route.was_unreached(*addr, FIND_TIMEOUT, now));
+        let to = self.redirect.or(in_turn).unwrap_or(known[first]);
         // If it falls silent, the others are tried before it is tried again.
         self.next = known.iter().position(|addr| *addr == to).unwrap_or(self.next);
         self.redirect = None;
         Some(to)
     }
 
-    pub fn attach(&mut self, dialer: Dialer, addr: SocketAddr, generation: u64) {
+    pub fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr, caller: Caller<'_>, generation: u64) {
+        let dialer = self.route.dial(io, addr, caller);
+        self.attach(dialer, addr, generation);
+    }
+
+    pub fn watch_route(&mut self, io: &mut dyn Io, caller: Caller<'_>) {
+        self.route.tick(io, caller);
+    }
+
+    /// Whether this connection probes the direct path to the master.
+    pub fn is_probe(&self, conn: ConnId) -> bool {
+        self.route.is_probe(conn)
+    }
+
+    pub fn on_probe_frame(&mut self, io: &mut dyn Io, frame: Frame, rules: &Rules) -> Option<SessionEvent> {
+        self.redirect = Some(self.route.on_probe_frame(io, frame, rules)?);
+        Some(self.lose("the direct path works again", io.now()))
+    }
+
+    fn attach(&mut self, dialer: Dialer, addr: SocketAddr, generation: u64) {
         (self.dialer, self.addr, self.generation) = (Some(dialer), Some(addr), generation);
     }
 
@@ -200,6 +248,15 @@ impl Session {
     }
 
     pub fn lose(&mut self, why: &str, now: Timestamp) -> SessionEvent {
+        self.end_connection(why, false, now)
+    }
+
+    fn end_connection(&mut self, why: &str, is_silent: bool, now: Timestamp) -> SessionEvent {
+        if let Some((dialer, addr)) = self.dialer.as_ref().zip(self.addr) {
+            self.route.ended(dialer, addr, is_silent, now);
+        }
+        // The wait for a silent server was pause enough.
+        self.lost_at = if is_silent { Timestamp(0) } else { now };
         if self.registered {
             tracing::info!(why, "lost the metadata server");
         }
@@ -237,7 +294,9 @@ impl Session {
                     dialer.agreed().expect("the handshake has finished").stamp,
                 ));
             }
-            Dialed::Failed(failed) if dialer.is_open() || failed.status == Status::NotEncrypted => {
+            Dialed::Failed(failed)
+                if dialer.is_open() || matches!(failed.status, Status::NotEncrypted | Status::NotMaster) =>
+            {
                 io.close(conn)
             }
             // The server has proved to belong to the cluster, and it is the server that refuses: it gets no reply.
@@ -267,7 +326,12 @@ impl Session {
             self.journals_unanswered = self.journals_unanswered.saturating_sub(1);
         }
         match &reply {
-            CsReply::Registered { .. } => (self.registered, self.followed) = (true, None),
+            CsReply::Registered { .. } => {
+                (self.registered, self.followed, self.hurried) = (true, None, 0);
+                if let Some(master) = self.route.found_master(io.now()) {
+                    tracing::warn!(%master, follower = %self.addr?, "master_relayed");
+                }
+            }
             CsReply::Vouched { round, shards } => {
                 self.rounds.iter().for_each(|rounds| rounds.answered(*round, shards))
             }
@@ -275,13 +339,18 @@ impl Session {
                 // After the loss of a master all shards look for the next one, whose time their handshakes could take.
                 // Until it is elected, the others name the lost one, or none.
                 let is_news = master.is_some() && master != self.followed;
-                if !self.registered && !is_news && self.refusals < ASK_AGAIN {
+                let is_long = self.route.is_long_search(io.now()) && master.is_none();
+                let patience = if is_long { ASK_AGAIN_IN_LONG_SEARCH } else { ASK_AGAIN };
+                if !self.registered && !is_news && self.hurried == 0 && self.refusals < patience {
                     self.refusals += 1;
                     self.asked_at.clear();
                     self.retry_at = io.now().after(RETRY_EVERY);
                     return None;
                 }
-                (self.redirect, self.followed) = (master, master);
+                let relays = self.route.plan_relay(self.dialer.as_ref()?, self.addr?, master, io.now());
+                self.redirect = if relays { self.addr } else { master };
+                self.followed = master;
+                self.hurried = self.hurried.saturating_sub(1);
                 io.close(conn);
                 return Some(self.lose("not the master", io.now()));
             }
@@ -492,5 +561,29 @@ mod tests {
             session.on_reply(&mut io, conn, 0, CsReply::Failed { status, detail, master: Some(lost) });
         }
         assert_eq!(reached, [lost, other, lost, other, lost, other]);
+    }
+
+    #[test]
+    fn a_long_search_dials_less_often_unless_a_client_waits() {
+        let servers = [1, 2, 3].map(|n| SocketAddr::from(([10, 0, 0, n], 2510)));
+        let (mut io, mut session) = (TestIo::new(1), Session::default());
+        let (credentials, peer) = (&wire::auth::Credentials::Open, wire::hello::Peer::Tool);
+        let caller = Caller { credentials, cluster: "c", stamp: ClusterStamp::default(), peer };
+        let dials_in_7_s = [false, false, false, true].map(|is_awaited| {
+            let mut dials = 0;
+            for _ in 0..70 {
+                io.advance(RETRY_EVERY / 2);
+                if is_awaited {
+                    session.hurry();
+                }
+                if let Some(SessionEvent::Dial(to)) = session.watch(&mut io, &servers, true) {
+                    session.dial(&mut io, to, caller, 1);
+                    session.lose("refused", io.now());
+                    dials += 1;
+                }
+            }
+            dials
+        });
+        assert!(matches!(dials_in_7_s, [35, _, 10, 35]), "{dials_in_7_s:?}");
     }
 }

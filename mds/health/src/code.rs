@@ -53,6 +53,9 @@ codes! {
         "start the chunk servers that 'pstorage recovery' names as missing; remove one (rm-cs -f) only if it is lost";
     MdsPathBroken "MDS_PATH_BROKEN" Warning
         "check routes and firewalls between these servers: without the master they may elect no other";
+    MasterPathBroken "MASTER_PATH_BROKEN" Warning
+        "repair the cables, routes, firewalls or MTU between these hosts, in both directions, and restart nothing: they go \
+         through another metadata server until the link works";
     NoChunkServers "NO_CHUNK_SERVERS" Error
         "add a disk (add-disk), or create one (make-cs) and start it (pstorage-csd)";
     CsInactive "CS_INACTIVE" Warning

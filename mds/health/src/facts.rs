@@ -16,6 +16,10 @@ pub struct Facts {
     pub is_counting: bool,
     /// Metadata servers that are not available because their disks hang. Their processes run.
     pub stalled_mds: Vec<MdsId>,
+    /// Metadata servers that are not available because they are cut from the master. Its followers hear them.
+    pub cut_mds: Vec<MdsId>,
+    /// The addresses and names of the hosts that reach the master only through a follower.
+    pub relayed_hosts: Vec<(IpAddr, String)>,
     /// Metadata servers that answer, but stay far behind.
     pub lagging_mds: Vec<MdsId>,
     /// Metadata servers that can't write snapshots, and whose journals fill up.
@@ -155,7 +159,7 @@ pub struct Backup {
 
 impl Facts {
     pub(crate) fn is_down(&self, mds: &MdsInfo) -> bool {
-        !mds.available && !self.stalled_mds.contains(&mds.mds)
+        !mds.available && !self.stalled_mds.contains(&mds.mds) && !self.cut_mds.contains(&mds.mds)
     }
 
     pub(crate) fn placed(&self, cs: CsId) -> Option<&Placed> {

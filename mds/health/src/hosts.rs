@@ -42,7 +42,7 @@ fn entry<'a>(hosts: &'a mut BTreeMap<String, HostStat>, name: &str) -> &'a mut H
 
 /// The cluster records no host name for a metadata server. A chunk server at its address has one, but a master that was
 /// elected after the host went down has never learnt that server's address.
-fn host_of(mds: &MdsInfo, stat: &ClusterStat, facts: &Facts) -> String {
+pub(crate) fn host_of(mds: &MdsInfo, stat: &ClusterStat, facts: &Facts) -> String {
     let ip = mds.addr.ip();
     let present = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped);
     let mut names = present.filter(|cs| cs.shard_addrs.iter().any(|addr| addr.ip() == ip)).map(|cs| &cs.host);

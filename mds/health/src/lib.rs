@@ -15,6 +15,7 @@ mod facts;
 mod headroom;
 mod hosts;
 mod journal;
+mod master_paths;
 mod network;
 mod outage;
 mod policy;

@@ -123,6 +123,13 @@ impl Rules<'_> {
             all.iter().any(|m| m.voter && !m.available && !facts.mds_in_maintenance.contains(&m.mds));
         if is_missed && voting <= voters / 2 + 1 {
             self.raise(Code::QuorumAtRisk, "if one more metadata server fails, the cluster stops");
+            if all.iter().all(|m| m.available || facts.cut_mds.contains(&m.mds)) {
+                self.raised.last_mut().expect("it was just raised").remedy =
+                    "repair the link that MASTER_PATH_BROKEN names, before any other work".into();
+            }
+        }
+        if let Some(cause) = crate::master_paths::cause(self.stat, facts) {
+            self.raise(Code::MasterPathBroken, &cause);
         }
         let lagging = facts.lagging_mds.iter().map(|id| self.mds(*id)).collect();
         self.raise_for(Code::MdsLagging, "far behind the master's log: ", lagging);

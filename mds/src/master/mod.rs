@@ -281,6 +281,11 @@ impl Master {
         self.health.paths.mds_report(from, down, cx);
     }
 
+    /// A metadata server reports the others that answer it.
+    pub fn peers_heard(&mut self, heard: &[wire::master_route::PeerHeard], cx: &Context<'_>) {
+        self.health.master_paths.note_heard(heard, cx);
+    }
+
     /// Brings what [`Report::health`] reads up to date, as far as a few milliseconds of work can.
     fn survey(&mut self, is_asked_for: bool, cx: &Context<'_>) {
         self.health.policies.advance(cx.state);

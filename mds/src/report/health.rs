@@ -63,6 +63,8 @@ impl Report<'_, '_> {
             waiting,
             is_counting: self.is_counting(),
             stalled_mds: self.quorum.stalled(cx),
+            cut_mds: watch.master_paths.cut_mds(cx),
+            relayed_hosts: watch.master_paths.relayed_hosts(cx),
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),
             refuses_metadata: self.quorum.disks_are_full(cx),

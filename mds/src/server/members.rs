@@ -57,7 +57,17 @@ impl Server {
         }
     }
 
-    /// Tells the master to which other servers this one has no connection: the master can't see that.
+    /// The master, if this server may relay connections to it.
+    pub(super) fn master_to_relay_to(&self) -> Option<(MdsId, SocketAddr)> {
+        let master = self.consensus.leader().filter(|id| *id != self.me)?;
+        let may_relay = self.state.level().has(Feature::MasterRelays)
+            && !self.removed.contains(&self.me)
+            && self.state.cluster().may_relay(self.me, master);
+        Some((master, client_addr_of(master, &self.state, &self.config).filter(|_| may_relay)?))
+    }
+
+    /// Tells the master to which other servers this one has no connection, and which ones it hears: the master can't see
+    /// that.
     pub(super) fn report_peers_down(&mut self, io: &mut dyn Io) {
         if io.now() < self.report_peers_at || !self.state.level().has(Feature::HealthReports) {
             return;
@@ -70,6 +80,10 @@ impl Server {
         if let Some(conn) = self.net.line(master).filter(|_| !down.is_empty()) {
             let frame = Frame::new(Head::new(Kind::PeersDown, 0), &wire::encode!(&down), Buf::empty());
             self.net.send(conn, &frame, io);
+        }
+        if let Some(conn) = self.net.line(master).filter(|_| self.state.level().has(Feature::MasterRelays)) {
+            let heard = wire::encode!(&self.net.peers_heard(io.now()));
+            self.net.send(conn, &Frame::new(Head::new(Kind::PeersHeard, 0), &heard, Buf::empty()), io);
         }
     }
 

@@ -46,6 +46,7 @@ use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
 use std::time::Duration;
 use wire::hello::{Peer, Rules};
+use wire::master_route::PeerHeard;
 use wire::mds_api::{KeyStep, MdsLoad};
 use wire::{Frame, Head, Kind, MdsId, Status};
 
@@ -238,6 +239,7 @@ impl Server {
                 self.on_net(events, io);
             }
             Event::Closed { conn, why } => {
+                self.net.end_relay(conn, io);
                 let events = self.net.on_closed(conn, &why, io.now());
                 self.on_net(events, io);
             }
@@ -316,6 +318,7 @@ impl Server {
             self.consensus.snapshot_failed(late);
         }
         self.inbox.sweep(io.now());
+        self.net.set_relay_target(self.master_to_relay_to(), io);
         self.report_peers_down(io);
         let output = self.usage_file.tick(&self.state, io);
         self.send_usage(output, io);
@@ -715,6 +718,11 @@ impl Server {
                     }
                 })
             }
+            (Kind::PeersHeard, Peer::Mds { .. }) => wire::decode!(Vec<PeerHeard>, &frame.meta).map(|heard| {
+                if let (Some(master), cx) = self.lend(io) {
+                    master.peers_heard(&heard, &cx);
+                }
+            }),
             (Kind::UsagePart, Peer::Mds { mds, .. }) => wire::decode!(u64, &frame.meta)
                 .map(|offset| self.usage_file.on_peer(mds, offset, frame.payload.clone(), &self.state, io)),
             (Kind::Clock, Peer::Mds { mds, .. }) => Ok(self.on_clock(conn, ClockOwner::Mds(mds), &frame, io)),

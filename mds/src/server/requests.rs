@@ -27,7 +27,7 @@ impl Server {
                 matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)))
             }
         };
-        if is_secret && io.channel(conn) == Channel::Plain {
+        if is_secret && self.net.channel(conn, io) == Channel::Plain {
             let detail = "passwords and keys are changed through TLS only".to_string();
             self.lend(io).1.refuse(Asker { conn, head: frame.head }, Status::NotEncrypted, detail);
             return Ok(());

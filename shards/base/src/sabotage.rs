@@ -333,6 +333,12 @@ pub enum Sabotage {
     WitnessLeads,
     /// A primary takes a replica for slow after any delay.
     DistanceIsSlow,
+    /// A follower relays no session to the master.
+    FollowersRelayNothing,
+    /// A relayed session never returns to the direct path.
+    StayOnRelay,
+    /// The master calls a metadata server down that the others still hear.
+    IgnorePeersHeard,
 }
 
 impl Sabotage {

@@ -17,6 +17,9 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = decode!(hello::Challenge, bytes);
     let _ = decode!(Option<auth::Proof>, bytes);
     let _ = decode!(join::SaltReply, bytes);
+    let _ = decode!(wire::master_route::RelayToMaster, bytes);
+    let _ = decode!(wire::master_route::RelayedFrom, bytes);
+    let _ = decode!(Vec<wire::master_route::PeerHeard>, bytes);
     if bytes.len() < HEAD_BYTES {
         return;
     }

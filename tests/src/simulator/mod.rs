@@ -27,6 +27,7 @@ mod full_cluster;
 mod guests;
 mod hard_disks;
 mod heartbeats;
+mod host_links;
 mod hosts;
 mod housekeeping;
 mod keepers;

@@ -123,6 +123,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("rack-returns", super::progress::links::rack_returns),
     ("packets-are-lost", super::progress::links::packets_are_lost),
     ("all-stall-alike", super::progress::all_stall_alike),
+    ("host-is-cut-from-master", super::host_links::host_is_cut_from_master),
+    ("hosts-are-cut-from-each-other", super::host_links::hosts_are_cut_from_each_other),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

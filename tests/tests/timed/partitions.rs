@@ -126,6 +126,30 @@ fn a_client_that_is_cut_from_one_chunk_server_goes_on_and_is_reported() {
     heal_and_check(&c, load);
 }
 
+#[test]
+fn hosts_that_are_cut_from_the_master_go_through_a_follower_until_the_links_work() {
+    let _alone = alone();
+    let (c, load) = begin("follower", Shape { cs: 3, clients: 1, ..Shape::default() });
+    let master = c.master();
+    let cut = Line { cut: true, ..Line::default() };
+    c.line(&format!("mds{master}"), "client1", cut);
+    c.line("cs1", &format!("mds{master}"), cut);
+    c.line("admin", &format!("mds{master}"), cut);
+    std::fs::create_dir(c.mnt(1).join("d")).expect("the master makes it");
+    let is_named = |text: &str, host| text.contains(&format!("({})", c.addr(host)));
+    wait_until("both links to be named", SOON, || {
+        let health = c.admin(&["health"]).text;
+        health.contains("MASTER_PATH_BROKEN") && is_named(&health, "cs1") && is_named(&health, "client1")
+    });
+    assert!(load.progresses(300, SOON), "requests don't go on{}", c.logs());
+    let stat = c.stat();
+    assert_eq!(stat["cs"][0]["status"], "active");
+    assert_eq!(stat["mds"][master - 1]["master"], true);
+    c.switch.heal();
+    wait_until("the direct paths", SOON, || !c.admin(&["health"]).text.contains("MASTER_PATH_BROKEN"));
+    heal_and_check(&c, load);
+}
+
 /// Its session ends after 30 s, but nobody else opens its files for writing, so it may go on with them.
 #[test]
 #[ignore = "takes eleven minutes"]

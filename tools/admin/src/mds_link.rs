@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use wire::auth::{Credentials, Member};
 use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
+use wire::master_route::RelayToMaster;
 use wire::mds_api::{
     ChunkMap, ClusterStat, Event, ExplainTarget, Explanation, FileAttr, MdsReply, MdsRequest, Release,
     mds_to_try,
@@ -64,6 +65,17 @@ const KEPT_SHARDS: usize = 16;
 /// How long a connection is used: new keys of the cluster are only seen on a new one.
 const KEEP_LINE: Duration = Duration::from_secs(10);
 
+/// How long a follower relays before the direct path to the master is tried again.
+const KEEP_RELAY: Duration = Duration::from_secs(30);
+
+/// The follower through which this host reaches the master ([`wire::master_route`]).
+#[derive(Clone, Copy)]
+struct Relay {
+    follower: SocketAddr,
+    master: SocketAddr,
+    since: Instant,
+}
+
 /// What is at the address of a metadata server.
 pub enum Presence {
     /// It has taken the connection and not answered, as when it starts, is overloaded or changes its keys.
@@ -92,6 +104,7 @@ pub struct MdsLink {
     rules: Rules,
     known: Vec<SocketAddr>,
     master: Option<Line>,
+    relay: Option<Relay>,
     /// The newest generation of the cluster's keys that a server has shown us.
     newest_generation: u32,
     shards: HashMap<SocketAddr, BlockingConn>,
@@ -113,6 +126,7 @@ impl MdsLink {
             rules: Rules::default(),
             known: known.to_vec(),
             master: None,
+            relay: None,
             newest_generation: 0,
             shards: HashMap::new(),
             answer: ANSWER,
@@ -151,7 +165,7 @@ impl MdsLink {
     pub fn another(&self) -> MdsLink {
         let taken_out = self.rules.taken_out.clone();
         let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
-        MdsLink { token: self.token.clone(), etc: self.etc.clone(), ..link }
+        MdsLink { token: self.token.clone(), etc: self.etc.clone(), relay: self.relay, ..link }
     }
 
     /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
@@ -246,8 +260,20 @@ impl MdsLink {
         self.master = None;
     }
 
-    /// Connects and authenticates: encrypted if this link sends secrets there, or if the cluster requires it.
+    /// Connects and authenticates, through a follower if that is the way to this server.
     fn connect(&self, to: SocketAddr, server: Server) -> Result<Reached, ConnectError> {
+        let Some(relay) = self.relay.filter(|relay| relay.master == to) else {
+            return self.connect_directly(to, server);
+        };
+        let (mut conn, ..) = self.connect_directly(relay.follower, Server::Mds)?;
+        conn.send(&RelayToMaster { master: to }.frame().into_raw()).map_err(ConnectError::Send)?;
+        // A follower that does not relay closes the connection.
+        while receive(&mut conn, CONNECT)?.head.kind != Kind::Relayed {}
+        self.authenticate(conn, Server::Mds)
+    }
+
+    /// Encrypted if this link sends secrets there, or if the cluster requires it.
+    fn connect_directly(&self, to: SocketAddr, server: Server) -> Result<Reached, ConnectError> {
         if !self.seals || server == Server::Any {
             let plain = BlockingConn::connect(to, wire::framing, CONNECT).map_err(ConnectError::Io)?;
             match self.authenticate(plain, server) {
@@ -369,14 +395,19 @@ impl MdsLink {
         let free_until = Instant::now() + BUSY_WAIT;
         // All tries have the same number, by which a master knows what an earlier one has done.
         let number = request_number();
+        self.relay.take_if(|relay| relay.since.elapsed() > KEEP_RELAY);
         loop {
             let mut tried = Vec::new();
+            // Followers that could relay to the master that they have named, and servers that this host can't reach.
+            let mut relays: Vec<Relay> = Vec::new();
+            let mut unreached = Vec::new();
             let mut candidates: Vec<SocketAddr> =
                 self.master.iter().map(|line| line.addr).chain(self.known.clone()).collect();
             let mut at = 0;
             while at < candidates.len() && at < 12 {
                 let addr = candidates[at];
                 at += 1;
+                let next = at;
                 let asked_at = Instant::now();
                 match self.ask_numbered(addr, request, number) {
                     // The master goes on where it was when the request is repeated at once.
@@ -394,7 +425,14 @@ impl MdsLink {
                         if Instant::now() < long_until {
                             deadline += asked_at.elapsed();
                         }
-                        if let Some(master) = master.filter(|m| !candidates[at..].contains(m)) {
+                        let can_relay = self.stamp().level.has(wire::Feature::MasterRelays);
+                        if let Some(master) = master.filter(|_| can_relay) {
+                            relays.push(Relay { follower: addr, master, since: Instant::now() });
+                        }
+                        let is_untried = |m: &SocketAddr| !(can_relay && unreached.contains(m));
+                        if let Some(master) =
+                            master.filter(|m| !candidates[at..].contains(m) && is_untried(m))
+                        {
                             candidates.insert(at, master);
                         }
                     }
@@ -418,9 +456,26 @@ impl MdsLink {
                     {
                         at -= 1; // Once more, with the newer certificate.
                     }
-                    Err(error) => tried.push((addr, error)),
+                    Err(error) => {
+                        unreached.extend(error.status().is_none().then_some(addr));
+                        // The failure of a relay says nothing new about the master.
+                        let is_relayed = self.relay.is_some_and(|relay| relay.master == addr);
+                        if !is_relayed || error.status().is_some() || tried.iter().all(|(of, _)| *of != addr)
+                        {
+                            tried.push((addr, error));
+                        }
+                    }
                 }
                 self.master = None;
+                // A server that is asked once more keeps its way.
+                if at == next {
+                    self.relay.take_if(|relay| relay.master == addr);
+                    if let Some(found) = relays.iter().position(|relay| unreached.contains(&relay.master)) {
+                        let relay = relays.remove(found);
+                        candidates.insert(at, relay.master);
+                        self.relay = Some(relay);
+                    }
+                }
             }
             let search = NoMaster { cluster: self.cluster.clone(), tried };
             if search.is_permanent() || Instant::now() > deadline {

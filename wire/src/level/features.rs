@@ -109,6 +109,7 @@ features! {
     L9 CopyTurns "giving copies the time that the clients of another server leave";
     L9 GuestReports "reporting guests that have no disk";
     L9 LinkProbes "probing the links between hosts, and reporting lost packets";
+    L9 MasterRelays "reaching the master through another metadata server";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 Sites "a witness, or two sites";

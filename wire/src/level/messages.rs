@@ -34,6 +34,7 @@ impl Kind {
             Clock => 8,
             CommitNotes => 9,
             UsagePart | Site => 10,
+            RelayToMaster | RelayedFrom | PeersHeard => 10,
         }
     }
 }

@@ -36,6 +36,9 @@ impl Kind {
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart | Site => Roles::MDS,
+            // The master judges the sender by its own handshake.
+            RelayToMaster => Roles::EVERY,
+            RelayedFrom | PeersHeard => Roles::MDS,
             Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.

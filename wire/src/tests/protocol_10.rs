@@ -2,6 +2,7 @@
 
 use super::golden::{Sample, sample};
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
+use crate::master_route::{PeerHeard, RelayToMaster, RelayedFrom};
 use crate::mds_api::{
     ClientNote, FenceRequest, GuestReport, VolumeReply, VolumeRequest, WhatIfReply, WhatIfRequest,
 };
@@ -83,6 +84,12 @@ pub(super) fn samples() -> Vec<Sample> {
             "FenceRequest::UnfenceUnlessGuests",
             FenceRequest::UnfenceUnlessGuests { host: "a".into(), by: "b".into() },
         ),
+        sample("RelayToMaster", RelayToMaster { master: ([10, 0, 0, 1], 2510).into() }),
+        sample(
+            "RelayedFrom",
+            RelayedFrom { follower: MdsId(2), addr: ([10, 0, 0, 3], 4).into(), certificate: Some([5; 32]) },
+        ),
+        sample("PeersHeard", vec![PeerHeard { mds: MdsId(1), ago_ms: 2 }]),
         Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
         Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
         sample("HostRequest::Sites", mds_api::HostRequest::Sites { probes: true }),

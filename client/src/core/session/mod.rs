@@ -1,4 +1,5 @@
-//! The session with the metadata service: one connection to the master, found among the known addresses.
+//! The session with the metadata service: one connection to the master, found among the known addresses. A follower
+//! relays it while the direct path is broken ([`MasterRoute`]).
 //!
 //! | file | subject |
 //! |---|---|
@@ -42,14 +43,17 @@ use shards::{Buf, ConnId, Io, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::dialer::{Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
+use wire::master_route::MasterRoute;
 use wire::mds_api::{ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
 use wire::rights::Subtree;
 use wire::{ClientId, ClusterStamp, FeatureLevel, FileId, Frame, Head, Kind, LeaseId, Status, encode};
 
 /// Pause after all servers were tried in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// The same in a long search, while no request waits.
+const IDLE_ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// If the wall clock gains more than this between two ticks, the host has slept, or the clock was set.
 const SLEPT_MS: u64 = 1000;
 /// How often an idle client of a fenced host asks for a session.
@@ -93,6 +97,9 @@ pub enum SessionEvent {
 pub struct Session {
     state: SessionState,
     servers: Servers,
+    route: MasterRoute,
+    /// The end of a pause in a long search.
+    rests_until: Option<Timestamp>,
     mds_list: discovery::mds_list::Writer,
     link: Option<Link>,
     calls: MdsCalls,
@@ -171,6 +178,8 @@ impl Session {
         Session {
             state: SessionState::Connecting,
             servers,
+            route: MasterRoute::default(),
+            rests_until: None,
             mds_list: Default::default(),
             link: None,
             calls: MdsCalls::default(),
@@ -368,15 +377,42 @@ impl Session {
         if self.link.is_some() || self.is_closed {
             return;
         }
-        let Some(addr) = self.servers.next(env.io.now()) else { return };
+        let Some(addr) = self.route.planned_relay().or_else(|| self.servers.next(env.io.now())) else {
+            return;
+        };
+        self.rests_until = None;
         self.generation += 1;
         let peer =
             self.client().map_or(Peer::Tool, |client| Peer::Client { client, generation: self.generation });
         let (credentials, cluster) = (&env.config.credentials, &env.config.cluster);
-        let dialer =
-            Dialer::dial(env.io, addr, Caller { credentials, cluster, stamp: self.stamp, peer }, Callee::Mds);
+        let dialer = self.route.dial(env.io, addr, Caller { credentials, cluster, stamp: self.stamp, peer });
         env.counters.stats.mds_connects += 1;
         self.link = Some(Link::new(dialer, addr, Phase::Handshake { since: env.io.now() }));
+    }
+
+    /// Ends the pause of a long search when it is over, or when a request waits.
+    pub fn search_on(&mut self, env: &mut SessionEnv, is_awaited: bool) {
+        if self.rests_until.is_some_and(|until| is_awaited || env.io.now() >= until) {
+            self.connect(env);
+        }
+    }
+
+    /// Whether this connection probes the direct path to the master.
+    #[inline]
+    pub fn is_path_probe(&self, conn: ConnId) -> bool {
+        self.route.is_probe(conn)
+    }
+
+    pub fn on_path_probe_frame(&mut self, env: &mut SessionEnv, frame: Frame) {
+        // A client that has closed its session could not open the direct connection.
+        if !self.is_closed
+            && let Some(master) = self.route.on_probe_frame(env.io, frame, &self.rules)
+        {
+            self.link = None;
+            self.calls.connection_ended();
+            self.servers.expect_master_at(master);
+            self.connect(env);
+        }
     }
 
     pub fn on_closed(&mut self, env: &mut SessionEnv, why: String) {
@@ -385,8 +421,20 @@ impl Session {
 
     /// The connection is useless: goes on to the server named as master, or to the next, or pauses.
     fn leave_server(&mut self, env: &mut SessionEnv, failure: Failure) {
+        self.leave(env, failure, false);
+    }
+
+    fn leave(&mut self, env: &mut SessionEnv, mut failure: Failure, is_silent: bool) {
         let Some(link) = self.link.take() else { return };
+        let now = env.io.now();
         env.io.close(link.dialer.conn());
+        if failure.master.is_some() && self.route.plan_relay(&link.dialer, link.addr, failure.master, now) {
+            failure.master = None;
+        }
+        self.route.ended(&link.dialer, link.addr, is_silent, now);
+        if is_silent {
+            self.servers.fell_silent(link.addr, now);
+        }
         let has_tried_all = self.servers.failed(link.addr, failure);
         self.calls.connection_ended();
         if let Some(status) =
@@ -395,6 +443,11 @@ impl Session {
             self.wake_waiting(Timestamp(u64::MAX), Err(ClientError::refused(status, self.tried())));
         }
         match has_tried_all {
+            true if self.route.is_long_search(now) => {
+                // A new master waits for a session only as long as its leases last.
+                let bound = self.client().map_or(IDLE_ROUND_PAUSE, |_| self.lease_timeout / 8);
+                self.rests_until = Some(now.after(IDLE_ROUND_PAUSE.min(bound)));
+            }
             true => env.timers.set(env.io, ROUND_PAUSE, Action::ConnectToMds),
             false => self.connect(env),
         }
@@ -576,8 +629,9 @@ impl Session {
 
     fn confirm(&mut self, io: &mut dyn Io, client: ClientId, revoked: Vec<LeaseId>) {
         let link = self.link.as_mut().expect("the answer came over it");
+        let addr = link.addr;
         if std::mem::replace(&mut link.phase, Phase::Ready) != Phase::Ready {
-            tracing::info!(addr = %link.addr, "mds_ready");
+            tracing::info!(%addr, "mds_ready");
         }
         if self.fence.take().is_some() {
             tracing::info!("host_unfenced");
@@ -586,6 +640,9 @@ impl Session {
         self.state.enter(SessionState::Valid { client, confirmed: link.probed_at });
         self.follow_stamp(io);
         self.servers.found_master();
+        if let Some(master) = self.route.found_master(io.now()) {
+            tracing::warn!(%master, follower = %addr, "master_relayed");
+        }
         self.events.push_back(SessionEvent::Confirmed { is_renewal, revoked });
         if is_renewal {
             self.calls
@@ -663,6 +720,8 @@ impl Session {
     pub fn tick(&mut self, env: &mut SessionEnv) {
         self.notice_sleep(env);
         self.watch_link(env);
+        let (credentials, cluster) = (&env.config.credentials, &env.config.cluster);
+        self.route.tick(env.io, Caller { credentials, cluster, stamp: self.stamp, peer: Peer::Tool });
         if self.link.as_ref().is_none_or(|link| link.phase != Phase::Probing) {
             self.fail_fenced_calls(env.io, u64::MAX);
         }
@@ -688,7 +747,7 @@ impl Session {
         let (now, limit) = (env.io.now(), env.config.silence);
         if let Phase::Handshake { since } = link.phase {
             if now.since(since) > CONNECT_WITHIN {
-                self.leave_server(env, format!("no answer within {} ms", CONNECT_WITHIN.as_millis()).into());
+                self.leave(env, format!("no answer within {} ms", CONNECT_WITHIN.as_millis()).into(), true);
             }
             return;
         }
@@ -698,8 +757,7 @@ impl Session {
         let silence =
             owed_since.map_or(Duration::ZERO, |sent| now.since(sent).min(link.dialer.silent_for(now)));
         if silence > limit {
-            self.servers.fell_silent(link.addr, now);
-            self.leave_server(env, format!("silent for {} ms", silence.as_millis()).into());
+            self.leave(env, format!("silent for {} ms", silence.as_millis()).into(), true);
         } else if link.probe.is_none()
             && self.fence.is_none()
             && now.since(link.probed_at) >= KEEP_ALIVE.min(self.lease_timeout / 4)

@@ -53,6 +53,10 @@ impl Servers {
         self.hint = self.addrs.first().copied();
     }
 
+    pub fn expect_master_at(&mut self, addr: SocketAddr) {
+        self.hint = Some(addr);
+    }
+
     /// The presumed master, or the next server in turn, except one that has just fallen silent: a vain attempt to connect
     /// takes longer than the others need to elect a master.
     pub fn next(&mut self, now: Timestamp) -> Option<SocketAddr> {

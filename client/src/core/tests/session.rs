@@ -88,6 +88,29 @@ fn a_master_that_vanishes_is_left_for_another_server_and_one_that_lets_wait_is_n
 }
 
 #[test]
+fn a_long_search_for_the_master_pauses_unless_a_request_waits() {
+    let mut rig = Rig::in_session(10);
+    break_connection(&mut rig);
+    rig.with(|cx| {
+        let (session, mut env) = cx.session_with_env();
+        session.connect(&mut env);
+    });
+    rig.io.advance(TICK * 100);
+    break_connection(&mut rig);
+    let ticks_until_dial = |rig: &mut Rig| {
+        (1..20).find(|_| {
+            rig.io.advance(TICK);
+            rig.with(events::tick);
+            rig.core.session.conn().is_some()
+        })
+    };
+    assert_eq!(ticks_until_dial(&mut rig), Some(10));
+    break_connection(&mut rig);
+    rig.ask(MdsRequest::StatFs);
+    assert_eq!(ticks_until_dial(&mut rig), Some(1));
+}
+
+#[test]
 fn a_host_that_has_slept_does_not_trust_its_session_before_it_has_asked_again() {
     let mut rig = Rig::in_session(10);
     rig.with(|cx| {

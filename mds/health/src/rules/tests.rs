@@ -139,6 +139,12 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MetadataOutdated, "degraded", "older", |_, f| f.is_old_copy = true),
         (RecoveryWaiting, "degraded", "recovered", |_, f| f.recovery_waits = true),
         (MdsPathBroken, "degraded", ") can't reach MDS#3", |_, f| f.mds_paths = vec![(MdsId(2), MdsId(3))]),
+        (MasterPathBroken, "degraded", "the master on 10.0.0.1 and 10.0.0.2, host4 (10.0.1.4)", |s, f| {
+            s.mds[0].master = true;
+            s.mds[1].available = false;
+            f.cut_mds = vec![MdsId(2)];
+            f.relayed_hosts = vec![([10, 0, 1, 4].into(), "host4".into())];
+        }),
         (NoChunkServers, "unknown", "no chunk server", |s, _| (s.status, s.cs) = ("unknown".into(), vec![])),
         (CsInactive, "degraded", "inactive: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Inactive),
         (CsOffline, "degraded", "offline: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Offline),

@@ -3,6 +3,7 @@
 
 mod loops;
 mod losses;
+mod master_paths;
 mod paths;
 mod policies;
 mod waits;
@@ -11,6 +12,7 @@ use crate::master::servers::Servers;
 use crate::server::Context;
 use health::{Code, Journal};
 use loops::Loops;
+use master_paths::MasterPaths;
 use paths::Paths;
 
 use policies::Policies;
@@ -30,6 +32,7 @@ const SCRUB_REPORT_LASTS: Duration = Duration::from_secs(70);
 #[derive(Default)]
 pub struct HealthWatch {
     pub paths: Paths,
+    pub master_paths: MasterPaths,
     pub waits: Waits,
     pub loops: Loops,
     pub losses: losses::Losses,

@@ -1,0 +1,129 @@
+//! Links between whole hosts are cut, in one direction or in both. Each of five hosts has a chunk server, three have a
+//! metadata server, and one has the guest. No request waits long, the master stays, no replica moves, nobody is called down,
+//! and `health` names a link to the master for as long as it is broken.
+
+use super::plan::{DiskKind, Place};
+use super::timed_guest::{Guest, MAX_WAIT, SECOND};
+use mds::MdsNode;
+use shards::sim::CrashKind;
+use std::collections::BTreeSet;
+use wire::CsId;
+use wire::mds_api::{HealthCondition, MdsReply, MdsRequest, Overview};
+
+const MDS: usize = 3;
+
+struct Hosts {
+    guest: Guest,
+    /// The host of the master, and that of the guest.
+    master: usize,
+    home: usize,
+}
+
+impl Hosts {
+    fn new(seed: u64) -> Result<Hosts, String> {
+        let mut guest = Guest::with_servers(seed, DiskKind::Ssd, 5..6)?;
+        guest.max_later_wait = MAX_WAIT;
+        let cluster = &guest.cluster;
+        let leads =
+            |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
+        let master = (0..MDS).find(leads).ok_or("there is no master")?;
+        Ok(Hosts { guest, master, home: 0 })
+    }
+
+    fn followers(&self) -> [usize; 2] {
+        [1, 2].map(|n| (self.master + n) % MDS)
+    }
+
+    fn places(&self, host: usize) -> Vec<Place> {
+        let mds = (host < MDS).then_some(Place::Mds(host));
+        let guest = (host == self.home).then_some(Place::Client(0));
+        [Place::Cs(host)].into_iter().chain(mds).chain(guest).collect()
+    }
+
+    /// The seed chooses the directions.
+    fn cut(&mut self, one: usize, other: usize, seed: u64) {
+        let directions = [0..1, 1..2, 0..2][seed as usize % 3].clone();
+        for &(from, to) in &[(one, other), (other, one)][directions] {
+            for from in self.places(from) {
+                for to in self.places(to) {
+                    let cluster = &mut self.guest.cluster;
+                    cluster.world.cut_one_way(cluster.ip(from), cluster.ip(to));
+                }
+            }
+        }
+    }
+
+    fn holders(&mut self) -> Result<Vec<BTreeSet<CsId>>, String> {
+        Ok(self.guest.maps()?.iter().map(|map| map.grant.replicas.iter().map(|r| r.cs).collect()).collect())
+    }
+
+    fn elections(&mut self) -> Result<usize, String> {
+        Ok(self.guest.cluster.events()?.iter().filter(|event| event.ends_with("became master")).count())
+    }
+
+    /// Returns what `health` says of links to the master.
+    fn nobody_is_down(&mut self) -> Result<Option<HealthCondition>, String> {
+        let MdsReply::Overview(overview) = self.guest.cluster.ask(MdsRequest::Overview)? else {
+            return Err("no overview".into());
+        };
+        let Overview { health, outage, .. } = *overview;
+        match outage {
+            Some(outage) => Err(format!("all hosts run, and health says: {}", outage.summary)),
+            None => Ok(health.conditions.into_iter().find(|raised| raised.code == "MASTER_PATH_BROKEN")),
+        }
+    }
+
+    /// With `restarts`, the guest and the chunk server of its host begin anew behind the cut.
+    fn survive(mut self, links: &[(usize, usize)], restarts: bool, seed: u64) -> Result<(), String> {
+        let before = (self.holders()?, self.elections()?);
+        links.iter().for_each(|&(one, other)| self.cut(one, other, seed));
+        if restarts {
+            self.guest.cluster.crash(Place::Cs(self.home), CrashKind::Process);
+            self.guest.cluster.start(Place::Cs(self.home));
+            self.guest.works_for(MAX_WAIT)?;
+            self.guest.restarts()?;
+        }
+        // Longer than a session lasts without the master.
+        self.guest.works_for(if restarts { MAX_WAIT } else { 15 * SECOND })?;
+        let cause = self.nobody_is_down()?.map(|raised| raised.cause).unwrap_or_default();
+        for host in 0..self.guest.cluster.cs.len() {
+            if cause.contains(&format!("host{} (", host + 1)) != links.contains(&(self.master, host)) {
+                return Err(format!("the links {links:?} are cut, and health says '{cause}'"));
+            }
+        }
+        self.guest.cluster.world.heal_all();
+        self.guest.works_for(8 * SECOND)?;
+        if let Some(raised) = self.nobody_is_down()? {
+            return Err(format!("all links work, and health says '{}'", raised.cause));
+        }
+        self.guest.recovers()?;
+        let after = (self.holders()?, self.elections()?);
+        if after == before {
+            Ok(())
+        } else {
+            Err(format!("replicas and elections were {before:?}, and are {after:?}"))
+        }
+    }
+}
+
+pub fn host_is_cut_from_master(seed: u64) -> Result<(), String> {
+    let mut hosts = Hosts::new(seed)?;
+    let (master, [follower, other_follower]) = (hosts.master, hosts.followers());
+    let (home, links) = match seed % 4 {
+        1 => (follower, vec![(master, follower)]),
+        2 => (3, vec![(master, 3)]),
+        3 => (master, vec![(master, follower)]),
+        // No server could lead that all hosts reach.
+        _ => (3, vec![(master, 3), (follower, 3), (other_follower, 4)]),
+    };
+    hosts.home = home;
+    hosts.survive(&links, matches!(seed % 12, 5 | 6), seed)
+}
+
+pub fn hosts_are_cut_from_each_other(seed: u64) -> Result<(), String> {
+    let mut hosts = Hosts::new(seed)?;
+    let [follower, other_follower] = hosts.followers();
+    let link = [(follower, other_follower), (follower, 3), (3, follower), (3, 4)][seed as usize % 4];
+    hosts.home = link.0;
+    hosts.survive(&[link], false, seed)
+}
