@@ -327,6 +327,8 @@ pub enum Sabotage {
     SplitStaysUndecided,
     /// A site that lacks chunks can win a split.
     StaleSiteWins,
+    /// Stale replicas take over when all that are in sync are down.
+    StaleSiteTakesOver,
     /// One link that fails makes a site lose.
     OneLinkSplits,
     /// A witness stays the master.

@@ -115,6 +115,8 @@ pub(super) struct Net {
     /// Cut links by source and destination, with the generation of the cut.
     cuts: BTreeMap<(IpAddr, IpAddr), u64>,
     pub weather: BTreeMap<IpAddr, Weather>,
+    /// The site of an address, and its distance from the others.
+    pub sites: BTreeMap<IpAddr, (usize, Duration)>,
     /// The largest frame that passes, by source and destination.
     pub mtus: BTreeMap<(IpAddr, IpAddr), usize>,
     /// One packet in this many is lost, by source and destination.

@@ -369,6 +369,11 @@ impl World {
         self.net.losses.insert((from, to), one_in);
     }
 
+    /// A packet between two sites takes the larger of their distances. An address without a site is near to all.
+    pub fn set_site(&mut self, ip: IpAddr, site: usize, distance: Duration) {
+        self.net.sites.insert(ip, (site, distance));
+    }
+
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
         if weather == Weather::default() {
@@ -636,6 +641,11 @@ impl World {
     /// Additional delay of a packet due to the network problems of its link, and at both of its ends.
     fn weather_delay(&mut self, (from, to): (IpAddr, IpAddr), bytes: usize, lost: &mut u32) -> Duration {
         let mut wait = self.loss_delay(self.net.losses.get(&(from, to)).copied().unwrap_or(0), lost);
+        if let [Some(one), Some(other)] = [from, to].map(|ip| self.net.sites.get(&ip))
+            && one.0 != other.0
+        {
+            wait += one.1.max(other.1);
+        }
         for ip in [from, to] {
             let Some(&weather) = self.net.weather.get(&ip) else { continue };
             wait += weather.delay + self.loss_delay(weather.loses_one_in, lost);

@@ -162,6 +162,7 @@ impl Cluster {
                 world.set_wall_offset_ms(host, rng.between(0, 120_000) as i64 - 60_000);
             }
         }
+        let rooms = if shape.has_sites { 2 } else { 1 };
         let shape = shape.clone();
         Cluster {
             world,
@@ -192,7 +193,7 @@ impl Cluster {
             has_tenants: options.tenants,
             upgrade: Default::default(),
             slow_after: Duration::from_secs(1),
-            rooms: 1,
+            rooms,
             shard_capacity_bytes: 1 << 30,
         }
     }
@@ -301,6 +302,7 @@ impl Cluster {
             return;
         }
         self.world.note(|_| format!("{place:?} starts"));
+        self.put_into_room(place);
         match place {
             Place::Mds(n) => {
                 let (me, uuid) = (self.peers[n], "00".repeat(16));
@@ -321,6 +323,7 @@ impl Cluster {
                 control.journal_bytes = 1 << 20;
                 let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), self.admin_key());
                 config.foundation = self.foundation();
+                self.place_mds(n, &mut config);
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
                 self.world.start(self.mds[n], MdsNode::new(config));
             }

@@ -58,6 +58,7 @@ pub mod scenarios;
 mod shared_pages;
 mod sharers;
 mod shrink;
+mod sites;
 mod small_files;
 mod snapshots;
 mod space;
@@ -155,6 +156,7 @@ impl Options {
         plan.shape.cs = self.servers.map_or(plan.shape.cs, |servers| servers.max(plan.shape.cs));
         plan.shape.lanes = self.lanes.or(plan.shape.lanes);
         plan.choose_encoding(self.encoded);
+        sites::choose(&mut plan, self.chaos);
         plan
     }
 }

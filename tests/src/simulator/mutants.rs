@@ -200,6 +200,13 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (SecondaryReturnsHoles, Quick, Coding, 1),
     (ReadBaseAfterWrite, Quick, Coding, 5),
     (DropChunkWithData, Quick, Usual, 1),
+    (SplitByChunk, Quick, Scenario(super::sites::scenarios::rooms_split), 1),
+    (SplitStaysUndecided, Quick, Scenario(super::sites::scenarios::rooms_split), 1),
+    (StaleSiteWins, Quick, Scenario(super::sites::scenarios::rooms_split_again), 1),
+    (StaleSiteTakesOver, Quick, Scenario(super::sites::scenarios::survivor_is_lost), 1),
+    (OneLinkSplits, Quick, Scenario(super::sites::scenarios::one_link_between_rooms), 1),
+    (WitnessLeads, Quick, Scenario(super::sites::scenarios::lead_stays_in_a_room), 1),
+    (DistanceIsSlow, Quick, Scenario(super::sites::scenarios::lead_stays_in_a_room), 1),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {

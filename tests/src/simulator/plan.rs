@@ -74,6 +74,8 @@ pub struct Shape {
     /// Of all files.
     pub encoding: Option<Encoding>,
     pub chunk_bytes: u64,
+    /// Two rooms, and a witness far from both (`sites/`).
+    pub has_sites: bool,
 }
 
 /// What is wrong with a bad disk.
@@ -138,6 +140,8 @@ pub enum What {
     Isolation(Place),
     /// These reach each other, and nobody else.
     Island(Vec<Place>),
+    /// Two rooms do not reach each other.
+    Split(super::sites::Split),
     /// A process stands still, as under SIGSTOP.
     Pause(Place),
     /// A disk is this many times slower.
@@ -226,6 +230,7 @@ impl What {
             | What::Replica(_)
             | What::Foreign(_)
             | What::AddMds
+            | What::Split(_)
             | What::RemoveMds(_)
             | What::Revoke(_)
             | What::Configure(..)
@@ -268,6 +273,7 @@ impl What {
             What::Replica(fault) => fault.name(),
             What::Foreign(_) => "foreign server",
             What::AddMds => "add-mds",
+            What::Split(_) => "split",
             What::RemoveMds(_) => "rm-mds",
             What::Revoke(_) => "revoke",
             What::RemoveCs { .. } => "rm-cs",
@@ -295,6 +301,7 @@ impl fmt::Display for What {
                 write!(f, "{name} of {}", places.join(", "))
             }
             What::SlowDisk(p, factor) => write!(f, "{name} of {p}, {factor} times"),
+            What::Split(split) => write!(f, "{name}: {split:?}"),
             What::OneWay(from, to) => write!(f, "{name} from {from} to {to}"),
             What::Resets(a, b) => write!(f, "{name} between {a} and {b}"),
             What::Loss(p, one_in) => write!(f, "{name} of one packet in {one_in} of {p}"),
@@ -476,6 +483,7 @@ pub(super) fn shape(rng: &mut Rng, harsh: bool) -> Shape {
         lanes: None,
         encoding: None,
         chunk_bytes: super::workload::CHUNK_BYTES,
+        has_sites: false,
         harsh,
     }
 }

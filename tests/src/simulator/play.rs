@@ -218,6 +218,11 @@ impl Player<'_> {
                 let rest: Vec<Place> = places.into_iter().filter(|p| !island.contains(p)).collect();
                 self.cut(&island, &rest, then);
             }
+            What::Split(split) => {
+                for (a, b) in self.cluster.split_rooms(split) {
+                    self.order_heal(then, a, b);
+                }
+            }
             What::Pause(place) => self.cluster.pause(place, fault.lasts),
             What::SlowDisk(place, factor) => {
                 self.cluster.slow_down(place, factor);

@@ -125,6 +125,13 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("all-stall-alike", super::progress::all_stall_alike),
     ("host-is-cut-from-master", super::host_links::host_is_cut_from_master),
     ("hosts-are-cut-from-each-other", super::host_links::hosts_are_cut_from_each_other),
+    ("rooms-split", super::sites::scenarios::rooms_split),
+    ("rooms-split-again", super::sites::scenarios::rooms_split_again),
+    ("survivor-is-lost", super::sites::scenarios::survivor_is_lost),
+    ("room-is-lost", super::sites::scenarios::room_is_lost),
+    ("witness-is-lost", super::sites::scenarios::witness_is_lost),
+    ("one-link-between-rooms", super::sites::scenarios::one_link_between_rooms),
+    ("lead-stays-in-a-room", super::sites::scenarios::lead_stays_in_a_room),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

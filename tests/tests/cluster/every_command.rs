@@ -156,6 +156,7 @@ const WHILE_RUNNING: &str = "
     pstorage host status gone
     pstorage host list
     pstorage host unfence gone
+    pstorage host set-witness 1 --clear
     pstorage backup-metadata NAME.backup
     pstorage check-metadata NAME.backup
 ";

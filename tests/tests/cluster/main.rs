@@ -90,6 +90,7 @@ mod semantics;
 mod setup;
 mod shared_limits;
 mod sharing;
+mod sites;
 mod small_files;
 mod snapshots;
 mod space;

@@ -99,6 +99,10 @@ pub fn leave_out<'a>(
     let is_gone = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
     // Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
     let left: Vec<CsId> = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).collect();
+    if left.is_empty() && on(Sabotage::StaleSiteTakesOver) {
+        let action = SetAction::Joined { cs: view.with_role(Role::Stale).find(|cs| is_there(*cs))? };
+        return Some(SetChange { chunk: view.chunk, epoch: view.epoch, action });
+    }
     if lost.is_empty() || left.is_empty() {
         return None;
     }

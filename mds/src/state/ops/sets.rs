@@ -102,6 +102,9 @@ fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
                 replicas.iter_mut().filter(|r| r.0 == *cs).for_each(|r| r.1 = Role::InSync)
             }
             Some(Role::InSync) => return SetOutcome::Unchanged,
+            Some(Role::Stale) if on(Sabotage::StaleSiteTakesOver) => {
+                replicas.iter_mut().for_each(|r| r.1 = if r.0 == *cs { Role::InSync } else { Role::Stale })
+            }
             _ => return SetOutcome::WrongReplica,
         },
         SetAction::Remove { cs, force } => {
