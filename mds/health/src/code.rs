@@ -54,8 +54,8 @@ codes! {
     MdsPathBroken "MDS_PATH_BROKEN" Warning
         "check routes and firewalls between these servers: without the master they may elect no other";
     MasterPathBroken "MASTER_PATH_BROKEN" Warning
-        "repair the cables, routes, firewalls or MTU between these hosts, in both directions, and restart nothing: they go \
-         through another metadata server until the link works";
+        "repair the cables, routes, firewalls or MTU between these hosts, in both directions, for the ports of the \
+         metadata servers; the hosts run, and nothing needs a restart";
     NoChunkServers "NO_CHUNK_SERVERS" Error
         "add a disk (add-disk), or create one (make-cs) and start it (pstorage-csd)";
     CsInactive "CS_INACTIVE" Warning

@@ -16,8 +16,11 @@ pub struct Facts {
     pub is_counting: bool,
     /// Metadata servers that are not available because their disks hang. Their processes run.
     pub stalled_mds: Vec<MdsId>,
-    /// Metadata servers that are not available because they are cut from the master. Its followers hear them.
+    /// Metadata servers that are not available because they are cut from the master. Other servers reach their hosts.
     pub cut_mds: Vec<MdsId>,
+    /// Chunk servers that are not active because they reach no metadata server, and their addresses, in the order of their
+    /// numbers. Other chunk servers reach them.
+    pub cut_cs: Vec<(CsId, IpAddr)>,
     /// The addresses and names of the hosts that reach the master only through a follower.
     pub relayed_hosts: Vec<(IpAddr, String)>,
     /// Metadata servers that answer, but stay far behind.
@@ -160,6 +163,10 @@ pub struct Backup {
 impl Facts {
     pub(crate) fn is_down(&self, mds: &MdsInfo) -> bool {
         !mds.available && !self.stalled_mds.contains(&mds.mds) && !self.cut_mds.contains(&mds.mds)
+    }
+
+    pub(crate) fn cut_at(&self, cs: CsId) -> Option<IpAddr> {
+        self.cut_cs.binary_search_by_key(&cs, |(cs, _)| *cs).ok().map(|at| self.cut_cs[at].1)
     }
 
     pub(crate) fn placed(&self, cs: CsId) -> Option<&Placed> {

@@ -9,7 +9,8 @@ pub(crate) fn hosts(stat: &ClusterStat, facts: &Facts) -> Vec<HostStat> {
     for cs in stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped) {
         let host = entry(&mut hosts, &cs.host);
         host.cs.push(cs.cs);
-        host.cs_down.extend((cs.status != CsStatus::Active).then_some(cs.cs));
+        host.cs_down
+            .extend((cs.status != CsStatus::Active && facts.cut_at(cs.cs).is_none()).then_some(cs.cs));
         host.is_in_maintenance |= facts.cs_in_maintenance.contains(&cs.cs);
     }
     for mds in &stat.mds {

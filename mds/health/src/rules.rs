@@ -95,7 +95,7 @@ impl Rules<'_> {
 
     fn servers_with_drives(&self, status: CsStatus) -> Vec<String> {
         let mut names = Vec::new();
-        for cs in self.stat.cs.iter().filter(|cs| cs.status == status) {
+        for cs in self.stat.cs.iter().filter(|cs| cs.status == status && self.facts.cut_at(cs.cs).is_none()) {
             let is_named = names.len() < MAX_NAMED;
             let drives = is_named.then(|| self.facts.drives.iter().find(|(of, _)| *of == cs.cs)).flatten();
             names.push(

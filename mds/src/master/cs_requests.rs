@@ -56,6 +56,7 @@ impl Master {
             CsRequest::Probed(report) => {
                 self.split.probed(asker.conn, &report);
                 self.registry.links.probed(asker.conn, &report);
+                self.health.master_paths.probed(asker.conn, &report, cx.now());
                 self.progress.probed(asker.conn, *report)
             }
             CsRequest::Losses(peers) => {

@@ -74,6 +74,7 @@ impl Master {
         self.inventory.note_journals(&self.registry, cx);
         self.recovery.tell_roster(None, &self.registry, cx);
         self.tell_changes(cx);
+        self.health.master_paths.probe_missing(self.registry.servers(cx), cx);
         self.tell_health(cx);
 
         self.quorum.tell_lagging(cx);

@@ -64,6 +64,7 @@ impl Report<'_, '_> {
             is_counting: self.is_counting(),
             stalled_mds: self.quorum.stalled(cx),
             cut_mds: watch.master_paths.cut_mds(cx),
+            cut_cs: watch.master_paths.cut_cs(servers),
             relayed_hosts: watch.master_paths.relayed_hosts(cx),
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),

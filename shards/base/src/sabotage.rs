@@ -341,6 +341,8 @@ pub enum Sabotage {
     StayOnRelay,
     /// The master calls a metadata server down that the others still hear.
     IgnorePeersHeard,
+    /// The master calls a chunk server down that the others still reach.
+    IgnoreReachedServers,
 }
 
 impl Sabotage {

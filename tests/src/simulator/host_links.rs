@@ -127,3 +127,24 @@ pub fn hosts_are_cut_from_each_other(seed: u64) -> Result<(), String> {
     hosts.home = link.0;
     hosts.survive(&[link], false, seed)
 }
+
+/// The host's chunk server has no session, but it is not called down until it is.
+pub fn host_reaches_no_mds(seed: u64) -> Result<(), String> {
+    let mut hosts = Hosts::new(seed)?;
+    let stranded = Place::Cs(3);
+    for mds in (0..MDS).map(Place::Mds) {
+        let cluster = &mut hosts.guest.cluster;
+        cluster.world.cut(cluster.ip(stranded), cluster.ip(mds));
+    }
+    hosts.guest.cluster.run_for(12 * SECOND)?;
+    let cause = hosts.nobody_is_down()?.map(|raised| raised.cause).unwrap_or_default();
+    if !cause.contains("relays for host4:") {
+        return Err(format!("host4 reaches no metadata server, and health says '{cause}'"));
+    }
+    hosts.guest.cluster.crash(stranded, CrashKind::Power);
+    hosts.guest.cluster.run_for(8 * SECOND)?;
+    match hosts.nobody_is_down() {
+        Err(why) if why.contains("host4 is down") => Ok(()),
+        other => Err(format!("host4 has lost its power: {other:?}")),
+    }
+}

@@ -94,6 +94,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (FollowersRelayNothing, Quick, Scenario(super::host_links::host_is_cut_from_master), 1),
     (StayOnRelay, Quick, Scenario(super::host_links::host_is_cut_from_master), 1),
     (IgnorePeersHeard, Quick, Scenario(super::host_links::host_is_cut_from_master), 1),
+    (IgnoreReachedServers, Quick, Scenario(super::host_links::host_reaches_no_mds), 1),
     (KeepPeerAddress, Quick, Scenario(super::addresses::mds_change_addresses), 1),
     (BlameCommonStall, Quick, Scenario(super::progress::all_stall_alike), 1),
     (HoleIsDecrypted, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),

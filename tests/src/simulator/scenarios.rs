@@ -132,6 +132,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("witness-is-lost", super::sites::scenarios::witness_is_lost),
     ("one-link-between-rooms", super::sites::scenarios::one_link_between_rooms),
     ("lead-stays-in-a-room", super::sites::scenarios::lead_stays_in_a_room),
+    ("host-reaches-no-mds", super::host_links::host_reaches_no_mds),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

@@ -28,6 +28,11 @@ use wire::{
 const GB: u64 = 1 << 30;
 const CLIENT: ClientId = ClientId(1);
 
+thread_local! {
+    /// The ports of the chunk servers that are stopped, which fail their probes.
+    static CLOSED_PORTS: std::cell::RefCell<Vec<u16>> = Default::default();
+}
+
 /// A tool, or the only shard of a chunk server that does its backfills at once.
 struct Script {
     to: SocketAddr,
@@ -92,6 +97,7 @@ impl Script {
         {
             let path = |to: &SocketAddr| match self.cut_from {
                 Some(cs) if to.port() == 20_000 + cs.0 as u16 => PathState::Unreachable,
+                _ if CLOSED_PORTS.with_borrow(|ports| ports.contains(&to.port())) => PathState::Unreachable,
                 _ => PathState::Works { round_trip_us: 100 },
             };
             let paths = probe.targets.iter().map(path).collect();
@@ -264,6 +270,7 @@ impl Cluster {
 
     fn start_cs(&mut self, cs: CsId, place: Place) {
         self.starts += 1;
+        CLOSED_PORTS.with_borrow_mut(|ports| ports.retain(|port| *port != 20_000 + cs.0 as u16));
         let (ip, shard) = (IpAddr::from([10, 0, 1, place.host]), ShardIndex(0));
         let registration = CsRequest::Register {
             cs,
@@ -285,6 +292,7 @@ impl Cluster {
     }
 
     fn stop_cs(&mut self, cs: CsId) {
+        CLOSED_PORTS.with_borrow_mut(|ports| ports.push(20_000 + cs.0 as u16));
         self.world.crash(self.cs[cs.0 as usize - 1], CrashKind::Process);
     }
 
