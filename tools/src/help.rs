@@ -164,6 +164,7 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         "replicas" => ("N[:MIN]", "Replicas, 1 to 15, and how many a write needs"),
         "tier" => ("N", "Tier of the chunk servers, 0 to 3"),
         "failure-domain" => ("DOMAIN", "disk, host, rack, row or room"),
+        "per-domain" => ("N", "Most replicas in one failure domain, or none"),
         "chunk-size" => ("SIZE", "A power of two from 1M to 256M"),
         property::IOPS_LIMIT => ("N", "Operations per second of each file"),
         property::IOPS_BURST => ("N", "Operations that an idle file saves up"),

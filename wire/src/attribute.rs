@@ -1,7 +1,72 @@
 //! Attributes of files and directories, under the names that the admin guide uses.
 
 use crate::mds_api::{FailureDomain, ReplicaPolicy};
+use crate::{Feature, FeatureLevel};
 use host::input;
+
+/// The name of [`Policy::per_domain`]. A [`ReplicaPolicy`] can't carry it, so clients read it among a file's properties.
+pub const PER_DOMAIN: &str = "per-domain";
+
+const UNKNOWN: &str = "attributes are replicas, tier, failure-domain and chunk-size";
+
+/// All attributes that say where the data of a file is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Policy {
+    pub normal: u8,
+    pub minimum: u8,
+    pub tier: u8,
+    pub domain: FailureDomain,
+    /// The most replicas or fragments of a chunk in one failure domain. 0: one, but more while domains are too few.
+    pub per_domain: u8,
+}
+
+impl Policy {
+    /// Whether a chunk rather lacks a replica than has too many in one failure domain.
+    pub fn is_capped(&self) -> bool {
+        self.per_domain > 0 && self.domain != FailureDomain::Disk
+    }
+
+    pub fn most_per_domain(&self) -> usize {
+        if self.is_capped() { self.per_domain.into() } else { 1 }
+    }
+
+    /// How many failure domains so many replicas or fragments need.
+    pub fn domains_for(&self, width: usize) -> usize {
+        width.div_ceil(self.most_per_domain())
+    }
+
+    /// The part that messages carry.
+    pub fn replicas(&self) -> ReplicaPolicy {
+        ReplicaPolicy { normal: self.normal, minimum: self.minimum, tier: self.tier, domain: self.domain }
+    }
+
+    /// From a file's attributes and the answer to [`crate::property::PropertyRequest::Get`].
+    pub fn of(replicas: ReplicaPolicy, properties: &[crate::property::Property]) -> Policy {
+        let found = properties.iter().find(|property| property.name == PER_DOMAIN);
+        Policy {
+            per_domain: found.and_then(|property| property.value.parse().ok()).unwrap_or(0),
+            ..replicas.into()
+        }
+    }
+
+    /// The value of `per-domain` as `set-attr` takes it.
+    pub fn per_domain_text(&self) -> String {
+        if self.per_domain == 0 { crate::property::NONE.into() } else { self.per_domain.to_string() }
+    }
+
+    pub fn set(&mut self, attribute: Attribute) {
+        let mut replicas = self.replicas();
+        attribute.change(&mut replicas);
+        let per_domain = if let Attribute::PerDomain(most) = attribute { most } else { self.per_domain };
+        *self = Policy { per_domain, ..replicas.into() };
+    }
+}
+
+impl From<ReplicaPolicy> for Policy {
+    fn from(ReplicaPolicy { normal, minimum, tier, domain }: ReplicaPolicy) -> Policy {
+        Policy { normal, minimum, tier, domain, per_domain: 0 }
+    }
+}
 
 /// An attribute and its new value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -14,6 +79,8 @@ pub enum Attribute {
     Tier(u8),
     FailureDomain(FailureDomain),
     ChunkBytes(u32),
+    /// 0 removes the maximum. Level 9.
+    PerDomain(u8),
 }
 
 const PARSERS: &[(&str, fn(&str) -> Result<Attribute, &'static str>)] = &[
@@ -21,6 +88,7 @@ const PARSERS: &[(&str, fn(&str) -> Result<Attribute, &'static str>)] = &[
     ("tier", Attribute::tier),
     ("failure-domain", Attribute::failure_domain),
     ("chunk-size", Attribute::chunk_size),
+    (PER_DOMAIN, Attribute::per_domain),
 ];
 
 impl Attribute {
@@ -39,14 +107,22 @@ impl Attribute {
         (name, value)
     }
 
-    /// The replicated state machine calls this, so it must accept the same texts in every release.
+    /// As [`Attribute::parse`], for the replicated state machine: at each level, all releases give the same answer.
+    pub fn parse_at(level: FeatureLevel, name: &str, value: &str) -> Result<Attribute, String> {
+        if name == PER_DOMAIN && !level.has(Feature::PerDomain) {
+            return Err(format!("{name}={value}: {UNKNOWN}"));
+        }
+        Attribute::parse(name, value)
+    }
+
+    /// Log entries hold these texts, so it must accept the same values in every release.
     ///
     /// # Errors
     /// A sentence for the administrator.
     pub fn parse(name: &str, value: &str) -> Result<Attribute, String> {
         let read = match PARSERS.iter().find(|(known, _)| *known == name) {
             Some((_, parse)) => parse(value),
-            None => Err("attributes are replicas, tier, failure-domain and chunk-size"),
+            None => Err(UNKNOWN),
         };
         read.map_err(|why| format!("{name}={value}: {why}"))
     }
@@ -60,6 +136,14 @@ impl Attribute {
         match value.parse() {
             Ok(tier @ 0..=3) => Ok(Attribute::Tier(tier)),
             _ => Err("a tier from 0 to 3"),
+        }
+    }
+
+    fn per_domain(value: &str) -> Result<Attribute, &'static str> {
+        match value.parse() {
+            Ok(most @ 1..=15) => Ok(Attribute::PerDomain(most)),
+            _ if value == crate::property::NONE => Ok(Attribute::PerDomain(0)),
+            _ => Err("1 to 15, or none"),
         }
     }
 
@@ -93,7 +177,7 @@ impl Attribute {
         }
     }
 
-    /// Changes the replica policy. The chunk size is not part of it.
+    /// Changes the replica policy. The chunk size and the maximum for a domain are not part of it.
     pub fn change(&self, policy: &mut ReplicaPolicy) {
         match *self {
             Attribute::Replicas { normal, minimum } => {
@@ -102,7 +186,7 @@ impl Attribute {
             }
             Attribute::Tier(tier) => policy.tier = tier,
             Attribute::FailureDomain(domain) => policy.domain = domain,
-            Attribute::ChunkBytes(_) => {}
+            Attribute::ChunkBytes(_) | Attribute::PerDomain(_) => {}
         }
     }
 }
@@ -132,6 +216,8 @@ mod tests {
             ("failure-domain", "planet", "room"),
             ("chunk-size", "5M", "power of two"),
             ("chunk-size", "99999999999999999999M", "power of two"),
+            ("per-domain", "0", "1 to 15, or none"),
+            ("per-domain", "16", "1 to 15, or none"),
             ("colour", "red", "attributes are"),
         ] {
             let error = Attribute::parse(name, value).unwrap_err();

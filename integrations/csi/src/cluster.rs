@@ -25,9 +25,9 @@ fn pstorage(words: &[&str], path: &Path) -> Command {
 /// Sets attributes of a volume. They are on the directory above its data, out of the pods' reach, and its data inherits
 /// them.
 pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
-    let (placement, limits): (Vec<_>, Vec<_>) = attributes
-        .iter()
-        .partition(|(name, _)| ["replicas", "tier", "failure-domain", "encoding"].contains(&name.as_str()));
+    let (placement, limits): (Vec<_>, Vec<_>) = attributes.iter().partition(|(name, _)| {
+        ["replicas", "tier", "failure-domain", "per-domain", "encoding"].contains(&name.as_str())
+    });
     let set = |words: &[&str], attributes: &[(&String, &String)]| {
         let assignments = attributes.iter().map(|(name, value)| format!("{name}={value}"));
         if attributes.is_empty() {

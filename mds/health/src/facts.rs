@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::archive::ArchiveStat;
+use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{Export, FailureDomain, HostService, MdsInfo, ReplicaPolicy, Versions, WaitingFile};
+use wire::mds_api::{Export, FailureDomain, HostService, MdsInfo, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -53,7 +54,9 @@ pub struct Facts {
     pub accepting: Option<usize>,
     pub rooms: BTreeMap<CsId, crate::Room>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
-    pub policies: Vec<(ReplicaPolicy, String)>,
+    pub policies: Vec<(Policy, String)>,
+    /// That of the root, whose other attributes are in `stat`.
+    pub per_domain: u8,
     /// Each encoding that is set, with the failure domain and the path of a file or directory that has it.
     pub encodings: Vec<(Encoding, FailureDomain, String)>,
     /// Coded chunks with too few fragments that are up and whole, and the paths of some of their files.
@@ -161,6 +164,10 @@ pub struct Backup {
 }
 
 impl Facts {
+    pub fn root_policy(&self, stat: &wire::mds_api::ClusterStat) -> Policy {
+        Policy { per_domain: self.per_domain, ..stat.default_policy.into() }
+    }
+
     pub(crate) fn is_down(&self, mds: &MdsInfo) -> bool {
         !mds.available && !self.stalled_mds.contains(&mds.mds) && !self.cut_mds.contains(&mds.mds)
     }

@@ -2,36 +2,53 @@
 
 use crate::Facts;
 use base::plural;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use wire::attribute::Policy;
 use wire::coding::Encoding;
-use wire::mds_api::{CsInfo, CsStatus, FailureDomain, ReplicaPolicy};
+use wire::mds_api::{CsInfo, CsStatus, FailureDomain};
 
 /// The attributes as `set-attr` takes them.
-pub(crate) fn attributes(policy: &ReplicaPolicy) -> String {
+pub(crate) fn attributes(policy: &Policy) -> String {
     let tier = if policy.tier == 0 { String::new() } else { format!(" tier={}", policy.tier) };
-    format!("replicas={}:{} failure-domain={}{tier}", policy.normal, policy.minimum, policy.domain)
+    let most =
+        if policy.per_domain == 0 { String::new() } else { format!(" per-domain={}", policy.per_domain) };
+    format!("replicas={}:{} failure-domain={}{most}{tier}", policy.normal, policy.minimum, policy.domain)
 }
 
 /// Why the servers can't meet the policy, if they can't.
-pub fn why_unmet(policy: &ReplicaPolicy, servers: &[CsInfo], facts: &Facts) -> Option<String> {
+pub fn why_unmet(policy: &Policy, servers: &[CsInfo], facts: &Facts) -> Option<String> {
     let staying: Vec<&CsInfo> =
         servers.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.draining).collect();
     let of_tier: Vec<&CsInfo> = staying.iter().copied().filter(|cs| cs.tier == policy.tier).collect();
     let domains = |of: &[&CsInfo]| {
         of.iter().map(|cs| domain_of(cs, policy.domain, facts)).collect::<HashSet<String>>().len()
     };
+    let places = |of: &[&CsInfo]| {
+        let mut sizes = HashMap::<String, usize>::new();
+        of.iter().for_each(|cs| *sizes.entry(domain_of(cs, policy.domain, facts)).or_default() += 1);
+        sizes.values().map(|size| policy.most_per_domain().min(*size)).sum::<usize>()
+    };
+    let for_only = |of: &[&CsInfo]| match policy.most_per_domain() {
+        1 => String::new(),
+        _ => format!(", with places for {}", plural(places(of), "replica")),
+    };
     let (normal, kind) = (usize::from(policy.normal), policy.domain.to_string());
     let has = match () {
         () if staying.len() < normal => format!("the cluster has {}", plural(staying.len(), "chunk server")),
-        () if domains(&staying) < normal => {
-            format!("the chunk servers are in {} ({kind})", plural(domains(&staying), "failure domain"))
+        () if places(&staying) < normal => {
+            format!(
+                "the chunk servers are in {} ({kind}){}",
+                plural(domains(&staying), "failure domain"),
+                for_only(&staying)
+            )
         }
         // Tier 0 is the default: without servers it stands for any.
         () if of_tier.is_empty() && policy.tier == 0 => return None,
-        () if domains(&of_tier) < normal => format!(
-            "the chunk servers of tier {} are in {} ({kind})",
+        () if places(&of_tier) < normal => format!(
+            "the chunk servers of tier {} are in {} ({kind}){}",
             policy.tier,
-            plural(domains(&of_tier), "failure domain")
+            plural(domains(&of_tier), "failure domain"),
+            for_only(&of_tier)
         ),
         () => return None,
     };

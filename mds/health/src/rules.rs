@@ -359,7 +359,7 @@ impl Rules<'_> {
         }
         let may_accept = |cs: &&CsInfo| cs.status == CsStatus::Active && !cs.draining && cs.free_bytes > 0;
         let accepting = facts.accepting.unwrap_or_else(|| stat.cs.iter().filter(may_accept).count());
-        let root = (stat.default_policy, "/".to_string());
+        let root = (facts.root_policy(stat), "/".to_string());
         let others = facts.policies.iter().filter(|(policy, _)| *policy != root.0);
         let (mut unmet, mut refused) = (Vec::new(), Vec::new());
         for (policy, path) in std::iter::once(&root).chain(others) {

@@ -4,7 +4,8 @@
 use super::chunk_state::Surroundings;
 use crate::master::chunks::placement::{CsView, Deviation};
 use crate::state::{BaseRecord, Fragment, Liveness, NO_SERVER};
-use wire::mds_api::{ChunkState, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::ChunkState;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BaseCondition {
@@ -19,7 +20,7 @@ pub struct BaseCondition {
 }
 
 impl BaseCondition {
-    pub fn of(record: &BaseRecord, policy: &ReplicaPolicy, around: &Surroundings<'_>) -> BaseCondition {
+    pub fn of(record: &BaseRecord, policy: &Policy, around: &Surroundings<'_>) -> BaseCondition {
         let live = |fragment: &Fragment| {
             if fragment.cs == NO_SERVER { Liveness::Offline } else { (around.live)(fragment.cs) }
         };

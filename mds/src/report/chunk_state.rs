@@ -172,15 +172,16 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::mds_api::{FailureDomain, ReplicaPolicy};
+    use wire::attribute::Policy;
+    use wire::mds_api::FailureDomain;
     use wire::{Epoch, FileId};
 
-    const POLICY: ReplicaPolicy =
-        ReplicaPolicy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Disk };
+    const POLICY: Policy =
+        Policy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Disk, per_domain: 0 };
 
     /// A letter for each replica, on CS 1, 2, …: capital in sync, `l` learner, `s` stale; then its server: `+` there,
     /// `-` inactive, `!` offline.
-    fn condition(replicas: &str, policy: ReplicaPolicy, stage: Stage) -> Condition {
+    fn condition(replicas: &str, policy: Policy, stage: Stage) -> Condition {
         let letters: Vec<char> = replicas.chars().collect();
         let set: Vec<(CsId, Role, Liveness)> = letters
             .chunks(2)
@@ -255,13 +256,13 @@ mod tests {
         ] {
             assert_eq!(condition(replicas, POLICY, Stage::Idle).state, state, "{replicas}");
         }
-        let hosts = ReplicaPolicy { domain: FailureDomain::Host, ..POLICY };
+        let hosts = Policy { domain: FailureDomain::Host, ..POLICY };
         let shared = condition("I+I+I+", hosts, Stage::Idle);
         assert_eq!((shared.state, shared.misplaced), (Degraded, true), "two on one host");
-        let two = ReplicaPolicy { normal: 2, ..hosts };
+        let two = Policy { normal: 2, ..hosts };
         assert_eq!(condition("I+I+I+", two, Stage::Idle).state, Healthy, "only the surplus shares a host");
         assert_eq!(condition("I+I-I+", two, Stage::Idle).state, Degraded, "the other host is down");
-        let elsewhere = ReplicaPolicy { tier: 1, ..POLICY };
+        let elsewhere = Policy { tier: 1, ..POLICY };
         assert!(!condition("I+I+I+", elsewhere, Stage::Idle).misplaced, "no server is on tier 1");
     }
 

@@ -3,9 +3,8 @@
 use super::Report;
 use super::story::Teller;
 use crate::state::{ChunkView, Refusal};
-use wire::mds_api::{
-    ChunkCounts, EXPLAINED_CHUNKS, ExplainTarget, Explanation, FileKind, FileStory, ReplicaPolicy,
-};
+use wire::attribute::Policy;
+use wire::mds_api::{ChunkCounts, EXPLAINED_CHUNKS, ExplainTarget, Explanation, FileKind, FileStory};
 use wire::{ChunkId, CsId, FileId, Status};
 
 /// Chunks of a file that are counted by state: takes 50 ms, and others wait meanwhile.
@@ -52,9 +51,10 @@ impl Report<'_, '_> {
         }
         let mut rest = self.cx.state.chunks_of(attr.file, first);
         // Of shared chunks it tells what this file needs.
+        let policy = self.cx.state.namespace().policy(attr.file)?;
         let as_of_it = |view: ChunkView| {
             let normal = attr.replicas.normal.max(self.cx.state.chunks().overlay_replicas(view.chunk));
-            ChunkView { policy: ReplicaPolicy { normal, ..attr.replicas }, ..view }
+            ChunkView { policy: Policy { normal, ..policy }, ..view }
         };
         let page: Vec<ChunkView> = rest.by_ref().take(EXPLAINED_CHUNKS).map(as_of_it).collect();
         let next_first = rest.next().map(|v| v.index);

@@ -82,6 +82,7 @@ impl Report<'_, '_> {
             accepting: Some(views.values().filter(accepts).count()),
             rooms: views.values().map(|view| (view.cs, room(view))).collect(),
             policies: watch.policies.in_use(cx.state, shows_paths),
+            per_domain: cx.state.namespace().root_policy().per_domain,
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),

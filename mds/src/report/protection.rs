@@ -7,7 +7,8 @@ use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::{ChunkView, Stage, State, queries};
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
-use wire::mds_api::{FailureDomain, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::FailureDomain;
 use wire::{CsId, FileId};
 
 /// A file that asks for more than its chunk survives.
@@ -39,7 +40,7 @@ impl<'a> ProtectionCheck<'a> {
         if !view.is_shared && base.is_none() {
             return None;
         }
-        let mut checked: Vec<(ReplicaPolicy, u8)> = Vec::new();
+        let mut checked: Vec<(Policy, u8)> = Vec::new();
         // The parity that a file asks for depends on more than its policy.
         let files = match base {
             Some(_) => state.chunks().files_of(view.chunk),
@@ -55,7 +56,8 @@ impl<'a> ProtectionCheck<'a> {
             }
             checked.push((policy, min_parity));
             let domain = policy.domain;
-            let of_replicas = (policy.normal.saturating_sub(1), survived(view.in_sync(), 1, domain, servers));
+            let spare_domains = policy.domains_for(policy.normal.into()).saturating_sub(1) as u8;
+            let of_replicas = (spare_domains, survived(view.in_sync(), 1, domain, servers));
             let of_base = base.map(|base| {
                 let holders = base.fragments.iter().map(|fragment| fragment.cs);
                 (min_parity, survived(holders, base.encoding().data.into(), domain, servers))

@@ -3,9 +3,10 @@
 use crate::master::chunks::placement::{CsView, domain_of};
 use crate::state::Totals;
 use shards::sorted::SortedMap;
+use wire::attribute::Policy;
 use wire::cs_api::Space;
 use wire::extents::EXTENT_BYTES;
-use wire::mds_api::{FailureDomain, ReplicaPolicy};
+use wire::mds_api::FailureDomain;
 
 /// Used space is reported from the first of these on, at each step of the second, and as a warning from the third on.
 const FILL_FIRST_PERCENT: u64 = 50;
@@ -14,7 +15,7 @@ pub const FULL_PERCENT: u64 = 80;
 
 /// Bytes that files of `policy` can take, given the room on each server: the replicas of each byte are in different
 /// failure domains. If there are fewer domains than replicas, replicas share domains, never servers.
-pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &ReplicaPolicy) -> u64 {
+pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &Policy) -> u64 {
     let rooms = |domain| {
         let mut rooms: SortedMap<_, u64> = SortedMap::new();
         for (view, room) in servers {
@@ -23,11 +24,27 @@ pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &ReplicaPolicy) -> 
         rooms.into_values().collect::<Vec<_>>()
     };
     let replicas = usize::from(policy.normal.max(1));
+    if policy.is_capped() {
+        return in_different(shares(servers, policy), replicas);
+    }
     let mut by_domain = rooms(policy.domain);
     if by_domain.len() < replicas {
         by_domain = rooms(FailureDomain::Disk);
     }
     in_different(by_domain, replicas)
+}
+
+/// The room for each of the replicas that `per-domain` allows in each failure domain.
+fn shares(servers: &[(&CsView, u64)], policy: &Policy) -> Vec<u64> {
+    let mut domains: SortedMap<_, Vec<u64>> = SortedMap::new();
+    for (view, room) in servers {
+        domains.entry(domain_of(view, policy.domain)).or_default().push(*room);
+    }
+    let split = |rooms: Vec<u64>| {
+        let count = policy.most_per_domain().min(rooms.len());
+        std::iter::repeat_n(in_different(rooms, count), count)
+    };
+    domains.into_values().flat_map(split).collect()
 }
 
 /// Bytes of users' data in the used space of servers that hold `space.chunks` replicas: each of the cluster's chunks
@@ -98,7 +115,7 @@ mod tests {
     fn allocatable(servers: &[(u32, u8, u64)], normal: u8, domain: FailureDomain) -> u64 {
         let views: Vec<_> = servers.iter().map(|(cs, host, room)| (view(*cs, *host), *room)).collect();
         let servers: Vec<_> = views.iter().map(|(view, room)| (view, *room)).collect();
-        allocatable_bytes(&servers, &ReplicaPolicy { normal, minimum: 1, tier: 0, domain })
+        allocatable_bytes(&servers, &Policy { normal, minimum: 1, tier: 0, domain, per_domain: 0 })
     }
 
     #[test]

@@ -28,7 +28,7 @@ impl Report<'_, '_> {
             status: self.servers.tally().status.to_string(),
             license: self.license_line(fs.used_bytes),
             fs,
-            default_policy: self.cx.state.namespace().root_policy(),
+            default_policy: self.cx.state.namespace().root_policy().replicas(),
             mds: self.quorum.infos(self.cx),
             cs: self.cs_infos(all_servers),
             clients: self.client_infos(),

@@ -126,8 +126,12 @@ impl Teller<'_> {
             .policy(view.file)
             .ok()
             .filter(|_| self.state.chunks().overlay_replicas(view.chunk) > 0);
+        let per_domain = match view.policy.is_capped() {
+            true => format!(" (at most {} in each)", view.policy.per_domain),
+            false => String::new(),
+        };
         why.push(format!(
-            "The file's policy is {} (minimum {}), failure domain {}, tier {}.",
+            "The file's policy is {} (minimum {}), failure domain {}{per_domain}, tier {}.",
             plural(of_file.unwrap_or(view.policy).normal, "replica"),
             view.policy.minimum,
             view.policy.domain,
@@ -203,7 +207,14 @@ impl Teller<'_> {
                 plural(blocks, "block")
             ));
         }
-        if c.deviation.shared > 0 {
+        if c.deviation.shared > 0 && view.policy.is_capped() {
+            wrong.push(format!(
+                "The chunk has {} more in a failure domain ({}) than per-domain={} allows.",
+                plural(c.deviation.shared, "replica"),
+                view.policy.domain,
+                view.policy.per_domain
+            ));
+        } else if c.deviation.shared > 0 {
             wrong.push(format!(
                 "The chunk has {} in the same failure domain ({}) as another replica: one failure can take both.",
                 plural(c.deviation.shared, "replica"),
@@ -368,7 +379,8 @@ mod tests {
     use super::*;
     use crate::master::chunks::placement::CsView;
     use shards::sorted::SortedMap;
-    use wire::mds_api::{FailureDomain, ReplicaPolicy};
+    use wire::attribute::Policy;
+    use wire::mds_api::FailureDomain;
     use wire::{Epoch, FileId};
 
     #[test]
@@ -381,7 +393,7 @@ mod tests {
             epoch: Epoch(4),
             replicas: (1..).map(CsId).zip(roles.iter().copied()).collect(),
             in_sync_until: vec![(CsId(2), Epoch(3))],
-            policy: ReplicaPolicy { normal: 2, minimum: 2, tier: 0, domain: FailureDomain::Disk },
+            policy: Policy { normal: 2, minimum: 2, tier: 0, domain: FailureDomain::Disk, per_domain: 0 },
             is_shared: false,
         };
         let servers = SortedMap::<CsId, CsView>::new();

@@ -4,15 +4,16 @@
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 
 use super::space::allocatable_bytes;
-use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool};
+use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool, is_forbidden};
 use crate::master::cluster::copy_rates::{CopyRates, replica_bytes};
 use crate::master::servers::{Margin, Servers, members};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
 use shards::sorted::{SortedMap, SortedSet};
+use wire::attribute::Policy;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::{
-    AddedServer, Fate, MAX_ADDED_SERVERS, MAX_WHAT_IF_PATHS, MdsReply, ReplicaPolicy, WhatIfPage, WhatIfPlan,
-    WhatIfReply, WhatIfRequest,
+    AddedServer, Fate, MAX_ADDED_SERVERS, MAX_WHAT_IF_PATHS, MdsReply, WhatIfPage, WhatIfPlan, WhatIfReply,
+    WhatIfRequest,
 };
 use wire::{ChunkId, CsId, FileId, Status};
 
@@ -214,7 +215,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn plan_base(&mut self, record: &BaseRecord, policy: &ReplicaPolicy, rebuilds: bool) -> Option<Fate> {
+    fn plan_base(&mut self, record: &BaseRecord, policy: &Policy, rebuilds: bool) -> Option<Fate> {
         let sealed = record.sealed.as_ref()?;
         let whole =
             || record.fragments.iter().filter(|fragment| !fragment.is_damaged).map(|fragment| fragment.cs);
@@ -244,7 +245,7 @@ impl<'a> Planner<'a> {
     fn rebuild(
         &mut self,
         set: &mut Vec<CsId>,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         width: usize,
         minimum: usize,
         sources: &[CsId],
@@ -256,11 +257,9 @@ impl<'a> Planner<'a> {
             let beside = &self.pool.views(set);
             let missing = Missing { policy, width, beside, is_below_minimum: set.len() < minimum, bytes };
             let Some(to) = missing.place(&self.pool, &|_| true, random) else {
-                let has_other = self
-                    .pool
-                    .servers()
-                    .values()
-                    .any(|view| self.pool.is_well(view) && !set.contains(&view.cs));
+                let has_other = self.pool.servers().values().any(|view| {
+                    self.pool.is_well(view) && !set.contains(&view.cs) && !is_forbidden(view, beside, policy)
+                });
                 let sum = if has_other {
                     &mut self.page.without_room_bytes
                 } else {
@@ -288,7 +287,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn shared(&self, set: &[CsId], policy: &ReplicaPolicy) -> usize {
+    fn shared(&self, set: &[CsId], policy: &Policy) -> usize {
         Deviation::of(&self.pool.views(set), policy).shared
     }
 

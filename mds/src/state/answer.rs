@@ -1,7 +1,8 @@
 //! What the state answers: replies, views of chunks, and effects for the master to carry out.
 
 use std::net::SocketAddr;
-use wire::mds_api::{ChunkMap, ClientNote, MdsReply, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, Grant, LeaseId, MdsId, Replica, Role, Status};
 
 /// Result of one command.
@@ -122,7 +123,7 @@ pub struct ChunkView {
     pub in_sync_until: Vec<(CsId, Epoch)>,
     /// That of its file, or what the policies of all files that share it add up to. A minimum that was raised is lower
     /// here until the chunk has had that many replicas.
-    pub policy: ReplicaPolicy,
+    pub policy: Policy,
     /// Several files share it, and none of them writes to it.
     pub is_shared: bool,
 }

@@ -29,6 +29,8 @@ pub enum Sabotage {
     NeverMakeRoom,
     /// The lead follows each of two hosts that write a file in turns.
     LeadFlaps,
+    /// While a room is down, the other one gets more replicas than `per-domain` allows.
+    FillSurvivingRoom,
     /// The lead of a chunk that clones share follows the writer of each.
     LeadOfSharedMoves,
     /// A client ignores the maps that the master sends when leads have moved.

@@ -311,7 +311,7 @@ fn room_for_repair(stat: &ClusterStat, health: &Health) -> Option<Finding> {
     }
     // The master does not judge the loss of a single disk, and that of an older release judges none.
     let policy = &stat.default_policy;
-    let loss = health::worst_loss(policy.domain, policy, stat, &health::Facts::default())?;
+    let loss = health::worst_loss(policy.domain, &(*policy).into(), stat, &health::Facts::default())?;
     Some(match loss.fits() {
         true => Finding::ok(
             "room for repair",

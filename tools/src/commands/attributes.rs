@@ -8,10 +8,10 @@ use admin::coding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use shards::plural_as;
-use wire::attribute::Attribute;
+use wire::attribute::{Attribute, PER_DOMAIN, Policy};
 use wire::coding::{CodingRequest, CodingStat, Encoding};
 use wire::encryption::ENCRYPTION_KEY;
-use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
+use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::ENCODING;
 use wire::{Feature, FileId};
 
@@ -44,7 +44,8 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     let mut link = context.link()?;
     let attr = link.resolve(path)?;
     // All are checked before the first is set: a mistake in one leaves everything as it was.
-    let mut wanted = (attr.replicas, attr.chunk_bytes);
+    let present = Policy::of(attr.replicas, &properties::of(&mut link, attr.file)?);
+    let mut wanted = (present, attr.chunk_bytes);
     let mut attributes = Vec::new();
     let (mut changes, mut key) = (Vec::new(), None);
     let mut warnings = Vec::new();
@@ -75,7 +76,10 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let attribute =
             Attribute::parse(&name, &value).map_err(properties::name_them_too).map_err(refused)?;
         let before = wanted;
-        attribute.change(&mut wanted.0);
+        if name == PER_DOMAIN && link.has_answered_below(Feature::PerDomain.level()) {
+            link.stamp().level.require(Feature::PerDomain).map_err(|why| refused(why.to_string()))?;
+        }
+        wanted.0.set(attribute);
         if let Attribute::ChunkBytes(bytes) = attribute {
             wanted.1 = bytes;
         }
@@ -91,7 +95,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     }
     let encoding = match &typed {
         Some(typed) => Encoding::parse(typed).ok(),
-        None if wanted != (attr.replicas, attr.chunk_bytes) => encoding_of(&mut link, attr.file)?,
+        None if wanted != (present, attr.chunk_bytes) => encoding_of(&mut link, attr.file)?,
         None => None,
     };
     // An encoding that is set alone is left to the master, which knows the servers better.
@@ -111,11 +115,15 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     let facts =
         json!({ "path": path, "set": set, "recursive": arguments.recursive, "dry_run": arguments.dry_run });
     if arguments.dry_run {
-        let now = attribute_lines(attr.replicas, attr.chunk_bytes);
-        for (now, then) in now.iter().zip(attribute_lines(wanted.0, wanted.1)) {
+        let lines = |policy: Policy, chunk_bytes| {
+            let most = format!("{PER_DOMAIN}={}", policy.per_domain_text());
+            let is_shown = present.per_domain > 0 || wanted.0.per_domain > 0;
+            attribute_lines(policy, chunk_bytes).into_iter().chain(is_shown.then_some(most))
+        };
+        for (now, then) in lines(present, attr.chunk_bytes).zip(lines(wanted.0, wanted.1)) {
             context.say(&format!(
                 "{path}: {now}{}",
-                if *now == then { String::new() } else { format!(" -> {then}") }
+                if now == then { String::new() } else { format!(" -> {then}") }
             ));
         }
         properties::show_changes(context, &mut link, path, attr.file, &changes)?;
@@ -125,7 +133,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let below =
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         context.say(&format!("Dry run: nothing was changed.{below}"));
-        warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
+        warn_if_unmet(&mut link, &present, &wanted.0);
         note_hot_data(encoding, &wanted.0);
         return context.tell_json(facts);
     }
@@ -162,7 +170,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     {
         println!("{ENCODING}={typed} is set on {path} and everything below it.");
     }
-    warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
+    warn_if_unmet(&mut link, &present, &wanted.0);
     note_hot_data(encoding, &wanted.0);
     context.tell_json(facts)
 }
@@ -177,7 +185,7 @@ fn encoding_of(link: &mut MdsLink, file: FileId) -> Outcome<Option<Encoding>> {
 fn check_encoding(
     link: &mut MdsLink,
     encoding: Encoding,
-    (policy, chunk_bytes): (ReplicaPolicy, u32),
+    (policy, chunk_bytes): (Policy, u32),
     is_new: bool,
 ) -> Outcome {
     let most = wire::coding::MAX_CODED_CHUNK_BYTES;
@@ -201,7 +209,7 @@ fn check_encoding(
 }
 
 /// An overlay gets as many replicas as its base needs. A chunk without a base does not.
-fn note_hot_data(encoding: Option<Encoding>, policy: &ReplicaPolicy) {
+fn note_hot_data(encoding: Option<Encoding>, policy: &Policy) {
     if let Some(encoding) = encoding.filter(|encoding| policy.normal <= encoding.parity) {
         eprintln!(
             "pstorage: note: encoding={encoding} survives {}, but new and hot data has {} and survives {}. \
@@ -215,7 +223,7 @@ fn note_hot_data(encoding: Option<Encoding>, policy: &ReplicaPolicy) {
 }
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.
-fn warn_if_unmet(link: &mut MdsLink, before: &ReplicaPolicy, policy: &ReplicaPolicy) {
+fn warn_if_unmet(link: &mut MdsLink, before: &Policy, policy: &Policy) {
     let Some(stat) = (before != policy).then(|| link.stat(&MdsRequest::ClusterStat).ok()).flatten() else {
         return;
     };
@@ -261,7 +269,7 @@ fn set_below(
     Ok(bar.position())
 }
 
-fn attribute_lines(replicas: ReplicaPolicy, chunk_bytes: u32) -> [String; 4] {
+fn attribute_lines(replicas: Policy, chunk_bytes: u32) -> [String; 4] {
     [
         format!("replicas={}:{}", replicas.normal, replicas.minimum),
         format!("failure-domain={}", replicas.domain),
@@ -270,11 +278,15 @@ fn attribute_lines(replicas: ReplicaPolicy, chunk_bytes: u32) -> [String; 4] {
     ]
 }
 
-fn policy_json(replicas: ReplicaPolicy, chunk_bytes: u32) -> Value {
-    json!({
+fn policy_json(replicas: Policy, chunk_bytes: u32) -> Value {
+    let mut attributes = json!({
         "replicas": format!("{}:{}", replicas.normal, replicas.minimum),
         "tier": replicas.tier, "failure-domain": replicas.domain, "chunk-size": chunk_bytes,
-    })
+    });
+    if replicas.per_domain > 0 {
+        attributes[PER_DOMAIN] = replicas.per_domain.into();
+    }
+    attributes
 }
 
 pub fn get_attr(context: &Context, path: &str) -> Outcome {
@@ -284,7 +296,7 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
     let properties = properties::of(&mut link, a.file)?;
     let coded = coded_of(&mut link, &a)?;
     if context.json {
-        let mut attributes = policy_json(a.replicas, a.chunk_bytes);
+        let mut attributes = policy_json(a.replicas.into(), a.chunk_bytes);
         attributes["path"] = path.into();
         if let Some(counts) = chunks {
             attributes["chunks"] = serde_json::to_value(counts).map_err(|e| e.to_string())?;
@@ -300,7 +312,7 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
         }
         crate::print_json(&attributes)?;
     } else {
-        attribute_lines(a.replicas, a.chunk_bytes).iter().for_each(|line| println!("{line}"));
+        attribute_lines(a.replicas.into(), a.chunk_bytes).iter().for_each(|line| println!("{line}"));
         properties.iter().for_each(|property| println!("{}", properties::line(property)));
         if let Some(counts) = chunks {
             println!("chunks={} ({})", counts.total, states(&counts));

@@ -8,8 +8,8 @@ use wire::property::{self, KNOWN, Known, NONE, Property};
 
 /// Completes the complaint about an unknown attribute.
 pub fn name_them_too(why: String) -> String {
-    let names: Vec<&str> =
-        KNOWN.iter().map(|known| known.name).chain([wire::encryption::ENCRYPTION_KEY]).collect();
+    let others = [wire::encryption::ENCRYPTION_KEY, wire::attribute::PER_DOMAIN];
+    let names: Vec<&str> = KNOWN.iter().map(|known| known.name).chain(others).collect();
     if why.contains(": attributes are ") { format!("{why}; also {}", names.join(", ")) } else { why }
 }
 

@@ -110,6 +110,8 @@ features! {
     L9 GuestReports "reporting guests that have no disk";
     L9 LinkProbes "probing the links between hosts, and reporting lost packets";
     L9 MasterRelays "reaching the master through another metadata server";
+    L9 PerDomain "a maximum of replicas for each failure domain";
+    L9 RoomsOfClients "keeping reads and the lead in the room of a client";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 Sites "a witness, or two sites";

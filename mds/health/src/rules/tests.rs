@@ -207,7 +207,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (RepairLoop, "degraded", "to CS#2 5 times", |_, f| f.repair_loops = vec![(ChunkId(9), CsId(2), 5)]),
         (PolicyUnsatisfiable, "degraded", "has 4 chunk servers", |s, _| s.default_policy.normal = 5),
         (PolicyUnsatisfiable, "degraded", "/a has replicas=3:2 failure-domain=rack, but", |_, f| {
-            f.policies = vec![(ReplicaPolicy { domain: FailureDomain::Rack, ..POLICY }, "/a".into())]
+            f.policies = vec![(ReplicaPolicy { domain: FailureDomain::Rack, ..POLICY }.into(), "/a".into())]
         }),
         (PolicyUnsatisfiable, "degraded", "tier 2 are in 0", |s, _| s.default_policy.tier = 2),
         (PolicyUnsatisfiable, "degraded", "has 2 chunk", |s, _| {

@@ -6,7 +6,8 @@ use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::topology::Topology;
 use crate::server::{Asker, Context};
 use crate::state::{Liveness, Placement};
-use wire::mds_api::{ReplicaPolicy, Severity};
+use wire::attribute::Policy;
+use wire::mds_api::Severity;
 use wire::{ClientId, CsId, FileId, Status};
 
 /// Chooses servers for each of the chunks. `None` if too few are available.
@@ -41,15 +42,24 @@ pub fn place(
 fn place_on_last_resorts(
     pool: &Pool,
     registry: &CsRegistry,
-    policy: &ReplicaPolicy,
+    policy: &Policy,
     cx: &mut Context<'_>,
 ) -> Option<Vec<CsId>> {
-    let lacking = usize::from(policy.minimum).saturating_sub(pool.candidate_count());
-    if lacking == 0 || registry.in_grace(cx.now()) || registry.is_old_copy() {
+    let minimum = usize::from(policy.minimum);
+    if !policy.is_capped() && pool.candidate_count() >= minimum
+        || registry.in_grace(cx.now())
+        || registry.is_old_copy()
+    {
         return None;
     }
     let spare = registry.servers(cx).last_resorts(pool);
-    let open: Vec<&CsView> = pool.candidates().collect();
+    let mut open: Vec<&CsView> = Vec::new();
+    for view in pool.candidates() {
+        if !placement::is_forbidden(view, &open, policy) {
+            open.push(view);
+        }
+    }
+    let lacking = minimum.checked_sub(open.len())?;
     let added = placement::choose(&spare, policy, lacking, lacking, &open, &mut || cx.io.random())?;
     Some(open.iter().map(|view| view.cs).chain(added).collect())
 }

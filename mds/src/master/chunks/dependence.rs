@@ -42,8 +42,8 @@ pub struct Dependence {
     /// None, or fewer than the minimum, on servers that are up and not in maintenance.
     pub unreadable: Chunks,
     pub unwritable: Chunks,
-    /// How many of all their chunks have each failure domain and number of replicas.
-    pub policies: SortedMap<(FailureDomain, u8), u64>,
+    /// How many of all their chunks have each failure domain, number of replicas, and most replicas in a domain.
+    pub policies: SortedMap<(FailureDomain, u8, usize), u64>,
     /// Bases that could not be decoded from the other servers that are up, each server taken alone.
     pub needed_bases: Chunks,
     /// Coded chunks that could not be read from those that are up and not in maintenance.
@@ -54,7 +54,10 @@ pub struct Dependence {
 
 impl Dependence {
     fn add(&mut self, view: &ChunkView, on: CsId, all: &[CsId], servers: Servers<'_>) {
-        *self.policies.entry((view.policy.domain, view.policy.normal)).or_default() += 1;
+        *self
+            .policies
+            .entry((view.policy.domain, view.policy.normal, view.policy.most_per_domain()))
+            .or_default() += 1;
         // A chunk counts for the first of the servers that has it.
         if view.in_sync().find(|cs| all.contains(cs)) != Some(on) {
             return;

@@ -4,6 +4,7 @@
 //!
 //! Invariants:
 //! - two replicas share a failure domain only if no server in another one can take one of them;
+//! - no choice puts more into a failure domain than `per-domain` allows, even if the set stays short;
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
 
@@ -15,9 +16,11 @@ pub use claims::{Claim, Missing};
 pub use copysets::{Seat, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
-use wire::mds_api::{FailureDomain, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::FailureDomain;
 
 /// Candidates that are ranked first if there are many.
 const SAMPLE: usize = 64;
@@ -53,27 +56,34 @@ impl CsView {
 /// How far a set of replicas is from its policy; the default is no deviation. Earlier fields weigh more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Deviation {
-    /// Replicas beyond the first one in each failure domain.
+    /// Replicas beyond the first one in each failure domain, or beyond `per-domain`.
     pub shared: usize,
     /// Replicas on servers that are being removed.
     pub leaving: usize,
     /// Replicas on servers of another tier.
     pub other_tier: usize,
+    /// With `per-domain`: replicas beyond the first one on each host. That is allowed, and mended if there is another host.
+    pub stacked: usize,
 }
 
 impl Deviation {
-    pub fn of(set: &[&CsView], policy: &ReplicaPolicy) -> Deviation {
-        let repeats = |at: usize| set[..at].iter().any(|other| are_together(other, set[at], policy.domain));
+    pub fn of(set: &[&CsView], policy: &Policy) -> Deviation {
+        let repeats = |at: usize| is_domain_full(set[at], &set[..at], policy);
+        let is_stacked =
+            |at: usize| policy.is_capped() && set[..at].iter().any(|other| other.host_id == set[at].host_id);
         Deviation {
             shared: (0..set.len()).filter(|&at| repeats(at)).count(),
             leaving: set.iter().filter(|v| v.leaving).count(),
             other_tier: set.iter().filter(|v| v.tier != policy.tier).count(),
+            stacked: (0..set.len()).filter(|&at| is_stacked(at)).count(),
         }
     }
 
-    /// The same without the wrong tier if there is no right one: new files are on tier 0, and perhaps no server is.
-    pub fn within(self, tiers: &SortedSet<u8>, policy: &ReplicaPolicy) -> Deviation {
-        if tiers.contains(&policy.tier) { self } else { self.on_any_tier() }
+    /// What is wrong for certain. Not the wrong tier if there is no right one: new files are on tier 0, and perhaps no server
+    /// is. Nor a shared host that `per-domain` allows.
+    pub fn within(self, tiers: &SortedSet<u8>, policy: &Policy) -> Deviation {
+        let wrong = Deviation { stacked: 0, ..self };
+        if tiers.contains(&policy.tier) { wrong } else { wrong.on_any_tier() }
     }
 
     /// The same without the wrong tier, for replicas that leave a full one.
@@ -106,6 +116,25 @@ fn are_together(a: &CsView, b: &CsView, domain: FailureDomain) -> bool {
     domain_of(a, domain) == domain_of(b, domain)
 }
 
+/// Whether the failure domain of a place has all the replicas that it should have, in `others`.
+pub fn is_domain_full(place: &CsView, others: &[&CsView], policy: &Policy) -> bool {
+    let neighbours =
+        others.iter().filter(|other| other.cs != place.cs && are_together(other, place, policy.domain));
+    neighbours.count() >= policy.most_per_domain()
+}
+
+/// Whether `per-domain` forbids a place beside `others`.
+pub fn is_forbidden(place: &CsView, others: &[&CsView], policy: &Policy) -> bool {
+    policy.is_capped() && is_domain_full(place, others, policy) && !on(Sabotage::FillSurvivingRoom)
+}
+
+/// How many replicas of a chunk these servers can take, with at most `most` in each failure domain.
+pub fn places(servers: &[CsView], domain: FailureDomain, most: usize) -> usize {
+    let mut sizes = SortedMap::<_, usize>::new();
+    servers.iter().for_each(|view| *sizes.entry(domain_of(view, domain)).or_default() += 1);
+    sizes.values().map(|size| most.min(*size)).sum()
+}
+
 /// The tiers of all servers that stay.
 pub fn tiers(servers: &SortedMap<CsId, CsView>) -> SortedSet<u8> {
     servers.values().filter(|v| !v.leaving).map(|v| v.tier).collect()
@@ -116,19 +145,21 @@ pub fn domains(servers: &[CsView], domain: FailureDomain) -> usize {
     servers.iter().map(|view| domain_of(view, domain)).collect::<SortedSet<_>>().len()
 }
 
-/// How bad a place beside others is: neighbours in the policy's domain, then a wrong tier, then neighbours in smaller
-/// domains (replicas that have to share a row need not share a host). The default is as good as can be.
-type Rank = (usize, bool, [usize; 3]);
+/// How bad a place beside others is: neighbours in the policy's domain beyond its maximum, then a wrong tier, then any
+/// neighbours there and in smaller domains (replicas that have to share a row need not share a host). The default is as good
+/// as can be.
+type Rank = (usize, bool, usize, [usize; 3]);
 
-fn rank(view: &CsView, policy: &ReplicaPolicy, taken: &[&CsView]) -> Rank {
+fn rank(view: &CsView, policy: &Policy, taken: &[&CsView]) -> Rank {
     let neighbours = |domain| taken.iter().filter(|t| are_together(t, view, domain)).count();
     let smaller = [FailureDomain::Row, FailureDomain::Rack, FailureDomain::Host]
         .map(|domain| if domain < policy.domain { neighbours(domain) } else { 0 });
-    (neighbours(policy.domain), view.tier != policy.tier, smaller)
+    let in_domain = neighbours(policy.domain);
+    ((in_domain + 1).saturating_sub(policy.most_per_domain()), view.tier != policy.tier, in_domain, smaller)
 }
 
 /// Whether a place beside `taken` is no worse than another one.
-pub fn is_as_good(place: &CsView, other: &CsView, policy: &ReplicaPolicy, taken: &[&CsView]) -> bool {
+pub fn is_as_good(place: &CsView, other: &CsView, policy: &Policy, taken: &[&CsView]) -> bool {
     rank(place, policy, taken) <= rank(other, policy, taken)
 }
 
@@ -136,7 +167,7 @@ pub fn is_as_good(place: &CsView, other: &CsView, policy: &ReplicaPolicy, taken:
 fn best_of(
     pool: &[&CsView],
     places: impl Iterator<Item = usize>,
-    policy: &ReplicaPolicy,
+    policy: &Policy,
     taken: &[&CsView],
 ) -> (Rank, Vec<usize>) {
     let ranks: Vec<(Rank, usize)> = places.map(|at| (rank(pool[at], policy, taken), at)).collect();
@@ -147,7 +178,7 @@ fn best_of(
 /// Chooses up to `count` servers, beside `taken` (the existing replicas). `None` if fewer than `least` are available.
 pub fn choose(
     candidates: &[&CsView],
-    policy: &ReplicaPolicy,
+    policy: &Policy,
     count: usize,
     least: usize,
     taken: &[&CsView],
@@ -170,10 +201,13 @@ pub fn choose(
             among = best_of(&pool, 0..pool.len(), policy, &taken).1;
         }
         let picked = pool.swap_remove(pick(&pool, &among, random));
+        if is_forbidden(picked, &taken, policy) {
+            break; // and so is every other place
+        }
         taken.push(picked);
         chosen.push(picked.cs);
     }
-    Some(chosen)
+    (chosen.len() >= least.min(count)).then_some(chosen)
 }
 
 /// Grows with free space, and falls with load.
@@ -198,7 +232,7 @@ fn pick(pool: &[&CsView], among: &[usize], random: &mut dyn FnMut() -> u64) -> u
 pub fn improves_by_leaving(
     set: &[&CsView],
     candidates: &[&CsView],
-    policy: &ReplicaPolicy,
+    policy: &Policy,
     random: &mut dyn FnMut() -> u64,
 ) -> bool {
     let leaver = surplus(set, policy);
@@ -209,7 +243,7 @@ pub fn improves_by_leaving(
 }
 
 /// The replica that a set can spare best, by policy, then by free space. The first (the primary) stays if it may.
-pub fn surplus(set: &[&CsView], policy: &ReplicaPolicy) -> Option<CsId> {
+pub fn surplus(set: &[&CsView], policy: &Policy) -> Option<CsId> {
     let fill = |v: &CsView| 1000 - v.free_bytes.min(v.total_bytes) * 1000 / v.total_bytes.max(1);
     let worth_keeping =
         |&at: &usize| (Deviation::of(&without(set, at), policy), at == 0, u64::MAX - fill(set[at]));
@@ -217,7 +251,7 @@ pub fn surplus(set: &[&CsView], policy: &ReplicaPolicy) -> Option<CsId> {
 }
 
 /// The replicas that remain when all of the [`surplus`] has left.
-pub fn without_surplus<'a>(mut set: Vec<&'a CsView>, policy: &ReplicaPolicy) -> Vec<&'a CsView> {
+pub fn without_surplus<'a>(mut set: Vec<&'a CsView>, policy: &Policy) -> Vec<&'a CsView> {
     while set.len() > usize::from(policy.normal) {
         let leaver = surplus(&set, policy).expect("the set is not empty");
         set.retain(|server| server.cs != leaver);
@@ -245,8 +279,8 @@ mod tests {
         CsView { location: location.into(), ..view }
     }
 
-    pub(super) const POLICY: ReplicaPolicy =
-        ReplicaPolicy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host };
+    pub const POLICY: Policy =
+        Policy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
 
     fn random() -> impl FnMut() -> u64 {
         seeded(1)
@@ -266,20 +300,20 @@ mod tests {
     fn improve(
         set: &[&CsView],
         candidates: &[&CsView],
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         random: Random,
     ) -> Option<(CsId, CsId)> {
         let pool = Pool::new(candidates.iter().map(|view| ((*view).clone(), Availability::Open)), 4);
         pool.improve(set, policy, &|_| true, random)
     }
 
-    fn deviation(all: &[CsView], of: &[CsId], policy: &ReplicaPolicy) -> Deviation {
+    fn deviation(all: &[CsView], of: &[CsId], policy: &Policy) -> Deviation {
         Deviation::of(&views(all, of), policy)
     }
 
     fn pick_some(
         all: &[CsView],
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         count: usize,
         least: usize,
         random: &mut dyn FnMut() -> u64,
@@ -303,7 +337,7 @@ mod tests {
 
     #[test]
     fn a_shared_rack_is_shared_by_different_hosts() {
-        let policy = ReplicaPolicy { domain: FailureDomain::Rack, ..POLICY };
+        let policy = Policy { domain: FailureDomain::Rack, ..POLICY };
         // Two racks; in the first, hosts with many disks.
         let mut all: Vec<CsView> = (0..12).map(|i| at("a.1.r1", view(i, (i / 4) as u8, 0, 50))).collect();
         all.push(at("a.1.r2", view(12, 9, 0, 50)));
@@ -372,7 +406,7 @@ mod tests {
             emptier += chosen.iter().filter(|cs| cs.0 < 500).count();
         }
         assert!((500..580).contains(&emptier), "{emptier} of 600, nine in ten are expected");
-        let other_tier = ReplicaPolicy { tier: 1, ..POLICY };
+        let other_tier = Policy { tier: 1, ..POLICY };
         assert_eq!(pick_some(&all, &other_tier, 1, 1, &mut r), Some(vec![CsId(777)]));
     }
 
@@ -395,7 +429,7 @@ mod tests {
         assert_eq!(of(&[1, 2, 3, 4]), Some(CsId(4)), "beside the primary");
         assert_eq!(of(&[3, 1, 4]), Some(CsId(1)), "of two on one host the fuller one");
         assert_eq!(of(&[2, 1, 3]), Some(CsId(1)), "the primary stays, though it is fuller");
-        let tiers = ReplicaPolicy { tier: 1, ..POLICY };
+        let tiers = Policy { tier: 1, ..POLICY };
         let all = [view(1, 1, 0, 50), view(2, 2, 1, 50), view(3, 3, 1, 50)];
         assert_eq!(
             surplus(&all.iter().collect::<Vec<_>>(), &tiers),
@@ -422,6 +456,22 @@ mod tests {
         );
     }
 
+    #[test]
+    fn a_maximum_is_kept_though_the_set_stays_short() {
+        let policy = Policy { normal: 4, domain: FailureDomain::Room, per_domain: 2, ..POLICY };
+        let all: Vec<CsView> =
+            (0..12).map(|i| at(["a", "b"][i as usize / 6], view(i, i as u8 / 2, 0, 50))).collect();
+        let mut r = random();
+        for _ in 0..100 {
+            for (servers, count) in [(&all[..], 4), (&all[..6], 2)] {
+                let chosen = pick_some(servers, &policy, 4, 2, &mut r).unwrap();
+                assert_eq!((chosen.len(), deviation(&all, &chosen, &policy)), (count, Deviation::default()));
+            }
+        }
+        assert_eq!(pick_some(&all[..6], &policy, 4, 3, &mut r), None);
+        assert_eq!(deviation(&all, &[0, 2, 4, 6].map(CsId), &policy).shared, 1);
+    }
+
     fn any_cluster() -> impl Strategy<Value = Vec<CsView>> {
         let server = (0u8..6, 0u8..3, 0u8..2, 0u8..3, 0u8..2, 1u64..100);
         proptest::collection::vec(server, 1..24).prop_map(|servers| {
@@ -432,14 +482,15 @@ mod tests {
         })
     }
 
-    fn any_policy() -> impl Strategy<Value = ReplicaPolicy> {
+    fn any_policy() -> impl Strategy<Value = Policy> {
         use FailureDomain::*;
         let domain = proptest::sample::select(vec![Disk, Host, Rack, Row, Room]);
-        (1u8..6, 0u8..2, domain).prop_map(|(normal, tier, domain)| ReplicaPolicy {
+        (1u8..6, 0u8..2, domain).prop_map(|(normal, tier, domain)| Policy {
             normal,
             minimum: 1,
             tier,
             domain,
+            per_domain: 0,
         })
     }
 

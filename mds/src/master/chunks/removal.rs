@@ -289,12 +289,15 @@ fn has_domains(
     let views = servers.views();
     let Some(own) = views.get(&cs) else { return Ok(()) };
     let with_it: Vec<CsView> = others.iter().chain([own]).cloned().collect();
-    for (&(domain, normal), &chunks) in &dependence.policies {
+    for (&(domain, normal, most), &chunks) in &dependence.policies {
         let needed = usize::from(normal);
-        let (without, with) = (placement::domains(others, domain), placement::domains(&with_it, domain));
+        let (without, with) =
+            (placement::places(others, domain, most), placement::places(&with_it, domain, most));
         let name = domain.to_string();
         let why = if others.len() < needed {
             format!("{} can take replicas", plural(others.len(), "other chunk server"))
+        } else if without < needed.min(with) && most > 1 {
+            format!("with per-domain={most} the other chunk servers can take {without} of them")
         } else if without < needed.min(with) {
             format!("the other chunk servers are in {} ({name})", plural(without, "failure domain"))
         } else {

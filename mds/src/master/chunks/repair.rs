@@ -471,10 +471,7 @@ impl Repair {
 
     fn even_out_senders(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
         let is_changing = &|chunk| self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk);
-        let has_failed = &|cs| {
-            let mut failures = self.unfilled.range((cs, CsId(0))..).take_while(|((by, _), _)| *by == cs);
-            failures.any(|(_, (_, at))| world.now.since(*at) < TRY_AGAIN_AFTER)
-        };
+        let has_failed = &|cs| has_failed(&self.unfilled, cs, world.now);
         for change in self.senders.step(&mut self.queue, &senders::Facts { is_changing, has_failed }, world) {
             self.proposed.insert(change.chunk, None);
             actions.push(Action::Propose(change));
@@ -703,6 +700,21 @@ impl Repair {
                     Plan::Copy { change, source: from, target, urgency: now, claim }
                         if (from, now) == (source, urgency) =>
                     {
+                        let has_failed = &|cs| has_failed(&self.unfilled, cs, world.now);
+                        let facts = senders::Facts { is_changing: &is_changing, has_failed };
+                        if matches!(urgency, Urgency::Missing { .. })
+                            && let Some(to) = senders::in_room_of(target, chunk, &facts, world)
+                        {
+                            match self.senders.send_over(chunk, to, &mut self.queue, world) {
+                                Some(lead) => {
+                                    self.turns.forget(chunk);
+                                    self.proposed.insert(chunk, None);
+                                    actions.push(Action::Propose(lead));
+                                }
+                                None => self.queue.pass_over(source, next),
+                            }
+                            continue;
+                        }
                         let has_room = |claim| self.space.admits(&world.servers[&target], claim);
                         let is_ahead = |relative: &ChunkId| ahead.contains(relative);
                         if scheduler.may_receive(target, priority)
@@ -967,6 +979,12 @@ impl Repair {
             );
         }
     }
+}
+
+/// Whether a server has recently failed to fill another one.
+fn has_failed(unfilled: &SortedMap<(CsId, CsId), (u8, Timestamp)>, cs: CsId, now: Timestamp) -> bool {
+    let mut failures = unfilled.range((cs, CsId(0))..).take_while(|((by, _), _)| *by == cs);
+    failures.any(|(_, (_, at))| now.since(*at) < TRY_AGAIN_AFTER)
 }
 
 /// The shard that leads the chunk.

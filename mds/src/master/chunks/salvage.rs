@@ -117,7 +117,7 @@ fn unreadable(chunk: ChunkId, top: FileId, servers: Servers<'_>) -> Option<Unrea
         index: view.index,
         // The chunks of a file that is being deleted go by themselves.
         chunk_bytes: files.iter().find_map(|file| state.attr(*file).ok())?.chunk_bytes,
-        policy: view.policy,
+        policy: view.policy.replicas(),
         last_writer: files.iter().map(|file| state.namespace().last_writer(*file)).max().unwrap_or_default(),
         oldest_lease: leases.filter(|lease| lease.mode == LeaseMode::Write).map(|lease| lease.id).min(),
         files: files.iter().filter_map(|file| Some((*file, state.attr(*file).ok()?.size_bytes))).collect(),

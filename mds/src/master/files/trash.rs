@@ -152,7 +152,7 @@ impl Shortage<'_> {
             (1, _) => self.count(FailureDomain::Disk),
             counts => counts,
         };
-        (with_room < all.min(view.policy.normal.into())).then_some(full.cs)
+        (with_room < all.min(view.policy.domains_for(view.policy.normal.into()))).then_some(full.cs)
     }
 
     fn count(&mut self, kind: FailureDomain) -> (usize, usize) {

@@ -50,8 +50,8 @@ use roaring::RoaringTreemap;
 use shards::sabotage::{Sabotage, on};
 use sharers::Sharers;
 use std::cmp::Reverse;
+use wire::attribute::Policy;
 use wire::cs_api::ChunkReport;
-use wire::mds_api::ReplicaPolicy;
 use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, FileId, Role, Sequence};
 
 const SHARERS_PER_LOOK: usize = 8;
@@ -253,7 +253,7 @@ impl Chunks {
     }
 
     /// After each command.
-    pub(in crate::state) fn sort_sharers(&mut self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>) {
+    pub(in crate::state) fn sort_sharers(&mut self, policy_of: impl Fn(FileId) -> Option<Policy>) {
         self.sharers.sort(policy_of);
     }
 

@@ -20,7 +20,7 @@ use crate::state::verify::{Report, require};
 use base::cow::{CowMap, CowSet};
 use roaring::RoaringTreemap;
 use std::sync::Arc;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 use wire::{ChunkId, FileId};
 
 /// A file with no more chunks gets its rows at once.
@@ -47,7 +47,7 @@ pub(in crate::state) struct Sharers {
     /// Derived: the rows of the chunks that have many, as those of a template do.
     crowds: CowMap<ChunkId, Arc<RoaringTreemap>>,
     /// Derived: the files that are or were in a crowd, by the policy that holds for their data.
-    by_policy: Vec<(ReplicaPolicy, Arc<RoaringTreemap>)>,
+    by_policy: Vec<(Policy, Arc<RoaringTreemap>)>,
     /// Those that [`Sharers::sort`] has yet to enter there.
     unsorted: CowSet<FileId>,
 }
@@ -150,7 +150,7 @@ impl Sharers {
     }
 
     /// Enters the policies that are not known. That of a file which is gone is `None`.
-    pub fn sort(&mut self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>) {
+    pub fn sort(&mut self, policy_of: impl Fn(FileId) -> Option<Policy>) {
         if self.unsorted.is_empty() {
             return;
         }
@@ -186,7 +186,7 @@ impl Sharers {
         rows + self.deferred_of(chunk, chunks).len()
     }
 
-    pub fn verify_crowds(&self, policy_of: impl Fn(FileId) -> Option<ReplicaPolicy>, report: &mut Report) {
+    pub fn verify_crowds(&self, policy_of: impl Fn(FileId) -> Option<Policy>, report: &mut Report) {
         for (chunk, crowd) in &self.crowds {
             let is_sorted = |file| {
                 self.unsorted.contains(&FileId(file))

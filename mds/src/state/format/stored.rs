@@ -234,6 +234,22 @@ stored! {
     struct Ownership = api::Ownership { first: Generation, current: Generation, written_by: LeaseId }
 }
 
+/// The policy of an inode. From level 9 on, the upper four bits of its tier hold `per-domain`.
+#[derive(Clone, PartialEq, Archive, Serialize, Deserialize)]
+pub struct Policy(ReplicaPolicy);
+
+impl Stored for Policy {
+    type Live = wire::attribute::Policy;
+    fn store(live: &Self::Live) -> Policy {
+        assert!(live.tier < 16 && live.per_domain < 16, "{live:?}");
+        Policy(ReplicaPolicy { tier: live.per_domain << 4 | live.tier, ..Stored::store(&live.replicas()) })
+    }
+    fn load(self) -> Self::Live {
+        let both = self.0.tier;
+        wire::attribute::Policy { tier: both & 15, per_domain: both >> 4, ..self.0.load().into() }
+    }
+}
+
 #[derive(Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Authority([u8; 32]);
 

@@ -5,7 +5,8 @@ use crate::state::format::stored;
 use crate::state::format::stored::As;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
-use wire::mds_api::{FULL, FileAttr, FileKind, LeaseMode, ReplicaPolicy, Special};
+use wire::attribute::Policy;
+use wire::mds_api::{FULL, FileAttr, FileKind, LeaseMode, Special};
 use wire::{BLOCK_BYTES, ClientId, FileId, LeaseId, ROOT};
 
 /// The extended attribute in which Linux keeps a file's capabilities.
@@ -56,8 +57,8 @@ pub(in crate::state) struct Inode {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    #[rkyv(with = As<stored::ReplicaPolicy>)]
-    pub policy: ReplicaPolicy,
+    #[rkyv(with = As<stored::Policy>)]
+    pub policy: Policy,
     pub chunk_bytes: u32,
     pub atime_ns: i64,
     pub mtime_ns: i64,
@@ -70,7 +71,7 @@ pub(in crate::state) struct Inode {
 }
 
 impl Inode {
-    pub fn new(body: Body, policy: ReplicaPolicy, chunk_bytes: u32, parent: FileId) -> Inode {
+    pub fn new(body: Body, policy: Policy, chunk_bytes: u32, parent: FileId) -> Inode {
         Inode {
             body,
             mode: 0o755,
@@ -192,7 +193,7 @@ impl Inode {
             ctime_ns: self.ctime_ns,
             links,
             chunk_bytes: self.chunk_bytes,
-            replicas: self.policy,
+            replicas: self.policy.replicas(),
             uid: self.uid,
             gid: self.gid,
         }

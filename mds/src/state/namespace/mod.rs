@@ -37,13 +37,14 @@ use marks::Marks;
 use shards::sabotage::{Sabotage, on};
 use smol_str::SmolStr;
 use std::ops::Bound::{Excluded, Unbounded};
-use wire::mds_api::{FailureDomain, FileAttr, FileKind, ReplicaPolicy, mode_bits};
+use wire::attribute::Policy;
+use wire::mds_api::{FailureDomain, FileAttr, FileKind, mode_bits};
 use wire::space::FileSpace;
 use wire::{Feature, FeatureLevel, FileId, LeaseId, ROOT, Status};
 
 /// Replication of a new cluster, as the administrator's guide describes it.
-pub const DEFAULT_POLICY: ReplicaPolicy =
-    ReplicaPolicy { normal: 1, minimum: 1, tier: 0, domain: FailureDomain::Host };
+pub const DEFAULT_POLICY: Policy =
+    Policy { normal: 1, minimum: 1, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
 /// Messages show only the end of longer paths.
 const LONGEST_PATH_BYTES: usize = 4096;
 /// In `Namespace::flags`.
@@ -165,16 +166,16 @@ impl Namespace {
     }
 
     /// Policy of a file or directory (for placement of its chunks).
-    pub fn policy(&self, file: FileId) -> Result<ReplicaPolicy, Refusal> {
+    pub fn policy(&self, file: FileId) -> Result<Policy, Refusal> {
         Ok(self.inode(file)?.policy)
     }
 
     /// The policy of a file or directory that has a name.
-    pub fn named_policy(&self, file: FileId) -> Option<ReplicaPolicy> {
+    pub fn named_policy(&self, file: FileId) -> Option<Policy> {
         self.inodes.get(file).filter(|inode| inode.is_named(file)).map(|inode| inode.policy)
     }
 
-    pub fn root_policy(&self) -> ReplicaPolicy {
+    pub fn root_policy(&self) -> Policy {
         self.policy(ROOT).unwrap_or(DEFAULT_POLICY)
     }
 

@@ -5,7 +5,7 @@ use crate::state::chunks::LostFile;
 use crate::state::namespace::{Body, Inode, Namespace, Runs};
 use crate::state::queries::{lost_found, may_add_lost_files, numbered};
 use crate::state::snapshots::Snapshots;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 use wire::{FileId, ROOT};
 
 /// The caller adds the records of the chunks.
@@ -26,7 +26,7 @@ pub(super) fn add_lost_file(
     });
     let mut chunks = Runs::default();
     lost.chunks.iter().for_each(|(index, chunk)| chunks.insert(*index, *chunk));
-    let policy = ReplicaPolicy { normal: root.normal.max(lost.replicas), tier: lost.tier, ..root };
+    let policy = Policy { normal: root.normal.max(lost.replicas), tier: lost.tier.min(3), ..root };
     let body = Body::File { size_bytes: lost.size_bytes, chunks };
     let free = numbered(namespace, directory, &lost.name).find(|(_, entry)| entry.is_none());
     let inode = Inode { mode: 0o600, ..Inode::new(body, policy, lost.chunk_bytes, directory) };

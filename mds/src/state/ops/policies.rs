@@ -11,7 +11,7 @@ use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
 use wire::mds_api::{Export, MdsReply};
-use wire::{ChunkId, Feature, FileId, Status, property};
+use wire::{ChunkId, Feature, FeatureLevel, FileId, Status, property};
 
 /// How many files and chunks of files one command changes an attribute of: a few ms of work. Never change it: it
 /// decides what an entry of the log does, and servers with another number would come to another state.
@@ -28,8 +28,12 @@ pub struct SetProperty {
     pub recursive: bool,
 }
 
-pub(in crate::state) fn parse_attribute(name: &str, value: &str) -> Result<Attribute, Refusal> {
-    Attribute::parse(name, value).or_else(|why| refuse(Status::InvalidArgument, why))
+pub(in crate::state) fn parse_attribute(
+    level: FeatureLevel,
+    name: &str,
+    value: &str,
+) -> Result<Attribute, Refusal> {
+    Attribute::parse_at(level, name, value).or_else(|why| refuse(Status::InvalidArgument, why))
 }
 
 pub(in crate::state) fn set_policy(
@@ -88,7 +92,7 @@ pub(super) fn set_attribute(
             Attribute::ChunkBytes(_) if holds_chunks => {}
             Attribute::ChunkBytes(bytes) => inode.chunk_bytes = bytes,
             _ => {
-                attribute.change(&mut inode.policy);
+                inode.policy.set(attribute);
                 chunks.forget_policies(snapshots.frozen_of(at).chain([at]));
             }
         }

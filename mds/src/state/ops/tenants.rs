@@ -18,7 +18,8 @@ use crate::state::queries::{
 use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
-use wire::mds_api::{FileKind, MdsReply, PosixChange, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::{FileKind, MdsReply, PosixChange};
 use wire::property::{ENCODING, TRASH};
 use wire::{ClientId, FileId, LeaseId, Status, property};
 
@@ -220,14 +221,19 @@ fn replace_policy(
     chunks: &mut Chunks,
     snapshots: &Snapshots,
     file: FileId,
-    policy: ReplicaPolicy,
+    policy: Policy,
     effects: &mut Vec<Effect>,
 ) -> bool {
     if namespace.policy(file) == Ok(policy) {
         return false;
     }
     let replicas = Attribute::Replicas { normal: policy.normal, minimum: Some(policy.minimum) };
-    let attributes = [Attribute::Tier(policy.tier), Attribute::FailureDomain(policy.domain), replicas];
+    let attributes = [
+        Attribute::Tier(policy.tier),
+        Attribute::FailureDomain(policy.domain),
+        Attribute::PerDomain(policy.per_domain),
+        replicas,
+    ];
     attributes
         .into_iter()
         .all(|attribute| set_attribute(namespace, chunks, snapshots, file, attribute, false, effects).is_ok())

@@ -6,7 +6,7 @@ use crate::state::answer::{Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::namespace::{Footprint, Namespace};
 use shards::sorted::SortedMap;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 use wire::property::{KNOWN, Property, QUOTA_USED};
 use wire::{ChunkId, ClientId, FileId, Status};
 
@@ -14,7 +14,7 @@ use wire::{ChunkId, ClientId, FileId, Status};
 const RECLAIM_STEP: u64 = 4096;
 
 /// The policies of the files and directories that have names, from an id on.
-pub fn policies_from(state: &State, first: FileId) -> impl Iterator<Item = (FileId, ReplicaPolicy)> {
+pub fn policies_from(state: &State, first: FileId) -> impl Iterator<Item = (FileId, Policy)> {
     let named = state.namespace().inodes_from(first).filter(|(file, inode)| inode.is_named(*file));
     named
         .filter(|(file, _)| state.snapshots().placed_like(state.namespace(), *file) == *file)
@@ -71,7 +71,12 @@ pub(in crate::state) fn path_below(namespace: &Namespace, file: FileId, top: Fil
 
 /// What `get-attr` shows.
 pub fn properties_of(state: &State, file: FileId) -> Result<Vec<Property>, Refusal> {
-    state.namespace().inode(file)?;
+    let policy = state.namespace().policy(file)?;
+    let per_domain = (policy.per_domain > 0).then(|| Property {
+        name: wire::attribute::PER_DOMAIN.into(),
+        value: policy.per_domain_text(),
+        inherited: false,
+    });
     let found = KNOWN.iter().filter_map(|known| {
         let (setter, value) = state.namespace().property(file, known.name)?;
         let property = Property { name: known.name.into(), value: value.into(), inherited: setter != file };
@@ -88,7 +93,7 @@ pub fn properties_of(state: &State, file: FileId) -> Result<Vec<Property>, Refus
         value: record.name,
         inherited: owner != file,
     });
-    Ok(found.chain(used).chain(key).collect())
+    Ok(per_domain.into_iter().chain(found).chain(used).chain(key).collect())
 }
 
 /// Refuses to change a whole tree that has something immutable.

@@ -9,8 +9,9 @@ use crate::state::chunks::Chunks;
 use crate::state::namespace::{DEFAULT_POLICY, Namespace};
 use crate::state::snapshots::Snapshots;
 use shards::sabotage::{Sabotage, on};
+use wire::attribute::Policy;
 use wire::coding::Encoding;
-use wire::mds_api::ReplicaPolicy;
+use wire::mds_api::FailureDomain;
 use wire::property::ENCODING;
 use wire::{ChunkId, FileId, ROOT};
 
@@ -26,22 +27,30 @@ pub enum Wish {
 /// What a file, or several files together, ask of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Redundancy {
-    policy: ReplicaPolicy,
+    policy: Policy,
     encoding: Wish,
     /// A base must survive the loss of this many fragments.
     min_parity: u8,
+    /// Of the file that asks for the widest spread: its failure domain, how many of those it needs, and its `per-domain`.
+    spread: (FailureDomain, usize, u8),
 }
 
 impl Redundancy {
-    fn of_replicas(policy: ReplicaPolicy) -> Redundancy {
-        Redundancy { policy, encoding: Wish::Unset, min_parity: 0 }
+    fn of_replicas(policy: Policy) -> Redundancy {
+        let spread = (policy.domain, policy.domains_for(policy.normal.into()), policy.per_domain);
+        Redundancy { policy, encoding: Wish::Unset, min_parity: 0, spread }
     }
 
     /// What satisfies both. The state machine depends on the counts of replicas, so their rule never changes.
     fn with(self, other: Redundancy) -> Redundancy {
         let (ours, theirs) = (self.policy, other.policy);
-        let policy = ReplicaPolicy {
-            normal: ours.normal.max(theirs.normal),
+        let normal = ours.normal.max(theirs.normal);
+        let spread = self.spread.max(other.spread);
+        let (_, domains, most) = spread;
+        let policy = Policy {
+            normal,
+            // The further replicas of another file have to fit into the same domains.
+            per_domain: if most == 0 { 0 } else { most.max(normal / domains.max(1) as u8) },
             minimum: ours.minimum.max(theirs.minimum),
             domain: ours.domain.max(theirs.domain),
             tier: if theirs.normal > ours.normal { theirs.tier } else { ours.tier },
@@ -52,7 +61,7 @@ impl Redundancy {
             Wish::Coded(encoding) => (2, encoding.parity, encoding.data),
         };
         let encoding = std::cmp::max_by_key(self.encoding, other.encoding, weight);
-        Redundancy { policy, encoding, min_parity: self.min_parity.max(other.min_parity) }
+        Redundancy { policy, encoding, min_parity: self.min_parity.max(other.min_parity), spread }
     }
 
     /// `base`: the encoding that the chunk has at present.
@@ -68,7 +77,7 @@ impl Redundancy {
 }
 
 /// The replicas, failure domain and tier that hold for a file's data.
-pub fn placement_policy(namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> ReplicaPolicy {
+pub fn placement_policy(namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> Policy {
     namespace.get(snapshots.placed_like(namespace, file)).map_or(DEFAULT_POLICY, |inode| inode.policy)
 }
 
@@ -79,9 +88,9 @@ pub(in crate::state) fn chunk_policy(
     snapshots: &Snapshots,
     chunk: ChunkId,
     file: FileId,
-) -> ReplicaPolicy {
+) -> Policy {
     let own = placement_policy(namespace, snapshots, file);
-    let own = ReplicaPolicy { normal: own.normal.max(chunks.overlay_replicas(chunk)), ..own };
+    let own = Policy { normal: own.normal.max(chunks.overlay_replicas(chunk)), ..own };
     let others = chunks
         .sample_of_files(chunk)
         .skip(1)
@@ -97,9 +106,9 @@ pub fn wish_of_file(state: &State, file: FileId) -> Wish {
 /// Whether a chunk is to be coded, and how.
 pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
     let of_file = |file| Redundancy {
-        policy: placement_policy(state.namespace(), state.snapshots(), file),
         encoding: wish_of_file(state, file),
         min_parity: min_parity_of(state, file),
+        ..Redundancy::of_replicas(placement_policy(state.namespace(), state.snapshots(), file))
     };
     let base = state
         .chunks()
@@ -144,13 +153,14 @@ mod tests {
 
     fn any_file() -> impl Strategy<Value = Redundancy> {
         let domain = prop::sample::select(vec![Disk, Host, Rack, Row, Room]);
-        (1..5u8, domain, 0..5u8).prop_map(|(normal, domain, kind)| {
+        (1..5u8, domain, 0..5u8, 0..3u8).prop_map(|(normal, domain, kind, per_domain)| {
             let (encoding, min_parity) = match kind {
                 0 => (Wish::Unset, normal - 1),
                 4 => (Wish::Replicated, normal - 1),
                 parity => (Wish::Coded(Encoding { data: 4, parity }), parity),
             };
-            Redundancy { policy: ReplicaPolicy { normal, minimum: 1, tier: 0, domain }, encoding, min_parity }
+            let policy = Policy { normal, minimum: 1, tier: 0, domain, per_domain };
+            Redundancy { encoding, min_parity, ..Redundancy::of_replicas(policy) }
         })
     }
 
@@ -169,6 +179,8 @@ mod tests {
             };
             for file in &files {
                 prop_assert!(all.policy.normal >= file.policy.normal && all.policy.domain >= file.policy.domain);
+                let domains = |policy: &Policy| (policy.domain, policy.domains_for(policy.normal.into()));
+                prop_assert!(domains(&all.policy) >= domains(&file.policy));
                 prop_assert!(stored_as.is_none_or(|encoding| encoding.parity >= file.min_parity));
             }
             // A chunk that was thawed or sealed for its files stays so.

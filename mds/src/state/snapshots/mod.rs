@@ -31,7 +31,7 @@ use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
 use successors::Successors;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 use wire::mds_api::SnapshotRequest;
 use wire::{ClientId, FileId, Status};
 
@@ -173,7 +173,7 @@ impl Snapshots {
     }
 
     /// The replicas, failure domain and tier that hold for the data of a file.
-    pub(in crate::state) fn policy_of(&self, namespace: &Namespace, file: FileId) -> Option<ReplicaPolicy> {
+    pub(in crate::state) fn policy_of(&self, namespace: &Namespace, file: FileId) -> Option<Policy> {
         namespace
             .get(self.placed_like(namespace, file))
             .filter(|_| namespace.contains(file))

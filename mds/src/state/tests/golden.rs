@@ -443,7 +443,7 @@ fn state_at_level_1() -> State {
     let mut inodes = vec![(ROOT, founded.namespace().inode(ROOT).unwrap().clone())];
     for (n, body) in bodies.into_iter().enumerate() {
         let policy = ReplicaPolicy { normal: 3, minimum: 2, tier: 1, domain: DOMAINS[n % DOMAINS.len()] };
-        let mut inode = Inode::new(body, policy, 1 << 20, ROOT);
+        let mut inode = Inode::new(body, policy.into(), 1 << 20, ROOT);
         (inode.uid, inode.gid, inode.atime_ns, inode.mtime_ns, inode.ctime_ns, inode.last_writer) = (10, 11, 12, 13, 14, lease);
         if let Some(&mode) = MODES.get(n) {
             inode.change_extras(|extras| {

@@ -254,6 +254,7 @@ fn settings(site: &Site, tree: &Tree) -> client::Result<Vec<Vec<(String, String)
         let is_kept = |name: &str| {
             property::known(name).is_some() && ![LAST_BACKUP, BACKUP_MAX_AGE, BACKUP_FAULTS].contains(&name)
         };
+        let per_domain = all.iter().find(|property| property.name == wire::attribute::PER_DOMAIN).cloned();
         let own = all.into_iter().filter(|property| !property.inherited && is_kept(&property.name));
         let mut settings: Vec<_> = own.map(|property| (property.name, property.value)).collect();
         let above = tree.get(parent_of(&entry.path)).filter(|_| !entry.path.is_empty());
@@ -265,6 +266,7 @@ fn settings(site: &Site, tree: &Tree) -> client::Result<Vec<Vec<(String, String)
                 ("failure-domain", domain.to_string()),
             ];
             settings.extend(placement.map(|(name, value)| (name.into(), value)));
+            settings.extend(per_domain.map(|property| (property.name, property.value)));
         }
         settings
     };

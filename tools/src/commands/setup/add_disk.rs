@@ -91,7 +91,7 @@ pub(super) fn with_all_ssds(plan: Plan) -> Outcome<Plan> {
 }
 
 pub(super) fn advice_on_hosts(stat: &ClusterStat) -> Option<String> {
-    let unmet = health::why_unmet(&stat.default_policy, &stat.cs, &health::Facts::default());
+    let unmet = health::why_unmet(&stat.default_policy.into(), &stat.cs, &health::Facts::default());
     unmet.map(|why| format!("Add disks on more hosts: / has {why}."))
 }
 

@@ -145,7 +145,7 @@ fn set_replicas(setup: &Setup, asked: Option<(u8, u8)>) -> Outcome {
         Ok(if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)?)
     });
     match stat {
-        Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY => {
+        Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY.replicas() => {
             let policy = stat.default_policy;
             let found = format!("replicas={}:{}", policy.normal, policy.minimum);
             if asked.is_some_and(|asked| asked != (policy.normal, policy.minimum)) {

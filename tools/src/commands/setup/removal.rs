@@ -52,7 +52,7 @@ impl Removal {
             return Ok(());
         }
         let unmet = |servers: &[CsInfo]| {
-            health::why_unmet(&roster.stat.default_policy, servers, &health::Facts::default())
+            health::why_unmet(&roster.stat.default_policy.into(), servers, &health::Facts::default())
         };
         let stays =
             |info: &&CsInfo| self.to_drain.iter().chain(&self.to_drop).all(|other| other.cs != info.cs);

@@ -15,7 +15,7 @@ use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::CsId;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 
 /// A finished move still counts for this long, until the reports of both servers include it.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -127,7 +127,7 @@ impl Balance {
     pub fn next_move(
         &mut self,
         set: &[CsId],
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         bytes: u64,
         world: &World<'_>,
         scheduler: &Scheduler,

@@ -19,8 +19,9 @@ use crate::state::{BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SE
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Timestamp, plural};
 use std::time::Duration;
+use wire::attribute::Policy;
 use wire::coding::{CodingCommand, JobEnd};
-use wire::mds_api::{ReplicaPolicy, Severity};
+use wire::mds_api::Severity;
 use wire::{ChunkId, CsId};
 
 const SCAN_PER_TICK: usize = 1000;
@@ -60,7 +61,7 @@ enum Outlook {
 struct Subject<'a> {
     id: ChunkId,
     record: &'a BaseRecord,
-    policy: ReplicaPolicy,
+    policy: Policy,
     /// How many more fragments it can lose.
     spare: i32,
 }

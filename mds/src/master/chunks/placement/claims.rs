@@ -5,10 +5,10 @@
 //! capacity, and ends where new data does. The trash claims nothing, and yields to [`Claim::Repair`].
 
 use super::pool::Filter;
-use super::{CsView, Pool, Random, are_together, choose};
+use super::{CsView, Pool, Random, are_together, choose, is_domain_full};
 use shards::sabotage::{Sabotage, on};
 use wire::CsId;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 
 /// The first is the highest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -48,21 +48,21 @@ impl CsView {
     }
 }
 
-/// Whether a replica on this server shares its failure domain with another one of the set. In a cluster with only one
+/// Whether a replica on this server shares its failure domain with too many others of the set. In a cluster with only one
 /// domain, such replicas are all the redundancy there is, and don't count.
-pub fn is_duplicate(server: &CsView, set: &[&CsView], policy: &ReplicaPolicy, pool: &Pool) -> bool {
-    set.iter().any(|other| other.cs != server.cs && are_together(other, server, policy.domain))
+pub fn is_duplicate(server: &CsView, set: &[&CsView], policy: &Policy, pool: &Pool) -> bool {
+    is_domain_full(server, set, policy)
         && pool.servers().values().any(|other| !are_together(other, server, policy.domain))
 }
 
 /// The replicas that a chunk keeps however short space is: one copy could not be repaired.
-pub fn kept_replicas(policy: &ReplicaPolicy) -> usize {
+pub fn kept_replicas(policy: &Policy) -> usize {
     policy.minimum.max(2).into()
 }
 
 /// A replica or fragment that is to be rebuilt.
 pub struct Missing<'a> {
-    pub policy: &'a ReplicaPolicy,
+    pub policy: &'a Policy,
     /// How many its chunk is to have, and the servers of those that it has.
     pub width: usize,
     pub beside: &'a [&'a CsView],
@@ -105,7 +105,7 @@ impl Missing<'_> {
 }
 
 /// Removes the duplicates from the servers of a new chunk that have no room for them.
-pub fn trim_duplicates(set: &mut Vec<CsId>, policy: &ReplicaPolicy, pool: &Pool) {
+pub fn trim_duplicates(set: &mut Vec<CsId>, policy: &Policy, pool: &Pool) {
     for at in (0..set.len()).rev() {
         let server = &pool.servers()[&set[at]];
         if set.len() > kept_replicas(policy)

@@ -8,14 +8,14 @@
 //! A vacant seat stays on the rings. What remains of each of its copysets is an *orphan*, which *stand-ins* complete.
 //!
 //! Invariants:
-//! - the members of a copyset are in different failure domains;
+//! - the members of a copyset are in different failure domains, or within `per-domain` and on as many hosts as possible;
 //! - no server has more partners than [`partner_limit`];
 //! - a seat that becomes vacant ends only copysets of its own server and of stand-ins.
 
 use super::{CsView, domain_of};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
-use wire::mds_api::FailureDomain;
+use wire::attribute::Policy;
 
 /// Rings beyond those that the limit pays for. They supply the servers that met a partner twice.
 const SPARE_RINGS: usize = 2;
@@ -55,6 +55,42 @@ pub struct Place<'a> {
 pub struct Copysets {
     sets: Index,
     orphans: Index,
+    per_host: usize,
+}
+
+/// Which places may be in one copyset. They are given as indices.
+struct Separation<'a> {
+    places: &'a [Place<'a>],
+    /// A number for the failure domain of each place.
+    domains: Vec<usize>,
+    per_domain: usize,
+    per_host: usize,
+}
+
+impl<'a> Separation<'a> {
+    fn new(places: &'a [Place<'a>], width: usize, policy: &Policy) -> Separation<'a> {
+        let mut numbers = SortedMap::new();
+        let number = |place: &Place<'_>| {
+            let next = numbers.len();
+            let (cs, name) = domain_of(place.view, policy.domain);
+            *numbers.entry((cs, name.to_vec())).or_insert(next)
+        };
+        let hosts = || places.iter().map(|place| place.view.host_id).collect::<SortedSet<_>>().len();
+        let per_host = if policy.is_capped() { width.div_ceil(hosts()) } else { usize::MAX };
+        Separation {
+            places,
+            domains: places.iter().map(number).collect(),
+            per_domain: policy.most_per_domain(),
+            per_host,
+        }
+    }
+
+    fn admits(&self, set: &[usize], next: usize) -> bool {
+        let host = |at: usize| self.places[at].view.host_id;
+        set.iter().filter(|&&member| self.domains[member] == self.domains[next]).count() < self.per_domain
+            && set.iter().filter(|&&member| host(member) == host(next)).count() < self.per_host
+            && !set.contains(&next)
+    }
 }
 
 /// Sets of servers, which are found by any member.
@@ -105,23 +141,12 @@ fn position(place: &Place<'_>, ring: usize) -> u64 {
 
 impl Copysets {
     /// `None` if chunks may be anywhere: the servers are too few to exceed the limit, or to keep the domains apart.
-    pub fn new(
-        places: &[Place<'_>],
-        width: usize,
-        domain: FailureDomain,
-        max_partners: usize,
-    ) -> Option<Copysets> {
+    pub fn new(places: &[Place<'_>], width: usize, policy: &Policy, max_partners: usize) -> Option<Copysets> {
         if !has_copysets(places.len(), width, max_partners) {
             return None;
         }
-        let mut numbers = SortedMap::new();
-        let number = |place: &Place<'_>| {
-            let next = numbers.len();
-            let (cs, name) = domain_of(place.view, domain);
-            *numbers.entry((cs, name.to_vec())).or_insert(next)
-        };
-        let domains: Vec<usize> = places.iter().map(number).collect();
-        let mut sets = on_rings(places, width, &domains, max_partners);
+        let separation = Separation::new(places, width, policy);
+        let mut sets = on_rings(places, width, &separation, max_partners);
         let mut orphans = Vec::new();
         sets.retain(|set| {
             let rest: Vec<usize> = set.iter().copied().filter(|&at| !places[at].is_vacant).collect();
@@ -129,11 +154,20 @@ impl Copysets {
             orphans.extend((rest.len() + 1 == width).then_some(rest));
             is_whole
         });
-        add_stand_ins(&mut sets, &orphans, places, &domains, partner_limit(max_partners, width));
+        add_stand_ins(&mut sets, &orphans, places, &separation, partner_limit(max_partners, width));
         let index = |sets: &[Vec<usize>]| {
             Index::new(sets.iter().map(|set| set.iter().map(|&at| places[at].view.cs).collect()))
         };
-        (!sets.is_empty()).then(|| Copysets { sets: index(&sets), orphans: index(&orphans) })
+        (!sets.is_empty()).then(|| Copysets {
+            sets: index(&sets),
+            orphans: index(&orphans),
+            per_host: separation.per_host,
+        })
+    }
+
+    /// The most members of a copyset on one host.
+    pub fn per_host(&self) -> usize {
+        self.per_host
     }
 
     /// The copysets that a server is in.
@@ -183,7 +217,12 @@ pub fn overlap(set: &[CsId], servers: &[CsId]) -> usize {
 }
 
 /// The copysets of all seats, as indices of `places`.
-fn on_rings(places: &[Place<'_>], width: usize, domains: &[usize], max_partners: usize) -> Vec<Vec<usize>> {
+fn on_rings(
+    places: &[Place<'_>],
+    width: usize,
+    separation: &Separation<'_>,
+    max_partners: usize,
+) -> Vec<Vec<usize>> {
     let mut partners = vec![Vec::new(); places.len()];
     let mut sets = SortedSet::new();
     let rings = (max_partners / (2 * (width - 1))).clamp(1, places.len()) + SPARE_RINGS;
@@ -191,7 +230,7 @@ fn on_rings(places: &[Place<'_>], width: usize, domains: &[usize], max_partners:
         let limit = if ring == 0 { partner_limit(max_partners, width) } else { max_partners };
         let mut order: Vec<usize> = (0..places.len()).collect();
         order.sort_by_cached_key(|&at| (position(&places[at], ring), places[at].number));
-        for mut set in (0..order.len()).filter_map(|start| window(&order, start, width, domains)) {
+        for mut set in (0..order.len()).filter_map(|start| window(&order, start, width, separation)) {
             if introduce(&set, &mut partners, limit) {
                 set.sort_unstable();
                 sets.insert(set);
@@ -206,7 +245,7 @@ fn add_stand_ins(
     sets: &mut Vec<Vec<usize>>,
     orphans: &[Vec<usize>],
     places: &[Place<'_>],
-    domains: &[usize],
+    separation: &Separation<'_>,
     limit: usize,
 ) {
     if orphans.is_empty() {
@@ -218,7 +257,7 @@ fn add_stand_ins(
     // Each orphan gets its first one before any gets a second.
     for nth in (0..STAND_INS).flat_map(|_| 0..orphans.len()) {
         let orphan = &orphans[nth];
-        let is_apart = |other: &usize| orphan.iter().all(|&member| domains[member] != domains[*other]);
+        let is_apart = |other: &usize| separation.admits(orphan, *other);
         let strangers =
             |other: usize| orphan.iter().filter(|member| !partners[other].contains(member)).count();
         let known = orphan.iter().flat_map(|&member| partners[member].iter().copied());
@@ -234,11 +273,11 @@ fn add_stand_ins(
     }
 }
 
-/// The server at `start` of a ring, and the first ones after it of other domains.
-fn window(order: &[usize], start: usize, width: usize, domains: &[usize]) -> Option<Vec<usize>> {
+/// The server at `start` of a ring, and the first ones after it that may join it.
+fn window(order: &[usize], start: usize, width: usize, separation: &Separation<'_>) -> Option<Vec<usize>> {
     let mut set = Vec::with_capacity(width);
     for &next in order[start..].iter().chain(&order[..start]).take(MAX_SKIPS * width) {
-        if set.iter().all(|&member: &usize| domains[member] != domains[next]) {
+        if separation.admits(&set, next) {
             set.push(next);
         }
         if set.len() == width {
@@ -268,8 +307,9 @@ fn introduce(set: &[usize], partners: &mut [Vec<usize>], limit: usize) -> bool {
 mod tests {
     use super::*;
     use crate::master::chunks::placement::Deviation;
+    use crate::master::chunks::placement::tests::POLICY;
     use proptest::prelude::*;
-    use wire::mds_api::ReplicaPolicy;
+    use wire::mds_api::FailureDomain;
 
     fn cluster(hosts: u32, disks: u32) -> Vec<CsView> {
         let view = |n: u32| {
@@ -281,7 +321,7 @@ mod tests {
     }
 
     fn of(servers: &[CsView], width: usize, domain: FailureDomain, max_partners: usize) -> Option<Copysets> {
-        Copysets::new(&places(servers, &[]), width, domain, max_partners)
+        Copysets::new(&places(servers, &[]), width, &Policy { domain, ..POLICY }, max_partners)
     }
 
     fn places<'a>(servers: &'a [CsView], vacant: &[CsId]) -> Vec<Place<'a>> {
@@ -355,8 +395,7 @@ mod tests {
             let before = of(&servers, width, FailureDomain::Host, 12).unwrap();
             let (mut orphans, mut completed) = (0, 0);
             for gone in (1..=30).map(CsId) {
-                let after =
-                    Copysets::new(&places(&servers, &[gone]), width, FailureDomain::Host, 12).unwrap();
+                let after = Copysets::new(&places(&servers, &[gone]), width, &POLICY, 12).unwrap();
                 assert!(before.sets.sets.iter().all(|set| set.contains(&gone) != after.contains(set)));
                 for orphan in &after.orphans.sets {
                     orphans += 1;
@@ -367,6 +406,21 @@ mod tests {
                 completed * 100 >= orphans * 95,
                 "{completed} of {orphans} on {hosts} hosts, {width} wide"
             );
+        }
+    }
+
+    #[test]
+    fn with_a_maximum_each_room_has_its_share_on_different_hosts() {
+        let policy = Policy { normal: 4, domain: FailureDomain::Room, per_domain: 2, ..POLICY };
+        for (hosts, disks) in [(4, 6), (6, 4), (50, 12)] {
+            let mut servers = cluster(hosts, disks);
+            servers.iter_mut().for_each(|view| view.location = format!("room{}", view.host_id[0] % 2));
+            let copysets = Copysets::new(&places(&servers, &[CsId(1)]), 4, &policy, 12).unwrap();
+            assert_eq!(copysets.sets.by_server.len(), servers.len() - 1, "{hosts} hosts");
+            for set in &copysets.sets.sets {
+                let views: Vec<&CsView> = set.iter().map(|cs| &servers[cs.0 as usize - 1]).collect();
+                assert_eq!(Deviation::of(&views, &policy), Deviation::default());
+            }
         }
     }
 
@@ -387,9 +441,9 @@ mod tests {
         ) {
             let view = |(n, host): (u32, &u8)| CsView { cs: CsId(n), host_id: [*host; 16], ..CsView::default() };
             let servers: Vec<CsView> = (0..).zip(&hosts).map(view).collect();
-            let copysets = Copysets::new(&places(&servers, &vacant), width, FailureDomain::Host, max_partners);
+            let copysets = Copysets::new(&places(&servers, &vacant), width, &POLICY, max_partners);
             let Some(copysets) = copysets else { return Ok(()) };
-            let policy = ReplicaPolicy { normal: width as u8, minimum: 1, tier: 0, domain: FailureDomain::Host };
+            let policy = Policy { normal: width as u8, minimum: 1, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
             for set in &copysets.sets.sets {
                 prop_assert!(overlap(set, &vacant) == 0);
                 let views: Vec<&CsView> = set.iter().map(|cs| &servers[cs.0 as usize]).collect();

@@ -6,12 +6,13 @@
 //! - failure domains, the tier and free space matter more than copysets: no choice fails for want of a copyset.
 
 use super::copysets::{Copysets, Place, Seat, overlap};
-use super::{Claim, CsView, Deviation, HUNGRY, are_together, choose, pick, weight, without};
+use super::{Claim, CsView, Deviation, HUNGRY, are_together, choose, is_domain_full, pick, weight, without};
 use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
 use std::sync::Arc;
 use wire::CsId;
-use wire::mds_api::{FailureDomain, ReplicaPolicy};
+use wire::attribute::Policy;
+use wire::mds_api::FailureDomain;
 
 /// Candidates that are tried first. All are ranked only if these have no place that is as good as can be.
 const SAMPLE: usize = 32;
@@ -58,7 +59,7 @@ struct Tier {
 }
 
 /// The chunks that have the same copysets. Without a tier, they are on any.
-type Class = (Option<u8>, FailureDomain, usize);
+type Class = (Option<u8>, FailureDomain, u8, usize);
 
 #[derive(Default)]
 pub struct Pool {
@@ -152,15 +153,14 @@ impl Pool {
     }
 
     /// Of these numbers for the seat of a server that has none, the one that moves the least data between other servers.
-    pub fn cheapest_seat(&self, cs: CsId, numbers: &[CsId], policy: &ReplicaPolicy) -> Option<CsId> {
+    pub fn cheapest_seat(&self, cs: CsId, numbers: &[CsId], policy: &Policy) -> Option<CsId> {
         let view = self.servers.get(&cs)?;
         let places = self.places(Some(view.tier));
         if places.len() > MAX_SEATS_TO_COMPARE {
             return None;
         }
-        let of = |places: &[Place<'_>]| {
-            Copysets::new(places, policy.normal.into(), policy.domain, self.max_partners)
-        };
+        let of =
+            |places: &[Place<'_>]| Copysets::new(places, policy.normal.into(), policy, self.max_partners);
         let before = of(&places)?;
         let cost = |number: CsId| {
             let after = of(&[&places[..], &[Place { view, number, is_vacant: false }]].concat())?;
@@ -284,16 +284,19 @@ impl Pool {
     }
 
     /// Those of chunks with this policy and `width` replicas or fragments. `None`: they may be anywhere.
-    pub fn copysets(&self, policy: &ReplicaPolicy, width: usize) -> Option<Arc<Copysets>> {
+    pub fn copysets(&self, policy: &Policy, width: usize) -> Option<Arc<Copysets>> {
         let tier = Some(policy.tier).filter(|tier| self.servers_of(*tier) > 0);
-        let compute =
-            || Copysets::new(&self.places(tier), width, policy.domain, self.max_partners).map(Arc::new);
-        self.copysets.borrow_mut().entry((tier, policy.domain, width)).or_insert_with(compute).clone()
+        let compute = || Copysets::new(&self.places(tier), width, policy, self.max_partners).map(Arc::new);
+        self.copysets
+            .borrow_mut()
+            .entry((tier, policy.domain, policy.per_domain, width))
+            .or_insert_with(compute)
+            .clone()
     }
 
     /// Whether these servers hold a chunk together although they are no copyset. One that has taken the data of a vacant
     /// seat keeps it for the new disk.
-    pub fn is_outside_copysets(&self, policy: &ReplicaPolicy, set: &[CsId]) -> bool {
+    pub fn is_outside_copysets(&self, policy: &Policy, set: &[CsId]) -> bool {
         self.copysets(policy, set.len())
             .is_some_and(|copysets| !copysets.contains(set) && !copysets.fills_vacancy(set))
     }
@@ -303,7 +306,7 @@ impl Pool {
     }
 
     /// The tiers to choose in first: that of the policy, or all if it has no room.
-    fn preferred(&self, policy: &ReplicaPolicy) -> impl Iterator<Item = &Tier> + Clone {
+    fn preferred(&self, policy: &Policy) -> impl Iterator<Item = &Tier> + Clone {
         let only = Some(policy.tier).filter(|tier| self.has_room(*tier));
         self.tiers
             .iter()
@@ -312,7 +315,7 @@ impl Pool {
     }
 
     /// Some candidates at random, or `None` if there are few.
-    fn sample(&self, policy: &ReplicaPolicy, random: Random) -> Option<Vec<&CsView>> {
+    fn sample(&self, policy: &Policy, random: Random) -> Option<Vec<&CsView>> {
         let tiers = self.preferred(policy);
         let count: usize = tiers.clone().map(|tier| tier.candidates.len()).sum();
         let nth = |mut at: usize| {
@@ -335,7 +338,7 @@ impl Pool {
     /// As [`choose`] among all candidates, without regard to copysets.
     fn choose(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         (count, least): (usize, usize),
         beside: &[&CsView],
         accepts: Filter,
@@ -372,7 +375,7 @@ impl Pool {
     /// server comes first.
     fn find_copyset(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         copysets: &Copysets,
         mut first: Option<CsId>,
         usable: Filter,
@@ -397,7 +400,7 @@ impl Pool {
     /// Servers for a new chunk: `count`, or at least `least`. The first is its primary, one of `near` if that suits.
     pub fn place(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         (count, least): (usize, usize),
         near: &[CsId],
         accepts: Filter,
@@ -423,7 +426,7 @@ impl Pool {
     /// A server on the writer's host: the writer then reads the chunk, and reaches its primary, without the network. None
     /// that is on another tier or much fuller than the others, as rebalancing would only move the replica again; and none
     /// if all servers are on that host.
-    fn choose_near(&self, policy: &ReplicaPolicy, near: &[CsId], random: Random) -> Option<&CsView> {
+    fn choose_near(&self, policy: &Policy, near: &[CsId], random: Random) -> Option<&CsView> {
         let has_tier = self.has_room(policy.tier);
         let mut near = self.views(near);
         near.retain(|view| self.is_open(view) && (!has_tier || view.tier == policy.tier));
@@ -442,7 +445,7 @@ impl Pool {
     /// if there is any, or else brings the set closest to one.
     pub fn replacement(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         width: usize,
         beside: &[&CsView],
         accepts: Filter,
@@ -450,9 +453,13 @@ impl Pool {
     ) -> Option<CsId> {
         let ids: Vec<CsId> = beside.iter().map(|view| view.cs).collect();
         let usable = |view: &CsView| self.is_open(view) && !ids.contains(&view.cs) && accepts(view);
-        let is_apart = |view: &CsView| beside.iter().all(|other| !are_together(other, view, policy.domain));
         let mut partners = SortedMap::<usize, SortedSet<CsId>>::new();
         if let Some(copysets) = self.copysets(policy, width) {
+            let is_apart = |view: &CsView| {
+                !is_domain_full(view, beside, policy)
+                    && beside.iter().filter(|other| other.host_id == view.host_id).count()
+                        < copysets.per_host()
+            };
             for set in copysets.touching(&ids) {
                 for view in self.views(set).into_iter().filter(|view| usable(view) && is_apart(view)) {
                     partners.entry(overlap(set, &ids)).or_default().insert(view.cs);
@@ -466,11 +473,23 @@ impl Pool {
         chosen?.pop()
     }
 
+    /// Whether two replicas share a host although one of them could go to a host that has none.
+    pub fn can_unstack(&self, set: &[&CsView], policy: &Policy) -> bool {
+        let has_host = |set: &[&CsView], view: &CsView| set.iter().any(|other| other.host_id == view.host_id);
+        let can_move = |at: usize| {
+            let rest = without(set, at);
+            let suits =
+                |view: &CsView| view.tier == set[at].tier && self.is_open(view) && !has_host(set, view);
+            self.candidates().any(|view| suits(view) && !is_domain_full(view, &rest, policy))
+        };
+        policy.is_capped() && (0..set.len()).any(|at| has_host(&set[..at], set[at]) && can_move(at))
+    }
+
     /// The move that brings a set closest to its policy, as (from, to). None if no move helps.
     pub fn improve(
         &self,
         set: &[&CsView],
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         accepts: Filter,
         random: Random,
     ) -> Option<(CsId, CsId)> {
@@ -483,7 +502,11 @@ impl Pool {
         };
         for leaver in 0..set.len() {
             let mut moved = without(set, leaver);
-            let to = self.replacement(policy, set.len(), &moved, &is_new, random)?;
+            let to = match self.replacement(policy, set.len(), &moved, &is_new, random) {
+                Some(to) => to,
+                None if policy.is_capped() => continue, // Another leaver frees a place in another domain.
+                None => return None,
+            };
             moved.push(&self.servers[&to]);
             let deviation = Deviation::of(&moved, policy);
             if deviation < best.0 {
@@ -498,7 +521,7 @@ impl Pool {
     /// copyset: it would lose all its data.
     pub fn nearest_copyset(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         set: &[CsId],
         accepts: Filter,
         excess: &dyn Fn(&CsView) -> f64,
@@ -525,7 +548,7 @@ impl Pool {
     /// A set in the place of `set` that is no farther from the policy, and has none of `leavers`.
     pub fn relocation(
         &self,
-        policy: &ReplicaPolicy,
+        policy: &Policy,
         set: &[CsId],
         leavers: &[CsId],
         accepts: Filter,
@@ -550,7 +573,7 @@ impl Pool {
 
     /// The moves, as (from, to), that turn one set into another without sharing a failure domain on the way. The primary
     /// leaves last, so the lead changes once.
-    pub fn steps(&self, policy: &ReplicaPolicy, set: &[CsId], target: &[CsId]) -> Vec<(CsId, CsId)> {
+    pub fn steps(&self, policy: &Policy, set: &[CsId], target: &[CsId]) -> Vec<(CsId, CsId)> {
         let only_in = |one: &[CsId], other: &[CsId]| {
             let mut views = self.views(one);
             views.retain(|view| !other.contains(&view.cs));

@@ -6,13 +6,16 @@
 //! Invariants:
 //! - a step looks at [`LOOKS_PER_STEP`] chunks at most;
 //! - the receiver's backlog stays below what the giver's was, so leads come to rest while no copy can begin;
-//! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to lend extents.
+//! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to lend extents;
+//! - with several replicas in each room, the lead goes to the room that lacks one, and not back before the copy.
 
 use super::queue::{Queue, Urgency};
 use super::{World, families};
+use crate::master::chunks::placement::domain_of;
 use crate::master::chunks::scheduler::Source;
 use crate::state::{ChunkView, SetAction, SetChange};
 use shards::sorted::SortedMap;
+use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Feature, Role};
 
 const LOOKS_PER_STEP: usize = 128;
@@ -74,6 +77,55 @@ impl Senders {
         }
         changes
     }
+
+    /// Hands a chunk to a shard in the room of its copy, unless enough wait there: a guest's writes go the long way meanwhile.
+    pub fn send_over(
+        &mut self,
+        chunk: ChunkId,
+        to: Source,
+        queue: &mut Queue,
+        world: &World<'_>,
+    ) -> Option<SetChange> {
+        let coming = self.in_transit.values().filter(|source| **source == to).count();
+        let epoch = world.state.chunk(chunk).filter(|_| queue.backlog(to) + coming < ENOUGH)?.epoch;
+        queue.remove(chunk);
+        self.in_transit.insert(chunk, to);
+        Some(SetChange { chunk, epoch, action: SetAction::Lead { cs: to.0 } })
+    }
+}
+
+/// Whether `per-domain` sends the next copy out of this server's room, row or rack.
+fn sends_far(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
+    let Some(server) = world.servers.get(&cs) else { return false };
+    let others = world.views(view.in_sync());
+    let neighbours = others
+        .iter()
+        .filter(|other| domain_of(other, view.policy.domain) == domain_of(server, view.policy.domain));
+    view.policy.most_per_domain() > 1
+        && view.policy.domain > FailureDomain::Host
+        && neighbours.count() >= view.policy.most_per_domain()
+}
+
+/// The shard in the room of `target` that should make a whole copy instead of the primary.
+pub fn in_room_of(target: CsId, chunk: ChunkId, facts: &Facts<'_>, world: &World<'_>) -> Option<Source> {
+    let view =
+        world.state.chunk(chunk).filter(|view| view.policy.is_capped() && view.role_of(target).is_none())?;
+    let from = view.primary().filter(|cs| sends_far(*cs, &view, world))?;
+    let room = |cs: CsId| world.servers.get(&cs).map(|server| domain_of(server, view.policy.domain));
+    let suits = |cs: &CsId| {
+        room(*cs) == room(target)
+            && !sends_far(*cs, &view, world)
+            && may_lead(*cs, &view, world)
+            && !(facts.has_failed)(*cs)
+            && keeps_lenders(chunk, (from, *cs), world)
+    };
+    let to = view.in_sync().find(suits)?;
+    Some((to, world.registry.shard_for(to, chunk)?))
+}
+
+fn keeps_lenders(chunk: ChunkId, (from, to): (CsId, CsId), world: &World<'_>) -> bool {
+    let is_on = |cs, relative| world.state.chunks().is_on(cs, relative);
+    families::neighbours(chunk, world.state).all(|relative| is_on(to, relative) || !is_on(from, relative))
 }
 
 /// The shard that should copy a waiting chunk instead, and the chunks that it gets.
@@ -96,6 +148,7 @@ fn hand_over(
     let view = state.chunk(chunk)?;
     let shards = view.in_sync().filter_map(|cs| Some((cs, world.registry.shard_for(cs, chunk)?)));
     let able = shards.filter(|to| *to != from && may_lead(to.0, &view, world) && !(facts.has_failed)(to.0));
+    let able = able.filter(|to| !sends_far(to.0, &view, world) || sends_far(from.0, &view, world));
     let to = able.min_by_key(|to| backlog(*to)).filter(|to| backlog(*to) < ENOUGH)?;
     let descendants: Vec<ChunkId> = families::descendants(chunk, state).take(MOST_DESCENDANTS + 1).collect();
     if descendants.len() > MOST_DESCENDANTS {
@@ -104,12 +157,8 @@ fn hand_over(
     let group: Vec<ChunkId> =
         [chunk].into_iter().chain(descendants.into_iter().filter(waits_likewise)).collect();
     let is_pending = |original| queue.contains(original) || (facts.is_changing)(original);
-    let keeps_lenders = |chunk: &ChunkId| {
-        let is_on = |cs, relative| state.chunks().is_on(cs, relative);
-        families::neighbours(*chunk, state).all(|relative| is_on(to.0, relative) || !is_on(from.0, relative))
-    };
     if backlog(to) + group.len() >= queue.backlog(from)
-        || !group.iter().all(keeps_lenders)
+        || !group.iter().all(|chunk| keeps_lenders(*chunk, (from.0, to.0), world))
         || families::ancestors(chunk, state).next().is_some_and(is_pending)
     {
         return None;

@@ -8,11 +8,13 @@ use crate::state::{self, ChunkView, Liveness, SetAction, SetChange};
 use wire::data::MAX_REPLICAS;
 use wire::{CsId, Role};
 
-/// Stale replicas on offline servers don't occupy a failure domain: they may never come back.
+/// Stale replicas on offline servers don't occupy a failure domain: they may never come back. Under `per-domain` a
+/// stale one keeps its place only while the chunk can wait for it, as it would bar every other server of its domain.
 fn remaining<'a>(view: &ChunkView, world: &'a World<'_>) -> Vec<&'a CsView> {
     let remains = |&&(cs, role): &&(CsId, Role)| {
-        role != Role::Stale
-            || ![world.fitness(cs).for_repair(), world.by_link(view, cs)].contains(&Liveness::Offline)
+        let is = |liveness| [world.fitness(cs).for_repair(), world.by_link(view, cs)].contains(&liveness);
+        let is_awaited = || !lacks_minimum(view) && (is(Liveness::Inactive) || world.is_excused(view, cs));
+        role != Role::Stale || !is(Liveness::Offline) && (!view.policy.is_capped() || is_awaited())
     };
     world.views(view.replicas.iter().filter(remains).map(|r| r.0))
 }

@@ -8,6 +8,7 @@ mod leads;
 mod maintenance;
 mod rebalancing;
 mod replacement;
+mod rooms;
 mod senders;
 mod space;
 

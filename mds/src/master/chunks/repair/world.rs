@@ -126,6 +126,14 @@ impl<'a> World<'a> {
             && view.in_sync().count() >= usize::from(view.policy.minimum)
     }
 
+    /// Whether a stale replica can't return, because others have taken all places in its failure domain.
+    fn is_crowded_out(&self, view: &ChunkView, cs: CsId) -> bool {
+        let is_forbidden = |place| placement::is_forbidden(place, &self.views(view.in_sync()), &view.policy);
+        view.policy.is_capped()
+            && view.role_of(cs) == Some(Role::Stale)
+            && self.servers.get(&cs).is_some_and(is_forbidden)
+    }
+
     pub(super) fn evacuation(&self, view: &ChunkView) -> Option<SetAction> {
         evacuation(view, self.state, &|cs| self.fitness(cs).serves_repair())
     }
@@ -142,6 +150,7 @@ impl<'a> World<'a> {
     /// What a chunk needs next, apart from a new place that it may not get.
     pub(super) fn step(&self, view: &ChunkView, live: &dyn Fn(CsId) -> Liveness) -> Option<RepairStep> {
         let live = |cs| match live(cs) {
+            _ if self.is_crowded_out(view, cs) => Liveness::Offline,
             Liveness::Active if self.is_excused(view, cs) => Liveness::Inactive,
             Liveness::Active if view.role_of(cs) == Some(Role::Stale) => self.by_link(view, cs),
             live => live,
@@ -177,6 +186,7 @@ impl<'a> World<'a> {
             Deviation { shared: 1.., .. } if is_whole() => Some(Urgency::Shared),
             Deviation { leaving: 1.., .. } if is_whole() => Some(Urgency::Leaving),
             Deviation { other_tier: 1.., .. } if is_whole() => Some(Urgency::OtherTier),
+            _ if self.pool.can_unstack(&set, &view.policy) && is_whole() => Some(Urgency::Shared),
             _ => None,
         }
     }
@@ -205,6 +215,7 @@ impl<'a> World<'a> {
         self.fitness(cs).serves_repair()
             && !is_unfillable(cs)
             && !self.is_excused(view, cs)
+            && !self.is_crowded_out(view, cs)
             && (self.fitness(cs).may_catch_up()
                 || self.state.chunks().history().missed_nothing(view.chunk, cs))
     }

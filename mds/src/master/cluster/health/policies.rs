@@ -5,13 +5,13 @@
 
 use crate::state::{State, queries};
 use wire::FileId;
-use wire::mds_api::ReplicaPolicy;
+use wire::attribute::Policy;
 
 /// Files read at once: takes less than a millisecond.
 const FILES_AT_ONCE: usize = 20_000;
 
 struct Example {
-    policy: ReplicaPolicy,
+    policy: Policy,
     file: FileId,
     /// Kept, because finding a path takes long in large directories.
     path: String,
@@ -57,7 +57,7 @@ impl Policies {
     }
 
     /// With the path that each example had when it was found, unless it has been renamed since or paths are secret.
-    pub fn in_use(&self, state: &State, shows_paths: bool) -> Vec<(ReplicaPolicy, String)> {
+    pub fn in_use(&self, state: &State, shows_paths: bool) -> Vec<(Policy, String)> {
         let name = |example: &Example| {
             let is_there = || state.resolve(&example.path).is_ok_and(|attr| attr.file == example.file);
             if shows_paths && is_there() { example.path.clone() } else { format!("file {}", example.file) }

@@ -6,7 +6,7 @@ use crate::master::chunks::repair::tests::Bench;
 use crate::master::chunks::scheduler::Limits;
 use wire::mds_api::FailureDomain;
 
-const POLICY: ReplicaPolicy = ReplicaPolicy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host };
+const POLICY: Policy = Policy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
 const WIDTH: usize = 6;
 /// The disks are 35 % full.
 const FRAGMENT_BYTES: u64 = 200 << 20;

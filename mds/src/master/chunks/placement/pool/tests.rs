@@ -70,7 +70,7 @@ fn new_chunks_are_on_copysets_and_fill_unequal_servers_to_the_end() {
 fn copysets_keep_to_their_tier_and_yield_to_a_lack_of_servers() {
     let (mut pool, random) =
         (pool_of((0..40).map(|n| view(n, n as u8, (n % 2) as u8, 50)), 12), &mut seeded(1));
-    let fast = ReplicaPolicy { tier: 1, ..POLICY };
+    let fast = Policy { tier: 1, ..POLICY };
     let set = pool.place(&fast, (3, 3), &[CsId(7)], &|_| true, random).unwrap();
     assert!(
         set[0] == CsId(7) && set.iter().all(|cs| cs.0 % 2 == 1) && !pool.is_outside_copysets(&fast, &set)

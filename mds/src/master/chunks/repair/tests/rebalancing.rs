@@ -21,8 +21,9 @@ impl Bench {
 
     pub(super) fn placed_file(&mut self, name: &str, chunks: usize) -> FileId {
         let policy = self.state.namespace().root_policy();
+        let counts = if policy.is_capped() { (policy.normal.into(), policy.minimum.into()) } else { (3, 3) };
         let places: Vec<Vec<CsId>> = self.with_world(|_, world, random| {
-            (0..chunks).map(|_| world.pool.place(&policy, (3, 3), &[], &|_| true, random).unwrap()).collect()
+            (0..chunks).map(|_| world.pool.place(&policy, counts, &[], &|_| true, random).unwrap()).collect()
         });
         self.file(name, &places)
     }

@@ -1,0 +1,111 @@
+//! Two rooms with two replicas in each.
+
+use super::*;
+use crate::state::StateReader;
+
+/// Three hosts with three disks in each room. Returns the servers of room `a` and of room `b`.
+fn two_rooms() -> (Bench, Vec<CsId>, Vec<CsId>) {
+    let (mut b, _) = Bench::of_today(0, 1);
+    let [near, far]: [Vec<CsId>; 2] = [(0, "a.1.1"), (3, "b.1.1")]
+        .map(|(first, room)| (0..9).map(|n| b.server(first + n / 3, room)).collect());
+    b.balance_margin = 0.0;
+    for (name, value) in [("replicas", "4:2"), ("failure-domain", "room"), ("per-domain", "2")] {
+        b.set(ROOT, name, value);
+    }
+    b.turn();
+    (b, near, far)
+}
+
+fn room(b: &Bench, cs: CsId) -> &str {
+    &b.state.cluster().cs(cs).unwrap().location[..1]
+}
+
+fn in_room(b: &Bench, view: &ChunkView, name: &str) -> usize {
+    view.in_sync().filter(|cs| room(b, *cs) == name).count()
+}
+
+fn missing_in(b: &Bench, name: &str) -> usize {
+    b.views().iter().filter(|view| in_room(b, view, name) == 0).count()
+}
+
+/// Runs until `done`, and returns how many copies have crossed between the rooms and how many have not.
+fn copies_until(b: &mut Bench, done: impl Fn(&Bench) -> bool) -> (usize, usize) {
+    let mut copies = SortedSet::new();
+    for _ in 0..5000 {
+        b.turn();
+        for view in b.views() {
+            let is_missing = view.in_sync().count() < 4;
+            assert!(!is_missing || in_room(b, &view, "a").max(in_room(b, &view, "b")) <= 2, "{view:?}");
+            for cs in view.with_role(Role::Learner).filter(|_| is_missing) {
+                copies.insert((view.chunk, cs, room(b, cs) != room(b, view.primary().unwrap())));
+            }
+        }
+        if done(b) {
+            let crossed = copies.iter().filter(|copy| copy.2).count();
+            return (crossed, copies.len() - crossed);
+        }
+    }
+    panic!("no end: {:?}", b.views());
+}
+
+#[test]
+fn a_lost_disk_is_rebuilt_in_its_room_and_from_there() {
+    let (mut b, _, far) = two_rooms();
+    b.fill_turns = 3;
+    b.placed_file("disk", 200);
+    assert_eq!((b.misplaced(), b.is_whole()), (0, true));
+    let held = b.state.chunks().replica_count(far[0]) as usize;
+    b.disconnect(far[0]);
+    let copies = copies_until(&mut b, |b| b.is_whole() && b.state.chunks().replica_count(far[0]) == 0);
+    assert!(held > 10);
+    assert_eq!((copies, b.misplaced()), ((0, held), 0));
+}
+
+#[test]
+fn a_room_that_is_alone_keeps_two_replicas_and_new_chunks_cross_once() {
+    let (mut b, near, far) = two_rooms();
+    b.fill_turns = 3;
+    b.placed_file("old", 60);
+    far.iter().for_each(|cs| b.disconnect(*cs));
+    b.run_until(2000, |b| missing_in(b, "b") == 60);
+    b.placed_file("new", 40);
+    b.turns(200);
+    assert_eq!((b.copies(), missing_in(&b, "a"), missing_in(&b, "b")), (0, 0, 100));
+
+    // A disk of the surviving room is replaced, and finds its place taken when it returns.
+    b.disconnect(near[0]);
+    copies_until(&mut b, |b| {
+        b.views().iter().all(|view| view.in_sync().filter(|cs| *cs != near[0]).count() == 2)
+    });
+    let rebuilt = b.copies();
+    b.connect(near[0]);
+    b.turns(200);
+    assert!(rebuilt > 0 && b.copies() == rebuilt);
+
+    far.iter().for_each(|cs| b.connect(*cs));
+    let (crossed, within) = copies_until(&mut b, Bench::is_whole);
+    // Only the primary knows what a stale replica has missed.
+    assert_eq!((crossed, within), (2 * 60 + 40, 40));
+    assert_eq!((b.misplaced(), missing_in(&b, "b")), (0, 0));
+}
+
+#[test]
+fn two_replicas_on_one_host_part_when_the_room_has_another() {
+    let (mut b, near, far) = two_rooms();
+    b.file("disk", &vec![vec![near[0], near[1], far[0], far[3]]; 10]);
+    assert_eq!(b.misplaced(), 10);
+    b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
+}
+
+#[test]
+fn the_maximum_is_inherited_and_stored_and_needs_its_level() {
+    let (mut b, ..) = two_rooms();
+    b.set(ROOT, "tier", "3");
+    let file = b.file("disk", &[]);
+    let mut reader = StateReader::default();
+    b.state.snapshot().for_each(|block| reader.take(&block).unwrap());
+    let policy = reader.finish().unwrap().namespace().policy(file).unwrap();
+    assert_eq!((policy.per_domain, policy.tier), (2, 3));
+    let set = Op::SetPolicy { file: ROOT, name: "per-domain".into(), value: "2".into(), recursive: false };
+    assert!(matches!(Bench::new().ask(set), Reply::Wire(MdsReply::Failed { .. })));
+}
