@@ -92,9 +92,10 @@ impl Cluster {
         if config.mds.is_empty() {
             return Err(ClientError::Invalid("no metadata server is configured"));
         }
+        let room = crate::setup::room_of_host(&crate::setup::default_etc());
         let make = move || {
             IS_LANE.set(true);
-            prepare(ClientCore::new(config))
+            prepare(ClientCore::new(config).in_room(&room))
         };
         let shard = shards::ring::spawn(ring_config("client".into()), make).map_err(io_error)?;
         let (mailbox, shard) = (shard.mailbox(), Mutex::new(Some(shard)));

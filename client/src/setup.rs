@@ -17,6 +17,16 @@ pub fn default_etc() -> PathBuf {
     std::env::var_os("PSTORAGE_ETC").map_or_else(|| PathBuf::from("/etc/pstorage"), PathBuf::from)
 }
 
+/// The first name in `ETC/location`, or nothing. A client can do without, so it only logs an error.
+pub(crate) fn room_of_host(etc: &Path) -> String {
+    let read = || -> Result<Option<String>, String> {
+        let file = shards::input::TextFile::read_or_empty(&etc.join("location"))?;
+        file.value(|text| wire::check_location(text).map(|()| text.to_string()))
+    };
+    let location = read().inspect_err(|why| tracing::warn!(why, "location_not_read")).ok().flatten();
+    location.unwrap_or_default().split('.').next().unwrap_or_default().into()
+}
+
 /// The clusters of which this host has a key or addresses, in order.
 pub fn clusters_of_host(etc: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(etc.join("clusters")).into_iter().flatten().flatten();

@@ -491,6 +491,13 @@ pub enum MdsRequest {
     },
     /// Answered by Overview.
     Overview,
+
+    // Protocol 10.
+    /// The room of a client's host, once on each connection. Answered by Done, after a [`ClientNote::Neighbours`].
+    InRoom {
+        client: ClientId,
+        room: String,
+    },
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
@@ -831,6 +838,10 @@ pub enum ClientNote {
     Share {
         directory: FileId,
         share: Box<crate::usage::Throughput>,
+    },
+    /// Level 9. The chunk servers in the client's room, in order. Empty if no server is nearer than another.
+    Neighbours {
+        servers: Vec<CsId>,
     },
 }
 

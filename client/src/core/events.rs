@@ -133,6 +133,7 @@ fn on_session_event(cx: &mut Context, event: SessionEvent) {
                 loss::session_renewed(cx);
             }
             loss::revoked(cx, &revoked);
+            cx.session.tell_room(cx.io);
             cx.session.send_unsent(cx.io);
         }
         SessionEvent::Lost => loss::session_lost(cx),
@@ -165,6 +166,7 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         }
         ClientNote::LeadsMoved { file, maps } => maps::leads_moved(cx, file, maps),
         ClientNote::Outdated { cs } => cx.lanes.give_up_overdue(cx.io, cs),
+        ClientNote::Neighbours { servers } => cx.lanes.set_neighbours(cx.io, servers),
         ClientNote::RecallLocks { file } => {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);

@@ -27,6 +27,7 @@ pub struct Lanes {
     lent: BTreeSet<(usize, FileId)>,
     unreachable: Unreachable,
     counted_at: Timestamp,
+    neighbours: Arc<[CsId]>,
 }
 
 impl Lanes {
@@ -39,6 +40,7 @@ impl Lanes {
             lent: BTreeSet::new(),
             unreachable: Unreachable::default(),
             counted_at: Timestamp(0),
+            neighbours: Arc::default(),
         }
     }
 
@@ -59,6 +61,9 @@ impl Lanes {
 
     pub fn lane_started(&mut self, mut post: Post<LaneMessage>) {
         post(LaneMessage(ToLane::Identity(Box::new(self.own.links.identity.clone()))));
+        if !self.neighbours.is_empty() {
+            post(LaneMessage(ToLane::Neighbours(self.neighbours.clone())));
+        }
         self.others.push(post);
     }
 
@@ -86,6 +91,12 @@ impl Lanes {
 
     pub fn give_up_overdue(&mut self, io: &mut dyn Io, cs: CsId) {
         (0..self.count()).for_each(|lane| self.send(io, lane, ToLane::Outdated { cs }));
+    }
+
+    pub fn set_neighbours(&mut self, io: &mut dyn Io, mut servers: Vec<CsId>) {
+        servers.sort_unstable();
+        self.neighbours = servers.into();
+        (0..self.count()).for_each(|lane| self.send(io, lane, ToLane::Neighbours(self.neighbours.clone())));
     }
 
     pub fn note_unreachable(&mut self, cs: CsId, now: Timestamp) {

@@ -187,8 +187,15 @@ impl ClientCore {
     }
 
     /// Keeps `mds.list` below `etc` current, so that this host finds the cluster after its metadata servers have changed.
+    /// The client also takes its room from `location` there.
     pub fn with_mds_list(mut self, etc: &std::path::Path) -> Self {
         self.session.set_mds_list(discovery::mds_list::Writer::start(etc, &self.config.cluster));
+        self.in_room(&crate::setup::room_of_host(etc))
+    }
+
+    /// Prefers the chunk servers of this room. Without one, it is the room of the chunk servers on this host.
+    pub fn in_room(mut self, room: &str) -> Self {
+        self.session.set_room(room);
         self
     }
 

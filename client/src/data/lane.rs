@@ -400,6 +400,7 @@ impl Lane {
                 self.links.give_up_overdue(io, cs);
                 self.take_reports(io);
             }
+            ToLane::Neighbours(servers) => self.router.set_neighbours(servers),
             ToLane::Warrant(warrant) => self.warrants.add(*warrant),
             ToLane::Done { request, result, cause } => self.done(io, request, result, cause),
             ToLane::Count { waiter } => {

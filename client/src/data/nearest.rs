@@ -10,7 +10,9 @@
 use super::chunks::Chunk;
 use super::table::Table;
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::ChunkMap;
 use wire::{CsId, Replica, Sequence};
@@ -34,6 +36,15 @@ const MAX_BATCHED_BYTES: u32 = 16 << 10;
 /// A slower server probably has a rotating disk, where the reads of a batch would wait for each other.
 const MAX_BATCHED_LATENCY_NS: u64 = 2_000_000;
 const SILENCE_NS: u64 = wire::SILENCE_TIMEOUT.as_nanos() as u64;
+/// The ranks of servers on other hosts. The odd ones between them spread reads.
+const IN_ROOM: u64 = 2;
+const IN_OTHER_ROOM: u64 = 4;
+
+#[cold]
+fn distance(cs: CsId, neighbours: &[CsId]) -> u64 {
+    let is_near = neighbours.is_empty() || neighbours.binary_search(&cs).is_ok();
+    if is_near || on(Sabotage::ReadAcrossRooms) { IN_ROOM } else { IN_OTHER_ROOM }
+}
 
 fn hedge_at(now: Timestamp, usual_ns: u64, len: u32) -> Timestamp {
     Timestamp(now.0 + MIN_HEDGE_AFTER_NS + usual_ns * HEDGE_FACTOR + u64::from(len) * HEDGE_NS_PER_BYTE)
@@ -42,6 +53,8 @@ fn hedge_at(now: Timestamp, usual_ns: u64, len: u32) -> Timestamp {
 #[derive(Default)]
 struct Server {
     is_local: bool,
+    /// [`IN_ROOM`] or [`IN_OTHER_ROOM`].
+    distance: u64,
     /// Moving average of its reads; zero until it has answered one.
     usual_ns: u64,
     /// The same over hundreds of reads.
@@ -59,6 +72,14 @@ struct Server {
 }
 
 impl Server {
+    fn new(replica: &Replica, neighbours: &[CsId], is_local: &dyn Fn(IpAddr) -> bool) -> Server {
+        Server {
+            is_local: is_local(replica.addr.ip()),
+            distance: distance(replica.cs, neighbours),
+            ..Server::default()
+        }
+    }
+
     /// A remote server keeps to its own chunks, so that the read caches of a cluster hold each block once.
     fn takes_batches(&self) -> bool {
         self.is_local && self.long_term_ns < MAX_BATCHED_LATENCY_NS
@@ -108,9 +129,16 @@ pub(super) struct Nearest {
     debt: u32,
     /// Counts the changes of usual times.
     answers: u64,
+    /// The servers in this host's room, in order. Empty if none is nearer than another.
+    neighbours: Arc<[CsId]>,
 }
 
 impl Nearest {
+    pub fn set_neighbours(&mut self, neighbours: Arc<[CsId]>) {
+        self.servers.iter_mut().for_each(|(cs, server)| server.distance = distance(cs, &neighbours));
+        self.neighbours = neighbours;
+    }
+
     /// The best replica, other than `except`. `None`: only the primary may be read, or no other replica is left.
     #[inline(always)]
     pub fn choose<'map>(
@@ -167,14 +195,15 @@ impl Nearest {
             if Some(replica.cs) == except || replica.addr.port() == 0 {
                 continue;
             }
-            let new = move || Server { is_local: is_local(replica.addr.ip()), ..Server::default() };
+            let neighbours = &self.neighbours;
+            let new = move || Server::new(replica, neighbours, is_local);
             let server = self.servers.get_or_insert_with(replica.cs, new);
             // The lowest rank wins, and a higher bit outweighs all lower ones. Among equals the earlier replica wins.
             let nearness = match server.is_local {
                 true => u64::from(!(recent == Some(&replica.addr) && server.takes_batches())),
-                false => 2 + u64::from(at < first),
+                false => server.distance + u64::from(at < first),
             };
-            let rank = server.avoidance(now) << 3 | u64::from(is_refused && at > 0) << 2 | nearness;
+            let rank = server.avoidance(now) << 4 | u64::from(is_refused && at > 0) << 3 | nearness;
             if rank < best_rank {
                 best_rank = rank;
                 best = Some((at, replica));
@@ -195,6 +224,10 @@ impl Nearest {
         if is_of_all {
             server.ranked_at = Some(self.answers);
             server.fastest_other_ns = fastest[usize::from(server.usual_ns == fastest[0])].min(SILENCE_NS);
+            // The other room is read only for a reason, and is late only by its own standard.
+            if server.distance == IN_OTHER_ROOM {
+                server.fastest_other_ns = SILENCE_NS;
+            }
         }
         Some((at, replica, server))
     }
@@ -207,7 +240,7 @@ impl Nearest {
         now: Timestamp,
         is_local: &dyn Fn(IpAddr) -> bool,
     ) -> Option<Timestamp> {
-        let new = || Server { is_local: is_local(only.addr.ip()), ..Server::default() };
+        let new = || Server::new(only, &self.neighbours, is_local);
         let server = Some(only)
             .filter(|only| only.addr.port() != 0)
             .map(|only| self.servers.get_or_insert_with(only.cs, new))?;
@@ -339,6 +372,23 @@ mod tests {
             [1, 2].map(|local| choice(&mut Nearest::default(), local, None, START).watermark.0),
             [0, 9]
         );
+    }
+
+    #[test]
+    fn this_room_comes_before_the_primary_and_a_distant_server_is_not_late() {
+        let mut nearest = Nearest::default();
+        assert_eq!(choice(&mut nearest, 9, None, START).server.cs.0, 1);
+        nearest.set_neighbours([CsId(3)].into());
+        assert_eq!(
+            [None, Some(0), Some(2)].map(|spread| choice(&mut nearest, 9, spread, START).server.cs.0),
+            [3; 3]
+        );
+        [(1, 10 * MS), (3, MS / 10)]
+            .into_iter()
+            .for_each(|(cs, took)| nearest.answered(CsId(cs), took, true));
+        (0..2).for_each(|_| nearest.strike(CsId(3), START));
+        let distant = choice(&mut nearest, 9, None, START);
+        assert_eq!((distant.server.cs.0, distant.hedge_at), (1, hedge_at(START, 10 * MS, 0)));
     }
 
     #[test]

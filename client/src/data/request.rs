@@ -168,6 +168,8 @@ pub(crate) enum ToLane {
         cs: CsId,
     },
     Identity(Box<Identity>),
+    /// The chunk servers in this host's room.
+    Neighbours(std::sync::Arc<[CsId]>),
     Warrant(Box<Warrant>),
     /// `cause`: what has delayed a forwarded request, if volumes are counted.
     Done {

@@ -198,6 +198,10 @@ impl Router {
         }
     }
 
+    pub fn set_neighbours(&mut self, neighbours: std::sync::Arc<[CsId]>) {
+        self.nearest.set_neighbours(neighbours);
+    }
+
     pub fn long_avoided(&mut self, now: Timestamp) -> impl Iterator<Item = CsId> {
         self.nearest.long_avoided(now)
     }

@@ -56,6 +56,17 @@ codes! {
     MasterPathBroken "MASTER_PATH_BROKEN" Warning
         "repair the cables, routes, firewalls or MTU between these hosts, in both directions, for the ports of the \
          metadata servers; the hosts run, and nothing needs a restart";
+    WitnessDown "WITNESS_DOWN" Warning
+        "start the witness, or repair its links; if it is lost, run rm-mds, and 'pstorage join TOKEN --witness' on another machine";
+    SiteDown "SITE_DOWN" Error
+        "start the hosts of that site, or repair the link to it: its replicas then catch up. 'pstorage host fence --room ROOM' \
+         lets its guests start in the other one";
+    OneSiteOnly "ONE_SITE_ONLY" Warning
+        "keep the site that has these chunks running until the other one has caught up; if they stay, 'explain FILE' shows why";
+    SingleCopy "SINGLE_COPY" Error
+        "bring the other site back before any other work";
+    SitePolicy "SITE_POLICY" Warning
+        "set replicas, failure-domain and per-domain so that each site has its share (set-attr -R)";
     NoChunkServers "NO_CHUNK_SERVERS" Error
         "add a disk (add-disk), or create one (make-cs) and start it (pstorage-csd)";
     CsInactive "CS_INACTIVE" Warning

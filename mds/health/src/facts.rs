@@ -55,6 +55,8 @@ pub struct Facts {
     pub rooms: BTreeMap<CsId, crate::Room>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
     pub policies: Vec<(Policy, String)>,
+    pub sites: Option<crate::TwoSites>,
+    pub witnesses: Vec<MdsId>,
     /// That of the root, whose other attributes are in `stat`.
     pub per_domain: u8,
     /// Each encoding that is set, with the failure domain and the path of a file or directory that has it.

@@ -20,6 +20,7 @@ mod network;
 mod outage;
 mod policy;
 mod rules;
+mod sites;
 
 pub use cause::Cause;
 pub use code::Code;
@@ -30,3 +31,4 @@ pub use network::{BadLink, LinkFault, PacketLoss};
 pub use outage::overview;
 pub use policy::{why_uncodable, why_unmet};
 pub use rules::{MAX_NAMED, access_denied, judge, without_master};
+pub use sites::{SiteFacts, TwoSites};

@@ -106,6 +106,9 @@ impl Situation<'_> {
         if self.is_planned() {
             return Some("nothing is rebuilt until the maintenance ends".into());
         }
+        if self.has(Code::SiteDown) && self.facts.per_domain > 0 && repair.waiting + repair.copying == 0 {
+            return Some("the replicas of the site catch up when it is back".into());
+        }
         // The copies of rebalancing count too, so they mean a rebuild only once one is due.
         let is_due = self.has(Code::CsOffline) || chunks.blocked > 0;
         let left = repair.waiting + repair.copying;
@@ -146,7 +149,11 @@ impl Situation<'_> {
             remedy += " before any other work: the cluster can't spare another metadata server";
         }
         // These servers may hold the last replicas, so nobody is told to remove them.
-        if self.stat.chunks.offline > 0 || self.has(Code::HealthUnknown) || self.has(Code::RecoveryWaiting) {
+        if self.stat.chunks.offline > 0
+            || self.has(Code::SiteDown)
+            || self.has(Code::HealthUnknown)
+            || self.has(Code::RecoveryWaiting)
+        {
             return remedy;
         }
         let failed = || self.affected.iter().filter(|host| !host.is_in_maintenance);

@@ -36,6 +36,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     let knows_servers = stat.status != "unknown";
     rules.metadata_servers();
     if knows_servers {
+        rules.raised.extend(crate::sites::conditions(stat, facts));
         rules.chunk_servers();
         rules.paths();
         rules.identities();
@@ -107,7 +108,13 @@ impl Rules<'_> {
 
     fn metadata_servers(&mut self) {
         let (all, facts) = (&self.stat.mds, self.facts);
+        // A witness exists to be the one that the sites can spare.
+        let lacks_only_witnesses = all.iter().all(|m| m.available || facts.witnesses.contains(&m.mds));
         let down = all.iter().filter(|m| facts.is_down(m)).map(|m| self.mds(m.mds)).collect();
+        let (down, witnesses) = if lacks_only_witnesses { (Vec::new(), down) } else { (down, Vec::new()) };
+        let lead =
+            "guests go on, but all would stop if a site or the link between the sites failed now; down: ";
+        self.raise_for(Code::WitnessDown, lead, witnesses);
         let up = all.iter().filter(|m| m.available).count();
         self.raise_for(
             Code::MdsDown,
@@ -121,7 +128,7 @@ impl Rules<'_> {
         // The administrator has accepted the risk of a maintenance.
         let is_missed =
             all.iter().any(|m| m.voter && !m.available && !facts.mds_in_maintenance.contains(&m.mds));
-        if is_missed && voting <= voters / 2 + 1 {
+        if is_missed && !lacks_only_witnesses && voting <= voters / 2 + 1 {
             self.raise(Code::QuorumAtRisk, "if one more metadata server fails, the cluster stops");
             if all.iter().all(|m| m.available || facts.cut_mds.contains(&m.mds)) {
                 self.raised.last_mut().expect("it was just raised").remedy =
@@ -220,7 +227,8 @@ impl Rules<'_> {
     fn avoided_servers(&mut self) {
         let mut slow = Vec::new();
         let mut stalled = Vec::new();
-        for &cs in &self.facts.slow {
+        let has_lost = |cs: &&CsId| self.facts.sites.as_ref().is_some_and(|sites| sites.has_lost(**cs));
+        for &cs in self.facts.slow.iter().filter(|cs| !has_lost(cs)) {
             let Some((_, cause)) = self.facts.causes.iter().find(|(of, _)| *of == cs) else {
                 slow.push(self.cs(cs));
                 continue;

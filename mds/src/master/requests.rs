@@ -126,11 +126,20 @@ impl Master {
                 self.health.waits.report(asker, client, files, cx);
                 cx.reply(asker, &MdsReply::Done);
             }
+            MdsRequest::InRoom { client, room } => {
+                if room.len() <= wire::mds_api::MAX_HOST_NAME_BYTES {
+                    self.sessions.set_room(client, room);
+                    self.sessions.tell_neighbours(client, &self.topology, cx);
+                }
+                cx.reply(asker, &MdsReply::Done);
+            }
             MdsRequest::Writing { client, mut files } => {
-                let has_servers = !self.topology.on_host(cx.state.leases().host_of(client)).is_empty();
+                let host = cx.state.leases().host_of(client);
+                let room = self.topology.room_of(self.sessions.named_room(client), host);
+                let has_servers = room.is_some() || !self.topology.on_host(host).is_empty();
                 if has_servers && !self.quorum.disks_are_full(cx) {
                     files.truncate(wire::mds_api::MAX_WRITING_FILES);
-                    self.repair.leads().report(client, &files, cx.state, cx.now());
+                    self.repair.leads().report(client, room, &files, cx.state, cx.now());
                 }
                 cx.reply(asker, &MdsReply::Done);
             }
@@ -433,7 +442,15 @@ impl Master {
             let detail = format!("the license is {}", license.explained());
             return cx.refuse(asker, Status::NoSpace, detail);
         }
-        match allocation::place(&mut self.topology, &mut self.registry, client, file, &missing, cx) {
+        match allocation::place(
+            &mut self.topology,
+            &mut self.registry,
+            &self.sessions,
+            client,
+            file,
+            &missing,
+            cx,
+        ) {
             Some(placements) => {
                 let op = Op::Allocate { file, lease, first, count, placements };
                 let command =
@@ -476,8 +493,15 @@ impl Master {
                 && *kind == FileKind::File
                 && self.license.lets_grow()
                 && !limits::has_quota(cx.state, *parent)
-                && let Some(placements) =
-                    allocation::place(&mut self.topology, &mut self.registry, *client, *parent, &[0], cx)
+                && let Some(placements) = allocation::place(
+                    &mut self.topology,
+                    &mut self.registry,
+                    &self.sessions,
+                    *client,
+                    *parent,
+                    &[0],
+                    cx,
+                )
             {
                 *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
             }
@@ -511,6 +535,7 @@ impl Master {
                 allocation::place(
                     &mut self.topology,
                     &mut self.registry,
+                    &self.sessions,
                     client,
                     directory,
                     &vec![0; files as usize],

@@ -7,7 +7,7 @@ use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::clients::hosts::mds_nodes;
 use crate::master::clients::hosts::services::Services;
 use crate::master::cluster::upgrade;
-use crate::state::{config, queries};
+use crate::state::{Site, config, queries, room_of};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
 use wire::coding::Encoding;
@@ -83,6 +83,13 @@ impl Report<'_, '_> {
             rooms: views.values().map(|view| (view.cs, room(view))).collect(),
             policies: watch.policies.in_use(cx.state, shows_paths),
             per_domain: cx.state.namespace().root_policy().per_domain,
+            sites: self.two_sites(),
+            witnesses: stat
+                .mds
+                .iter()
+                .map(|info| info.mds)
+                .filter(|id| cx.state.cluster().is_witness(*id))
+                .collect(),
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),
@@ -125,6 +132,21 @@ impl Report<'_, '_> {
             late_schedules: self.schedules.lateness(cx.state, cx.wall_ms() / 1000),
             failed_snapshots: self.with_paths(shows_paths, failed_snapshots),
         }
+    }
+
+    fn two_sites(&self) -> Option<health::TwoSites> {
+        let state = self.cx.state;
+        let sites = state.cluster().two_sites()?;
+        let both = Site::BOTH.map(|site| health::SiteFacts {
+            name: sites.name(site).into(),
+            servers: sites.servers(site).collect(),
+            has_lost_split: sites.lost() == Some(site),
+            missing_chunks: state.missing_in_sites().map_or(0, |missing| missing[site.index()]),
+        });
+        let room = |site| Some(room_of(&state.cluster().cs(sites.servers(site).next()?)?.location));
+        let domain =
+            if room(Site::First) == room(Site::Second) { FailureDomain::Host } else { FailureDomain::Room };
+        Some(health::TwoSites { both, domain })
     }
 
     fn mds_nodes(&self) -> Vec<(MdsId, String)> {

@@ -31,6 +31,10 @@ pub enum Sabotage {
     LeadFlaps,
     /// While a room is down, the other one gets more replicas than `per-domain` allows.
     FillSurvivingRoom,
+    /// A client reads from the other room as readily as from its own.
+    ReadAcrossRooms,
+    /// The lead stays in the other room if the writer's host has no replica.
+    LeadIgnoresRoom,
     /// The lead of a chunk that clones share follows the writer of each.
     LeadOfSharedMoves,
     /// A client ignores the maps that the master sends when leads have moved.

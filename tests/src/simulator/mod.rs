@@ -53,6 +53,7 @@ mod rebuild_share;
 mod rebuild_time;
 mod redundancy;
 mod relatives;
+mod rooms;
 mod salvage;
 pub mod scenarios;
 mod shared_pages;

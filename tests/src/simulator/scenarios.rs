@@ -122,6 +122,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("needed-link-is-cut", super::progress::links::needed_link_is_cut),
     ("rack-returns", super::progress::links::rack_returns),
     ("packets-are-lost", super::progress::links::packets_are_lost),
+    ("guest-stays-in-its-room", super::rooms::guest_stays_in_its_room),
+    ("room-is-not-filled", super::rooms::room_is_not_filled),
     ("all-stall-alike", super::progress::all_stall_alike),
     ("host-is-cut-from-master", super::host_links::host_is_cut_from_master),
     ("hosts-are-cut-from-each-other", super::host_links::hosts_are_cut_from_each_other),

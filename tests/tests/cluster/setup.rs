@@ -2,6 +2,7 @@
 //! These hosts have no systemd.
 
 mod later;
+mod sites;
 mod sizing;
 
 use crate::common::{Dir, Ended, is_healthy, run_command, skipped, wait_until};

@@ -85,7 +85,7 @@ pub fn judge(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
     findings.extend(bad_disks(&stat.cs));
     findings.extend(one_host_of_mds(stat));
     findings.push(replicas(stat));
-    findings.extend(domains(stat));
+    findings.extend(domains(stat, health));
     findings.extend(room_for_repair(stat, health));
     findings
 }
@@ -233,8 +233,17 @@ fn domain_of(cs: &CsInfo, domain: FailureDomain) -> String {
     cs.location.split('.').take(parts).collect::<Vec<_>>().join(".")
 }
 
+/// `stat` does not tell `per-domain`. But nothing else lets the master accept fewer domains than replicas.
+fn shares_domains_on_purpose(stat: &ClusterStat, health: &Health) -> bool {
+    let policy = &stat.default_policy;
+    let doubts = [Code::PolicyUnsatisfiable.name(), Code::HealthUnknown.name()];
+    there(stat).map(|cs| domain_of(cs, policy.domain)).collect::<BTreeSet<_>>().len() < policy.normal.into()
+        && policy.domain > FailureDomain::Host
+        && health.conditions.iter().all(|condition| !doubts.contains(&&*condition.code))
+}
+
 /// Are there as many failure domains as replicas, and one more for repairs?
-fn domains(stat: &ClusterStat) -> Vec<Finding> {
+fn domains(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
     let policy = &stat.default_policy;
     let (kind, name) = (policy.domain, "failure domain");
     let mut findings = Vec::new();
@@ -266,6 +275,7 @@ fn domains(stat: &ClusterStat) -> Vec<Finding> {
         return findings;
     }
     findings.push(match places {
+        _ if shares_domains_on_purpose(stat, health) => Finding::ok(name, "", found),
         n if n < normal => {
             let found = format!("{found}: some replicas share a {kind}, and may be lost together");
             // All that the master tells of a host is its name.
@@ -310,7 +320,7 @@ fn room_for_repair(stat: &ClusterStat, health: &Health) -> Option<Finding> {
         return Some(of_conditions("room for repair", &[raised]));
     }
     // The master does not judge the loss of a single disk, and that of an older release judges none.
-    let policy = &stat.default_policy;
+    let policy = Some(&stat.default_policy).filter(|_| !shares_domains_on_purpose(stat, health))?;
     let loss = health::worst_loss(policy.domain, &(*policy).into(), stat, &health::Facts::default())?;
     Some(match loss.fits() {
         true => Finding::ok(
@@ -463,7 +473,7 @@ mod tests {
         stat.default_policy.domain = FailureDomain::Rack;
         let places = ["a.1.1", "a.1.2", "a.2.1", "b.1.1", "b.1.1"];
         stat.cs.iter_mut().zip(places).for_each(|(cs, place)| cs.location = place.into());
-        let found = domains(&stat);
+        let found = domains(&stat, &crate::sample::health(&stat));
         assert_eq!(found[0].verdict, Verdict::Ok, "{}", found[0]);
         assert!(found[0].found.starts_with("4 racks for 3 replicas"), "{}", found[0]);
     }

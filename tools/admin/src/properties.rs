@@ -98,6 +98,11 @@ pub fn of(link: &mut MdsLink, file: FileId) -> Result<Vec<Property>> {
     }
 }
 
+/// That of `stat` with its `per-domain`, if this node may read that.
+pub fn root_policy(link: &mut MdsLink, stat: &wire::mds_api::ClusterStat) -> wire::attribute::Policy {
+    wire::attribute::Policy::of(stat.default_policy, &of(link, wire::ROOT).unwrap_or_default())
+}
+
 /// Counts, bytes and seconds are numbers.
 pub fn json(stored: &str) -> serde_json::Value {
     stored.parse::<u64>().map_or_else(|_| stored.into(), Into::into)

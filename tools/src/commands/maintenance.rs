@@ -19,7 +19,7 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 maintenance start node3 --for 30m
     Start {
-        /// Name of the host (HOST in stat), or the address of one of its servers.
+        /// Name of the host (HOST in stat), the address of one of its servers, or a room.
         host: String,
         /// Maintenance expires after this time. Run the command again to prolong it.
         #[arg(long = "for", value_name = "DURATION", default_value = "2h",
@@ -39,7 +39,7 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 maintenance stop node3
     Stop {
-        /// Name of the host, or the address of one of its servers.
+        /// Name of the host, the address of one of its servers, or a room.
         host: String,
         /// Stop although a chunk server of the host is down. Its replicas are rebuilt elsewhere.
         #[arg(short = 'f', long)]

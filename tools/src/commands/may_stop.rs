@@ -24,6 +24,9 @@ const IDLE_CLIENTS_GET: Duration = Duration::from_secs(10);
 pub struct Arguments {
     /// Directories of servers. [default: all that run on this host]
     dirs: Vec<PathBuf>,
+    /// All servers of this room, in their place.
+    #[arg(long, conflicts_with_all = ["dirs", "or_unused"])]
+    room: Option<String>,
     /// Ask again for this long.
     #[arg(long = "wait", value_name = "DURATION", default_value = "0",
           value_parser = shards::input::seconds(0..=24 * 3600))]
@@ -51,7 +54,11 @@ impl std::fmt::Display for Servers {
 pub fn may_stop(context: &Context, arguments: &Arguments) -> Outcome {
     let until = Instant::now() + Duration::from_secs(arguments.wait_s);
     let (mut facts, mut lines) = (Vec::new(), Vec::new());
-    for (cluster, servers) in find_servers(context, &arguments.dirs)? {
+    let found = match &arguments.room {
+        Some(room) => find_room(context, room)?,
+        None => find_servers(context, &arguments.dirs)?,
+    };
+    for (cluster, servers) in found {
         let of = Context { cluster: Some(cluster.clone()), ..context.clone() };
         let reason = await_leave(&of, &servers, arguments.or_unused, until)
             .map_err(|why| format!("cluster '{cluster}' can't spare {servers}: {why}"))?;
@@ -60,6 +67,26 @@ pub fn may_stop(context: &Context, arguments: &Arguments) -> Outcome {
     }
     let text = if lines.is_empty() { "No server runs on this host.".into() } else { lines.join("\n") };
     context.tell_page(json!({ "clusters": facts }), &text)
+}
+
+fn find_room(context: &Context, room: &str) -> Outcome<BTreeMap<String, Servers>> {
+    let mut link = context.link()?;
+    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let is_there = |location: &str| !room.is_empty() && mds::state::room_of(location) == room;
+    let cs = || stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped && is_there(&cs.location));
+    let places = admin::sites::ask(&mut link, false).map(|sites| sites.mds).unwrap_or_default();
+    let mds = stat.mds.iter().filter(|mds| {
+        cs().flat_map(|cs| &cs.shard_addrs).any(|addr| addr.ip() == mds.addr.ip())
+            || places.iter().any(|place| place.mds == mds.mds && is_there(&place.room))
+    });
+    let servers = Servers { cs: cs().map(|cs| cs.cs).collect(), mds: mds.map(|mds| mds.mds).collect() };
+    if servers.cs.is_empty() && servers.mds.is_empty() {
+        return Err(format!(
+            "no server is in room '{}': 'pstorage stat' lists their locations",
+            shards::input::excerpt(room)
+        ));
+    }
+    Ok(BTreeMap::from([(stat.cluster.clone(), servers)]))
 }
 
 fn find_servers(context: &Context, dirs: &[PathBuf]) -> Outcome<BTreeMap<String, Servers>> {

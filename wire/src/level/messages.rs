@@ -69,6 +69,7 @@ crate::variant_levels! {
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
         L8: Writing, ReturnChunks, Fences(inner), Overdue, Overview;
+        L9: InRoom;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -91,7 +92,7 @@ crate::variant_levels! {
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
         L8: LeadsMoved, HostFenced, Outdated, HandOverToTarget, Suspended;
-        L9: AllLimits, Share;
+        L9: AllLimits, Share, Neighbours;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,

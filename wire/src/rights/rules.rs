@@ -111,7 +111,7 @@ impl MdsRequest {
             R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
             R::Unreachable { client, .. } | R::Waiting { client, .. } => Demand::of(CLIENT).by(client),
             // The master ignores the files for which the session has no write lease.
-            R::Writing { client, .. } => Demand::of(CLIENT).by(client),
+            R::Writing { client, .. } | R::InRoom { client, .. } => Demand::of(CLIENT).by(client),
             // The master believes only its own probes.
             R::Overdue { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),

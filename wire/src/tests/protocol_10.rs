@@ -90,6 +90,8 @@ pub(super) fn samples() -> Vec<Sample> {
             RelayedFrom { follower: MdsId(2), addr: ([10, 0, 0, 3], 4).into(), certificate: Some([5; 32]) },
         ),
         sample("PeersHeard", vec![PeerHeard { mds: MdsId(1), ago_ms: 2 }]),
+        sample("MdsRequest::InRoom", mds_api::MdsRequest::InRoom { client: ClientId(1), room: "a".into() }),
+        sample("ClientNote::Neighbours", mds_api::ClientNote::Neighbours { servers: vec![CsId(2)] }),
         Sample::raw("flags::TURN", &stored.flags.to_le_bytes()),
         Sample::raw("CopyTurn in a header", &stored.offset_bytes.to_le_bytes()),
         sample("HostRequest::Sites", mds_api::HostRequest::Sites { probes: true }),

@@ -127,6 +127,9 @@ pub struct Session {
     /// The error of all requests, from the refusal of this host until the next session.
     fence: Option<ClientError>,
     events: VecDeque<SessionEvent>,
+    /// Of this host, or empty; and the connection and session in which the master was last told it.
+    room: String,
+    room_told_in: Option<(ConnId, ClientId)>,
 }
 
 /// The connection to a metadata server.
@@ -198,11 +201,30 @@ impl Session {
             is_closed: false,
             fence: None,
             events: VecDeque::new(),
+            room: String::new(),
+            room_told_in: None,
         }
     }
 
     pub fn set_mds_list(&mut self, writer: discovery::mds_list::Writer) {
         self.mds_list = writer;
+    }
+
+    pub fn set_room(&mut self, room: &str) {
+        self.room = room.into();
+    }
+
+    /// Tells a master that does not know the room of this host yet.
+    pub fn tell_room(&mut self, io: &mut dyn Io) {
+        let Some((link, client)) = self.ready_link().zip(self.client()) else { return };
+        let present = Some((link.dialer.conn(), client));
+        if !self.room.is_empty()
+            && self.room_told_in != present
+            && self.level().has(wire::Feature::RoomsOfClients)
+        {
+            self.room_told_in = present;
+            self.tell(io, &MdsRequest::InRoom { client, room: self.room.clone() });
+        }
     }
 
     pub fn confine_to(&mut self, directory: FileId) {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::sites::tests::{in_two_rooms, west};
 use crate::{Backup, Placed};
 use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
@@ -285,12 +286,37 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (SchedulesLate, "degraded", "700 due, the first for 400 s", |_, f| {
             f.late_schedules = Some((700, Duration::from_secs(400)))
         }),
+        (WitnessDown, "degraded", "down: MDS#3", |s, f| {
+            in_two_rooms(s, f);
+            s.mds[2].available = false
+        }),
+        (SiteDown, "degraded", "east goes on, and west waits", |s, f| {
+            in_two_rooms(s, f);
+            west(f).has_lost_split = true
+        }),
+        (OneSiteOnly, "degraded", "until west has caught up", |s, f| {
+            in_two_rooms(s, f);
+            west(f).missing_chunks = 1
+        }),
+        (SingleCopy, "degraded", "east has the only current copy", |s, f| {
+            in_two_rooms(s, f);
+            (s.default_policy.normal, s.default_policy.minimum, f.per_domain) = (2, 1, 1);
+            west(f).missing_chunks = 1
+        }),
+        (SitePolicy, "degraded", "/ (replicas=4:2 failure-domain=host", |s, f| {
+            in_two_rooms(s, f);
+            s.default_policy.domain = FailureDomain::Host
+        }),
         (HostFenced, "degraded", "fenced: a", |_, f| f.fenced_hosts = vec!["a".into()]),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
     for (code, status, cause, change) in faults {
         let health = after(*change);
-        let expected = if *code == QuorumAtRisk { vec![*code, MdsDown] } else { vec![*code] };
+        let expected = match code {
+            QuorumAtRisk => vec![*code, MdsDown],
+            SingleCopy => vec![*code, OneSiteOnly],
+            _ => vec![*code],
+        };
         let raised: Vec<Code> = health.conditions.iter().filter_map(|c| Code::named(&c.code)).collect();
         assert_eq!((raised, &*health.status), (expected, *status), "{health:#?}");
         assert!(health.conditions[0].cause.contains(cause), "{cause}: {health:#?}");

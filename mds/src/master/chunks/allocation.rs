@@ -1,11 +1,12 @@
 //! Places for new chunks, and what a client is told when there are none.
 
 use super::placement::{self, CsView, Pool};
+use crate::master::clients::sessions::Sessions;
 use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::topology::Topology;
 use crate::server::{Asker, Context};
-use crate::state::{Liveness, Placement};
+use crate::state::{Liveness, Placement, room_of};
 use wire::attribute::Policy;
 use wire::mds_api::Severity;
 use wire::{ClientId, CsId, FileId, Status};
@@ -14,6 +15,7 @@ use wire::{ClientId, CsId, FileId, Status};
 pub fn place(
     topology: &mut Topology,
     registry: &mut CsRegistry,
+    sessions: &Sessions,
     writer: ClientId,
     file: FileId,
     missing: &[u32],
@@ -29,6 +31,10 @@ pub fn place(
         let mut replicas =
             placed.or_else(|| place_on_last_resorts(topology.pool(), registry, &policy, cx))?;
         placement::claims::trim_duplicates(&mut replicas, &policy, topology.pool());
+        let room = topology.room_of(sessions.named_room(writer), host);
+        if room.is_some() || policy.is_capped() {
+            order_by_room(&mut replicas, room, topology.pool());
+        }
         for cs in &replicas {
             topology.add_load(*cs);
             registry.given(*cs);
@@ -36,6 +42,16 @@ pub fn place(
         Some(Placement { index, replicas })
     };
     missing.iter().map(place_one).collect()
+}
+
+/// Lets the writer's room lead, or else the primary's. The other rooms follow one by one, so that a chain enters each once.
+fn order_by_room(replicas: &mut [CsId], of_writer: Option<&str>, pool: &Pool) {
+    let room = |cs: &CsId| room_of(&pool.servers()[cs].location);
+    let is_last_resort = |cs: &CsId| !pool.availability(*cs).takes_new_chunks();
+    let of_primary = room(&replicas[0]);
+    replicas.sort_by_key(|cs| {
+        (is_last_resort(cs), Some(room(cs)) != of_writer, room(cs) != of_primary, room(cs))
+    });
 }
 
 /// The minimum of replicas, if only [`last_resorts`] can complete it. They come last, so that they do not lead.

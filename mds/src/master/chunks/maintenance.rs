@@ -13,7 +13,7 @@ use crate::master::clients::sessions::Sessions;
 use crate::master::servers::changes::Change;
 use crate::master::servers::{Servers, members};
 use crate::server::{Asker, Context, Pace};
-use crate::state::{Internal, Maintenance, Refusal, State, no_such_mds};
+use crate::state::{Internal, Maintenance, Refusal, State, no_such_mds, room_of};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -145,6 +145,7 @@ impl Evacuations {
                     return invalid(format!("maintenance lasts from 1 to {MAX_MAINTENANCE_S} seconds"));
                 }
                 let host = find_host(host, mds, servers)?;
+                check_not_in_room(&host, servers.state)?;
                 let risks =
                     if *force { Some(Vec::new()) } else { risks(&mut self.scans, &host, true, servers, cx) };
                 let Some(risks) = risks else { return Ok(false) };
@@ -277,6 +278,7 @@ fn invalid<T>(detail: String) -> Result<T, Refusal> {
 }
 
 /// The servers of the host with this name or address. A metadata server counts if it shares an address with them.
+/// Any other name may be that of a room.
 pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Result<Maintenance, Refusal> {
     let state = servers.state;
     let ip: Option<IpAddr> = named.parse().ok();
@@ -291,16 +293,19 @@ pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Resul
         return invalid(format!("several hosts are called {named}: name the address of one"));
     }
     let is_there = |cs, host_id| Some(host_id) == identity || ip.is_some() && ip_of(cs) == ip;
-    let cs: Vec<CsId> =
-        all().filter(|(cs, record)| is_there(*cs, record.host_id)).map(|(cs, _)| cs).collect();
+    let is_in_room = |location: &str| identity.is_none() && !named.is_empty() && room_of(location) == named;
+    let here = all().filter(|(cs, record)| is_there(*cs, record.host_id) || is_in_room(&record.location));
+    let cs: Vec<CsId> = here.map(|(cs, _)| cs).collect();
     if let Some(unknown) =
         more_mds.iter().find(|id| state.cluster().mds_list().all(|(known, _)| known != **id))
     {
         return invalid(no_such_mds(*unknown));
     }
     let has_ip = |other: IpAddr| Some(other) == ip || cs.iter().any(|cs| ip_of(*cs) == Some(other));
+    let stands_there = |id| state.cluster().place_of(id).is_some_and(|place| is_in_room(&place.room));
+    let mds = state.cluster().mds_list();
     let mds =
-        state.cluster().mds_list().filter(|(id, record)| more_mds.contains(id) || has_ip(record.addr.ip()));
+        mds.filter(|(id, record)| more_mds.contains(id) || has_ip(record.addr.ip()) || stands_there(*id));
     let mut host = Maintenance { host: named.into(), mds: mds.map(|(id, _)| id).collect(), cs, until_ms: 0 };
     // While the host is down, a new master does not know its addresses.
     if let Some(earlier) =
@@ -310,7 +315,9 @@ pub fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Resul
         host.mds.extend(earlier.mds.iter().filter(|id| !host.mds.contains(id)).collect::<Vec<_>>());
     }
     if host.cs.is_empty() && host.mds.is_empty() {
-        let detail = "no server runs on a host of this name or address: 'pstorage stat' lists them".into();
+        let detail =
+            "no server runs on a host of this name or address, or in such a room: 'pstorage stat' lists them"
+                .into();
         return Err(Refusal { status: Status::NotFound, detail });
     }
     Ok(host)
@@ -322,8 +329,27 @@ fn find_in_maintenance<'a>(named: &str, servers: Servers<'a>) -> Result<&'a Main
         return Ok(host);
     }
     let found = find_host(named, &[], servers)?;
+    check_not_in_room(&found, servers.state)?;
     let host = all.iter().find(|host| host.shares_a_server_with(&found));
     host.map_or_else(|| invalid(format!("{named} is not in maintenance")), Ok)
+}
+
+/// A room is in maintenance as a whole, so the name of one of its hosts must not prolong or end that.
+fn check_not_in_room(host: &Maintenance, state: &State) -> Result<(), Refusal> {
+    let is_room = |other: &&Maintenance| {
+        let records = || other.cs.iter().filter_map(|cs| state.cluster().cs(*cs));
+        records().any(|record| room_of(&record.location) == other.host)
+            && records().all(|record| record.host != other.host)
+    };
+    let mut others =
+        state.cluster().maintenance().iter().filter(|other| other.host != host.host).filter(is_room);
+    match others.find(|room| room.shares_a_server_with(host)) {
+        Some(room) => invalid(format!(
+            "{} is in maintenance with all of room {1}: name {1} instead",
+            host.host, room.host
+        )),
+        None => Ok(()),
+    }
 }
 
 fn quorum_risk(host: &Maintenance, cx: &Context<'_>) -> Option<String> {

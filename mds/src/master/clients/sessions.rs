@@ -11,6 +11,7 @@
 //! that was away when the timeout was lowered uses the old one until it is told the new one: on each new connection,
 //! before it is told that it is alive. Until then the state remembers the old one, as another master may take over.
 
+use crate::master::servers::topology::Topology;
 use crate::server::Context;
 use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
@@ -40,6 +41,9 @@ struct Alive {
     /// What it last reported, and what it did since the report before.
     counts: Option<(Timestamp, ClientCounts)>,
     load: Option<ClientLoad>,
+    /// The room that it has named; and on which connection it was last told its neighbours, with their version.
+    room: Option<String>,
+    neighbours_told: Option<(ConnId, u64)>,
 }
 
 impl Alive {
@@ -77,6 +81,34 @@ impl Sessions {
         let Some(alive) = self.alive.get_mut(&client) else { return };
         let before = alive.counts.replace((now, *counts));
         alive.load = before.map(|(at, before)| load_between(&before, counts, now.since(at)));
+    }
+
+    pub fn set_room(&mut self, client: ClientId, room: String) {
+        if let Some(alive) = self.alive.get_mut(&client) {
+            (alive.room, alive.neighbours_told) = (Some(room), None);
+        }
+    }
+
+    pub fn named_room(&self, client: ClientId) -> Option<&str> {
+        self.alive.get(&client)?.room.as_deref()
+    }
+
+    /// Tells a client the chunk servers of its room, unless it knows them. It is called for each KeepAlive, which spreads the
+    /// news of a change over that period.
+    pub fn tell_neighbours(&mut self, client: ClientId, topology: &Topology, cx: &mut Context<'_>) {
+        let Some(alive) = self.alive.get_mut(&client).filter(|_| topology.rooms_version() > 0) else {
+            return;
+        };
+        let Some(conn) = alive.conn else { return };
+        let present = (conn, topology.rooms_version());
+        if alive.neighbours_told.replace(present) == Some(present) {
+            return;
+        }
+        let room = topology.room_of(alive.room.as_deref(), cx.state.leases().host_of(client));
+        let note = ClientNote::Neighbours { servers: topology.in_room(room).to_vec() };
+        if cx.net.understands(conn, &note) {
+            self.tell(client, &note, cx);
+        }
     }
 
     /// What a client does. `None`: it is away, or has not reported twice yet.

@@ -20,7 +20,16 @@ pub fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), 
     if let Some(typed) = value {
         *value = known.stored(typed).map_err(|why| refusal(Status::InvalidArgument, why))?;
     }
+    let has_two_sites = state.cluster().two_sites().is_some_and(|sites| sites.has_witness());
     match value {
+        Some(value) if name == property::ENCODING && value != property::NONE && has_two_sites => {
+            let detail = format!(
+                "encoding={value} would not survive the loss of one of the two sites. Use replicas, which cost four times \
+                 the data (replicas=4:2), or twice with two hosts (2:1). A cluster that need not survive it can do without \
+                 its witness: 'pstorage host set-witness --clear'"
+            );
+            Err(refusal(Status::InvalidArgument, detail))
+        }
         Some(value) if name == property::ENCODING => {
             crate::master::chunks::coding::check_encoding(*file, value, servers)
         }

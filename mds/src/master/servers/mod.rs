@@ -16,7 +16,7 @@ pub use fitness::Fitness;
 
 use super::chunks::placement::{Availability, CsView, Pool};
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
-use crate::state::{CsRecord, Liveness, State, config};
+use crate::state::{CsRecord, Liveness, Site, State, config};
 use registry::CsRegistry;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
@@ -146,8 +146,15 @@ impl<'a> Servers<'a> {
             is_missed: bool,
         }
         let mut hosts = SortedMap::<[u8; 16], Host>::new();
+        // Under `per-domain` nothing is rebuilt for a site that is down, so it needs no pause.
+        let sites =
+            self.state.cluster().two_sites().filter(|_| self.state.namespace().root_policy().is_capped());
+        let is_down = |cs| is_lost(cs) || !self.fitness(cs).serves();
+        let down =
+            sites.and_then(|sites| Site::BOTH.into_iter().find(|site| sites.servers(*site).all(is_down)));
+        let counts = |cs: CsId| down.is_none() || sites.and_then(|sites| sites.of_cs(cs)) != down;
         // Nobody misses a server that is being removed, or holds no replicas.
-        for (cs, record) in members(self.state).filter(|(_, record)| !record.draining) {
+        for (cs, record) in members(self.state).filter(|(cs, record)| !record.draining && counts(*cs)) {
             let host = hosts.entry(record.host_id).or_default();
             host.servers += 1;
             if is_lost(cs) || self.fitness(cs).shown() == Liveness::Offline {

@@ -6,7 +6,7 @@
 use super::Servers;
 use super::registry::CsRegistry;
 use crate::master::chunks::placement::Pool;
-use crate::state::{State, config};
+use crate::state::{State, config, room_of};
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::ops::Bound;
@@ -18,6 +18,9 @@ const REFRESHED_PER_TICK: usize = 64;
 pub struct Topology {
     pool: Pool,
     by_host: SortedMap<String, Vec<CsId>>,
+    /// Empty unless the servers are in several rooms. The number changes with it.
+    by_room: SortedMap<String, Vec<CsId>>,
+    rooms_version: u64,
     /// What all servers were last read at: the registry's version, and the servers in maintenance.
     read_at: Option<(u64, Vec<CsId>)>,
     /// The last server that a tick has refreshed.
@@ -73,6 +76,15 @@ impl Topology {
                 false => self.by_host.entry(record.host.clone()).or_default().push(cs),
             }
         }
+        let mut by_room = SortedMap::<String, Vec<CsId>>::new();
+        for (cs, record) in super::members(state).filter(|(_, record)| !record.location.is_empty()) {
+            by_room.entry(room_of(&record.location).into()).or_default().push(cs);
+        }
+        if by_room.len() < 2 || !state.level().has(wire::Feature::RoomsOfClients) {
+            by_room.clear();
+        }
+        self.rooms_version += u64::from(by_room != self.by_room);
+        self.by_room = by_room;
         for (view, availability) in servers.entries(state.cluster().cs_list().map(|(cs, _)| cs)) {
             self.pool.update(view, availability);
         }
@@ -91,6 +103,22 @@ impl Topology {
 
     pub fn on_host(&self, host: Option<&str>) -> &[CsId] {
         host.and_then(|host| self.by_host.get(host)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The room that a client has named, or else that of the servers on its host. `None` unless it is one of several.
+    pub fn room_of(&self, named: Option<&str>, host: Option<&str>) -> Option<&str> {
+        let of_host = || Some(room_of(&self.pool.servers().get(self.on_host(host).first()?)?.location));
+        let room = named.or_else(of_host)?;
+        self.by_room.keys().map(String::as_str).find(|known| *known == room)
+    }
+
+    pub fn in_room(&self, room: Option<&str>) -> &[CsId] {
+        room.and_then(|room| self.by_room.get(room)).map_or(&[], Vec::as_slice)
+    }
+
+    /// 0 until the servers are in several rooms.
+    pub fn rooms_version(&self) -> u64 {
+        self.rooms_version
     }
 
     pub fn add_load(&mut self, cs: CsId) {

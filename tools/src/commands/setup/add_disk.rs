@@ -68,7 +68,7 @@ pub fn add_disk(context: &Context, Arguments { devices, options }: &Arguments) -
     let plan = plan(&Planner::new(setup, roster, options), devices).map_err(unchanged)?;
     let added = run(setup, roster, &plan)?;
     let mut lines: Vec<String> = added.iter().map(Added::sentence).collect();
-    lines.extend(advice_on_hosts(&*crate::commands::stat::ask(&setup.context)?));
+    lines.extend(advice_on_hosts(setup, &*crate::commands::stat::ask(&setup.context)?));
     let sizing = Some(&plan.sizing).filter(|_| !plan.new.is_empty());
     sizing.into_iter().flat_map(Sizing::lines).for_each(|line| setup.context.say(&line));
     setup.end(
@@ -90,8 +90,9 @@ pub(super) fn with_all_ssds(plan: Plan) -> Outcome<Plan> {
     }
 }
 
-pub(super) fn advice_on_hosts(stat: &ClusterStat) -> Option<String> {
-    let unmet = health::why_unmet(&stat.default_policy.into(), &stat.cs, &health::Facts::default());
+pub(super) fn advice_on_hosts(setup: &Setup, stat: &ClusterStat) -> Option<String> {
+    let policy = admin::properties::root_policy(&mut setup.context.link().ok()?, stat);
+    let unmet = health::why_unmet(&policy, &stat.cs, &health::Facts::default());
     unmet.map(|why| format!("Add disks on more hosts: / has {why}."))
 }
 

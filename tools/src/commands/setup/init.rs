@@ -2,6 +2,7 @@
 
 use super::member::{self, LocalMds, MountOptions};
 use super::refusal::Refusal;
+use super::sites::{self, Room};
 use super::{Common, Setup, address};
 use crate::commands::{auth, make_mds, roles};
 use crate::{Context, Outcome, parse_replicas};
@@ -26,6 +27,12 @@ pub struct Arguments {
     /// Replicas of each file, on different hosts, and how many of them a write needs. [default: 3:2]
     #[arg(long, value_name = "N[:MIN]", value_parser = parse_replicas)]
     replicas: Option<(u8, u8)>,
+    /// The cluster spans two rooms and has a witness elsewhere, with replicas=4:2. Without a room: two hosts, with 2:1.
+    #[arg(long)]
+    sites: bool,
+    /// The room of this host. [default: the one in ETC/location]
+    #[arg(long, value_parser = sites::parse_room)]
+    room: Option<String>,
     /// Ask for a password with which hosts can join too. [default: only tokens admit hosts, until you run passwd]
     #[arg(short = 'p', long)]
     password: bool,
@@ -41,10 +48,16 @@ pub struct Arguments {
 pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
     let setup = &Setup::begin(context, Some(&arguments.name), &arguments.common)?;
     let mount = arguments.mount.entry(setup)?;
+    let room = Room::plan(setup, arguments.room.as_deref())?;
+    let of_sites = arguments.sites.then(|| sites::policy(&room, arguments.replicas)).transpose()?;
     let (dir, unset_password) = create(setup, arguments)?;
+    room.save(setup)?;
     member::start_mds(setup, &dir)?;
     member::await_vote(setup, &dir)?;
-    set_replicas(setup, arguments.replicas)?;
+    match of_sites {
+        Some(policy) => sites::set_policy(setup, &room, policy, arguments.replicas.is_some())?,
+        None => set_replicas(setup, arguments.replicas)?,
+    }
     if let Some(password) = unset_password {
         setup.steps.run("set the password", || {
             let request = MdsRequest::SetPassword(Box::new(auth::new_digest(&password)?));
@@ -59,14 +72,19 @@ pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
         let token = roles::create_token(&mut link, Rights::ALL, TOKEN_LIFETIME_S, 0)?;
         roles::join_text(&setup.context, &mut link, token)
     })?;
-    let lines = [
+    let join = format!("  pstorage join {}", token.as_deref().unwrap_or_default());
+    let in_room = if arguments.sites && room.name.is_some() { " --room ROOM" } else { "" };
+    let mut lines = vec![
         format!(
             "Cluster '{}' is running. Within 24 hours, run this on each other host, and keep it secret:",
             setup.cluster
         ),
-        format!("  pstorage join {}", token.as_deref().unwrap_or_default()),
-        "Then give each host its disks: pstorage add-disk DEVICE...".into(),
+        format!("{join}{in_room}"),
     ];
+    if arguments.sites {
+        lines.extend(["And on the witness, a third machine elsewhere:".into(), format!("{join} --witness")]);
+    }
+    lines.push("Then give each host its disks: pstorage add-disk DEVICE...".into());
     setup.end(json!({ "token": token, "mds_dir": dir, "mount": mount.map(|entry| entry.dir) }), &lines)
 }
 

@@ -6,6 +6,7 @@ use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::rejoin::{self, Mark, Rejoin};
 use super::roster::{self, Roster, own_rights};
+use super::sites::{self, Layout, Room};
 use super::token::JoinToken;
 use super::{Common, Setup, address, chunk_server, idempotent, set_address};
 use crate::commands::{auth, make, make_mds, services};
@@ -21,6 +22,7 @@ use wire::mds_api::MdsInfo;
 use wire::rights::{Rights, Roles};
 
 const ENOUGH: &str = "the cluster has enough; --mds adds one";
+const ONE_IN_EACH_SITE: &str = "each site gets one; --mds adds one, and needs another in the other site";
 const ENOUGH_WITH_DOWN: &str =
     "the cluster has enough, but one is down; if that is lost, run rm-mds, and then join again";
 
@@ -38,6 +40,12 @@ pub struct Arguments {
     /// Run no metadata server here, although the cluster has fewer than three.
     #[arg(long, conflicts_with = "mds")]
     no_mds: bool,
+    /// The room of this host. [default: the one in ETC/location]
+    #[arg(long, value_parser = sites::parse_room)]
+    room: Option<String>,
+    /// Run only the metadata server that decides between two sites.
+    #[arg(long, conflicts_with_all = ["no_mds", "room", "mount"])]
+    witness: bool,
     /// Where to look for the disks of a host that was installed anew.
     #[arg(long, value_name = "DIR", default_value = device::DIR)]
     device_dir: PathBuf,
@@ -53,7 +61,13 @@ pub struct Arguments {
 enum MdsPlan {
     Keep(LocalMds),
     Move(LocalMds, IpAddr),
-    Create { addr: SocketAddr, lost: Option<MdsInfo>, max_count: Option<usize> },
+    Create {
+        addr: SocketAddr,
+        lost: Option<MdsInfo>,
+        max_count: Option<usize>,
+    },
+    /// Unless this host's site has one by then.
+    CreateForSite(SocketAddr),
     Skip(&'static str),
 }
 
@@ -68,8 +82,10 @@ struct Started {
 pub fn join(context: &Context, arguments: &Arguments) -> Outcome {
     let token = arguments.token.as_deref().map(read_token).transpose()?;
     let setup = &Setup::begin(context, token.as_ref().map(|token| &*token.cluster), &arguments.common)?;
-    let mount = arguments.mount.entry(setup)?;
     let found = LocalMds::find(setup)?;
+    let is_witness = arguments.witness || found.as_ref().is_some_and(|mds| mds.control.witness);
+    let mount = if is_witness { None } else { arguments.mount.entry(setup)? };
+    let room = Room::plan(setup, arguments.room.as_deref()).map_err(unchanged)?;
     compare(setup, arguments, found.as_ref()).map_err(unchanged)?;
     let has_key = Credentials::load(&setup.context.etc, &setup.cluster).is_ok_and(|key| !key.is_open());
     // First of all: without it the others may have no quorum.
@@ -83,12 +99,12 @@ pub fn join(context: &Context, arguments: &Arguments) -> Outcome {
     };
     // In a dry run a new host can't ask for its role.
     let rights = link.as_mut().map_or(Ok(Rights::ALL), own_rights)?;
-    if arguments.mds && !rights.has(Roles::MDS) {
+    if (arguments.mds || arguments.witness) && !rights.has(Roles::MDS) {
         return Err(Refusal::NeedsMdsRole.into());
     }
     let Started { mds_dir: dir, cs, mut lines } = match &mut link {
         Some(link) if rights.has(Roles::MDS) || rights.has(Roles::CS) => {
-            start_servers(setup, arguments, link, found, has_key)?
+            start_servers(setup, arguments, link, found, &room, has_key)?
         }
         Some(_) => {
             setup.steps.skip("create a metadata server", "that needs the role mds");
@@ -101,20 +117,37 @@ pub fn join(context: &Context, arguments: &Arguments) -> Outcome {
             Started::default()
         }
     };
+    if !rights.has(Roles::MDS) && !rights.has(Roles::CS) || link.is_none() {
+        room.save(setup)?;
+    }
     let mount = mount.filter(|_| rights.has(Roles::CLIENT));
-    if rights.has(Roles::CLIENT) {
+    if is_witness {
+        setup.steps.skip("mount the cluster", "this is the witness");
+    } else if rights.has(Roles::CLIENT) {
         mount.iter().try_for_each(|entry| member::mount(setup, entry))?;
         arguments.mount.start_disk_daemon(setup)?;
     } else {
         setup.steps.skip("mount the cluster", "that needs the role client");
     }
-    lines.insert(0, format!("This host is in cluster '{}'.", setup.cluster));
-    if rights.has(Roles::CS) && chunk_server::of_host(setup)?.is_empty() {
+    lines.insert(
+        0,
+        format!(
+            "This host is {} cluster '{}'.",
+            if is_witness { "the witness of" } else { "in" },
+            setup.cluster
+        ),
+    );
+    if rights.has(Roles::CS) && !is_witness && chunk_server::of_host(setup)?.is_empty() {
         lines[0] += " Give it its disks: pstorage add-disk DEVICE...";
     }
     let count =
         link.as_mut().filter(|_| dir.is_some()).and_then(|link| link.members().ok()).map(|all| all.len());
-    if let Some(count) = count.filter(|count| count % 2 == 0) {
+    let has_servers = (rights.has(Roles::MDS) || rights.has(Roles::CS)) && !setup.steps.is_dry_run();
+    let layout =
+        link.as_mut().filter(|_| has_servers).and_then(|link| Layout::with_this_host(link, dir.is_some()));
+    if let Some(layout) = layout {
+        lines.extend(layout.advice());
+    } else if let Some(count) = count.filter(|count| count % 2 == 0) {
         lines.push(format!(
             "{count} metadata servers survive no more failures than {}: add one more.",
             count - 1
@@ -142,6 +175,12 @@ fn compare(setup: &Setup, arguments: &Arguments, mds: Option<&LocalMds>) -> Outc
             format!("MDS#{id}"),
             format!("run 'pstorage rm-mds {id}', and delete its directory"),
         );
+    }
+    if let Some(id) = mds.filter(|mds| arguments.witness && !mds.control.witness).map(|mds| mds.control.id) {
+        return differs("--witness", format!("MDS#{id}"), format!("run 'pstorage host set-witness {id}'"));
+    }
+    if arguments.witness && !chunk_server::of_host(setup)?.is_empty() {
+        return differs("--witness", "chunk servers".into(), "take a machine outside both sites".into());
     }
     let Some(asked) = arguments.address else { return Ok(()) };
     make::check_ip(asked.ip())?;
@@ -221,6 +260,7 @@ fn start_servers(
     arguments: &Arguments,
     link: &mut MdsLink,
     found: Option<LocalMds>,
+    room: &Room,
     had_key: bool,
 ) -> Outcome<Started> {
     let roster = &Roster::through(link)?;
@@ -232,13 +272,21 @@ fn start_servers(
         false => None,
     };
     let cs = rejoin.as_ref().map_or(Vec::new(), Rejoin::found);
+    let is_witness = arguments.witness || found.as_ref().is_some_and(|mds| mds.control.witness);
+    let layout = Layout::ask(link, roster)?;
+    // A host that the cluster knows gets its location back.
+    let is_new = found.is_none() && cs.is_empty() && chunk_server::of_host(setup)?.is_empty();
+    if let Some(layout) = layout.as_ref().filter(|_| is_new && !is_witness) {
+        layout.check_room(room)?;
+    }
     let plan = match found {
         Some(mds) => plan_kept_mds(setup, roster, mds, ip)?,
-        None => plan_new_mds(setup, arguments, link, roster, ip, !cs.is_empty())?,
+        None => plan_new_mds(setup, arguments, link, roster, ip, !cs.is_empty(), layout.as_ref())?,
     };
     // The host may never get disks, so this is no reason to refuse it.
     if roster.rights.has(Roles::CS)
         && cs.is_empty()
+        && !is_witness
         && let Err(why) = arguments.network.for_chunk_servers(setup, roster, ip)
     {
         shards::input::warn(&format!("chunk servers would not work here: {why}"));
@@ -252,10 +300,13 @@ fn start_servers(
     {
         Mark::Reinstalled.set(setup)?;
     }
-    let mds_dir = run_mds_plan(setup, roster, plan, had_key)?;
+    room.save(setup)?;
+    let mds_dir = run_mds_plan(setup, roster, plan, room, is_witness, had_key)?;
     if let Some(dir) = &mds_dir {
         member::await_vote(setup, dir)?;
-        member::enable_backups(setup, roster.rights.is_admin())?;
+        if !is_witness {
+            member::enable_backups(setup, roster.rights.is_admin())?;
+        }
     }
     let mut lines = rejoin.map_or(Ok(Vec::new()), |rejoin| rejoin.run(setup, roster))?;
     lines.extend(rejoin::finish(setup)?);
@@ -279,6 +330,7 @@ fn plan_new_mds(
     roster: &Roster,
     ip: IpAddr,
     has_disks: bool,
+    layout: Option<&Layout>,
 ) -> Outcome<MdsPlan> {
     if arguments.no_mds {
         return Ok(MdsPlan::Skip("--no-mds"));
@@ -300,7 +352,24 @@ fn plan_new_mds(
         .iter()
         .find(|mds| mds.voter && (mds.addr == addr || !mds.available && had.contains(&mds.mds)));
     let is_owed = lost.is_some() || Mark::LostMds.is_set(setup)?;
-    let max_count = (!arguments.mds && !is_owed).then_some(USUAL_MDS_COUNT);
+    if arguments.witness && !arguments.mds && !is_owed && layout.is_some_and(Layout::has_witness) {
+        return Err(
+            "the cluster has a witness: to replace it, run rm-mds first; --mds adds this one all the same"
+                .into(),
+        );
+    }
+    let is_optional = !arguments.mds && !arguments.witness && !is_owed;
+    if is_optional && layout.is_some() {
+        if Layout::place_for_mds(link, roster, &Room::plan(setup, arguments.room.as_deref())?, addr)?
+            .is_none()
+        {
+            return Ok(MdsPlan::Skip(ONE_IN_EACH_SITE));
+        }
+        make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
+        arguments.network.for_metadata_server(setup, roster, addr)?;
+        return Ok(MdsPlan::CreateForSite(addr));
+    }
+    let max_count = is_optional.then_some(USUAL_MDS_COUNT);
     if max_count.is_some_and(|max| members.len() >= max) && members.iter().all(|mds| mds.addr != addr) {
         return Ok(MdsPlan::Skip(if members.iter().all(|mds| mds.available) {
             ENOUGH
@@ -333,7 +402,14 @@ fn keep_mds(setup: &Setup, mds: &LocalMds) -> Outcome {
 }
 
 /// Returns the directory of the server. `is_started`: one that is kept has been started.
-fn run_mds_plan(setup: &Setup, roster: &Roster, plan: MdsPlan, is_started: bool) -> Outcome<Option<PathBuf>> {
+fn run_mds_plan(
+    setup: &Setup,
+    roster: &Roster,
+    plan: MdsPlan,
+    room: &Room,
+    is_witness: bool,
+    is_started: bool,
+) -> Outcome<Option<PathBuf>> {
     let skip = |why: &str| {
         setup.steps.skip("create a metadata server", why);
         Ok(None)
@@ -343,6 +419,17 @@ fn run_mds_plan(setup: &Setup, roster: &Roster, plan: MdsPlan, is_started: bool)
         MdsPlan::Keep(mds) if is_started => mds.dir,
         MdsPlan::Keep(mds) => keep_mds(setup, &mds).map(|()| mds.dir)?,
         MdsPlan::Move(mds, ip) => set_address::move_mds(setup, &mds, ip).map(|()| mds.dir)?,
+        MdsPlan::CreateForSite(addr) => loop {
+            let mut link = setup.context.link()?;
+            let roster = &Roster::through(&mut link)?;
+            let Some(max_count) = Layout::place_for_mds(&mut link, roster, room, addr)? else {
+                return skip(ONE_IN_EACH_SITE);
+            };
+            if let Some(dir) = member::add_mds(setup, roster, addr, Some(max_count), false)? {
+                member::start_mds(setup, &dir)?;
+                break dir;
+            }
+        },
         MdsPlan::Create { addr, lost, max_count } => {
             if let Some(lost) = lost {
                 Mark::LostMds.set(setup)?;
@@ -353,7 +440,9 @@ fn run_mds_plan(setup: &Setup, roster: &Roster, plan: MdsPlan, is_started: bool)
                     &format!("remove MDS#{}, whose directory is lost", lost.mds),
                 )?;
             }
-            let Some(dir) = member::add_mds(setup, roster, addr, max_count)? else { return skip(ENOUGH) };
+            let Some(dir) = member::add_mds(setup, roster, addr, max_count, is_witness)? else {
+                return skip(ENOUGH);
+            };
             member::start_mds(setup, &dir)?;
             dir
         }

@@ -90,6 +90,7 @@ pub fn add_mds(
     roster: &Roster,
     addr: SocketAddr,
     max_count: Option<usize>,
+    is_witness: bool,
 ) -> Outcome<Option<PathBuf>> {
     // An interrupted command may have announced a server, and not created it.
     if let Some(unborn) = roster.stat.mds.iter().find(|mds| mds.addr == addr && !mds.voter) {
@@ -99,7 +100,7 @@ pub fn add_mds(
     let mut is_surplus = false;
     let created = setup.steps.run(&create_text(&dir, addr), || {
         shards::host::create_public_dir(&setup.base_dir)?;
-        let id = make_mds::create_added_mds(&setup.context, addr, &dir, &[], max_count, false)?;
+        let id = make_mds::create_added_mds(&setup.context, addr, &dir, &[], max_count, is_witness)?;
         is_surplus = id.is_none();
         id.ok_or_else(String::new)
     });

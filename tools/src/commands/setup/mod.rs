@@ -10,6 +10,7 @@
 //! | `roster`, `contents`, `network` | looking: what the cluster lists, what a device holds, which ports are open |
 //! | `plan`, `disk`, `ssd`, `sizing`, `refusal` | planning: what becomes of each device, or why not |
 //! | `member`, `chunk_server`, `restarts`, `removal`, `retire` | steps that several commands share |
+//! | `sites` | the rooms, the policy and the metadata servers of a cluster with two sites |
 //! | `idempotent` | requests to the master that may have been carried out meanwhile |
 //! | `steps` | progress, and `--dry-run` |
 //! | `system`, `address` | the host: its servers and mounts, through the crate `system`; its own address |
@@ -38,6 +39,7 @@ mod restarts;
 mod retire;
 mod roster;
 pub mod set_address;
+mod sites;
 mod sizing;
 mod ssd;
 mod steps;

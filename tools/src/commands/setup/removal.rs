@@ -51,9 +51,8 @@ impl Removal {
         if self.to_drain.len() < 2 || self.to_drain.iter().all(|info| info.replicas == 0) {
             return Ok(());
         }
-        let unmet = |servers: &[CsInfo]| {
-            health::why_unmet(&roster.stat.default_policy.into(), servers, &health::Facts::default())
-        };
+        let unmet =
+            |servers: &[CsInfo]| health::why_unmet(&roster.policy, servers, &health::Facts::default());
         let stays =
             |info: &&CsInfo| self.to_drain.iter().chain(&self.to_drop).all(|other| other.cs != info.cs);
         match unmet(&roster.members().filter(stays).cloned().collect::<Vec<_>>()) {

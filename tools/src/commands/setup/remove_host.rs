@@ -66,7 +66,7 @@ pub fn remove_host(context: &Context, arguments: &Arguments) -> Outcome {
     if let Some(addr) = successor {
         let dir = match LocalMds::find(setup)? {
             Some(own) => own.dir,
-            None => member::add_mds(setup, roster, addr, None)?.expect("there is no limit"),
+            None => member::add_mds(setup, roster, addr, None, false)?.expect("there is no limit"),
         };
         member::start_mds(setup, &dir)?;
         member::await_vote(setup, &dir)?;
@@ -221,6 +221,6 @@ fn advice(setup: &Setup, host: &str, parts: &Parts) -> Outcome<Vec<String>> {
             mds.mds, mds.addr
         ));
     }
-    lines.extend(super::add_disk::advice_on_hosts(&stat));
+    lines.extend(super::add_disk::advice_on_hosts(setup, &stat));
     Ok(lines)
 }

@@ -23,6 +23,8 @@ pub struct Roster {
     pub stamp: ClusterStamp,
     pub drives: Known,
     pub rights: Rights,
+    /// The root's.
+    pub policy: wire::attribute::Policy,
 }
 
 impl Roster {
@@ -36,7 +38,13 @@ impl Roster {
             Ok(stat) if is_provisional(&stat) => Err(admin::Error::NewMaster),
             answer => Ok(answer),
         })??;
-        Ok(Roster { stat, stamp: link.stamp(), drives: drives::ask(link)?, rights: own_rights(link)? })
+        let rights = own_rights(link)?;
+        let policy = if rights.is_admin() {
+            admin::properties::root_policy(link, &stat)
+        } else {
+            stat.default_policy.into()
+        };
+        Ok(Roster { stat, stamp: link.stamp(), drives: drives::ask(link)?, rights, policy })
     }
 
     pub fn server(&self, cs: CsId) -> Result<&CsInfo, Refusal> {

@@ -5,13 +5,13 @@
 //!
 //! Invariants:
 //! - a step reads at most [`LOOKS_PER_STEP`] chunks and changes at most [`MOVES_PER_STEP`];
-//! - a lead never moves within a host, nor for a writer whose host has no replica;
+//! - a lead never moves within a host, and within a room only to the writer's host;
 //! - a lead moves only in a set that no other rule wants to change.
 
 mod writer;
 
 use super::World;
-use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
+use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries, room_of};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
@@ -47,6 +47,8 @@ pub struct Leads {
 #[derive(Default)]
 struct WrittenFile {
     writer: Writer,
+    /// The writer's, in a cluster with several.
+    room: Option<String>,
     sweep: Option<Sweep>,
     /// The last step in this file has moved nothing, so other files go first.
     is_settled: bool,
@@ -68,7 +70,14 @@ struct Doubts {
 
 impl Leads {
     /// A client has written to these files since its last report.
-    pub fn report(&mut self, client: ClientId, files: &[FileId], state: &State, now: Timestamp) {
+    pub fn report(
+        &mut self,
+        client: ClientId,
+        room: Option<&str>,
+        files: &[FileId],
+        state: &State,
+        now: Timestamp,
+    ) {
         let Some(host) = state.leases().host_of(client).filter(|_| max_rate(state) > 0) else { return };
         for &file in files.iter().filter(|file| writer_of(**file, state) == Some(client)) {
             if self.files.len() >= MAX_FILES && !self.files.contains_key(&file) {
@@ -76,6 +85,9 @@ impl Leads {
             }
             let written = self.files.entry(file).or_default();
             written.writer.report(client, now);
+            if written.room.as_deref() != room {
+                written.room = room.map(String::from);
+            }
             if written.writer.has_lasted(host) {
                 written.sweep.get_or_insert_default();
             } else {
@@ -110,7 +122,8 @@ impl Leads {
             if most == 0 {
                 continue;
             }
-            let change = |chunk| change_for(chunk, host, &self.doubts, consent, world);
+            let room = written.room.clone().filter(|_| !on(Sabotage::LeadIgnoresRoom));
+            let change = |chunk| change_for(chunk, host, room.as_deref(), &self.doubts, consent, world);
             let found = written.go_on(file, host, &mut looks, most, &change, world);
             *moves += found.len();
             self.proposed.extend(found.iter().map(|change| (change.chunk, (client, file))));
@@ -211,10 +224,11 @@ impl Doubts {
     }
 }
 
-/// The change that lets a server of `host` lead the chunk, if it should.
+/// The change that lets a server of `host` lead the chunk, or else one of its room, if it should.
 fn change_for(
     chunk: ChunkId,
     host: &str,
+    room: Option<&str>,
     doubts: &Doubts,
     consent: Consent,
     world: &World<'_>,
@@ -230,21 +244,24 @@ fn change_for(
     let primary = view.primary().filter(|cs| !is_on_host(*cs, host, state))?;
     let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
     let suits = |cs: &CsId| {
-        is_on_host(*cs, host, state)
-            && !doubts.slow.contains_key(cs)
-            && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
+        !doubts.slow.contains_key(cs) && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
     };
-    let cs = view.in_sync().find(suits)?;
+    let is_in_room = |cs: &CsId| room.is_some() && room_of_server(*cs, state) == room;
+    let in_room = || view.in_sync().filter(is_in_room).find(suits).filter(|_| !is_in_room(&primary));
+    let cs = view.in_sync().filter(|cs| is_on_host(*cs, host, state)).find(suits).or_else(in_room)?;
     let change = SetChange { chunk, epoch: view.epoch, action: SetAction::Lead { cs } };
     (doubts.is_at_rest(&view, world) && consent(&view, cs)).then_some(change)
 }
 
-/// Whether handing the lead to `next` would take it off the writer's host, so that a sweep would bring it back.
+/// Whether handing the lead to `next` would take it off the writer's host or perhaps out of its room, so that a sweep would bring it back.
 pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
     let Some(host) = writer_of(view.file, state).and_then(|client| state.leases().host_of(client)) else {
         return false;
     };
-    view.primary().is_some_and(|cs| is_on_host(cs, host, state))
+    let changes_room = |cs| {
+        state.level().has(Feature::RoomsOfClients) && room_of_server(cs, state) != room_of_server(next, state)
+    };
+    view.primary().is_some_and(|cs| is_on_host(cs, host, state) || changes_room(cs))
         && !is_on_host(next, host, state)
         && max_rate(state) > 0
 }
@@ -269,4 +286,8 @@ fn writer_of(file: FileId, state: &State) -> Option<ClientId> {
 
 fn is_on_host(cs: CsId, host: &str, state: &State) -> bool {
     state.cluster().cs(cs).is_some_and(|record| record.host == host)
+}
+
+fn room_of_server(cs: CsId, state: &State) -> Option<&str> {
+    state.cluster().cs(cs).map(|record| room_of(&record.location))
 }

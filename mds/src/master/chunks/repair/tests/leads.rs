@@ -31,7 +31,7 @@ impl Bench {
         for _ in 0..seconds / period.as_secs() {
             let turns = period.as_millis() / TURN.as_millis();
             batches.extend((0..turns).map(|_| self.turn()).filter(|changes| *changes > 0));
-            self.repair.leads().report(ClientId(1), files, &self.state, self.now);
+            self.repair.leads().report(ClientId(1), None, files, &self.state, self.now);
         }
         batches
     }

@@ -1,0 +1,201 @@
+//! Two rooms with two replicas in each (docs/internals/sites.md). Server `n` is in room `n % 2`.
+
+use super::Options;
+use super::cluster::Cluster;
+use super::lanes::LanedClient;
+use super::placement::create;
+use super::plan::{DiskKind, NetKind, Place, Plan};
+use client::{Call, WriteHow};
+use engine::CsShard;
+use shards::Buf;
+use shards::sim::{CrashKind, HostId, Weather};
+use std::net::IpAddr;
+use std::time::Duration;
+use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
+use wire::{BLOCK_BYTES, CsId, FileId, ROOT};
+
+const SERVERS: usize = 6;
+const CHUNKS: usize = 8;
+const CHUNK_BYTES: usize = 1 << 20;
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Guest {
+    cluster: Cluster,
+    /// One in each room, on hosts without servers.
+    clients: [HostId; 2],
+    room: usize,
+    file: FileId,
+    /// The byte that fills the first block of each chunk.
+    contents: Vec<u8>,
+}
+
+impl Guest {
+    /// It has written its chunks in this room.
+    fn new(seed: u64, room: usize) -> Result<Guest, String> {
+        let options = Options::default();
+        let mut shape = Plan::of_seed(1, options.chaos).shape;
+        (shape.mds, shape.cs, shape.shards, shape.bad_disk, shape.drift_ppm) = (3, SERVERS, 1, None, 0);
+        (shape.disks, shape.net, shape.lanes) = (DiskKind::Ssd, NetKind::Fast, Some(2));
+        let mut cluster = Cluster::new(seed, &shape, &options);
+        cluster.upgrade.stamp.level = wire::FeatureLevel::NEWEST;
+        cluster.rooms = 2;
+        cluster.set_up_servers()?;
+        cluster.configure("mds.lease.timeout", 10_000)?;
+        for (name, value) in [("replicas", "4:2"), ("failure-domain", "room"), ("per-domain", "2")] {
+            cluster.ask(MdsRequest::SetPolicy {
+                file: ROOT,
+                name: name.into(),
+                value: value.into(),
+                recursive: false,
+            })?;
+        }
+        let file = create(&mut cluster, "disk")?;
+        cluster.admin("close", |done| Call::Close { file, mode: LeaseMode::Write, done })?;
+        let clients = [0, 1].map(|n| {
+            let client = cluster.world.add_host(&format!("guest{n}"), IpAddr::from([10, 0, 9, n + 1]));
+            let core = cluster.client(&format!("guest{n}"), cluster.admin_key()).in_room(&format!("room{n}"));
+            cluster.world.start(client, LanedClient::new(core, 2));
+            client
+        });
+        cluster.run_for(SECOND)?;
+        cluster.client_does(clients[room], "open", |done| Call::Open {
+            file,
+            mode: LeaseMode::Write,
+            done,
+        })?;
+        let mut guest = Guest { cluster, clients, room, file, contents: Vec::new() };
+        guest.grow()?;
+        Ok(guest)
+    }
+
+    fn grow(&mut self) -> Result<(), String> {
+        let first = self.contents.len();
+        self.contents.resize(first + CHUNKS, 0);
+        (first..first + CHUNKS).rev().try_for_each(|index| self.write(index))
+    }
+
+    fn write(&mut self, index: usize) -> Result<(), String> {
+        self.contents[index] = self.contents[index].wrapping_add(1);
+        let (file, offset) = (self.file, (index * CHUNK_BYTES) as u64);
+        let data = Buf::from_slice(&[self.contents[index]; BLOCK_BYTES]);
+        let write = |done| Call::Write { file, offset, data, how: WriteHow::default(), done };
+        self.cluster.client_does(self.clients[self.room], "write", write)
+    }
+
+    fn read_all(&mut self) -> Result<(), String> {
+        for (index, byte) in self.contents.iter().enumerate() {
+            let (file, offset) = (self.file, (index * CHUNK_BYTES) as u64);
+            let read = |done| Call::Read { file, offset, len: BLOCK_BYTES, done };
+            if self.cluster.client_does(self.clients[self.room], "read", read)?[..] != [*byte; BLOCK_BYTES] {
+                return Err(format!("chunk {index} has other data than was written"));
+            }
+        }
+        Ok(())
+    }
+
+    fn maps(&mut self) -> Result<Vec<ChunkMap>, String> {
+        match self.cluster.ask(MdsRequest::Map {
+            file: self.file,
+            first: 0,
+            count: self.contents.len() as u32,
+        })? {
+            MdsReply::Maps { chunks } => Ok(chunks),
+            other => Err(format!("map: {other:?}")),
+        }
+    }
+
+    fn server(&self, cs: CsId) -> usize {
+        self.cluster
+            .cs
+            .iter()
+            .position(|server| server.id == cs)
+            .expect("maps name the servers of the cluster")
+    }
+
+    /// Whether its room leads all chunks but the first, which the administrator has allocated.
+    fn leads(&mut self) -> Result<bool, String> {
+        Ok(self.maps()?[1..].iter().all(|map| self.server(map.grant.replicas[0].cs) % 2 == self.room))
+    }
+
+    fn expect_in_sync(&mut self, wanted: [usize; 2]) -> Result<(), String> {
+        for map in self.maps()? {
+            let found =
+                [0, 1].map(|room| map.grant.in_sync().filter(|r| self.server(r.cs) % 2 == room).count());
+            if found != wanted {
+                return Err(format!("the rooms have {found:?} replicas, not {wanted:?}: {map:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn reads_in(&self, room: usize) -> u64 {
+        let shards = self.cluster.cs.iter().skip(room).step_by(2).flat_map(|server| &server.hosts);
+        shards
+            .filter_map(|host| self.cluster.world.node::<CsShard>(*host))
+            .map(|shard| shard.stats().reads)
+            .sum()
+    }
+}
+
+/// A guest moves to a room that is 5 to 10 ms away from its primaries. Only its first read of each chunk crosses the link,
+/// the lead follows it, and no server is called slow.
+pub fn guest_stays_in_its_room(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::new(seed, 1)?;
+    if !guest.leads()? {
+        return Err("new chunks are led from the other room".into());
+    }
+    let delay = Duration::from_micros(2500 + seed % 2 * 2500);
+    for n in (1..SERVERS).step_by(2) {
+        guest
+            .cluster
+            .world
+            .set_weather(guest.cluster.ip(Place::Cs(n)), Weather { delay, ..Weather::default() });
+    }
+    let (file, mode) = (guest.file, LeaseMode::Write);
+    guest.cluster.client_does(guest.clients[1], "close", |done| Call::Close { file, mode, done })?;
+    guest.cluster.client_does(guest.clients[0], "open", |done| Call::Open { file, mode, done })?;
+    guest.room = 0;
+    let before = [0, 1].map(|room| guest.reads_in(room));
+    (0..50).try_for_each(|_| guest.read_all())?;
+    let [near, far] = [0, 1].map(|room| guest.reads_in(room) - before[room]);
+    // Each of the two lanes asks the primary once.
+    if far > 2 * CHUNKS as u64 || near + far > 51 * CHUNKS as u64 {
+        return Err(format!(
+            "of {} reads, {near} were sent to this room and {far} to the other",
+            50 * CHUNKS
+        ));
+    }
+    for nth in 0..80 {
+        guest.write(nth % CHUNKS)?;
+        guest.cluster.run_for(SECOND / 4)?;
+    }
+    if !guest.leads()? || guest.cluster.slow_rests()? > 0 {
+        return Err(format!("the lead is not in the room, or a server counts as slow: {:?}", guest.maps()?));
+    }
+    guest.expect_in_sync([2, 2])?;
+    guest.read_all()
+}
+
+/// While a room is down, old and new chunks have two replicas, also after a disk of the other room has died.
+pub fn room_is_not_filled(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::new(seed, 0)?;
+    guest.cluster.configure("mds.wd.max_offline_cs_hosts", 9)?;
+    let lost = || (1..SERVERS).step_by(2).map(Place::Cs);
+    lost().for_each(|server| _ = guest.cluster.crash(server, CrashKind::Power));
+    guest.cluster.run_for(12 * SECOND)?;
+    guest.grow()?;
+    guest.expect_in_sync([2, 0])?;
+    let disk = Place::Cs(2 * (seed as usize % 3));
+    guest.cluster.crash(disk, CrashKind::Power);
+    (0..2 * CHUNKS).try_for_each(|index| guest.write(index))?;
+    guest.cluster.start(disk);
+    guest.cluster.run_for(3 * SECOND)?;
+    guest.expect_in_sync([2, 0])?;
+    lost().for_each(|server| guest.cluster.start(server));
+    let is_whole = |stat: &wire::mds_api::ClusterStat| {
+        stat.chunks.healthy == 2 * CHUNKS as u64 && stat.chunks.overcommitted == 0
+    };
+    guest.cluster.until("both rooms to have all chunks", 60 * SECOND, is_whole)?;
+    guest.expect_in_sync([2, 2])?;
+    guest.read_all()
+}
