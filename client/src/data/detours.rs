@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// Pause after a relay that did not work. The shard is most likely down, and the MDS will name another one.
 const NEXT_RELAY_AFTER: Duration = Duration::from_millis(300);
+/// So many relays get only a short time: each may be behind the same broken link as this host.
+const HASTY_TRIES: usize = 2;
 /// Pause between tries of the direct path while a relay is in use.
 const NEXT_DIRECT_AFTER: Duration = Duration::from_secs(1);
 
@@ -54,6 +56,11 @@ impl Detours {
     pub fn relay_is_due(&self, addr: SocketAddr, now: Timestamp) -> Option<usize> {
         let detour = self.by_addr.get(&addr)?;
         (!detour.is_relayed && detour.spare.is_none() && now >= detour.retry_at).then_some(detour.tries)
+    }
+
+    /// Whether the spare connection is one of the first relays that are tried.
+    pub fn is_hasty(&self, addr: SocketAddr) -> bool {
+        self.by_addr.get(&addr).is_some_and(|detour| detour.tries <= HASTY_TRIES)
     }
 
     /// A relayed shard whose direct path is to be tried now.

@@ -589,7 +589,8 @@ impl Links {
                 || link.is_doubted
                 || link.relay.is_some() && link.ready.is_none();
             let silent = link.dialer.silent_for(now);
-            if owes && silent >= limit {
+            let is_hasty = link.relay.is_some() && link.ready.is_none() && self.detours.is_hasty(link.addr);
+            if owes && silent >= if is_hasty { limit / 5 } else { limit } {
                 dead.push((conn, silent));
             } else if owes && link.ready.is_some() {
                 link.dialer.ping_if_silent(io, limit / 3);

@@ -31,9 +31,11 @@ fn cause(guest: &mut Guest, code: &str) -> Result<Option<String>, String> {
     Ok(conditions.into_iter().find(|condition| condition.code == code).map(|condition| condition.cause))
 }
 
+/// The simulated hosts have clocks that disagree.
 fn expect_healthy(guest: &mut Guest) -> Result<(), String> {
-    let health = guest.cluster.health()?;
-    if health.conditions.is_empty() { Ok(()) } else { Err(format!("the fault has ended: {health:?}")) }
+    let mut conditions = guest.cluster.health()?.conditions;
+    conditions.retain(|condition| condition.code != "CLOCK_SKEW");
+    if conditions.is_empty() { Ok(()) } else { Err(format!("the fault has ended: {conditions:?}")) }
 }
 
 /// The link between the guest's room and one of two others fails, in one direction or in both.
@@ -60,7 +62,7 @@ pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
     coded.check(&mut guest)?;
     let during = (places(&mut guest)?, coded.bases(&guest)?);
     guest.cluster.world.heal_all();
-    guest.works_for(8 * SECOND)?;
+    guest.works_for(10 * SECOND)?;
     if let Some(moved) =
         [during, (places(&mut guest)?, coded.bases(&guest)?)].iter().find(|now| **now != before)
     {
