@@ -314,7 +314,12 @@ impl Links {
         let may_relay =
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
         let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
-        if let Some(&(_, via)) = candidates.get(tries % candidates.len().max(1)) {
+        // A server on either host is behind the same link. Every other try takes any, in case nothing else is reached.
+        let first = tries / 2 % candidates.len().max(1);
+        let mut in_turn = candidates[first..].iter().chain(&candidates[..first]);
+        let is_apart = |addr: SocketAddr| addr.ip() != server.addr.ip() && !io.is_local(addr.ip());
+        let chosen = in_turn.find(|(_, addr)| tries % 2 == 1 || is_apart(*addr));
+        if let Some(&(_, via)) = chosen.or(candidates.get(first)) {
             let conn = self.open(io, server.cs, server.addr, Some((via, map.chunk)));
             self.detours.spare_began(server.addr, conn);
         }

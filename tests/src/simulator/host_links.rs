@@ -7,6 +7,7 @@ use super::timed_guest::{Guest, MAX_WAIT, SECOND};
 use mds::MdsNode;
 use shards::sim::CrashKind;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use wire::CsId;
 use wire::mds_api::{HealthCondition, MdsReply, MdsRequest, Overview};
 
@@ -21,8 +22,7 @@ struct Hosts {
 
 impl Hosts {
     fn new(seed: u64) -> Result<Hosts, String> {
-        let mut guest = Guest::with_servers(seed, DiskKind::Ssd, 5..6)?;
-        guest.max_later_wait = MAX_WAIT;
+        let guest = Guest::with_servers(seed, DiskKind::Ssd, 5..6)?;
         let cluster = &guest.cluster;
         let leads =
             |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
@@ -34,20 +34,25 @@ impl Hosts {
         [1, 2].map(|n| (self.master + n) % MDS)
     }
 
-    fn places(&self, host: usize) -> Vec<Place> {
-        let mds = (host < MDS).then_some(Place::Mds(host));
-        let guest = (host == self.home).then_some(Place::Client(0));
-        [Place::Cs(host)].into_iter().chain(mds).chain(guest).collect()
+    fn put_guest_on(&mut self, host: usize) -> Result<(), String> {
+        self.home = host;
+        self.guest.moves_to(IpAddr::from([10, 0, 9, host as u8 + 1]))
+    }
+
+    fn addresses(&self, host: usize) -> Vec<IpAddr> {
+        let cluster = &self.guest.cluster;
+        let mds = (host < MDS).then(|| cluster.ip(Place::Mds(host)));
+        let guest = (host == self.home).then(|| cluster.world.ip_of(cluster.clients[0]));
+        [cluster.ip(Place::Cs(host))].into_iter().chain(mds).chain(guest).collect()
     }
 
     /// The seed chooses the directions.
     fn cut(&mut self, one: usize, other: usize, seed: u64) {
         let directions = [0..1, 1..2, 0..2][seed as usize % 3].clone();
         for &(from, to) in &[(one, other), (other, one)][directions] {
-            for from in self.places(from) {
-                for to in self.places(to) {
-                    let cluster = &mut self.guest.cluster;
-                    cluster.world.cut_one_way(cluster.ip(from), cluster.ip(to));
+            for from in self.addresses(from) {
+                for to in self.addresses(to) {
+                    self.guest.cluster.world.cut_one_way(from, to);
                 }
             }
         }
@@ -75,7 +80,10 @@ impl Hosts {
 
     /// With `restarts`, the guest and the chunk server of its host begin anew behind the cut.
     fn survive(mut self, links: &[(usize, usize)], restarts: bool, seed: u64) -> Result<(), String> {
-        let before = (self.holders()?, self.elections()?);
+        let (holders, elections) = (self.holders()?, self.elections()?);
+        // A request can meet one link after the other.
+        self.guest.max_wait = MAX_WAIT * links.len().min(2) as u32;
+        self.guest.max_later_wait = self.guest.max_wait;
         links.iter().for_each(|&(one, other)| self.cut(one, other, seed));
         if restarts {
             self.guest.cluster.crash(Place::Cs(self.home), CrashKind::Process);
@@ -97,12 +105,16 @@ impl Hosts {
             return Err(format!("all links work, and health says '{}'", raised.cause));
         }
         self.guest.recovers()?;
-        let after = (self.holders()?, self.elections()?);
-        if after == before {
-            Ok(())
-        } else {
-            Err(format!("replicas and elections were {before:?}, and are {after:?}"))
+        for (before, after) in holders.iter().zip(self.holders()?) {
+            let holds = |host: usize| before.contains(&self.guest.cluster.cs[host].id);
+            // With two links cut among its replicas, a chunk may need another one for its minimum.
+            if *before != after
+                && links.iter().filter(|(one, other)| holds(*one) && holds(*other)).count() < 2
+            {
+                return Err(format!("a chunk has moved from {before:?} to {after:?}"));
+            }
         }
+        if self.elections()? == elections { Ok(()) } else { Err("the master was deposed".into()) }
     }
 }
 
@@ -116,7 +128,7 @@ pub fn host_is_cut_from_master(seed: u64) -> Result<(), String> {
         // No server could lead that all hosts reach.
         _ => (3, vec![(master, 3), (follower, 3), (other_follower, 4)]),
     };
-    hosts.home = home;
+    hosts.put_guest_on(home)?;
     hosts.survive(&links, matches!(seed % 12, 5 | 6), seed)
 }
 
@@ -124,7 +136,7 @@ pub fn hosts_are_cut_from_each_other(seed: u64) -> Result<(), String> {
     let mut hosts = Hosts::new(seed)?;
     let [follower, other_follower] = hosts.followers();
     let link = [(follower, other_follower), (follower, 3), (3, follower), (3, 4)][seed as usize % 4];
-    hosts.home = link.0;
+    hosts.put_guest_on(link.0)?;
     hosts.survive(&[link], false, seed)
 }
 

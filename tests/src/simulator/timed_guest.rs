@@ -140,6 +140,16 @@ impl Guest {
         self.opens(LeaseMode::Write)
     }
 
+    /// It starts again at this address, whose last byte says which servers are on its host.
+    pub fn moves_to(&mut self, ip: IpAddr) -> Result<(), String> {
+        self.rests()?;
+        self.cluster.crash(Place::Client(0), CrashKind::Process);
+        self.cluster.clients[0] = self.cluster.world.add_host("guest", ip);
+        replace_client(&mut self.cluster, &mut self.rng);
+        self.opens(LeaseMode::Write)?;
+        self.works_for(SECOND)
+    }
+
     /// Closes the file, and lets the servers become idle.
     fn rests(&mut self) -> Result<(), String> {
         let host = self.cluster.clients[0];
