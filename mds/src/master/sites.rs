@@ -32,7 +32,7 @@ impl Master {
     pub(super) fn watch_sites(&mut self, cx: &mut Context<'_>) {
         let now = cx.now();
         self.lead.tick(now.since(self.since), cx);
-        for (nth, cs) in (0u32..).zip(self.split.tick(&self.registry, cx)) {
+        for (nth, cs) in (0u32..).zip(self.split.tick(&self.registry, &self.lead, cx)) {
             self.announce(cs, Change::Probed, cx);
             self.health.paths.forget_server(cs);
             self.progress.tell_clients_soon(cs, now.after(TELL_APART * nth));

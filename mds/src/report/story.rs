@@ -42,6 +42,10 @@ impl Teller<'_> {
         (self.around.live)(cs)
     }
 
+    fn has_lost_split(&self, cs: CsId) -> bool {
+        self.state.cluster().two_sites().is_some_and(|sites| sites.has_lost(cs))
+    }
+
     fn status(&self, cs: CsId) -> CsStatus {
         let shown = (self.away)(cs).map_or(Liveness::Active, |_| self.live(cs));
         self.state.cluster().cs(cs).map_or(CsStatus::Dropped, |record| record.status(shown))
@@ -105,6 +109,8 @@ impl Teller<'_> {
                 Some(time) => format!("; its server has been down for {} s", time.as_secs()),
                 None => "; its server makes no progress".into(),
             };
+        } else if self.has_lost_split(cs) {
+            says += "; its room has lost a split";
         } else if (self.is_excluded)(cs) {
             says += "; its server was slow, and is avoided for a while";
         }
@@ -328,7 +334,10 @@ impl Teller<'_> {
                 why.push("The server was removed from the cluster; its directory can be deleted.".into());
             }
         }
-        if (self.is_excluded)(cs) {
+        if self.has_lost_split(cs) {
+            wrong.push("The link between the rooms has failed, and the server's room has lost.".into());
+            next.push("The server is used again when the link works, and its replicas catch up.".into());
+        } else if (self.is_excluded)(cs) {
             wrong.push("The server was much slower than the others.".into());
             next.push(
                 "The server gets no new replicas for a while (mds.wd.slow_tout); then it is tried again."

@@ -204,7 +204,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (SecondaryReturnsHoles, Quick, Coding, 1),
     (ReadBaseAfterWrite, Quick, Coding, 5),
     (DropChunkWithData, Quick, Usual, 1),
-    (SplitByChunk, Quick, Scenario(super::sites::scenarios::rooms_split), 1),
+    (SplitByChunk, Quick, Scenario(super::sites::scenarios::rooms_split), 4),
     (SplitStaysUndecided, Quick, Scenario(super::sites::scenarios::rooms_split), 1),
     (StaleSiteWins, Quick, Scenario(super::sites::scenarios::rooms_split_again), 1),
     (StaleSiteTakesOver, Quick, Scenario(super::sites::scenarios::survivor_is_lost), 1),

@@ -101,19 +101,24 @@ impl Lead {
         }
     }
 
+    /// If the master hears no metadata server of a site: the witnesses that do.
+    pub fn ways_around_to(&self, site: Site, sites: &TwoSites, cx: &Context<'_>) -> Vec<MdsId> {
+        let there = successors_in(site, sites, cx);
+        if there.iter().any(|id| cx.hears(*id)) {
+            return Vec::new();
+        }
+        let fresh = self.heard_by.iter().filter(|(_, (_, at))| cx.now().since(*at) < REPORT_LASTS);
+        let reaching = fresh.filter(|(_, (hears, _))| hears.iter().any(|id| there.contains(id)));
+        reaching.map(|(id, _)| *id).filter(|id| sites.of_mds(*id).is_none()).collect()
+    }
+
     /// A site that is cut off from the master can win only if the lead gets there, which it does by way of the witness.
     fn go_to_better_site(&self, site: Site, sites: &TwoSites, cx: &mut Context<'_>) {
-        let now = cx.now();
-        let there = successors_in(site, sites, cx);
-        if !there.iter().any(|id| cx.hears(*id)) {
-            let reaches_it = |(hears, at): &(Vec<MdsId>, Timestamp)| {
-                now.since(*at) < REPORT_LASTS && hears.iter().any(|id| there.contains(id))
-            };
-            cx.consensus
-                .hand_over(|id| sites.of_mds(id).is_none() && self.heard_by.get(&id).is_some_and(reaches_it));
-        } else if self.has_lost_since.is_some_and(|since| now.since(since) >= LOSER_STAYS) {
-            cx.consensus.hand_over(|id| there.contains(&id));
+        let mut next = self.ways_around_to(site, sites, cx);
+        if self.has_lost_since.is_some_and(|since| cx.now().since(since) >= LOSER_STAYS) {
+            next.extend(successors_in(site, sites, cx));
         }
+        cx.consensus.hand_over(|id| next.contains(&id));
     }
 
     fn return_when_calm(&mut self, site: Site, sites: &TwoSites, cx: &mut Context<'_>) {

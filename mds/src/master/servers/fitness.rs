@@ -39,9 +39,9 @@ impl Fitness<'_> {
         stalled_for.or_else(|| self.has_lost_split().then_some(Duration::ZERO))
     }
 
-    fn has_lost_split(self) -> bool {
-        let sites = self.servers.state.cluster().two_sites();
-        sites.is_some_and(|sites| sites.lost().is_some_and(|lost| sites.of_cs(self.cs) == Some(lost)))
+    /// Whether its whole site is excluded, so that probes of the server alone prove nothing.
+    pub(super) fn has_lost_split(self) -> bool {
+        self.servers.state.cluster().two_sites().is_some_and(|sites| sites.has_lost(self.cs))
     }
 
     fn in_maintenance(self) -> bool {

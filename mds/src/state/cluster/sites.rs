@@ -168,6 +168,10 @@ impl TwoSites {
         self.lost
     }
 
+    pub fn has_lost(&self, cs: CsId) -> bool {
+        self.lost.is_some() && self.of_cs(cs) == self.lost
+    }
+
     pub(in crate::state) fn of_servers(&self) -> &SiteOfServers {
         &self.cs
     }

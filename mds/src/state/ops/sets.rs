@@ -103,6 +103,7 @@ fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
             }
             Some(Role::InSync) => return SetOutcome::Unchanged,
             Some(Role::Stale) if on(Sabotage::StaleSiteTakesOver) => {
+                chunks.history_mut().forget_in_sync_until(change.chunk, *cs);
                 replicas.iter_mut().for_each(|r| r.1 = if r.0 == *cs { Role::InSync } else { Role::Stale })
             }
             _ => return SetOutcome::WrongReplica,

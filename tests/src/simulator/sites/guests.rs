@@ -45,6 +45,7 @@ pub struct Rooms {
     guests: Vec<Guest>,
     rng: Rng,
     used_chunks: usize,
+    has_taken_disks: bool,
     /// No server is down or cut off from the master, so a write may miss a room only after a verdict.
     pub expects_both: bool,
 }
@@ -139,7 +140,14 @@ impl Rooms {
             });
             guests.push(Guest { file, blocks, longest_wait: Duration::ZERO, error: None });
         }
-        let mut rooms = Rooms { cluster, guests, rng, used_chunks: USED_AT_FIRST, expects_both: true };
+        let mut rooms = Rooms {
+            cluster,
+            guests,
+            rng,
+            used_chunks: USED_AT_FIRST,
+            has_taken_disks: false,
+            expects_both: true,
+        };
         rooms.work_for(2 * SECOND)?;
         rooms.used_chunks = CHUNKS;
         rooms.expect_waits(&[0, 1], SECOND)?;
@@ -269,6 +277,13 @@ impl Rooms {
         Ok(self.cluster.events()?.iter().filter(|event| event.contains(text)).count())
     }
 
+    /// All servers are sound, however far away.
+    pub fn expect_no_blame(&mut self) -> Result<(), String> {
+        let blames =
+            |event: &String| event.contains("Where possible, it is not used") || event.contains("CS_SLOW");
+        self.cluster.events()?.into_iter().find(blames).map_or(Ok(()), Err)
+    }
+
     pub fn crash_chunk_servers(&mut self, room: usize) {
         self.expects_both = false;
         for n in (room..self.cluster.cs.len()).step_by(2) {
@@ -282,6 +297,9 @@ impl Rooms {
 
     /// Kills the guests, and lets the administrator open their disks.
     pub fn take_disks(&mut self) -> Result<(), String> {
+        if std::mem::replace(&mut self.has_taken_disks, true) {
+            return Ok(());
+        }
         for room in 0..2 {
             let file = self.guests[room].file;
             self.guests[room].error = Some("it was killed".into());
@@ -343,9 +361,7 @@ impl Rooms {
                 && state.cluster().two_sites().is_some_and(|sites| sites.lost().is_none())
                 && mds::state::queries::all_chunks(state).all(is_whole)
         })?;
-        if self.count_events("Where possible, it is not used")? > 0 {
-            return Err(format!("a sound server was excluded: {:?}", self.cluster.events()?));
-        }
+        self.expect_no_blame()?;
         self.crash_chunk_servers(1 - kept);
         self.verify(None)
     }

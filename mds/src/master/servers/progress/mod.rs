@@ -199,6 +199,9 @@ impl ProgressWatch {
         let now = cx.now();
         let suspect = self.suspects.get_mut(&cs).expect("its round has just ended");
         suspect.round = None;
+        if registry.servers(cx).fitness(cs).has_lost_split() && registry.exclusions.cause(cs).is_none() {
+            return suspect.close();
+        }
         suspect.reached_by = answers.reached_by;
         if answers.reached_by.is_some() {
             registry.links.witness_has_reached(cs, now);

@@ -10,7 +10,7 @@ mod round;
 
 use super::Servers;
 use super::registry::CsRegistry;
-use crate::master::cluster::lead;
+use crate::master::cluster::lead::{self, Lead};
 use crate::server::Context;
 use crate::state::{ChunkView, Internal, Site, SiteOp, State, TwoSites, config};
 use round::{Finding, Round};
@@ -78,6 +78,23 @@ fn winner(is_broken: [bool; 2], sites: &TwoSites, cx: &Context<'_>) -> Option<Si
     favoured_site(cx.state).or(intact).or(preferred).or(own).or(Some(Site::First))
 }
 
+/// The master's site, if the other one is cut off and not dead. That one would otherwise return by way of the witness, and hold
+/// the guests up a second time.
+fn winner_over_silent_site(
+    lead: &Lead,
+    sites: &TwoSites,
+    servers: Servers<'_>,
+    cx: &Context<'_>,
+) -> Option<Site> {
+    cx.state.missing_in_sites()?;
+    sites.of_mds(cx.me).filter(|own| {
+        is_heard(*own, sites, servers)
+            && !is_heard(own.other(), sites, servers)
+            && favoured_site(cx.state) != Some(own.other())
+            && !lead.ways_around_to(own.other(), sites, cx).is_empty()
+    })
+}
+
 impl SplitWatch {
     /// Something waits, and the link between the sites may be the cause.
     pub fn watch(&mut self, servers: Servers<'_>) {
@@ -106,9 +123,12 @@ impl SplitWatch {
         *last = now;
         let others = || view.in_sync().filter(serves).filter(|cs| !suspects.contains(cs));
         let is_last = !others().any(|cs| is_across(&cs));
-        // A link that has just returned needs a moment more for the primary than for a probe.
-        let needed = if is_last { silence / 2 } else { Duration::ZERO };
-        let is_one_link = self.connected.is_some_and(|(first, last)| last >= first.max(*since).after(needed));
+        // The primary has waited for `silence`, so a round within that time has met the same fault. The last replica gets
+        // longer, because a link that has just returned needs a moment more for the primary than for a probe.
+        let is_one_link = self.connected.is_some_and(|(first, last)| match is_last {
+            true => last >= first.max(*since).after(silence / 2),
+            false => now.since(last) < silence,
+        });
         let host_of = |cs| cluster.cs(cs).map(|record| record.host_id);
         if !is_one_link && now.since(*since) < silence * PATIENCE {
             Screened::Waits
@@ -120,7 +140,7 @@ impl SplitWatch {
     }
 
     /// Returns the servers whose site has lost a split, or is used again.
-    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) -> Vec<CsId> {
+    pub fn tick(&mut self, registry: &CsRegistry, lead: &Lead, cx: &mut Context<'_>) -> Vec<CsId> {
         let Some(sites) = cx.state.cluster().two_sites() else {
             *self = SplitWatch::default();
             return Vec::new();
@@ -133,7 +153,20 @@ impl SplitWatch {
             self.round.as_ref().and_then(|round| Some((round.began, round.finding(servers)?)))
         {
             self.round = None;
-            self.judge(began, finding, sites, cx);
+            self.note(began, finding, servers);
+            let winner = match finding {
+                _ if self.failed_rounds < ROUNDS
+                    || sites.lost().is_some()
+                    || on(Sabotage::SplitStaysUndecided) =>
+                {
+                    None
+                }
+                Finding::Split { is_broken } => winner(is_broken, sites, cx),
+                _ => winner_over_silent_site(lead, sites, servers, cx),
+            };
+            if let Some(lost) = winner.map(|winner| sites.name(winner.other()).into()) {
+                cx.propose_own(Internal::Sites(Box::new(SiteOp::Split { lost })));
+            }
         }
         if let Some(lost) = sites.lost() {
             self.watch(servers);
@@ -153,7 +186,7 @@ impl SplitWatch {
         changed.flat_map(|site| sites.servers(site)).collect()
     }
 
-    fn judge(&mut self, began: Timestamp, finding: Finding, sites: &TwoSites, cx: &mut Context<'_>) {
+    fn note(&mut self, began: Timestamp, finding: Finding, servers: Servers<'_>) {
         tracing::debug!(?finding, "sites_probed");
         let is_connected = finding == Finding::Connected;
         self.connected = is_connected.then(|| (self.connected.map_or(began, |(first, _)| first), began));
@@ -161,18 +194,9 @@ impl SplitWatch {
             Finding::Connected | Finding::Unclear => 0,
             Finding::Split { .. } | Finding::OneSided => self.failed_rounds.saturating_add(1),
         };
-        let Finding::Split { is_broken } = finding else { return };
-        // The question is answered even if nobody asks any more.
-        self.watches_until =
-            self.watches_until.max(self.next_round_at.max(cx.now()).after(crate::raft::consensus::TICK * 2));
-        if self.failed_rounds >= ROUNDS
-            && sites.lost().is_none()
-            && !on(Sabotage::SplitStaysUndecided)
-            && let Some(winner) = winner(is_broken, sites, cx)
-        {
-            cx.propose_own(Internal::Sites(Box::new(SiteOp::Split {
-                lost: sites.name(winner.other()).into(),
-            })));
+        // The question is answered even if nobody asks any more. A dead site is not probed for ever.
+        if matches!(finding, Finding::Split { .. }) || (1..=ROUNDS).contains(&self.failed_rounds) {
+            self.watch(servers);
         }
     }
 
