@@ -146,7 +146,8 @@ impl Guest {
         self.cluster.crash(Place::Client(0), CrashKind::Process);
         self.cluster.clients[0] = self.cluster.world.add_host("guest", ip);
         replace_client(&mut self.cluster, &mut self.rng);
-        self.opens(LeaseMode::Write)?;
+        // Twice, as after its creation: `rests` closes both.
+        (0..2).try_for_each(|_| self.opens(LeaseMode::Write))?;
         self.works_for(SECOND)
     }
 
