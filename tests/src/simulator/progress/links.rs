@@ -31,10 +31,12 @@ fn cause(guest: &mut Guest, code: &str) -> Result<Option<String>, String> {
     Ok(conditions.into_iter().find(|condition| condition.code == code).map(|condition| condition.cause))
 }
 
-/// The simulated hosts have clocks that disagree.
+/// The simulated hosts have clocks that disagree, and the master's counts of chunks lag behind the maps.
 fn expect_healthy(guest: &mut Guest) -> Result<(), String> {
     let mut conditions = guest.cluster.health()?.conditions;
-    conditions.retain(|condition| condition.code != "CLOCK_SKEW");
+    let is_whole = guest.maps()?.iter().all(|map| map.grant.in_sync().count() == 3);
+    conditions
+        .retain(|raised| raised.code != "CLOCK_SKEW" && !(is_whole && raised.code == "CHUNKS_DEGRADED"));
     if conditions.is_empty() { Ok(()) } else { Err(format!("the fault has ended: {conditions:?}")) }
 }
 
@@ -55,8 +57,10 @@ pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
             }
         }
     }
-    // Each pair of lanes or shards finds out by itself.
-    guest.max_later_wait = MAX_WAIT;
+    // Each pair of lanes or shards finds out by itself. A write can meet the timeouts of its lane, of relays in its own
+    // room, and of its primary.
+    guest.max_wait = 8 * SECOND;
+    guest.max_later_wait = guest.max_wait;
     guest.works_for(22 * SECOND)?;
     cause(&mut guest, "CS_PATH_BROKEN")?.ok_or("health does not name the link")?;
     coded.check(&mut guest)?;
