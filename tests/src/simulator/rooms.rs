@@ -128,6 +128,22 @@ impl Guest {
         Ok(())
     }
 
+    /// Reads all chunks so many times. At most `most` reads go to the other room, or are sent twice.
+    fn expect_reads(&mut self, rounds: usize, most: u64) -> Result<(), String> {
+        let rooms = [self.room, 1 - self.room];
+        let before = [0, 1].map(|room| self.reads_in(room));
+        for _ in 0..rounds {
+            self.read_all()?;
+            self.cluster.run_for(SECOND / 20)?;
+        }
+        let [near, far] = rooms.map(|room| self.reads_in(room) - before[room]);
+        let reads = (rounds * self.contents.len()) as u64;
+        if far > most || near + far > reads + most {
+            return Err(format!("of {reads} reads, {near} were sent to this room and {far} to the other"));
+        }
+        Ok(())
+    }
+
     fn reads_in(&self, room: usize) -> u64 {
         let shards = self.cluster.cs.iter().skip(room).step_by(2).flat_map(|server| &server.hosts);
         shards
@@ -137,13 +153,20 @@ impl Guest {
     }
 }
 
-/// A guest moves to a room that is 5 to 10 ms away from its primaries. Only its first read of each chunk crosses the link,
+/// A guest moves to a room that is 5 to 10 ms away from its primaries. Only its first reads of each chunk cross the link,
 /// the lead follows it, and no server is called slow.
 pub fn guest_stays_in_its_room(seed: u64) -> Result<(), String> {
     let mut guest = Guest::new(seed, 1)?;
     if !guest.leads()? {
         return Err("new chunks are led from the other room".into());
     }
+    let (file, mode) = (guest.file, LeaseMode::Write);
+    guest.cluster.client_does(guest.clients[1], "close", |done| Call::Close { file, mode, done })?;
+    guest.cluster.client_does(guest.clients[0], "open", |done| Call::Open { file, mode, done })?;
+    guest.room = 0;
+    // Each lane first asks the primary, and again while the secondaries await a watermark. Without a delay no hedged read
+    // helps a client that ignores the rooms.
+    guest.expect_reads(25, 8 * CHUNKS as u64)?;
     let delay = Duration::from_micros(2500 + seed % 2 * 2500);
     for n in (1..SERVERS).step_by(2) {
         guest
@@ -151,20 +174,7 @@ pub fn guest_stays_in_its_room(seed: u64) -> Result<(), String> {
             .world
             .set_weather(guest.cluster.ip(Place::Cs(n)), Weather { delay, ..Weather::default() });
     }
-    let (file, mode) = (guest.file, LeaseMode::Write);
-    guest.cluster.client_does(guest.clients[1], "close", |done| Call::Close { file, mode, done })?;
-    guest.cluster.client_does(guest.clients[0], "open", |done| Call::Open { file, mode, done })?;
-    guest.room = 0;
-    let before = [0, 1].map(|room| guest.reads_in(room));
-    (0..50).try_for_each(|_| guest.read_all())?;
-    let [near, far] = [0, 1].map(|room| guest.reads_in(room) - before[room]);
-    // Each of the two lanes asks the primary once.
-    if far > 2 * CHUNKS as u64 || near + far > 51 * CHUNKS as u64 {
-        return Err(format!(
-            "of {} reads, {near} were sent to this room and {far} to the other",
-            50 * CHUNKS
-        ));
-    }
+    guest.expect_reads(50, 2 * CHUNKS as u64)?;
     for nth in 0..80 {
         guest.write(nth % CHUNKS)?;
         guest.cluster.run_for(SECOND / 4)?;

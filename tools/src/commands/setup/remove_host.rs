@@ -5,6 +5,7 @@ use super::network::NetworkCheck;
 use super::refusal::{Refusal, unchanged};
 use super::removal::Removal;
 use super::roster::{self, Roster, is_this_host};
+use super::sites::{Layout, Room};
 use super::{Common, Setup, address, chunk_server, idempotent, leave};
 use crate::commands::{maintenance, make_mds, volume};
 use crate::mds_link::MdsLink;
@@ -177,6 +178,12 @@ fn plan_successor(
     {
         return Ok(None);
     }
+    // Of two sites, a server elsewhere would give one of them the majority.
+    let layout = Layout::ask(&mut setup.context.link()?, roster)?;
+    let room = Room::plan(setup, None)?;
+    if layout.is_some_and(|layout| !parts.mds.iter().all(|old| layout.is_in_own_site(old.mds, &room))) {
+        return Ok(None);
+    }
     let addr = SocketAddr::new(address::for_servers(setup, roster, None)?, mds::control::DEFAULT_PORT);
     make_mds::check_added_mds(addr, &LocalMds::usual_dir(setup))?;
     arguments.network.for_metadata_server(setup, roster, addr)?;
@@ -211,7 +218,9 @@ fn advice(setup: &Setup, host: &str, parts: &Parts) -> Outcome<Vec<String>> {
     if parts.nodes.is_empty() && link.node().is_some() {
         lines.push(format!("No key has the name {host}: see list-nodes, and use deauth-node."));
     }
-    if !parts.mds.is_empty() && (stat.mds.len() < USUAL_MDS_COUNT || stat.mds.len() % 2 == 0) {
+    if let Some(layout) = Layout::with_this_host(&mut link, false) {
+        lines.extend(layout.advice());
+    } else if !parts.mds.is_empty() && (stat.mds.len() < USUAL_MDS_COUNT || stat.mds.len() % 2 == 0) {
         let left = shards::plural(stat.mds.len(), "metadata server");
         lines.push(format!("The cluster has {left}: run 'pstorage join --mds' on a host without one."));
     }

@@ -157,6 +157,17 @@ impl Layout {
         counts
     }
 
+    fn own_site(&self, room: &Room) -> String {
+        if self.has_rooms { room.name.clone().unwrap_or_default() } else { host_name() }
+    }
+
+    pub fn is_in_own_site(&self, id: wire::MdsId, room: &Room) -> bool {
+        self.stat
+            .mds
+            .iter()
+            .any(|mds| mds.mds == id && !mds.witness && self.site_of(mds) == self.own_site(room))
+    }
+
     pub fn has_witness(&self) -> bool {
         self.stat.mds.iter().any(|mds| mds.witness)
     }
@@ -199,7 +210,7 @@ impl Layout {
             Some(ask()?).filter(is_placed).ok_or_else(String::new)
         });
         let layout = placed.or_else(|_| ask())?;
-        let own = if layout.has_rooms { room.name.clone().unwrap_or_default() } else { host_name() };
+        let own = layout.own_site(room);
         let counts = layout.counts();
         Ok((counts.len() < 2 && !counts.contains_key(&*own)).then_some(layout.stat.mds.len() + 1))
     }
@@ -209,9 +220,10 @@ impl Layout {
         let counts = Vec::from_iter(self.counts());
         let witness = "a witness: 'pstorage join TOKEN --witness' on a third machine";
         match counts[..] {
-            [] | [_] if self.has_witness() => {
-                Some("The cluster still needs a host in the second site.".into())
-            }
+            [] | [_] if self.has_witness() => Some(
+                "The cluster still needs a metadata server in the second site: run 'pstorage join' there."
+                    .into(),
+            ),
             [] | [_] => Some(format!("The cluster still needs a host in the second site, and {witness}.")),
             _ if !self.has_witness() => Some(format!("The cluster still needs {witness}.")),
             [(one, here), (other, there)] if here != there => Some(format!(
@@ -224,6 +236,12 @@ impl Layout {
 
     /// Waits until the server of this host has told where it runs, so that the advice counts it.
     pub fn with_this_host(link: &mut MdsLink, has_mds: bool) -> Option<Layout> {
+        // A roster waits for the chunk servers of a new master, which no other cluster should do here.
+        link.stamp()
+            .level
+            .has(Feature::Sites)
+            .then(|| admin::sites::ask(link, false).ok()?.preferred)
+            .flatten()?;
         let roster = Roster::through(link).ok()?;
         let has_own = |layout: &Layout| !has_mds || layout.stat.mds.iter().any(|mds| mds.host == host_name());
         let ask = || -> Outcome<Option<Layout>> {

@@ -174,5 +174,7 @@ fn may_lead(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
         && world.fitness(cs).is_sound()
         && world.reaches_all(cs, view)
         && [Some(view.policy.tier), view.primary().and_then(tier)].contains(&tier(cs))
-        && view.replicas.iter().all(|&(cs, role)| world.fitness(cs).serves() == (role == Role::InSync))
+        && view.replicas.iter().all(|&(cs, role)| {
+            world.fitness(cs).serves() == (role == Role::InSync) || world.is_crowded_out(view, cs)
+        })
 }

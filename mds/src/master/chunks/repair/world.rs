@@ -127,7 +127,7 @@ impl<'a> World<'a> {
     }
 
     /// Whether a stale replica can't return, because others have taken all places in its failure domain.
-    fn is_crowded_out(&self, view: &ChunkView, cs: CsId) -> bool {
+    pub(super) fn is_crowded_out(&self, view: &ChunkView, cs: CsId) -> bool {
         let is_forbidden = |place| placement::is_forbidden(place, &self.views(view.in_sync()), &view.policy);
         view.policy.is_capped()
             && view.role_of(cs) == Some(Role::Stale)

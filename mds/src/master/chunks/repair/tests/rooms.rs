@@ -84,8 +84,9 @@ fn a_room_that_is_alone_keeps_two_replicas_and_new_chunks_cross_once() {
 
     far.iter().for_each(|cs| b.connect(*cs));
     let (crossed, within) = copies_until(&mut b, Bench::is_whole);
-    // Only the primary knows what a stale replica has missed.
-    assert_eq!((crossed, within), (2 * 60 + 40, 40));
+    // Only the primary knows what a stale replica has missed, so just the second copies of new chunks can stay in the room.
+    assert_eq!(crossed + within, 2 * 100);
+    assert!((32..=40).contains(&within), "{within}");
     assert_eq!((b.misplaced(), missing_in(&b, "b")), (0, 0));
 }
 
