@@ -6,8 +6,8 @@
 #
 # As root. BIN is where the programs are (target/release, built first unless NO_BUILD is set). ROOTS has the Debians that
 # the hosts share (target/hosts-roots, made by mmdebstrap the first time). SUITE=bookworm or trixie: only that one, which
-# may be in ROOT. PARTS: the functions to run, such as 'cluster libvirt', 'cluster high_availability' or 'cluster guests
-# second_year'. APART=120: seconds between the hosts after the power cut. SHOW=1 shows every command, and HOLD=1 keeps the
+# may be in ROOT. PARTS: the functions to run, such as 'cluster libvirt', 'cluster high_availability', 'cluster guests
+# second_year' or 'two_sites'. APART=120: seconds between the hosts after the power cut. SHOW=1 shows every command, and HOLD=1 keeps the
 # hosts after a failure. Ends with 77 if systemd can't run here, and with 1 after an error or LIMIT seconds for a Debian (3600).
 #
 # The hosts share this machine's kernel, so a power cut kills their processes, but loses no page cache.
@@ -16,6 +16,7 @@ set -euo pipefail
 
 if [ -z "${SUITE:-}${ROOT:-}" ]; then
     SUITE=bookworm "$0" "$@"
+    [ -n "${PARTS:-}" ] || SUITE=bookworm PARTS=two_sites "$0" "$@"
     SUITE=trixie PARTS=${PARTS:-cluster libvirt high_availability} exec "$0" "$@"
 fi
 here=$(cd "$(dirname "$0")/.." && pwd)
@@ -23,7 +24,7 @@ dir=${1:-/var/tmp/pstorage-hosts.$$}
 bin=${BIN:-$here/target/release}
 base=${ROOT:-${ROOTS:-$here/target/hosts-roots}/$SUITE}
 packages=e2fsprogs,xfsprogs,plocate,libvirt-daemon-system,libvirt-clients,qemu-system-x86,openssh-server,openssh-client
-packages+=,pacemaker,pacemaker-cli-utils,corosync,resource-agents,crmsh,libxml2-utils
+packages+=,pacemaker,pacemaker-cli-utils,corosync,resource-agents,crmsh,libxml2-utils,corosync-qdevice,corosync-qnetd
 mount=/mnt/pcs1
 LIMIT=${LIMIT:-3600}
 # shellcheck source=tests/machines.sh
@@ -36,6 +37,8 @@ LIMIT=${LIMIT:-3600}
 . "$here/tests/hosts/libvirt.sh"
 # shellcheck source=tests/hosts/pacemaker.sh
 . "$here/tests/hosts/pacemaker.sh"
+# shellcheck source=tests/hosts/sites.sh
+. "$here/tests/hosts/sites.sh"
 # shellcheck source=tests/hosts/second_year.sh
 . "$here/tests/hosts/second_year.sh"
 [ "$(uname -m)" = x86_64 ] || skip "the guest is written for x86"
@@ -44,6 +47,8 @@ devices() { :; }
 
 prepare() {
     make_linux
+    hash wirefilter vde_switch 2> /dev/null || apt-get install -y -q vde-wirefilter vde-switch > /dev/null 2>&1 ||
+        skip "apt-get can't get vde-wirefilter"
     ssh-keygen -q -t ed25519 -N '' -f "$dir/key" 2> /dev/null || skip "there is no ssh-keygen"
 }
 
@@ -70,6 +75,7 @@ new_system() { # N
     printf '%s\n' 'namespaces = []' 'cgroup_controllers = []' 'security_driver = "none"' 'user = "root"' 'group = "root"' \
         >> "$root/etc/libvirt/qemu.conf"
     rm "$root"/etc/systemd/system/multi-user.target.wants/{corosync,pacemaker,logd}.service
+    rm -f "$root"/etc/systemd/system/multi-user.target.wants/corosync-q*.service
     cp "$deb" "$root/root/pstorage.deb"
     cp "$dir"/linux/{vmlinuz,initrd} "$root/srv"
     # For migrations. The hosts share a mainboard, by which libvirt would take them for one.

@@ -5,13 +5,17 @@
 
 : "${here:?}" "${dir:?}" "${mount:?}"
 
-from_guide() { # WORD: the block of the guide's page that begins with it
-    sed -n "/^$1/,/^\`\`\`/p" "$here/docs/admin-guide/high-availability.md" | grep -v '^```'
+from_guide() { # WORD [PAGE]: the block of the guide's page that begins with it
+    sed -n "/^$1/,/^\`\`\`/p" "$here/docs/admin-guide/${2:-high-availability}.md" | grep -v '^```'
 }
 
 settled() { must "$1" 'crm_resource --wait --timeout 180s'; }
 is_host() { echo "pstorage -c pcs1 host status host$1 | grep -x $2"; } # N STATE: the command that checks it
 webs_have_booted() { [ "$(boots web1) $(boots web2)" = "$1 $1" ] || fail "$2: the guests have booted $(boots web1) and $(boots web2) times, not $1"; }
+
+IN_CONTAINER='system {\nsched_rr: no\nallow_knet_handle_fallback: yes\n}\n'
+# Each host would take the load of the whole machine for its own, and run one action at a time.
+fence_device() { from_guide 'primitive fence' | sed '/^property/s/$/ load-threshold=10000%/'; }
 
 start_pacemaker() {
     local n disk root unsafe
@@ -26,15 +30,13 @@ start_pacemaker() {
         [ $n = 1 ] || cp -p "$dir/host1/root/etc/corosync/authkey" "$root/etc/corosync"
         from_guide totem > "$root/etc/corosync/corosync.conf"
         unsafe=$(share_the_mount $n)
-        # What a container can't do.
-        printf 'system {\nsched_rr: no\nallow_knet_handle_fallback: yes\n}\n' >> "$root/etc/corosync/corosync.conf"
+        printf %b "$IN_CONTAINER" >> "$root/etc/corosync/corosync.conf"
         must $n "$(guide_line 'now libvirt-guests')"
         must $n 'systemctl enable --now corosync pacemaker && virsh capabilities'
     done
     soon 180 1 'crm_mon -1 | grep "Online: . host1 host2 host3"'
     {
-        # Each host would take the load of the whole machine for its own, and run one action at a time.
-        from_guide 'primitive fence' | sed '/^property/s/$/ load-threshold=10000%/'
+        fence_device
         from_guide 'primitive web1'
         from_guide 'primitive web2' | sed "s/migrate_options=--unsafe/${unsafe:+&}/"
         for n in 1 2; do printf 'location web%s-first web%s 20: host1\nlocation web%s-next web%s 10: host2\n' $n $n $n $n; done
