@@ -622,7 +622,7 @@ impl Repair {
         match plan {
             Plan::Nothing => {
                 let view = world.state.chunk(chunk)?;
-                for cs in view.with_role(Role::Stale).filter(|cs| world.fitness(*cs).pauses_repair()) {
+                for cs in world.suspects_in_the_way(&view) {
                     self.on_suspects.entry(cs).or_default().insert(chunk);
                 }
                 None

@@ -159,10 +159,16 @@ impl<'a> World<'a> {
             .filter(|step| *step != RepairStep::Place || self.may_add_replica(view))
     }
 
+    /// The suspected servers that hold up a catch-up: those of stale replicas, and the primary that is to fill them.
+    pub(super) fn suspects_in_the_way(&self, view: &ChunkView) -> impl Iterator<Item = CsId> {
+        let primary = view.with_role(Role::Stale).next().and_then(|_| view.primary());
+        view.with_role(Role::Stale).chain(primary).filter(|cs| self.fitness(*cs).pauses_repair())
+    }
+
     /// Whether a chunk needs something, now or when a server is no longer suspected.
     pub(super) fn wants(&self, view: &ChunkView) -> bool {
         !lost_learners(view, self).is_empty()
-            || view.with_role(Role::Stale).any(|cs| self.fitness(cs).pauses_repair())
+            || self.suspects_in_the_way(view).next().is_some()
             || self.slow_member(view).is_some()
             || self.evacuation(view).is_some()
             || self.step(view, &|cs| self.fitness(cs).for_repair()).is_some()
