@@ -44,7 +44,7 @@ impl Master {
         self.follow_schedules(cx);
         self.limits.tick(&self.sessions, cx);
         self.space.tick(&self.registry, cx);
-        self.usage.tick(cx);
+        self.usage.tick(&self.registry, cx);
         for (cs, change) in
             self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx)
         {

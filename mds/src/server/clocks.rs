@@ -150,6 +150,11 @@ impl Clocks {
         (!is_confirmed).then(|| (self.own.span().0 + monotonic_ms(self.own.first_read)).max(0) as u64)
     }
 
+    /// Whether a server that has been the master for this long has heard the clock of another host, or has none to wait for.
+    pub fn is_compared(&self, master_for: Duration) -> bool {
+        self.of_hosts.is_some() || master_for >= CLOCK_EVERY + 2 * UPDATE_EVERY
+    }
+
     /// The servers whose clocks disagree with most others, and how many milliseconds they are ahead.
     pub fn skewed(&self, me: ClockOwner) -> Vec<(ClockOwner, i64)> {
         let others = self.others.iter().map(|(owner, (_, clock))| (*owner, clock.offset_ms));
@@ -261,6 +266,15 @@ mod tests {
         assert_eq!(rig.clocks.skewed(ME), [(ClockOwner::Cs(CsId(10)), -DAY_S * 1000)]);
         rig.after(FORGOTTEN_AFTER.as_secs() as i64, 0, &[(20, 0)]);
         assert!(rig.clocks.skewed(ME).is_empty());
+    }
+
+    #[test]
+    fn a_new_master_waits_for_one_round_of_reports() {
+        let mut rig = Rig::new(DAY_S);
+        rig.after(1, DAY_S, &[(1, DAY_S)]);
+        assert!(!rig.clocks.is_compared(CLOCK_EVERY) && rig.clocks.is_compared(2 * CLOCK_EVERY));
+        rig.after(1, DAY_S, &[(10, 0)]);
+        assert!(rig.clocks.is_compared(Duration::ZERO));
     }
 
     #[test]

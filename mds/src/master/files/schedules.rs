@@ -152,7 +152,7 @@ impl Master {
             return;
         }
         // A new master has yet to compare its clock with those of the other hosts.
-        if !self.registry.in_grace(cx.now()) {
+        if cx.clocks.is_compared(self.registry.age(cx.now())) {
             self.prune(now_s, cx);
         }
         for _ in 0..LOOKS_AT_ONCE {

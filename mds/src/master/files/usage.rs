@@ -1,6 +1,7 @@
 //! The master's part in the usage records (docs/internals/usage-records.md): it gives each volume a record in each hour,
 //! closes past hours, lets old ones expire, and answers queries.
 
+use crate::master::servers::registry::CsRegistry;
 use crate::server::Asker;
 use crate::server::{Context, Waiter};
 use crate::state::usage::{Figures, Part};
@@ -51,7 +52,7 @@ pub struct Selection {
 }
 
 impl UsageWatch {
-    pub fn tick(&mut self, cx: &mut Context<'_>) {
+    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         if !cx.state.level().has(Feature::UsageRecords) || cx.state.recovery().is_some() {
             return;
         }
@@ -62,7 +63,8 @@ impl UsageWatch {
         let before_hour = (passed_ms / HOUR_MS).saturating_sub(keep_hours) as u32;
         let is_past = |hour: &u32| u64::from(*hour + 1) * HOUR_MS + CLOSE_AFTER_MS <= passed_ms;
         let close = usages.first_open_hour().filter(is_past).map(|hour| SpaceOp::Close { hour });
-        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour);
+        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour)
+            && cx.clocks.is_compared(registry.age(cx.now()));
         let op = close.or(has_expired.then_some(SpaceOp::Expire { before_hour }));
         if let Some(op) = op.filter(|_| self.proposed <= cx.state.applied()) {
             cx.propose_own(Internal::Space(Box::new(op)));

@@ -188,9 +188,14 @@ impl CsRegistry {
         sessions.for_each(|session| session.heard = session.heard.after(pause).min(now));
     }
 
+    /// The time since the election, or since this process was last suspended.
+    pub fn age(&self, now: Timestamp) -> Duration {
+        now.since(self.since)
+    }
+
     /// Whether chunk servers may not have found this new master yet.
     pub fn in_grace(&self, now: Timestamp) -> bool {
-        now.since(self.since) < self.grace
+        self.age(now) < self.grace
     }
 
     /// Whether a shard may register, and is not a copy of the server. This precedes any change of the server's record.
