@@ -69,7 +69,7 @@ impl Replay {
         let [index, command, recorded] = split(fields);
         let command = self.command.insert(Command::decode(&bytes(command)).map_err(|why| why.to_string())?);
         let Outcome { reply, effects, .. } = self.state.apply(parse(index), command);
-        compare("the reply or the effects differ", recorded, &format!("{reply:?} {effects:?}"))
+        compare("the reply or the effects differ", recorded, &as_recorded(&format!("{reply:?} {effects:?}")))
     }
 
     fn recover(&mut self, fields: &str) -> Result<(), String> {
@@ -94,6 +94,11 @@ impl Replay {
         let what = format!("the digest differs, and was last compared at index {since}");
         compare(&what, recorded, &self.state.digest().to_string())
     }
+}
+
+/// The recording release has no `per-domain`, and another name for a chunk's policy.
+fn as_recorded(outcome: &str) -> String {
+    outcome.replace(": Policy {", ": ReplicaPolicy {").replace(", per_domain: 0 }", " }")
 }
 
 fn split<const N: usize>(fields: &str) -> [&str; N] {
