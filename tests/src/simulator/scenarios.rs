@@ -119,6 +119,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("port-flaps", super::progress::port_flaps),
     ("one-link-is-bad", super::progress::one_link_is_bad),
     ("rooms-are-cut", super::progress::links::rooms_are_cut),
+    ("rooms-stay-cut", super::progress::links::rooms_stay_cut),
     ("needed-link-is-cut", super::progress::links::needed_link_is_cut),
     ("rack-returns", super::progress::links::rack_returns),
     ("packets-are-lost", super::progress::links::packets_are_lost),

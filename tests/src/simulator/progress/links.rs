@@ -41,10 +41,7 @@ fn expect_healthy(guest: &mut Guest) -> Result<(), String> {
 }
 
 /// The link between the guest's room and one of two others fails, in one direction or in both.
-pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
-    let mut guest = Guest::in_rooms(seed, DiskKind::Ssd, 6..7, ROOMS)?;
-    let coded = CodedFile::new(&mut guest)?;
-    let before = (places(&mut guest)?, coded.bases(&guest)?);
+fn cut_rooms(guest: &mut Guest, seed: u64) {
     let cluster = &mut guest.cluster;
     let room = |n: usize| Vec::from_iter([n, n + ROOMS].map(|server| cluster.ip(Place::Cs(server))));
     let near = [room(0), vec![cluster.ip(Place::Client(0)), cluster.admin_ip()]].concat();
@@ -61,6 +58,14 @@ pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
     // room, and of its primary.
     guest.max_wait = 8 * SECOND;
     guest.max_later_wait = guest.max_wait;
+}
+
+/// A short cut between two of three rooms moves no replica and no fragment.
+pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::in_rooms(seed, DiskKind::Ssd, 6..7, ROOMS)?;
+    let coded = CodedFile::new(&mut guest)?;
+    let before = (places(&mut guest)?, coded.bases(&guest)?);
+    cut_rooms(&mut guest, seed);
     guest.works_for(22 * SECOND)?;
     cause(&mut guest, "CS_PATH_BROKEN")?.ok_or("health does not name the link")?;
     coded.check(&mut guest)?;
@@ -72,6 +77,27 @@ pub fn rooms_are_cut(seed: u64) -> Result<(), String> {
     {
         return Err(format!("a short cut has moved data from {before:?} to {moved:?}"));
     }
+    guest.expect_verdicts(0..=0)?;
+    expect_healthy(&mut guest)
+}
+
+/// A cut between two of three rooms outlasts `mds.wd.offline_tout`, and no chunk gets two in-sync replicas in one room.
+pub fn rooms_stay_cut(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::in_rooms(seed, DiskKind::Ssd, 6..7, ROOMS)?;
+    guest.cluster.configure("mds.wd.offline_tout", 8000)?;
+    cut_rooms(&mut guest, seed);
+    for _ in 0..10 {
+        guest.works_for(4 * SECOND)?;
+        for map in guest.maps()? {
+            let number = |cs| guest.cluster.cs.iter().position(|server| server.id == cs);
+            let set = Vec::from_iter(map.grant.in_sync().filter_map(|replica| number(replica.cs)));
+            if BTreeSet::from_iter(set.iter().map(|server| server % ROOMS)).len() < set.len() {
+                return Err(format!("the cut has put two replicas into one room: {set:?}"));
+            }
+        }
+    }
+    guest.cluster.world.heal_all();
+    guest.works_for(15 * SECOND)?;
     guest.expect_verdicts(0..=0)?;
     expect_healthy(&mut guest)
 }

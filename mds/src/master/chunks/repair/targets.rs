@@ -29,23 +29,23 @@ fn missing_replica<'a>(view: &'a ChunkView, beside: &'a [&'a CsView], world: &Wo
     }
 }
 
-/// A server for one more replica, if the set has room for it. While a link is waited for, a chunk that can wait does not go
-/// into a shared domain for lack of that link.
+/// A server for one more replica, if the set has room for it. A chunk that can wait does not go into a shared domain for lack
+/// of a link, however long that is broken: the replica behind it is still there.
 pub(super) fn new_place(
     view: &ChunkView,
     world: &World<'_>,
     random: &mut dyn FnMut() -> u64,
 ) -> Option<CsId> {
+    let is_reachable = |cs| world.is_reachable(view, cs);
     let best = place_among(view, world, &|_| true, random)?;
-    if world.is_reachable(view, best) {
-        return Some(best);
-    }
-    let other = place_among(view, world, &|cs| world.is_reachable(view, cs), random)?;
+    let place = if is_reachable(best) { best } else { place_among(view, world, &is_reachable, random)? };
     let shared = |cs| {
         Deviation::of(&[remaining(view, world), world.views([cs].into_iter())].concat(), &view.policy).shared
     };
-    let can_wait = !lacks_minimum(view) && world.by_link(view, best) == Liveness::Inactive;
-    (!can_wait || shared(other) <= shared(best)).then_some(other)
+    let is_behind_link =
+        |cs: &CsId| !is_reachable(*cs) && world.fitness(*cs).serves_repair() && !world.is_leaving(*cs);
+    let mut behind_links = view.with_role(Role::Stale).chain([best]).filter(is_behind_link);
+    (lacks_minimum(view) || behind_links.all(|cs| shared(place) <= shared(cs))).then_some(place)
 }
 
 fn place_among(
