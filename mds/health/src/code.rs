@@ -67,6 +67,9 @@ codes! {
         "bring the other site back before any other work";
     SitePolicy "SITE_POLICY" Warning
         "set replicas, failure-domain and per-domain so that each site has its share (set-attr -R)";
+    SiteLayout "SITE_LAYOUT" Warning
+        "put all chunk servers into two rooms (/etc/pstorage/location on their hosts, then restart them); if the cluster is not \
+         meant to have two sites, run 'pstorage host set-witness HOST --clear'";
     NoChunkServers "NO_CHUNK_SERVERS" Error
         "add a disk (add-disk), or create one (make-cs) and start it (pstorage-csd)";
     CsInactive "CS_INACTIVE" Warning

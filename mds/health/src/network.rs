@@ -1,7 +1,11 @@
 //! Faults of the network between hosts that run, and the words for them.
 
+use crate::Facts;
+use crate::policy::domain_of;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use wire::CsId;
+use wire::mds_api::{ClusterStat, FailureDomain};
 
 /// What the probes of one chunk server find on its way to another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,6 +38,25 @@ pub struct BadLink {
     pub from: CsId,
     pub to: CsId,
     pub fault: LinkFault,
+}
+
+/// The words that name two rooms if all bad links lie between them, as their common link is then the likely cause.
+pub(crate) fn common_rooms(stat: &ClusterStat, facts: &Facts) -> String {
+    if facts.cs_paths.is_empty() {
+        return String::new();
+    }
+    let placed = stat.cs.iter().filter(|cs| !cs.location.is_empty());
+    let rooms: HashMap<CsId, String> =
+        placed.map(|cs| (cs.cs, domain_of(cs, FailureDomain::Room, facts))).collect();
+    let ends = |link: &BadLink| {
+        let mut ends = [link.from, link.to].map(|cs| rooms.get(&cs));
+        ends.sort_unstable();
+        ends
+    };
+    match Vec::from_iter(BTreeSet::from_iter(facts.cs_paths.iter().map(ends)))[..] {
+        [[Some(one), Some(other)]] if one != other => format!("between the rooms {one} and {other}: "),
+        _ => String::new(),
+    }
 }
 
 /// Where packets are lost: at the port with this address, or on its link to `other`.

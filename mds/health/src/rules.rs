@@ -257,7 +257,7 @@ impl Rules<'_> {
         for (text, link) in of_servers.iter_mut().zip(&facts.cs_paths).take(MAX_NAMED) {
             *text = link.fault.describe(&self.cs(link.from), &self.cs(link.to));
         }
-        self.raise_for(Code::CsPathBroken, "", of_servers);
+        self.raise_for(Code::CsPathBroken, &crate::network::common_rooms(stat, facts), of_servers);
         let mut of_clients = vec![String::new(); facts.client_paths.len()];
         for (text, (client, to)) in of_clients.iter_mut().zip(&facts.client_paths).take(MAX_NAMED) {
             let info = stat.clients.iter().find(|info| info.client == *client);

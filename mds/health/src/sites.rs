@@ -67,8 +67,31 @@ impl TwoSites {
     }
 }
 
+/// What the chunk servers are in, if a witness suggests two sites that the cluster does not have.
+fn wrong_layout(stat: &ClusterStat, facts: &Facts) -> Option<HealthCondition> {
+    if facts.witnesses.is_empty() {
+        return None;
+    }
+    let members = || stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.shard_addrs.is_empty());
+    let rooms = BTreeSet::from_iter(members().map(|cs| domain_of(cs, FailureDomain::Room, facts)));
+    let hosts = BTreeSet::from_iter(members().map(|cs| &cs.host));
+    let roomless =
+        BTreeSet::from_iter(members().filter(|cs| cs.location.is_empty()).map(|cs| cs.host.clone()));
+    let layout = match rooms.len() {
+        0 => return None,
+        1 => format!("the chunk servers are on {} in one room", plural(hosts.len(), "host")),
+        _ if !roomless.is_empty() => {
+            format!("these hosts have no room: {}", listed(Vec::from_iter(roomless)))
+        }
+        _ => format!("the chunk servers are in the rooms {}", listed(Vec::from_iter(rooms))),
+    };
+    Some(
+        Code::SiteLayout.raised(one_line(&format!("there is a witness, but not two sites: {layout}")).into()),
+    )
+}
+
 pub(crate) fn conditions(stat: &ClusterStat, facts: &Facts) -> Vec<HealthCondition> {
-    let Some(sites) = &facts.sites else { return Vec::new() };
+    let Some(sites) = &facts.sites else { return Vec::from_iter(wrong_layout(stat, facts)) };
     let mut raised = Vec::new();
     let mut raise = |code: Code, cause: String| raised.push(code.raised(one_line(&cause).into()));
     let [first, second] = &sites.both;
@@ -101,11 +124,12 @@ pub(crate) fn conditions(stat: &ClusterStat, facts: &Facts) -> Vec<HealthConditi
         raise(Code::OneSiteOnly, lacks.join("; "));
     }
     let root = facts.root_policy(stat);
-    let runs_alone = |(site, _): &&(&SiteFacts, &SiteFacts)| site.is_out(stat) || site.missing_chunks > 0;
-    if let Some((_, other)) = pairs
-        .iter()
-        .find(runs_alone)
-        .filter(|_| (root.normal, root.minimum) == (2, 1) && stat.chunks.total > 0)
+    // A site that is out still has the only copy of what the other one lacks.
+    let lacking =
+        pairs.iter().filter(|(site, _)| site.missing_chunks > 0).max_by_key(|(site, _)| site.missing_chunks);
+    let needy =
+        lacking.or_else(|| pairs.iter().find(|(site, other)| site.is_out(stat) && !other.is_out(stat)));
+    if let Some((_, other)) = needy.filter(|_| (root.normal, root.minimum) == (2, 1) && stat.chunks.total > 0)
     {
         raise(
             Code::SingleCopy,
@@ -186,6 +210,16 @@ pub(crate) mod tests {
             ("SITE_POLICY", |s, _| s.default_policy.normal = 2),
             ("SITE_POLICY", |s, _| s.default_policy.minimum = 3),
             ("QUORUM_AT_RISK", |s, _| s.mds[1].available = false),
+            ("SINGLE_COPY: east has", |s, f| {
+                (s.default_policy.normal, s.default_policy.minimum, f.per_domain) = (2, 1, 1);
+                s.cs[..2].iter_mut().for_each(|cs| cs.status = CsStatus::Inactive);
+                west(f).missing_chunks = 5
+            }),
+            ("these hosts have no room: host4", |s, f| (s.cs[3].location, f.sites) = ("".into(), None)),
+            ("in the rooms east, north", |s, f| (s.cs[3].location, f.sites) = ("north".into(), None)),
+            ("between the rooms east and west: CS#1", |_, f| {
+                f.cs_paths = vec![crate::BadLink { from: CsId(1), to: CsId(3), fault: crate::LinkFault::Cut }]
+            }),
         ];
         for (expected, change) in cases {
             assert!(after(*change).contains(expected), "{expected}: {}", after(*change));
