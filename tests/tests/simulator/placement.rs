@@ -4,7 +4,7 @@ use pstorage_tests::simulator::placement;
 
 #[test]
 fn of_200_clones_on_24_servers_none_takes_twice_the_mean() {
-    placement::clones_spread(3, 24, 200).unwrap();
+    placement::clones_spread(9, 24, 200).unwrap();
 }
 
 #[test]
