@@ -228,14 +228,12 @@ fn replace_policy(
         return false;
     }
     let replicas = Attribute::Replicas { normal: policy.normal, minimum: Some(policy.minimum) };
-    let attributes = [
-        Attribute::Tier(policy.tier),
-        Attribute::FailureDomain(policy.domain),
-        Attribute::PerDomain(policy.per_domain),
-        replicas,
-    ];
-    attributes
+    // Each attribute has effects of its own, and the entries of releases without `per-domain` keep theirs.
+    let has_other_maximum = namespace.policy(file).is_ok_and(|own| own.per_domain != policy.per_domain);
+    [Attribute::Tier(policy.tier), Attribute::FailureDomain(policy.domain)]
         .into_iter()
+        .chain(has_other_maximum.then_some(Attribute::PerDomain(policy.per_domain)))
+        .chain([replicas])
         .all(|attribute| set_attribute(namespace, chunks, snapshots, file, attribute, false, effects).is_ok())
 }
 
