@@ -83,6 +83,13 @@ const MEASUREMENTS: &[Measurement] = &[
         script: "SECONDS_EACH=40 FAULTS='none disk_dies disk_hangs disk_is_slow host_vanishes master_vanishes wrong_mtu rolling_restart' perf/failures.sh DIR",
     },
     Measurement {
+        name: "links",
+        title: "What bad links cost",
+        about: "The cluster, the guest and the columns are those of the table above. The link that is cut is that between the two hosts without the master. A lossy port drops 3 % of\n\
+                the packets of one such host, in both directions.",
+        script: "SYSTEMS=pstorage SECONDS_EACH=40 FAULTS='link_is_cut port_is_lossy' perf/failures.sh DIR",
+    },
+    Measurement {
         name: "rebuilds",
         title: "Rebuilds",
         about: "In the same cluster and beside the same guest, a server is killed and replaced by an empty one. The rate counts from that one's start. In the rows with hard disks,\n\
