@@ -1,6 +1,4 @@
-//! Reads chunks from their servers, to [`check`] and repair them, to [`salvage`] what is left of them, or to
-//! [`sample`] their data.
+//! Reads chunks from their servers, to [`check`] and repair them, or to [`salvage`] what is left of them.
 
 pub mod check;
 pub mod salvage;
-pub mod sample;

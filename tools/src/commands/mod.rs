@@ -19,7 +19,6 @@ pub mod discover;
 pub mod doctor;
 pub mod drives;
 pub mod encode;
-mod encodings;
 pub mod explain;
 mod explain_volume;
 pub mod health;
