@@ -11,15 +11,19 @@ use crate::error::{ClientError, Result};
 use std::ops::Range;
 use std::sync::mpsc::channel;
 use std::time::Duration;
-use wire::ChunkId;
+use wire::coding::{CodingReply, CodingRequest};
 use wire::extents::{EXTENT_BYTES, Extent, Listing, Version};
-use wire::mds_api::{ChunkMap, LeaseMode};
+use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
+use wire::{ChunkId, Feature};
 
 /// Chunks that are asked about at once.
 const AT_ONCE: usize = 32;
 /// A secondary learns the watermark of a chunk a moment after its last write or activation.
 const LAG: Duration = Duration::from_millis(30);
 const TRIES: u32 = 5;
+/// One comparison waits so long in all for chunks that are on their way to another base. Then they count as changed.
+const PATIENCE: Duration = Duration::from_secs(60);
+const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Bits of what is known of an extent.
 const IN_OLD: u8 = 1;
@@ -91,16 +95,35 @@ impl<'a> Side<'a> {
         self.map.chunks.binary_search_by_key(&index, |map| map.index).ok().map(|at| self.map.chunks[at].chunk)
     }
 
+    fn may_have_base(&self, bytes: &Range<u64>) -> bool {
+        self.maps(bytes).any(|map| map.epoch.may_have_base())
+    }
+
+    /// A number that changes when a chunk in a range of bytes gets another base. `None` while one is on its way.
+    fn bases_at_rest(&self, bytes: &Range<u64>) -> Result<Option<u64>> {
+        let first = (bytes.start / self.chunk_bytes()) as u32;
+        let count = bytes.end.div_ceil(self.chunk_bytes()) as u32 - first;
+        let request = CodingRequest::AtRest { file: self.map.attr.file, first, count };
+        let reply = self.file.cluster.mds(MdsRequest::Coding(Box::new(request)))?;
+        if let MdsReply::Coding(reply) = &reply
+            && let CodingReply::AtRest(epochs) = **reply
+        {
+            return Ok(epochs);
+        }
+        Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") })
+    }
+
     /// The indexes of the chunks that exist in a range of bytes.
     fn indexes(&self, bytes: &Range<u64>) -> impl Iterator<Item = u32> {
+        self.maps(bytes).map(|map| map.index)
+    }
+
+    fn maps(&self, bytes: &Range<u64>) -> impl Iterator<Item = &ChunkMap> {
         let first = self
             .map
             .chunks
             .partition_point(|map| self.start_of(map.index) + self.chunk_bytes() <= bytes.start);
-        self.map.chunks[first..]
-            .iter()
-            .map(|map| map.index)
-            .take_while(|index| self.start_of(*index) < bytes.end)
+        self.map.chunks[first..].iter().take_while(|map| self.start_of(map.index) < bytes.end)
     }
 }
 
@@ -109,7 +132,7 @@ impl File {
     /// aligned to 64 KiB and end at this file's size at the latest. `old` counts as zeros behind its size.
     ///
     /// It may report too much, never too little: between files that are no clones or snapshots of one another, all data
-    /// differs. A write during the call may or may not be reported.
+    /// differs. A write during the call may or may not be reported. It waits up to a minute for chunks that are being coded.
     pub fn changes(&self, old: Option<&File>) -> Result<Vec<Change>> {
         self.changes_in(old, 0..u64::MAX)
     }
@@ -121,9 +144,12 @@ impl File {
         let span = AT_ONCE as u64 * new.chunk_bytes().max(old.as_ref().map_or(0, Side::chunk_bytes));
         let mut changes: Vec<Change> = Vec::new();
         let mut at = within.start;
+        let mut patience = PATIENCE;
         while at < end {
             let window = at..(at / span + 1).saturating_mul(span).min(end);
-            for (nth, known) in (at / EXTENT_BYTES..).zip(compare(&new, old.as_ref(), &window)?) {
+            for (nth, known) in
+                (at / EXTENT_BYTES..).zip(compare_at_rest(&new, old.as_ref(), &window, &mut patience)?)
+            {
                 if known & SAME != 0 || known == 0 {
                     continue;
                 }
@@ -189,6 +215,33 @@ impl Cluster {
         }
         Ok(bytes)
     }
+}
+
+/// As [`compare`], at a time when relatives are on the same base. Between two bases nothing proves that an extent is unchanged,
+/// so each rebase would cost a full backup of its chunk.
+fn compare_at_rest(
+    new: &Side,
+    old: Option<&Side>,
+    window: &Range<u64>,
+    patience: &mut Duration,
+) -> Result<Vec<u8>> {
+    let coded = old.filter(|old| old.may_have_base(window) || new.may_have_base(window));
+    if let Some(old) = coded
+        && new.file.cluster.stamp()?.level.has(Feature::Rebases)
+    {
+        let bases = || -> Result<_> { Ok(old.bases_at_rest(window)?.zip(new.bases_at_rest(window)?)) };
+        while !patience.is_zero() {
+            if let Some(before) = bases()? {
+                let known = compare(new, Some(old), window)?;
+                if known.is_empty() || bases()? == Some(before) {
+                    return Ok(known);
+                }
+            }
+            std::thread::sleep(ASK_AGAIN);
+            *patience = patience.saturating_sub(ASK_AGAIN);
+        }
+    }
+    compare(new, old, window)
 }
 
 /// What is known of each extent that a window touches. Empty if both files have the same chunks there.

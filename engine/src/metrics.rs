@@ -1,5 +1,6 @@
 //! Metrics of a chunk server for Prometheus, by shard. docs/admin-guide/metrics.md explains them.
 
+use crate::CodingStats;
 use crate::store::MapStat;
 use ::metrics::{Figures, Histogram};
 use std::time::Duration;
@@ -13,6 +14,7 @@ pub struct ShardFigures {
     pub active_primaries: u64,
     pub space: Space,
     pub maps: MapStat,
+    pub coding: CodingStats,
     /// Reads and writes of the store, and requests of clients.
     pub io_times: Histogram,
     pub read_times: Histogram,
@@ -30,7 +32,7 @@ pub fn figures(shards: &[ShardFigures]) -> Figures {
 }
 
 fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures) {
-    let ShardFigures { load, space, maps, io_times, read_times, write_times, .. } = figures;
+    let ShardFigures { load, space, maps, coding, io_times, read_times, write_times, .. } = figures;
     f.counter("cs_reads", "Reads of clients", of, load.reads);
     f.counter("cs_writes", "Writes of clients, as primary", of, load.writes);
     f.counter("cs_read_bytes", "Bytes that clients read", of, load.read_bytes);
@@ -90,6 +92,8 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.counter("cs_catch_up_bytes", "Bytes sent to them", of, load.catch_up_bytes);
     f.counter("cs_full_copies", "Replicas that were copied whole", of, load.full_copies);
     f.counter("cs_full_copy_bytes", "Bytes sent to them", of, load.full_copy_bytes);
+    f.counter("cs_sealed_bytes", "Bytes sent to the fragments of new bases", of, coding.sealed_bytes);
+    f.counter("cs_overlay_copy_bytes", "Bytes copied from bases to overlays", of, coding.overlay_copy_bytes);
     f.gauge("cs_chunks", "Replicas held", of, space.chunks);
     f.gauge("cs_active_primaries", "Chunks that this shard leads", of, figures.active_primaries);
     f.gauge("cs_space_size_bytes", "Capacity for chunks", of, space.total_bytes);

@@ -773,6 +773,7 @@ impl CsShard {
             active_primaries: self.replication.active_primaries() as u64,
             space: space(store, io),
             maps: store.map_stat(),
+            coding: *self.coding.stats(),
             io_times,
             read_times,
             write_times,

@@ -378,6 +378,15 @@ pub fn pattern(seed: u64, blocks: usize) -> Vec<u8> {
     out
 }
 
+/// Like [`pattern`], but most blocks end with zeros: LZ4 leaves about 60 % of it, and one group in five gains nothing.
+pub fn compressible(seed: u64, blocks: usize) -> Vec<u8> {
+    let mut out = pattern(seed, blocks);
+    for (nth, block) in out.chunks_mut(4096).enumerate() {
+        block[[4096, 300, 2500, 1500, 3000][(nth / 4 + seed as usize) % 5]..].fill(0);
+    }
+    out
+}
+
 pub fn write_synced(path: &Path, bytes: &[u8]) {
     let mut file = File::create(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     file.write_all(bytes).expect("written");

@@ -99,7 +99,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("doctor", "Checks this host and the cluster, and says what to do"),
             ("explain", "Explains the state of a file, chunk or chunk server"),
-            ("what-if", "Shows what the loss or the addition of servers would do"),
+            ("what-if", "Shows what a loss, new disks or an encoding would do"),
             ("trace", "Breaks down the latency of a request"),
             ("check", "Reads and verifies all replicas and fragments"),
             ("check-flush", "Tests whether a drive loses flushed data at a power cut"),
@@ -164,7 +164,7 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         "replicas" => ("N[:MIN]", "Replicas, 1 to 15, and how many a write needs"),
         "tier" => ("N", "Tier of the chunk servers, 0 to 3"),
         "failure-domain" => ("DOMAIN", "disk, host, rack, row or room"),
-        "per-domain" => ("N", "Most replicas in one failure domain, or none"),
+        "per-domain" => ("N", "Most replicas or fragments in one failure domain"),
         "chunk-size" => ("SIZE", "A power of two from 1M to 256M"),
         property::IOPS_LIMIT => ("N", "Operations per second of each file"),
         property::IOPS_BURST => ("N", "Operations that an idle file saves up"),
@@ -174,6 +174,8 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::TRASH => ("DURATION", "How long a directory keeps removed files, as in 7d"),
         SNAPSHOT_SCHEDULE => ("RULES", "Periods and counts to keep: 1h:24,1d:7,1mo:12"),
         property::ENCODING => ("K+M", "Erasure coding: K fragments of data, M of parity"),
+        property::COMPRESSION => ("lz4", "Compresses data when it is coded; or none"),
+        property::PARITY_TIER => ("N", "Tier of the fragments that hold parity, or none"),
         property::BACKUP_MAX_AGE => ("TIME", "'health' warns if the last backup is older"),
         property::LAST_BACKUP => ("SECONDS", "Unix time of it; 'backup create' sets this"),
         property::BACKUP_FAULTS => ("LIST", "Damage to its backups; 'backup' sets this"),
@@ -195,9 +197,9 @@ pub fn attributes() -> String {
         let (value, meaning) = describe(name).unwrap_or(("VALUE", ""));
         text += &format!("  {:27}  {meaning}\n", format!("{name}={value}"));
     }
-    let encodings = Encoding::SUPPORTED.map(|encoding| encoding.to_string()).join(", ");
+    let encodings = Encoding::ALL.map(|encoding| encoding.to_string()).join(", ");
     format!(
-        "{text}\nEncodings are {encodings} and none.\n\
+        "{text}\nEncodings are {encodings}, auto and none.\n\
          'off' turns a limit, quota, trash or schedule off. 'none' removes the value, so a\n\
          limit or trash is inherited again. Durations have s, m, h, d, w, mo or y."
     )

@@ -35,6 +35,17 @@ impl Policy {
         width.div_ceil(self.most_per_domain())
     }
 
+    /// The policy of a base with so many fragments of parity. Whatever `per-domain` allows, a failure domain gets no more
+    /// fragments than the base can lose.
+    pub fn for_fragments(&self, parity: u8) -> Policy {
+        Policy { per_domain: self.per_domain.min(parity), ..*self }
+    }
+
+    /// How many failure domains such a base can lose.
+    pub fn domains_survived(&self, parity: u8) -> u8 {
+        parity / self.for_fragments(parity).most_per_domain() as u8
+    }
+
     /// The part that messages carry.
     pub fn replicas(&self) -> ReplicaPolicy {
         ReplicaPolicy { normal: self.normal, minimum: self.minimum, tier: self.tier, domain: self.domain }

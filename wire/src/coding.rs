@@ -6,18 +6,25 @@
 //! | file | subject |
 //! |---|---|
 //! | `layout` | encodings, and the place of each block in the fragments |
+//! | `packing`, `packer` | the place of each block in a compressed base, and how such a base is made |
+//! | `choice` | all encodings, and the one that `encoding=auto` takes |
 //! | `header` | the two blocks with which an overlay names its base |
 //! | `messages` | what metadata servers, chunk servers and clients say about bases |
 //! | `reports` | what administrators see of coded chunks |
 
+mod choice;
 mod header;
 mod layout;
 mod messages;
+mod packer;
+mod packing;
 mod reports;
 
 pub use header::*;
 pub use layout::*;
 pub use messages::*;
+pub use packer::Packer;
+pub use packing::{Compression, GROUP_BLOCKS, Packing, Stored};
 pub use reports::*;
 
 use crate::Epoch;

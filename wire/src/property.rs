@@ -2,6 +2,7 @@
 //! own, as text. Unlike a [`crate::attribute::Attribute`], a property is not copied to new files: a file without a value
 //! of its own has that of the nearest directory above it.
 
+use crate::coding::Compression;
 use crate::{FeatureLevel, FileId};
 use host::input;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -34,6 +35,12 @@ pub const QUOTA_USED: &str = "quota-used";
 pub const TRASH: &str = "trash";
 /// `K+M` for [erasure coding](crate::coding), or [`NONE`]. Level 5.
 pub const ENCODING: &str = "encoding";
+/// Typed as the [`ENCODING`], and never stored: the master stores the encoding that it has chosen. Level 9.
+pub const AUTO: &str = "auto";
+/// The tier of the fragments that hold parity. Without it they are on the tier of the data. Level 9.
+pub const PARITY_TIER: &str = "parity-tier";
+/// The [`Compression`] of new bases, or [`NONE`]. Level 9.
+pub const COMPRESSION: &str = "compression";
 
 /// Seconds after which the backup of a file or directory is overdue. Level 7.
 pub const BACKUP_MAX_AGE: &str = "backup-max-age";
@@ -42,7 +49,8 @@ pub const LAST_BACKUP: &str = "last-backup";
 /// What is wrong with its backups: a list of [`BackupFaults`]. Level 8.
 pub const BACKUP_FAULTS: &str = "backup-faults";
 
-/// What one types to remove a property. For [`ENCODING`] it is a value, which overrides that of a directory above.
+/// What one types to remove a property. For [`ENCODING`] and [`COMPRESSION`] it is a value, which
+/// overrides that of a directory above.
 pub const NONE: &str = "none";
 const MAX_VALUE_BYTES: usize = 1024;
 
@@ -81,6 +89,7 @@ pub const KNOWN: &[Known] = &[
         ..limit(crate::schedule::SNAPSHOT_SCHEDULE, crate::schedule::canonical, str::to_string)
     },
     Known { restrains: false, ..limit(ENCODING, parse_encoding, str::to_string) },
+    Known { restrains: false, ..limit(COMPRESSION, parse_compression, str::to_string) },
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_MAX_AGE, parse_seconds, show_seconds) },
     Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_number, str::to_string) },
     Known { is_inherited: false, restrains: false, ..limit(BACKUP_FAULTS, parse_faults, str::to_string) },
@@ -98,6 +107,7 @@ pub const KNOWN: &[Known] = &[
         is_inherited: false,
         ..limit(TOTAL_BANDWIDTH_LIMIT, parse_bandwidth, show_bytes)
     },
+    Known { restrains: false, ..limit(PARITY_TIER, parse_tier, str::to_string) },
 ];
 
 /// The feature level that added each property. The length makes a missing row a compile error.
@@ -110,6 +120,7 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (TRASH, FeatureLevel::L4),
     (crate::schedule::SNAPSHOT_SCHEDULE, FeatureLevel::L4),
     (ENCODING, FeatureLevel::L5),
+    (COMPRESSION, FeatureLevel::L9),
     (BACKUP_MAX_AGE, FeatureLevel::L7),
     (LAST_BACKUP, FeatureLevel::L7),
     (BACKUP_FAULTS, FeatureLevel::L8),
@@ -119,6 +130,7 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (BANDWIDTH_BURST_LIMIT, FeatureLevel::L9),
     (TOTAL_IOPS_LIMIT, FeatureLevel::L9),
     (TOTAL_BANDWIDTH_LIMIT, FeatureLevel::L9),
+    (PARITY_TIER, FeatureLevel::L9),
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -139,11 +151,15 @@ impl Known {
     pub fn stored(&self, typed: &str) -> Result<Option<String>, String> {
         let typed = self.without_synonyms(typed);
         let stored = match typed {
-            _ if input::keyword(typed) == NONE => return Ok((self.name == ENCODING).then(|| NONE.into())),
+            _ if input::keyword(typed) == NONE => return Ok(self.stores_none().then(|| NONE.into())),
             _ if typed.len() > MAX_VALUE_BYTES => Err("the value is too long".into()),
             _ => (self.parse)(typed),
         };
         stored.map(Some).map_err(|why| format!("{}: {why}", self.name))
+    }
+
+    fn stores_none(&self) -> bool {
+        matches!(self.name, ENCODING | COMPRESSION)
     }
 
     /// `off` must also hold below a directory that has a value, so it is 0 where [`NONE`] would inherit that.
@@ -151,7 +167,8 @@ impl Known {
         let is_off = input::boolean(typed) == Ok(false) && input::number(typed).is_err();
         let is_limit = self.restrains && !matches!(self.name, IOPS_BURST | BANDWIDTH_BURST);
         match is_off || is_limit && input::keyword(typed) == "unlimited" {
-            true if self.is_inherited && self.name != ENCODING => "0",
+            true if self.name == PARITY_TIER => NONE, // 0 is a tier.
+            true if self.is_inherited && !self.stores_none() => "0",
             true => NONE,
             false => typed,
         }
@@ -188,7 +205,25 @@ fn parse_quota(text: &str) -> Result<String, String> {
 }
 
 fn parse_encoding(text: &str) -> Result<String, String> {
+    if input::keyword(text) == AUTO {
+        return Ok(AUTO.into());
+    }
     crate::coding::Encoding::parse(text).map(|encoding| encoding.to_string())
+}
+
+fn parse_compression(text: &str) -> Result<String, String> {
+    match input::keyword(text).parse::<Compression>() {
+        Ok(compression) => Ok(compression.to_string()),
+        Err(_) if input::boolean(text) == Ok(true) => Ok(Compression::Lz4.to_string()),
+        Err(_) => Err(format!("'{}' is neither {} nor {NONE}", input::excerpt(text), Compression::Lz4)),
+    }
+}
+
+fn parse_tier(text: &str) -> Result<String, String> {
+    match input::number(text) {
+        Ok(tier @ 0..=3) => Ok(tier.to_string()),
+        _ => Err("a tier from 0 to 3, or none".into()),
+    }
 }
 
 fn parse_seconds(text: &str) -> Result<String, String> {
@@ -306,6 +341,15 @@ mod tests {
         }
         assert_eq!(known(QUOTA).unwrap().stored("off"), Ok(None));
         assert_eq!(known(ENCODING).unwrap().stored("off"), Ok(Some(NONE.into())));
+        for (typed, stored) in [(" LZ4", "lz4"), ("on", "lz4"), ("off", NONE), ("None", NONE)] {
+            assert_eq!(known(COMPRESSION).unwrap().stored(typed), Ok(Some(stored.into())));
+        }
+        let refusal = known(COMPRESSION).unwrap().stored("zstd");
+        assert_eq!(refusal, Err("compression: 'zstd' is neither lz4 nor none".into()));
+        assert_eq!(known(ENCODING).unwrap().stored(" Auto"), Ok(Some(AUTO.into())));
+        assert_eq!(known(PARITY_TIER).unwrap().stored("off"), Ok(None));
+        assert_eq!(known(PARITY_TIER).unwrap().stored("0"), Ok(Some("0".into())));
+        assert!(known(PARITY_TIER).unwrap().stored("4").is_err());
         assert!(known(TRASH).unwrap().stored("unlimited").is_err(), "it must not mean off");
         for (name, typed) in [(IOPS_LIMIT, "-1"), (BANDWIDTH_LIMIT, "100"), (QUOTA, "0"), (TRASH, "soon")] {
             assert!(known(name).unwrap().stored(typed).unwrap_err().starts_with(name));

@@ -59,6 +59,8 @@ pub(crate) enum Target {
     Chunk,
     /// The same blocks in a fragment of the chunk's base.
     Fragment { id: ChunkId, offset: u32 },
+    /// The blocks of a fragment of a compressed base from which the wanted ones are unpacked.
+    Packed { base: ChunkId, fragment: u8, first: u16, count: u16 },
     /// The encoded [`wire::coding::BaseMap`], or nothing if the chunk has no base.
     BaseMap,
 }
@@ -75,7 +77,7 @@ pub(crate) struct Route {
 
 impl Route {
     pub fn is_to_fragment(&self) -> bool {
-        matches!(self.target, Target::Fragment { .. })
+        matches!(self.target, Target::Fragment { .. } | Target::Packed { .. })
     }
 }
 
@@ -183,6 +185,13 @@ impl Attempt {
             Target::Fragment { id, offset } => {
                 Head { chunk: id, epoch: Epoch::OF_FRAGMENTS, offset_bytes: offset, ..head }
             }
+            Target::Packed { base, fragment, first, count } => Head {
+                chunk: ChunkId(base.0 + u64::from(fragment)),
+                epoch: Epoch::OF_FRAGMENTS,
+                offset_bytes: u32::from(first) * BLOCK_BYTES as u32,
+                length_bytes: u32::from(count) * BLOCK_BYTES as u32,
+                ..head
+            },
             Target::BaseMap => Head { flags: head.flags | flags::BASE_MAP, ..head },
         };
         Frame { head, meta, payload }
@@ -206,6 +215,15 @@ impl Attempt {
         }
     }
 
+    /// The bytes that the server was asked for.
+    #[inline(always)]
+    fn asked_bytes(&self) -> usize {
+        match self.route.target {
+            Target::Packed { count, .. } => usize::from(count) * BLOCK_BYTES,
+            _ => self.len as usize,
+        }
+    }
+
     /// One for each block that was asked for.
     #[inline(always)]
     fn crcs<'a>(
@@ -213,16 +231,16 @@ impl Attempt {
         answer: &'a Frame,
     ) -> Result<impl ExactSizeIterator<Item = BlockCrc> + use<'a>, String> {
         let crcs = crcs_in(&answer.meta)?;
-        if crcs.len() * BLOCK_BYTES != self.len as usize {
-            return Err(format!("{} checksums came for {} bytes", crcs.len(), self.len));
+        if crcs.len() * BLOCK_BYTES != self.asked_bytes() {
+            return Err(format!("{} checksums came for {} bytes", crcs.len(), self.asked_bytes()));
         }
         Ok(crcs)
     }
 
     #[inline(always)]
     fn verify_blocks(&self, answer: &Frame) -> Result<(), String> {
-        if answer.payload.len() != self.len as usize {
-            return Err(format!("{} bytes came for {} asked", answer.payload.len(), self.len));
+        if answer.payload.len() != self.asked_bytes() {
+            return Err(format!("{} bytes came for {} asked", answer.payload.len(), self.asked_bytes()));
         }
         // A fragment is asked only for data, so a hole there is a block that its server has lost.
         let is_lost = |crc| {

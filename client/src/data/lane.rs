@@ -241,8 +241,8 @@ impl Lane {
 
     /// A flight has its answer, or will get none.
     #[inline(always)]
-    fn ended(&mut self, io: &mut dyn Io, id: u64, end: End, now: Timestamp) {
-        let Some(id) = self.router.review(io, &mut self.links, id, &end, now) else { return };
+    fn ended(&mut self, io: &mut dyn Io, id: u64, mut end: End, now: Timestamp) {
+        let Some(id) = self.router.review(io, &mut self.links, id, &mut end, now) else { return };
         let flight = &self.links.flights[id];
         let Some(begun) = &flight.request else { return self.report(id, end) };
         let End::Done(data) = end else { return self.report(id, end) };

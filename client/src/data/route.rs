@@ -223,22 +223,32 @@ impl Router {
         links.flights[id].hedge = Hedge::HasTwin(twin);
     }
 
-    /// Learns from the end of a flight. Returns the flight whose owner gets this end, if any does.
+    /// Learns from the end of a flight. Returns the flight whose owner gets this end, if any does. Compressed data in it
+    /// is unpacked.
     #[inline(always)]
     pub fn review(
         &mut self,
         io: &mut dyn Io,
         links: &mut Links,
         id: u64,
-        end: &End,
+        end: &mut End,
         now: Timestamp,
     ) -> Option<u64> {
         let flight = &links.flights[id];
-        if flight.attempt.route.target == Target::BaseMap {
-            self.bases.told(&flight.attempt, end, now);
-            links.flights.remove(id);
-            return None;
+        match flight.attempt.route.target {
+            Target::Chunk | Target::Fragment { .. } => {}
+            Target::Packed { base, .. } => {
+                if let End::Done(stored) = end {
+                    *end = self.bases.unpack(base, &flight.attempt, stored);
+                }
+            }
+            Target::BaseMap => {
+                self.bases.told(&flight.attempt, end, now);
+                links.flights.remove(id);
+                return None;
+            }
         }
+        let end = &*end;
         if !matches!(flight.attempt.job, Job::Read) {
             return Some(id);
         }

@@ -1,6 +1,6 @@
 //! Extended attributes: `user.*`, `trusted.*`, `security.*` and ACLs are stored;
 //! the cluster's own attributes are shown and set as `user.pstorage.*`
-//! (replicas, tier, failure-domain, chunk-size) but not listed, so that copying tools leave them alone.
+//! (replicas, tier, failure-domain, per-domain, chunk-size) but not listed, so that copying tools leave them alone.
 
 use super::convert;
 use super::device::{Body, Reply};
@@ -9,7 +9,9 @@ use super::requests::{Completion, wait};
 use super::{privileges, threads};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
+use wire::attribute::PER_DOMAIN;
 use wire::mds_api::{FileAttr, MdsReply, MdsRequest, is_acl};
+use wire::property::{NONE, PropertyRequest};
 use wire::{ClientId, Status};
 
 const OWN: &str = "user.pstorage.";
@@ -20,6 +22,7 @@ const ACL_KILLS_SET_GID: u32 = 1;
 /// `size`: the room in the program's buffer; 0 asks for the length.
 pub enum Step {
     GetOwn { name: String, size: u32 },
+    GetPerDomain { size: u32 },
     Get { is_acl: bool, size: u32 },
     List { size: u32 },
     Set,
@@ -73,6 +76,11 @@ pub fn get(fs: &Fs, reply: Reply, name: &std::ffi::OsStr, size: u32) {
     let file = reply.node();
     match classify(name) {
         Name::Unsupported => reply.error(libc::EOPNOTSUPP),
+        // A file's attributes don't carry it.
+        Name::Own(name) if name == PER_DOMAIN => {
+            let request = MdsRequest::Properties(Box::new(PropertyRequest::Get { file }));
+            fs.send(Call::Mds { request, done: wait(fs, reply, Step::GetPerDomain { size }) });
+        }
         Name::Own(name) => {
             fs.send(Call::GetAttr { file, done: wait(fs, reply, Step::GetOwn { name, size }) })
         }
@@ -153,6 +161,7 @@ impl Step {
                 Ok(None) => reply.error(libc::ENODATA),
                 Err(error) => give(reply, size, Err(error)),
             },
+            Step::GetPerDomain { size } => give(reply, size, completion.result().and_then(per_domain)),
             Step::Get { is_acl, size } => match completion.result() {
                 Ok(MdsReply::Xattr { value }) => give(reply, size, Ok(value)),
                 Ok(other) => give(reply, size, Err(unexpected(&other))),
@@ -174,6 +183,12 @@ impl Step {
             },
         }
     }
+}
+
+fn per_domain(reply: MdsReply) -> Result<Vec<u8>> {
+    let MdsReply::Properties(all) = reply else { return Err(unexpected(&reply)) };
+    let found = all.into_iter().find(|property| property.name == PER_DOMAIN);
+    Ok(found.map_or_else(|| NONE.into(), |property| property.value.into_bytes()))
 }
 
 fn listed(reply: MdsReply) -> Result<Vec<u8>> {

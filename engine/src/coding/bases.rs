@@ -11,7 +11,7 @@ use shards::sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{Base, CodingReport, PlacedBase};
-use wire::{ChunkId, Frame, Head, Kind, Status};
+use wire::{ChunkId, Feature, Frame, Head, Kind, Status};
 
 /// Places that are in use are asked for again after this time, and sooner while a fragment can't be reached.
 const REFRESH_AFTER: Duration = Duration::from_secs(5);
@@ -48,6 +48,8 @@ struct Waiting {
 
 #[derive(Default)]
 struct Known {
+    /// The base that the header named at the last read.
+    named: ChunkId,
     placed: Option<Arc<PlacedBase>>,
     table: TableState,
     loss: Loss,
@@ -71,6 +73,9 @@ impl Bases {
     ) -> Option<(Arc<PlacedBase>, Option<Arc<Table>>)> {
         let known = self.0.entry(chunk).or_default();
         known.used_at = calls.now;
+        if std::mem::replace(&mut known.named, base.id) != base.id {
+            known.asked_at = None;
+        }
         let placed = known.placed.clone().filter(|placed| placed.base == *base);
         let is_whole =
             placed.as_ref().is_some_and(|p| !p.places.iter().any(|place| calls.is_avoided(place.addr)));
@@ -129,9 +134,14 @@ impl Bases {
         known.wake(calls, &|_| true, result);
     }
 
-    /// What a client is told of blocks that too few fragments have.
-    pub fn status_of_loss(&mut self, calls: &mut Calls, chunk: ChunkId) -> Status {
-        self.0.get_mut(&chunk).map_or(Status::Busy, |known| known.status_of_loss(calls, chunk))
+    /// What a client is told of blocks that too few fragments have. The chunk may have left that base during the read.
+    pub fn status_of_loss(&mut self, calls: &mut Calls, chunk: ChunkId, base: ChunkId) -> Status {
+        let is_current =
+            |known: &&mut Known| known.placed.as_ref().is_some_and(|placed| placed.base.id == base);
+        self.0
+            .get_mut(&chunk)
+            .filter(is_current)
+            .map_or(Status::Busy, |known| known.status_of_loss(calls, chunk))
     }
 
     pub fn expire(&mut self, calls: &mut Calls) {
@@ -157,7 +167,10 @@ impl Known {
     fn ask(&mut self, calls: &mut Calls, chunk: ChunkId, at_most_every: Duration) {
         if self.asked_at.is_none_or(|at| calls.now.since(at) >= at_most_every) {
             self.asked_at = Some(calls.now);
-            calls.report(CodingReport::Locate { chunk });
+            calls.report(match calls.level.has(Feature::Rebases) {
+                true => CodingReport::LocateBase { chunk, base: self.named },
+                false => CodingReport::Locate { chunk },
+            });
         }
     }
 

@@ -42,6 +42,7 @@ pub(super) enum Waiter {
     Read {
         id: u64,
         part: usize,
+        is_of_job: bool,
     },
     Table {
         chunk: ChunkId,
@@ -141,6 +142,7 @@ pub(super) struct Calls {
     /// Of the event that is being handled.
     pub now: Timestamp,
     pub me: Option<SocketAddr>,
+    pub level: wire::FeatureLevel,
     pub stats: CodingStats,
     last_id: u64,
     open: ByNumber<u64, Call>,
@@ -191,7 +193,8 @@ impl Calls {
         }
     }
 
-    fn open(&mut self, waiter: Waiter, to: Option<SocketAddr>, mut frame: Frame) -> Frame {
+    /// Numbers a request that the caller will send.
+    pub fn open(&mut self, waiter: Waiter, to: Option<SocketAddr>, mut frame: Frame) -> Frame {
         frame.head.request = self.next_id();
         self.open.insert(frame.head.request, Call { waiter, to, chunk: frame.head.chunk, since: self.now });
         frame
@@ -219,7 +222,10 @@ impl Calls {
     }
 
     pub fn reply(&mut self, conn: ConnId, frame: Frame) {
-        self.actions.push_back(Action::Reply(conn, frame));
+        match conn {
+            OWN => _ = self.answered(None, frame),
+            _ => self.actions.push_back(Action::Reply(conn, frame)),
+        }
     }
 
     pub fn refuse(&mut self, conn: ConnId, head: &Head, status: Status) {

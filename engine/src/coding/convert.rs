@@ -6,7 +6,7 @@
 //! | attach | make the blocks visible that both have; name the base in the header; discard the blocks that are equal |
 //! | thaw | copy the visible blocks that the overlay lacks; remove the header |
 //!
-//! Both end with a measurement of the overlay.
+//! Both end with a measurement of the overlay. A rebase (`rebase.rs`) ends with an attach.
 
 use super::calls::{Answer, Blocks, crcs_of, runs};
 use super::jobs::{MAX_SUMS, Next, Step, within};
@@ -16,8 +16,8 @@ use super::table::Table;
 use shards::sabotage::{Sabotage, on};
 use std::ops::Range;
 use std::sync::Arc;
-use wire::coding::{BlockSet, JobEnd, OverlayUsage, PlacedBase};
-use wire::{BlockCrc, Status};
+use wire::coding::{BlockSet, JobEnd, Measurement, OverlayUsage, PlacedBase};
+use wire::{BlockCrc, ChunkId, Status};
 
 /// An attach leaves a piece as it is if clients have touched it so often. For a thaw, each touch is progress.
 const MAX_TRIMS: u32 = 3;
@@ -31,6 +31,7 @@ enum Direction {
 enum Stage {
     Begin,
     Opened,
+    Sample,
     Sampled,
     /// The stages of each piece.
     Look,
@@ -47,6 +48,10 @@ struct Goal {
     placed: Arc<PlacedBase>,
     /// A thaw needs none if all that is visible was overwritten.
     table: Result<Arc<Table>, Status>,
+    /// The base that the header may still name, at the end of a rebase.
+    replaced: Option<ChunkId>,
+    /// The blocks that are worth a look. `None`: all.
+    wanted: Option<BlockSet>,
 }
 
 pub(super) struct Convert {
@@ -76,8 +81,25 @@ impl Convert {
             direction,
             placed: Arc::new(placed),
             table: Err(Status::Busy),
+            replaced: None,
+            wanted: None,
         })?;
         Some(Convert { goal: Some(goal), stage: Stage::Begin, ..Convert::measure() })
+    }
+
+    /// The end of a rebase. The overlay must hold each visible block in which the two bases differ. It keeps its blocks where
+    /// they are `equal`: those were written after the new base's moment, and would seldom match it.
+    pub fn switch(from: ChunkId, placed: Arc<PlacedBase>, table: Arc<Table>, equal: &BlockSet) -> Convert {
+        let mut wanted = table.data_blocks();
+        wanted.subtract(equal);
+        let goal = Goal {
+            direction: Direction::Attach,
+            placed,
+            table: Ok(table),
+            replaced: Some(from),
+            wanted: Some(wanted),
+        };
+        Convert { goal: Some(goal), stage: Stage::Sample, ..Convert::measure() }
     }
 
     pub fn has_goal(&self) -> bool {
@@ -96,7 +118,7 @@ impl Convert {
     pub fn awaited(&self) -> &'static str {
         match self.stage {
             Stage::Begin | Stage::Opened => "table",
-            Stage::Sampled => "sums",
+            Stage::Sample | Stage::Sampled => "sums",
             Stage::Look | Stage::Measure => "header",
             Stage::Looked => "read",
             Stage::Gathered(..) => "gather",
@@ -116,14 +138,19 @@ impl Convert {
                 let (held, layer) = (held(&listing_of(&answers.remove(0)?)?), step.layer()?);
                 let mut of_base = layer.map_or_else(BlockSet::default, |layer| layer.visible.clone());
                 of_base.subtract(&held);
-                let extents = held.extents().filter(|blocks| *blocks != 0).count() as u32;
-                let usage = OverlayUsage { extents, base_blocks: of_base.count() };
-                Ok(Next::End(JobEnd::Measured { base: layer.map(|layer| layer.base.clone()), usage }))
+                let extents = |set: &BlockSet| set.extents().filter(|blocks| *blocks != 0).count() as u32;
+                let usage = OverlayUsage { extents: extents(&held), base_blocks: of_base.count() };
+                let mut all = held;
+                all.add(&of_base);
+                Ok(Next::End(JobEnd::Counted(Box::new(Measurement {
+                    base: layer.map(|layer| layer.base.clone()),
+                    usage,
+                    data_extents: extents(&all),
+                    equal: BlockSet::default(),
+                }))))
             }
             Stage::Changed => {
-                let was_touched = answers.contains(&Err(TOUCHED));
-                answers.retain(|answer| *answer != Err(TOUCHED));
-                all_done(&answers)?;
+                let was_touched = was_touched(answers)?;
                 let goal = self.goal.as_ref().expect("only a goal changes blocks");
                 self.tries += 1;
                 if !was_touched || goal.direction == Direction::Attach && self.tries >= MAX_TRIMS {
@@ -141,14 +168,25 @@ impl Convert {
     }
 }
 
+/// Whether a client's write has stopped one of a job's changes. Any other failure is an error.
+pub(super) fn was_touched(mut answers: Vec<Answer>) -> Result<bool, Status> {
+    let count = answers.len();
+    answers.retain(|answer| *answer != Err(TOUCHED));
+    all_done(&answers).map(|()| answers.len() < count)
+}
+
 fn all_done(answers: &[Answer]) -> Result<(), Status> {
     answers.iter().find_map(|answer| answer.as_ref().err()).map_or(Ok(()), |status| Err(*status))
 }
 
 impl Goal {
+    /// From the first wanted block at or behind `at` to the last one of its cell. Empty if none is left.
     fn piece(&self, at: u32) -> Range<u32> {
         let geometry = self.placed.base.geometry;
-        at..geometry.piece(at).end.min(geometry.blocks)
+        let is_wanted = |block: &u32| self.wanted.as_ref().is_none_or(|wanted| wanted.contains(*block));
+        let Some(first) = (at..geometry.blocks).find(is_wanted) else { return at..at };
+        let last = (first..geometry.piece(first).end.min(geometry.blocks)).rfind(is_wanted);
+        first..last.unwrap_or(first) + 1
     }
 
     fn samples(&self) -> impl Iterator<Item = Range<u32>> + use<> {
@@ -188,6 +226,9 @@ impl Goal {
                     Table::parse(&self.placed.base, &table.payload).ok_or(Status::Checksum)
                 };
                 self.table = answers.remove(0).and_then(parse).map(Arc::new);
+                Stage::Sample
+            }
+            Stage::Sample => {
                 self.samples().for_each(|blocks| step.look(&blocks, false));
                 Stage::Sampled
             }
@@ -195,7 +236,13 @@ impl Goal {
                 all_done(&answers)?;
                 match step.layer()? {
                     Some(layer) if layer.base == self.placed.base => Stage::Look,
-                    None if is_attach => {
+                    Some(layer) if Some(layer.base.id) == self.replaced => {
+                        let with_data = self.table.as_ref().map_err(|status| *status)?.data_blocks();
+                        let visible = self.common_blocks(answers)?;
+                        step.switch(Layer { base: self.placed.base.clone(), visible }, with_data);
+                        Stage::Look
+                    }
+                    None if is_attach && self.replaced.is_none() => {
                         step.attach(Layer {
                             base: self.placed.base.clone(),
                             visible: self.common_blocks(answers)?,

@@ -1,5 +1,5 @@
 //! Reads blocks of one fragment. If its server fails, is late, or lacks some, they are decoded from the others, block by
-//! block, so damage in different blocks of many fragments loses nothing.
+//! block, so damage in different blocks of many fragments loses nothing. The blocks of a compressed base are then unpacked.
 //!
 //! Invariant: every block of an answer matches the table, or is [`BlockCrc::GONE`] because all servers have answered and
 //! too few have it.
@@ -13,7 +13,7 @@ use shards::{BufMut, Timestamp};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::coding::{CodingReport, Encoding, PlacedBase, Span};
+use wire::coding::{CodingReport, Encoding, Packing, PlacedBase, Span};
 use wire::{BlockCrc, ChunkId, CsId, Epoch, Frame, Head, Kind, LeaseId, Status, flags};
 
 /// After this time without an answer, other fragments are asked too: for a client, and for a job.
@@ -45,6 +45,8 @@ struct Gather {
     /// `None`: the table itself is wanted, of which every fragment has a copy.
     table: Option<Arc<Table>>,
     span: Span,
+    /// The blocks of the chunk that are to be unpacked from the span.
+    packed: Option<Range<u32>>,
     sources: Vec<Source>,
 }
 
@@ -70,9 +72,13 @@ impl Gathers {
         let fragment = placed.places.iter().position(|place| Some(place.addr) == calls.me).unwrap_or(0);
         let span = Span { fragment, blocks: placed.base.geometry.table() };
         let sources = placed.places.iter().map(|_| Source::Unasked).collect();
-        self.begin(calls, Gather { waiter, placed: placed.clone(), table: None, span, sources });
+        self.begin(
+            calls,
+            Gather { waiter, placed: placed.clone(), table: None, span, packed: None, sources },
+        );
     }
 
+    /// Reads blocks of the chunk, by the span that the base's geometry gives for them.
     pub fn read(
         &mut self,
         calls: &mut Calls,
@@ -80,6 +86,25 @@ impl Gathers {
         placed: &Arc<PlacedBase>,
         table: &Arc<Table>,
         span: Span,
+    ) {
+        let Some(packing) = table.packing() else {
+            return self.read_stored(calls, waiter, placed, table, span, None);
+        };
+        let first = placed.base.geometry.block_at(span.fragment, span.blocks.start);
+        let blocks = first..first + span.blocks.len() as u32;
+        let stored = packing.locate(&blocks);
+        self.read_stored(calls, waiter, placed, table, stored.span, (!stored.is_raw).then_some(blocks));
+    }
+
+    /// Reads blocks as a fragment stores them. With `packed`, the answer has those blocks of the chunk in their place.
+    pub fn read_stored(
+        &mut self,
+        calls: &mut Calls,
+        waiter: Waiter,
+        placed: &Arc<PlacedBase>,
+        table: &Arc<Table>,
+        span: Span,
+        packed: Option<Range<u32>>,
     ) {
         let count = span.blocks.len();
         let source =
@@ -90,7 +115,7 @@ impl Gathers {
         let sources = (0..placed.places.len()).map(source).collect();
         self.begin(
             calls,
-            Gather { waiter, placed: placed.clone(), table: Some(table.clone()), span, sources },
+            Gather { waiter, placed: placed.clone(), table: Some(table.clone()), span, packed, sources },
         );
     }
 
@@ -149,6 +174,13 @@ impl Gathers {
                 gather.result(self.codes.entry(encoding).or_insert_with(new), &mut calls.stats.decoded_blocks)
             }
         };
+        let answer = match gather.table.as_deref().and_then(Table::packing).zip(gather.packed.as_ref()) {
+            Some((packing, blocks)) => {
+                calls.stats.unpacked_blocks += blocks.len() as u64;
+                answer.map(|stored| unpacked(packing, blocks, &stored))
+            }
+            None => answer,
+        };
         calls.answer(
             gather.waiter,
             answer.map(|blocks| blocks.into_frame(Head::new(Kind::Fetched, 0), LeaseId(0))),
@@ -158,7 +190,7 @@ impl Gathers {
 
 impl Gather {
     fn is_of_job(&self) -> bool {
-        matches!(self.waiter, Waiter::Job { .. })
+        matches!(self.waiter, Waiter::Job { .. } | Waiter::Read { is_of_job: true, .. })
     }
 
     /// So many fragments give one that is not among them.
@@ -255,6 +287,21 @@ impl Gather {
             }
         }
         Ok(Blocks { data: data.freeze(), crcs })
+    }
+}
+
+/// A block is gone if a stored block of its group is, or if the group does not match its own CRC.
+fn unpacked(packing: &Packing, blocks: &Range<u32>, stored: &Blocks) -> Blocks {
+    let mut data = BufMut::scratch(blocks.len() * shards::BLOCK_BYTES);
+    let lost = packing.unpack(blocks, &stored.data, |nth| stored.crcs[nth] != BlockCrc::GONE, &mut data);
+    let crc = |(block, data): (u32, &[u8])| match packing.has(block) {
+        false => BlockCrc::HOLE,
+        true if lost.contains(&block) && !on(Sabotage::HideLostGroups) => BlockCrc::GONE,
+        true => BlockCrc::of(data),
+    };
+    Blocks {
+        crcs: blocks.clone().zip(data.chunks(shards::BLOCK_BYTES)).map(crc).collect(),
+        data: data.freeze(),
     }
 }
 

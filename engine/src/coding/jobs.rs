@@ -5,12 +5,13 @@
 //! - a chunk or fragment has one job at a time;
 //! - the master hears how each job has ended, unless it has replaced the job or lost the session.
 
-use super::calls::{Answer, BLOCK, Blocks, Calls, Waiter, head_for, without_data};
+use super::calls::{Answer, BLOCK, Blocks, Calls, OWN, Waiter, head_for, without_data};
 use super::convert::Convert;
 use super::gather::{Gathers, fetch};
 use super::overlay::{Layer, Op, Overlays};
 use super::pace::{JobPace, Pace};
 use super::reads::Reads;
+use super::rebase::Rebase;
 use super::rebuild::Rebuild;
 use super::seal::Seal;
 use super::stats::{CodingStats, JobStep};
@@ -22,10 +23,10 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::coding::{CodingReport, Conversion, JobEnd, PlacedBase, Span};
+use wire::coding::{BlockSet, CodingReport, Conversion, JobEnd, PlacedBase, Span};
 use wire::extents::Listing;
 use wire::turn::CopyTurn;
-use wire::{ChunkId, DataMeta, Epoch, Frame, Kind, LeaseId, Status, flags};
+use wire::{ChunkId, DataMeta, Epoch, Feature, Frame, Kind, LeaseId, Status, flags};
 
 /// A job rests for this long after a request for a fork of its chunk. The master repeats that request sooner.
 const FORK_PAUSE: Duration = Duration::from_millis(700);
@@ -78,14 +79,38 @@ impl Step<'_, '_> {
         self.submit(|waiter| Op::Look(waiter, without_data(head)));
     }
 
-    pub fn list_extents(&mut self) {
+    fn listing_question(&self) -> Frame {
         let head = head_for(Kind::Read, self.id, &(0..1), flags::NO_DATA | flags::EXTENTS);
         let meta = DataMeta { crcs: Listing::question(None).encode(), ..DataMeta::default() };
-        self.submit(|waiter| Op::Look(waiter, Frame::data(head, &meta, Buf::empty())));
+        Frame::data(head, &meta, Buf::empty())
+    }
+
+    /// Lists the extents of the overlay.
+    pub fn list_extents(&mut self) {
+        let question = self.listing_question();
+        self.submit(|waiter| Op::Look(waiter, question));
+    }
+
+    /// Lists the extents of the overlay together with those that it reads from its base.
+    pub fn list_contents(&mut self) {
+        self.ask_as_client(self.listing_question());
+    }
+
+    /// Reads blocks of the chunk through its overlay and its base.
+    pub fn read(&mut self, blocks: &Range<u32>) {
+        self.ask_as_client(without_data(head_for(Kind::Read, self.id, blocks, 0)));
+    }
+
+    fn ask_as_client(&mut self, frame: Frame) {
+        let waiter = self.waiter();
+        let frame = self.tools.calls.open(waiter, None, frame);
+        self.tools.overlays.submit(self.tools.calls, self.tools.reads, self.id, Op::Client(OWN, frame));
     }
 
     /// Writes blocks of the overlay, or without `data` discards them.
     pub fn change(&mut self, blocks: &Range<u32>, data: Option<Blocks>) {
+        self.tools.calls.stats.overlay_copy_bytes +=
+            data.as_ref().map_or(0, |blocks| blocks.data.len() as u64);
         let frame = match data {
             Some(data) => data.into_frame(head_for(Kind::Write, self.id, blocks, 0), LeaseId(0)),
             None => without_data(head_for(Kind::Discard, self.id, blocks, 0)),
@@ -95,6 +120,11 @@ impl Step<'_, '_> {
 
     pub fn attach(&mut self, layer: Layer) {
         self.submit(|waiter| Op::Attach(waiter, layer));
+    }
+
+    /// See [`Op::Switch`].
+    pub fn switch(&mut self, layer: Layer, with_data: BlockSet) {
+        self.submit(|waiter| Op::Switch(waiter, layer, with_data));
     }
 
     pub fn detach(&mut self) {
@@ -110,6 +140,13 @@ impl Step<'_, '_> {
         self.bytes += span.blocks.len() as u64 * u64::from(BLOCK);
         let waiter = self.waiter();
         self.tools.gathers.read(self.tools.calls, waiter, placed, table, span);
+    }
+
+    /// Like [`Step::gather`], for blocks as a fragment stores them.
+    pub fn gather_stored(&mut self, placed: &Arc<PlacedBase>, table: &Arc<Table>, span: Span) {
+        self.bytes += span.blocks.len() as u64 * u64::from(BLOCK);
+        let waiter = self.waiter();
+        self.tools.gathers.read_stored(self.tools.calls, waiter, placed, table, span, None);
     }
 
     /// `at`: `None` for this shard.
@@ -141,7 +178,9 @@ impl Step<'_, '_> {
     ) {
         let reserve = if at.is_none() { flags::FILL } else { 0 };
         let head = head_for(Kind::PutFragment, (fragment, Epoch::OF_FRAGMENTS), blocks, reserve);
-        self.bytes += if at.is_some() { u64::from(head.length_bytes) } else { 0 };
+        let sealed_bytes = if at.is_some() { u64::from(head.length_bytes) } else { 0 };
+        self.bytes += sealed_bytes;
+        self.tools.calls.stats.sealed_bytes += sealed_bytes;
         self.ask(at, data.map_or_else(|| without_data(head), |data| data.into_frame(head, LeaseId(0))));
     }
 }
@@ -154,6 +193,7 @@ pub(super) fn within(piece: &Range<u32>, run: &Range<usize>) -> Range<u32> {
 enum Work {
     Seal(Seal),
     Convert(Convert),
+    Rebase(Box<Rebase>),
     Rebuild(Rebuild),
 }
 
@@ -162,6 +202,7 @@ impl Work {
         match self {
             Work::Seal(seal) => ("seal", seal.awaited()),
             Work::Convert(convert) => (convert.name(), convert.awaited()),
+            Work::Rebase(rebase) => ("rebase", rebase.awaited()),
             Work::Rebuild(rebuild) => ("rebuild", rebuild.awaited()),
         }
     }
@@ -172,9 +213,10 @@ impl Work {
             (Next::Rest, _) => return,
             (Next::End(JobEnd::Sealed(_)), _) => stats.seals += 1,
             (Next::End(JobEnd::Rebuilt { blocks: 1.. }), _) => stats.rebuilds += 1,
-            (Next::End(JobEnd::Measured { base, .. }), Work::Convert(convert)) if convert.has_goal() => {
-                *if base.is_some() { &mut stats.attaches } else { &mut stats.thaws } += 1
+            (Next::End(JobEnd::Counted(found)), Work::Convert(convert)) if convert.has_goal() => {
+                *if found.base.is_some() { &mut stats.attaches } else { &mut stats.thaws } += 1
             }
+            (Next::End(JobEnd::Counted(_)), Work::Rebase(_)) => stats.rebases += 1,
             _ => {}
         }
         stats.steps += 1;
@@ -230,11 +272,15 @@ impl Jobs {
         let work = match conversion {
             _ if !epoch.may_have_base() => None,
             Conversion::Seal { base, encoding, places, min_blocks } => {
-                Seal::new(base, encoding, places, min_blocks).map(Work::Seal)
+                Seal::new(base, encoding, places, min_blocks, None).map(Work::Seal)
+            }
+            Conversion::SealCompressed { base, encoding, places, min_blocks, compression } => {
+                Seal::new(base, encoding, places, min_blocks, Some(compression)).map(Work::Seal)
             }
             Conversion::Attach(placed) => Convert::attach(placed).map(Work::Convert),
             Conversion::Thaw(placed) => Convert::thaw(placed).map(Work::Convert),
             Conversion::Measure => Some(Work::Convert(Convert::measure())),
+            Conversion::Rebase(change) => Rebase::new(*change).map(Box::new).map(Work::Rebase),
         };
         self.add(calls, number, (chunk, epoch), is_urgent, work);
     }
@@ -285,7 +331,10 @@ impl Jobs {
     }
 
     pub fn pause(&mut self, chunk: ChunkId, now: Timestamp) {
-        if let Some(job) = self.by_subject.get_mut(&chunk).filter(|job| matches!(job.work, Work::Convert(_)))
+        if let Some(job) = self
+            .by_subject
+            .get_mut(&chunk)
+            .filter(|job| matches!(job.work, Work::Convert(_) | Work::Rebase(_)))
         {
             job.paused_until = now.after(FORK_PAUSE);
         }
@@ -358,6 +407,7 @@ impl Jobs {
             let next = match &mut job.work {
                 Work::Seal(seal) => seal.step(&mut step, answers),
                 Work::Convert(convert) => convert.step(&mut step, answers),
+                Work::Rebase(rebase) => rebase.step(&mut step, answers),
                 Work::Rebuild(rebuild) => rebuild.step(&mut step, answers),
             };
             if !matches!(next, Ok(Next::Wait)) || step.calls > 0 {
@@ -376,6 +426,12 @@ impl Jobs {
                 self.pace.piece_ended(&mut job.pace, piece_began, step.bytes, now);
             }
             Next::End(end) => {
+                let end = match end {
+                    JobEnd::Counted(found) if !tools.calls.level.has(Feature::Rebases) => {
+                        JobEnd::Measured { base: found.base, usage: found.usage }
+                    }
+                    end => end,
+                };
                 tools.calls.report(CodingReport::Ended { job: job.number, end });
                 self.by_subject.remove(&subject);
             }

@@ -8,7 +8,7 @@
 //! | `reads` | clients' reads that may need the base |
 //! | `bases`, `table` | where the fragments of a chunk are, and the checksums of their blocks |
 //! | `gather` | reads of a fragment, decoded from the others if need be |
-//! | `jobs`, `pace` | what the master has ordered: `seal`, `convert` and `rebuild`; their share of the time |
+//! | `jobs`, `pace` | what the master has ordered: `seal`, `convert`, `rebase` and `rebuild`; their share of the time |
 //!
 //! Invariants:
 //! - a block reads as the overlay's; if that is a hole, as the base's if it is visible; else as zeros;
@@ -23,6 +23,7 @@ mod jobs;
 mod overlay;
 mod pace;
 mod reads;
+mod rebase;
 mod rebuild;
 mod seal;
 mod stats;
@@ -43,7 +44,7 @@ use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::coding::{Conversion, PlacedBase};
 use wire::turn::CopyTurn;
-use wire::{ChunkId, Epoch, Frame, Head};
+use wire::{ChunkId, Epoch, FeatureLevel, Frame, Head};
 
 #[derive(Default)]
 pub struct Coding {
@@ -59,6 +60,10 @@ impl Coding {
     /// Requests for this address go to the local replication.
     pub fn set_address(&mut self, addr: SocketAddr) {
         self.calls.me = Some(addr);
+    }
+
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        self.calls.level = level;
     }
 
     pub fn stats(&self) -> &CodingStats {
@@ -177,7 +182,7 @@ impl Coding {
                 Some((Waiter::Header { chunk, epoch }, answer)) => {
                     overlays.on_answer(calls, reads, (chunk, epoch), answer)
                 }
-                Some((Waiter::Read { id, part }, answer)) => {
+                Some((Waiter::Read { id, part, .. }, answer)) => {
                     reads.on_answer(calls, bases, gathers, id, part, answer)
                 }
                 Some((Waiter::Table { chunk }, answer)) => bases.on_table(calls, chunk, answer),

@@ -42,6 +42,9 @@ pub(super) enum Op {
     Change(Waiter, Frame),
     /// Blocks that were touched since the job has looked at them don't become visible.
     Attach(Waiter, Layer),
+    /// An attach in the place of another base. The set has the blocks for which the new one has data. Visible ones among them
+    /// stay visible, and the overlay must hold all other visible blocks.
+    Switch(Waiter, Layer, BlockSet),
     Detach(Waiter),
 }
 
@@ -49,9 +52,11 @@ impl Op {
     fn refuse(self, calls: &mut Calls, status: Status) {
         match self {
             Op::Client(conn, frame) => calls.refuse(conn, &frame.head, status),
-            Op::Look(waiter, _) | Op::Change(waiter, _) | Op::Attach(waiter, _) | Op::Detach(waiter) => {
-                calls.answer(waiter, Err(status))
-            }
+            Op::Look(waiter, _)
+            | Op::Change(waiter, _)
+            | Op::Attach(waiter, _)
+            | Op::Switch(waiter, ..)
+            | Op::Detach(waiter) => calls.answer(waiter, Err(status)),
         }
     }
 }
@@ -70,7 +75,7 @@ enum Header {
         after: Layer,
     },
     Showing(Waiter, Layer),
-    /// The last step of a job's Attach or Detach.
+    /// The last step of a job's Attach, Switch or Detach.
     Naming(Waiter, Option<Layer>),
 }
 
@@ -248,14 +253,28 @@ impl Overlay {
             }
             (Op::Attach(waiter, mut layer), Some(touched)) => {
                 layer.visible.subtract(touched);
-                let write = self.write_of(VISIBLE_BLOCK, layer.visible.to_block(), LeaseId(0));
-                self.ask(calls, write, Header::Showing(waiter, layer));
+                self.show(calls, waiter, layer);
+            }
+            (Op::Switch(waiter, mut layer, with_data), Some(touched)) => {
+                let Header::Known(Some(old)) = &self.header else {
+                    return calls.answer(waiter, Err(Status::NotFound));
+                };
+                // The overlay holds each block whose bit changes, so the new bits are right for both headers.
+                layer.visible.subtract(touched);
+                layer.visible.add(&old.visible);
+                layer.visible.keep_only(&with_data);
+                self.show(calls, waiter, layer);
             }
             (Op::Detach(waiter), _) => {
                 self.ask(calls, self.both_blocks(Kind::Discard), Header::Naming(waiter, None))
             }
             (Op::Client(..), _) => unreachable!("it is no job's"),
         }
+    }
+
+    fn show(&mut self, calls: &mut Calls, waiter: Waiter, layer: Layer) {
+        let write = self.write_of(VISIBLE_BLOCK, layer.visible.to_block(), LeaseId(0));
+        self.ask(calls, write, Header::Showing(waiter, layer));
     }
 
     fn on_answer(&mut self, calls: &mut Calls, answer: Answer) {

@@ -5,16 +5,17 @@
 //! later is ordered after it.
 
 use super::bases::Bases;
-use super::calls::{Answer, BLOCK, Blocks, Calls, Waiter, bytes_of, crcs_of};
+use super::calls::{Answer, BLOCK, Blocks, Calls, OWN, Waiter, bytes_of, crcs_of};
 use super::gather::Gathers;
 use super::overlay::Layer;
+use super::table::Table;
 use shards::numbers::ByNumber;
 use shards::{Buf, BufMut, ConnId};
 use std::ops::Range;
 use std::sync::Arc;
 use wire::coding::{BaseMap, BlockSet, EXTENT_BLOCKS, HEADER_BLOCK};
 use wire::extents::{Extent, Listing, MAX_RELATIVES, Version};
-use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Status, encode, flags};
+use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Status, flags};
 
 const MAX_WAITS: u8 = 3;
 
@@ -53,7 +54,7 @@ impl Reads {
         let id = calls.next_id();
         self.0.insert(id, Read { conn, head: frame.head, layer, stage: Stage::Overlay, waits: 0 });
         frame.head.flags |= flags::NEAR; // The header is known for this epoch only.
-        calls.ask_here(Waiter::Read { id, part: 0 }, frame);
+        calls.ask_here(waiter_of(conn, id, 0), frame);
     }
 
     pub fn on_answer(
@@ -90,6 +91,10 @@ impl Reads {
 /// The metadata and payload of the reply, or `None` while the read waits.
 type Progress = Result<Option<(Buf, Buf)>, Status>;
 
+fn waiter_of(conn: ConnId, id: u64, part: usize) -> Waiter {
+    Waiter::Read { id, part, is_of_job: conn == OWN }
+}
+
 fn reply_with(crcs: BlockCrcs, payload: Buf) -> Progress {
     Ok(Some((DataMeta { crcs, ..DataMeta::default() }.encode(), payload)))
 }
@@ -124,22 +129,24 @@ impl Read {
                 return Ok(Some((overlay.meta, overlay.payload)));
             }
         }
-        let (needs_table, waiter) = (!head.has(flags::EXTENTS), Waiter::Read { id, part: 0 });
+        let needs_table = !head.has(flags::EXTENTS) || layer.base.geometry.compression().is_some();
+        let waiter = waiter_of(self.conn, id, 0);
         let Some((placed, table)) = bases.get(calls, gathers, (head.chunk, &layer.base), needs_table, waiter)
         else {
             (self.stage, self.waits) = (Stage::Locating(overlay), self.waits + 1);
             // The master may name another base than the header does.
             return if self.waits > MAX_WAITS { Err(Status::Busy) } else { Ok(None) };
         };
-        let Some(table) = table else {
+        let Some(table) = table.as_ref().filter(|_| !head.has(flags::EXTENTS)) else {
             let mut blocks = layer.visible.clone();
             blocks.subtract(&held(&listing_of(&overlay)?));
-            let map = Buf::from_slice(&encode!(&BaseMap { placed: (*placed).clone(), blocks }));
+            let packing = table.as_deref().and_then(Table::packing);
+            let map = Buf::from_slice(&BaseMap { placed: (*placed).clone(), blocks }.encode(packing));
             return reply_with([BlockCrc::of(&map)][..].into(), map);
         };
         // One gather for each cell, from its first wanted block to its last.
         let (geometry, mut parts) = (layer.base.geometry, Vec::<Range<usize>>::new());
-        let cell = |nth: usize| (first + nth as u32) / geometry.cell_blocks;
+        let cell = |nth: usize| (first + nth as u32) / geometry.cell();
         for nth in (0..crcs.len()).filter(|nth| is_of_base(*nth, crcs[*nth])) {
             match parts.last_mut() {
                 Some(part) if cell(part.start) == cell(nth) => part.end = nth + 1,
@@ -148,7 +155,7 @@ impl Read {
         }
         for (part, blocks) in parts.iter().enumerate() {
             let span = geometry.locate(&(first + blocks.start as u32..first + blocks.end as u32));
-            gathers.read(calls, Waiter::Read { id, part }, &placed, &table, span);
+            gathers.read(calls, waiter_of(self.conn, id, part), &placed, table, span);
         }
         let meta = DataMeta::decode(&overlay.meta).map_err(|_| Status::BadRequest)?;
         let data = overlay.payload.try_into_mut().unwrap_or_else(|shared| BufMut::from_slice(&shared));
@@ -165,7 +172,7 @@ impl Read {
         for (of_part, nth) in parts[part].clone().enumerate() {
             if meta.crcs[nth] == BlockCrc::HOLE && self.layer.visible.contains(first + nth as u32) {
                 if blocks.crcs[of_part] == BlockCrc::GONE {
-                    return Err(bases.status_of_loss(calls, self.head.chunk));
+                    return Err(bases.status_of_loss(calls, self.head.chunk, self.layer.base.id));
                 }
                 meta.crcs[nth] = blocks.crcs[of_part];
                 data[bytes_of(&(nth..nth + 1))].copy_from_slice(blocks.block(of_part));

@@ -127,7 +127,11 @@ impl Rebuild {
                 }
                 bad if piece.end == end => self.write(step, &self.table().to_blocks(), bad),
                 bad => {
-                    step.gather(&self.placed, self.table(), Span { fragment: self.fragment, blocks: piece });
+                    step.gather_stored(
+                        &self.placed,
+                        self.table(),
+                        Span { fragment: self.fragment, blocks: piece },
+                    );
                     Stage::Gathered(bad)
                 }
             },

@@ -1,5 +1,6 @@
-//! Writes the fragments of a new base from a chunk that is led here, and proves them. Clients may write meanwhile: the
-//! base is then of no single moment, which does no harm, as the overlay gives up only blocks that are equal (`convert.rs`).
+//! Writes the fragments of a new base from what a chunk that is led here reads as, and proves them. Clients may write
+//! meanwhile: the base is then of no single moment, which does no harm, as the overlay gives up only blocks that are
+//! equal (`convert.rs`).
 //!
 //! Invariant: a base is reported only after every fragment was read back, and the last K have given the others.
 
@@ -8,9 +9,9 @@ use super::jobs::{Next, Step, within};
 use super::reads::{held, listing_of};
 use super::table::Table;
 use erasure::Code;
-use shards::{BLOCK_BYTES, BufMut};
+use shards::{BLOCK_BYTES, Buf, BufMut};
 use std::ops::Range;
-use wire::coding::{Base, BlockSet, Encoding, Geometry, HEADER_BLOCK, JobEnd, Place};
+use wire::coding::{Base, BlockSet, Compression, Encoding, Geometry, HEADER_BLOCK, JobEnd, Packer, Place};
 use wire::{BlockCrc, ChunkId, Status};
 
 enum Stage {
@@ -18,6 +19,8 @@ enum Stage {
     Listing,
     /// The stages of each piece.
     Read,
+    /// With compression, the piece is filled from slices of the chunk, one at a time.
+    Pack(Range<u32>),
     Encode,
     Written,
     /// The table was sent to all. The stages of each piece follow, and last those of the table.
@@ -35,6 +38,8 @@ pub(super) struct Seal {
     geometry: Geometry,
     /// The blocks that held data at the beginning. The base has no others in pieces without any.
     held: BlockSet,
+    /// Of a compressed base, from the listing until the table is made.
+    packer: Option<Box<Packer>>,
     crcs: Vec<Vec<BlockCrc>>,
     /// The first block of the current piece.
     at: u32,
@@ -42,16 +47,23 @@ pub(super) struct Seal {
 }
 
 impl Seal {
-    pub fn new(base: ChunkId, encoding: Encoding, places: Vec<Place>, min_blocks: u32) -> Option<Seal> {
-        let is_valid = Encoding::SUPPORTED.contains(&encoding) && places.len() == encoding.fragments();
+    pub fn new(
+        base: ChunkId,
+        encoding: Encoding,
+        places: Vec<Place>,
+        min_blocks: u32,
+        compression: Option<Compression>,
+    ) -> Option<Seal> {
+        let is_valid = Encoding::ALL.contains(&encoding) && places.len() == encoding.fragments();
         (is_valid && (1..u64::MAX / 2).contains(&base.0)).then(|| Seal {
             base,
             crcs: vec![Vec::new(); places.len()],
             places,
             min_blocks,
             code: Code::new(encoding.data.into(), encoding.parity.into()),
-            geometry: Geometry::new(encoding, 1),
+            geometry: Geometry::new(encoding, 1).with_compression(compression),
             held: BlockSet::default(),
+            packer: None,
             at: 0,
             stage: Stage::Begin,
         })
@@ -61,7 +73,7 @@ impl Seal {
     pub fn awaited(&self) -> &'static str {
         match self.stage {
             Stage::Begin | Stage::Listing => "list",
-            Stage::Read | Stage::Encode => "read",
+            Stage::Read | Stage::Pack(_) | Stage::Encode => "read",
             Stage::Written => "write",
             Stage::TableWritten(_) => "table",
             Stage::Fetch(_) | Stage::Verify(_) => "verify",
@@ -94,32 +106,44 @@ impl Seal {
         let mut next = Next::Wait;
         self.stage = match std::mem::replace(&mut self.stage, Stage::Begin) {
             Stage::Begin => {
-                step.list_extents();
+                step.list_contents();
                 Stage::Listing
             }
-            Stage::Listing if step.layer()?.is_some() => return Err(Status::Exists),
             Stage::Listing => {
                 self.held = held(&listing_of(&answers.remove(0)?)?);
                 let last = (0..HEADER_BLOCK).rfind(|block| self.held.contains(*block));
                 let Some(last) = last.filter(|_| self.held.count() >= self.min_blocks) else {
                     return Ok(Next::End(JobEnd::TooSmall));
                 };
-                self.geometry = Geometry::new(self.geometry.encoding, last + 1);
+                self.geometry = Geometry::new(self.geometry.encoding, last + 1)
+                    .with_compression(self.geometry.compression());
+                self.packer = Packer::new(self.geometry).map(Box::new);
                 Stage::Read
             }
             Stage::Read if self.at == self.geometry.coded_blocks() => {
-                let table = Table::new(self.geometry, std::mem::take(&mut self.crcs));
+                let packing = self.packer.take().map(|packer| packer.finish());
+                let table = Table::new(self.geometry, std::mem::take(&mut self.crcs), packing);
                 for (fragment, place) in self.fragments() {
                     step.put(Some(place.addr), fragment, &self.piece(), Some(table.to_blocks()));
                 }
                 Stage::TableWritten(table)
             }
+            Stage::Read if self.packer.is_some() => self.read_slice(step),
+            Stage::Pack(slice) => {
+                let blocks = Blocks::of_answer(answers.remove(0), slice.len())?;
+                self.packer.as_mut().expect("it has wanted the slice").push(&blocks.data, &blocks.crcs);
+                if slice.end == self.geometry.piece(slice.start).end {
+                    next = Next::Rest;
+                }
+                Stage::Read
+            }
             Stage::Read => {
-                self.sources().iter().flatten().for_each(|blocks| step.look(blocks, true));
+                self.sources().iter().flatten().for_each(|blocks| step.read(blocks));
                 Stage::Encode
             }
             Stage::Encode => {
-                self.write_piece(step, answers)?;
+                let data = self.data_of_piece(answers)?;
+                self.write_piece(step, data);
                 Stage::Written
             }
             Stage::Written => {
@@ -154,21 +178,49 @@ impl Seal {
         Ok(next)
     }
 
-    fn write_piece(&mut self, step: &mut Step, answers: Vec<Answer>) -> Result<(), Status> {
-        let (piece, mut answers) = (self.piece(), answers.into_iter());
-        let count = piece.len();
-        if answers.len() == 0 {
-            self.crcs.iter_mut().for_each(|crcs| crcs.resize(piece.end as usize, BlockCrc::HOLE));
-            return Ok(());
+    /// Reads the next blocks with data that the packer wants, unless it has its piece.
+    fn read_slice(&mut self, step: &mut Step) -> Stage {
+        let packer = self.packer.as_mut().expect("the base is compressed");
+        while let Some(slice) = packer.wanted() {
+            if self.held.intersects(&slice) {
+                step.read(&slice);
+                return Stage::Pack(slice);
+            }
+            packer.push(&[], &[]);
         }
-        let mut fragments = Vec::new();
-        for source in self.sources() {
-            fragments.push(match source {
-                Some(blocks) => {
-                    padded(Blocks::of_answer(answers.next().expect("it was read"), blocks.len())?, count)
-                }
-                None => Blocks::holes(count),
+        Stage::Encode
+    }
+
+    /// The piece of each data fragment, or nothing if they are all holes.
+    fn data_of_piece(&mut self, answers: Vec<Answer>) -> Result<Vec<Blocks>, Status> {
+        let count = self.piece().len();
+        if let Some(packer) = &mut self.packer {
+            let pieces = packer.take_piece();
+            let blocks = |piece: &Vec<u8>| padded(Blocks::of_data(Buf::from_slice(piece)), count);
+            return Ok(if pieces.iter().all(Vec::is_empty) {
+                Vec::new()
+            } else {
+                pieces.iter().map(blocks).collect()
             });
+        }
+        if answers.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut answers = answers.into_iter();
+        let blocks = |source: Option<Range<u32>>| match source {
+            Some(blocks) => {
+                Ok(padded(Blocks::of_answer(answers.next().expect("it was read"), blocks.len())?, count))
+            }
+            None => Ok(Blocks::holes(count)),
+        };
+        self.sources().into_iter().map(blocks).collect()
+    }
+
+    fn write_piece(&mut self, step: &mut Step, mut fragments: Vec<Blocks>) {
+        let piece = self.piece();
+        let count = piece.len();
+        if fragments.is_empty() {
+            return self.crcs.iter_mut().for_each(|crcs| crcs.resize(piece.end as usize, BlockCrc::HOLE));
         }
         let mut parity = self.parity_buffers(count);
         let data: Vec<&[u8]> = fragments.iter().map(|blocks| &blocks.data[..]).collect();
@@ -190,7 +242,6 @@ impl Seal {
             }
         }
         self.crcs.iter_mut().zip(&fragments).for_each(|(crcs, blocks)| crcs.extend_from_slice(&blocks.crcs));
-        Ok(())
     }
 
     fn parity_buffers(&self, blocks: usize) -> Vec<BufMut> {

@@ -1,4 +1,4 @@
-//! What the coding layer of a shard has done since its start, for checkers in tests.
+//! What the coding layer of a shard has done since its start, for its metrics and for checkers in tests.
 
 /// The kind of a job, and what it waits for, or "end".
 pub type JobStep = (&'static str, &'static str);
@@ -8,10 +8,16 @@ pub struct CodingStats {
     /// Jobs that have succeeded. A rebuild counts if it has written blocks.
     pub seals: u64,
     pub attaches: u64,
+    pub rebases: u64,
     pub thaws: u64,
     pub rebuilds: u64,
+    /// What jobs have written to the fragments of new bases, and to one replica of overlays.
+    pub sealed_bytes: u64,
+    pub overlay_copy_bytes: u64,
     /// Blocks that were computed from other fragments.
     pub decoded_blocks: u64,
+    /// Blocks that were read from compressed bases, other than raw ones.
+    pub unpacked_blocks: u64,
     /// Reads that clients have sent straight to a fragment.
     pub direct_reads: u64,
     /// The steps that jobs have taken, and the last one.

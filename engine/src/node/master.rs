@@ -225,7 +225,7 @@ impl CsShard {
             }
             CsReply::Base(placed) => {
                 if let Some(CsRequest::Coding(report)) = self.session.answered(id)
-                    && let CodingReport::Locate { chunk } = *report
+                    && let CodingReport::Locate { chunk } | CodingReport::LocateBase { chunk, .. } = *report
                 {
                     self.coding.located(chunk, placed.map(|placed| *placed), io.now());
                     self.act(io);

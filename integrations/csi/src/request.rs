@@ -18,12 +18,13 @@ const MAX_BYTES: i64 = 1 << 58;
 /// mkfs.xfs refuses less.
 const MIN_XFS_BYTES: i64 = 300 << 20;
 /// Parameters of a StorageClass or VolumeAttributesClass. Each is the attribute of `set-attr` with that name.
-const ATTRIBUTES: [&str; 9] = [
+const ATTRIBUTES: [&str; 10] = [
     "replicas",
     "tier",
     "failure-domain",
     "per-domain",
     "encoding",
+    "parity-tier",
     "iops-limit",
     "iops-burst",
     "bandwidth-limit",

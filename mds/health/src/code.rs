@@ -123,11 +123,13 @@ codes! {
     PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning
         "add chunk servers, or change the attributes (set-attr -R)";
     EncodingUnsatisfiable "ENCODING_UNSATISFIABLE" Warning
-        "add chunk servers in other failure domains, or set a narrower encoding (set-attr -R)";
+        "add chunk servers in other failure domains or on that tier, or change encoding, per-domain or parity-tier (set-attr -R)";
     NoSpace "NO_SPACE" Error
         "start missing chunk servers, add more, or delete files; fstrim in virtual machines frees unused space";
     NoRoomForRebuild "NO_ROOM_FOR_REBUILD" Warning
         "add disks on other hosts, or delete files; 'pstorage what-if --lose HOST' shows what would not be rebuilt";
+    NoRoomForWrites "NO_ROOM_FOR_WRITES" Warning
+        "add disks, or delete files or snapshots; if guests rewrite less than that in a day, lower mds.encode.reserve";
     NewDataRefused "NEW_DATA_REFUSED" Error
         "start or add chunk servers, free space on them, or lower the minimum of replicas (set-attr)";
     IoWaiting "IO_WAITING" Warning

@@ -7,7 +7,7 @@ use wire::archive::ArchiveStat;
 use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{Export, FailureDomain, HostService, MdsInfo, Versions, WaitingFile};
+use wire::mds_api::{Export, HostService, MdsInfo, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -59,8 +59,12 @@ pub struct Facts {
     pub witnesses: Vec<MdsId>,
     /// That of the root, whose other attributes are in `stat`.
     pub per_domain: u8,
-    /// Each encoding that is set, with the failure domain and the path of a file or directory that has it.
-    pub encodings: Vec<(Encoding, FailureDomain, String)>,
+    /// Each encoding that is set, with the policy and the path of a file or directory that has it.
+    pub encodings: Vec<(Encoding, Policy, String)>,
+    /// `None` if nothing is coded.
+    pub write_reserve: Option<crate::WriteReserve>,
+    /// Each `parity-tier` that is set, with such a path.
+    pub parity_tiers: Vec<(u8, String)>,
     /// Coded chunks with too few fragments that are up and whole, and the paths of some of their files.
     pub chunks_lacking_fragments: u64,
     pub files_lacking_fragments: Vec<String>,

@@ -1,4 +1,5 @@
-//! Whether the data of a lost host or rack could be rebuilt on the other servers, by the sums of their space.
+//! Whether the data of a lost host or rack could be rebuilt on the other servers, by the sums of their space, and
+//! whether a wave of writes to coded data would fit.
 
 use crate::Facts;
 use crate::policy::domain_of;
@@ -17,6 +18,29 @@ pub struct Room {
     pub for_repair: u64,
     /// For replicas in a failure domain that has one already.
     pub for_duplicates: u64,
+}
+
+/// Writes to coded data take new space for their replicas, even if they only overwrite.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteReserve {
+    /// `mds.encode.reserve`, and that share of the coded data.
+    pub percent: u64,
+    pub wanted_bytes: u64,
+    /// How much can be written before the servers are full.
+    pub room_bytes: u64,
+}
+
+impl WriteReserve {
+    /// The cause of a warning, if the room is too small.
+    pub(crate) fn shortage(&self) -> Option<String> {
+        let [wanted, room] = [self.wanted_bytes, self.room_bytes].map(size_text);
+        (self.room_bytes < self.wanted_bytes).then(|| {
+            format!(
+                "new writes are replicated, and only {room} of them fit; rewriting {} % of the coded data takes {wanted}",
+                self.percent
+            )
+        })
+    }
 }
 
 /// The loss of one failure domain.

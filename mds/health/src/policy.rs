@@ -17,16 +17,14 @@ pub(crate) fn attributes(policy: &Policy) -> String {
 
 /// Why the servers can't meet the policy, if they can't.
 pub fn why_unmet(policy: &Policy, servers: &[CsInfo], facts: &Facts) -> Option<String> {
-    let staying: Vec<&CsInfo> =
-        servers.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.draining).collect();
+    let staying: Vec<&CsInfo> = servers.iter().filter(stays).collect();
     let of_tier: Vec<&CsInfo> = staying.iter().copied().filter(|cs| cs.tier == policy.tier).collect();
     let domains = |of: &[&CsInfo]| {
         of.iter().map(|cs| domain_of(cs, policy.domain, facts)).collect::<HashSet<String>>().len()
     };
     let places = |of: &[&CsInfo]| {
-        let mut sizes = HashMap::<String, usize>::new();
-        of.iter().for_each(|cs| *sizes.entry(domain_of(cs, policy.domain, facts)).or_default() += 1);
-        sizes.values().map(|size| policy.most_per_domain().min(*size)).sum::<usize>()
+        let sizes = domain_sizes(of.iter().copied(), policy.domain, facts);
+        sizes.into_iter().map(|size| policy.most_per_domain().min(size)).sum::<usize>()
     };
     let for_only = |of: &[&CsInfo]| match policy.most_per_domain() {
         1 => String::new(),
@@ -55,21 +53,61 @@ pub fn why_unmet(policy: &Policy, servers: &[CsInfo], facts: &Facts) -> Option<S
     Some(format!("{}, but {has}", attributes(policy)))
 }
 
-/// Why the servers can't keep each fragment in a failure domain of its own, if they can't.
+/// What to do about an encoding whose fragments have too few places.
+pub const FOR_MORE_PLACES: &str =
+    "add chunk servers, or choose a narrower encoding, a smaller failure-domain or a larger per-domain";
+
+fn stays(cs: &&CsInfo) -> bool {
+    cs.status != CsStatus::Dropped && !cs.draining
+}
+
+/// How many of these servers each failure domain has, without those that leave.
+pub fn domain_sizes<'a>(
+    servers: impl IntoIterator<Item = &'a CsInfo>,
+    domain: FailureDomain,
+    facts: &Facts,
+) -> Vec<usize> {
+    let mut sizes = HashMap::<String, usize>::new();
+    servers
+        .into_iter()
+        .filter(stays)
+        .for_each(|cs| *sizes.entry(domain_of(cs, domain, facts)).or_default() += 1);
+    sizes.into_values().collect()
+}
+
+/// Why the servers can't take the fragments of a base, if they can't.
 pub fn why_uncodable(
     encoding: Encoding,
-    domain: FailureDomain,
+    policy: &Policy,
     servers: &[CsInfo],
     facts: &Facts,
 ) -> Option<String> {
-    let staying = servers.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.draining);
-    let domains = staying.map(|cs| domain_of(cs, domain, facts)).collect::<HashSet<String>>().len();
-    (domains < encoding.fragments()).then(|| {
-        format!(
-            "encoding={encoding} needs {} failure domains ({domain}), and the cluster has {domains}",
-            encoding.fragments()
-        )
+    let domain = policy.domain;
+    let most = policy.for_fragments(encoding.parity).most_per_domain();
+    let needed = encoding.fragments();
+    let found: usize = domain_sizes(servers, domain, facts).into_iter().map(|size| most.min(size)).sum();
+    (found < needed).then(|| match most {
+        1 => format!("encoding={encoding} needs {needed} failure domains ({domain}), and the cluster has {found}"),
+        _ => format!(
+            "encoding={encoding} needs {needed} chunk servers, at most {most} in a failure domain ({domain}), and the \
+             cluster has {found}"
+        ),
     })
+}
+
+/// Why parity can't be on this tier, if it can't.
+pub fn why_no_parity_tier(tier: u8, servers: &[CsInfo]) -> Option<String> {
+    let is_empty = servers.iter().filter(stays).all(|cs| cs.tier != tier);
+    is_empty
+        .then(|| format!("parity-tier={tier} has no chunk server, so parity stays on the tier of the data"))
+}
+
+/// The refusal of `encoding=auto`.
+pub fn why_no_auto(domain: FailureDomain) -> String {
+    format!(
+        "no encoding survives the loss of a failure domain ({domain}) and a disk. That takes four domains, or three with \
+         two chunk servers each and per-domain=2: add chunk servers, or name an encoding"
+    )
 }
 
 /// Servers without a location count as standing together. Without their identities, hosts count as different unless both

@@ -1,6 +1,6 @@
 //! The rules that raise conditions, and the words for their causes.
 
-use crate::policy::{attributes, why_uncodable, why_unmet};
+use crate::policy::{attributes, why_no_parity_tier, why_uncodable, why_unmet};
 use crate::{Circumstance, ClockOwner, Code, Facts, TroubledGuest, TroubledGuests};
 use base::plural;
 use host::output::one_line;
@@ -365,6 +365,9 @@ impl Rules<'_> {
         if let Some(loss) = crate::headroom::unfit_loss(stat, facts) {
             self.raise(Code::NoRoomForRebuild, &loss.to_string());
         }
+        if let Some(cause) = facts.write_reserve.and_then(|reserve| reserve.shortage()) {
+            self.raise(Code::NoRoomForWrites, &cause);
+        }
         let may_accept = |cs: &&CsInfo| cs.status == CsStatus::Active && !cs.draining && cs.free_bytes > 0;
         let accepting = facts.accepting.unwrap_or_else(|| stat.cs.iter().filter(may_accept).count());
         let root = (facts.root_policy(stat), "/".to_string());
@@ -377,10 +380,14 @@ impl Rules<'_> {
             }
         }
         self.raise_for(Code::PolicyUnsatisfiable, "", unmet);
-        let uncodable = facts.encodings.iter().filter_map(|(encoding, domain, path)| {
-            Some(format!("{path}: {}", why_uncodable(*encoding, *domain, &stat.cs, facts)?))
+        let uncodable = facts.encodings.iter().filter_map(|(encoding, policy, path)| {
+            Some(format!("{path}: {}", why_uncodable(*encoding, policy, &stat.cs, facts)?))
         });
-        self.raise_for(Code::EncodingUnsatisfiable, "", uncodable.collect());
+        let without_tier = facts
+            .parity_tiers
+            .iter()
+            .filter_map(|(tier, path)| Some(format!("{path}: {}", why_no_parity_tier(*tier, &stat.cs)?)));
+        self.raise_for(Code::EncodingUnsatisfiable, "", uncodable.chain(without_tier).collect());
         let lead = format!("{} can take new chunks, too few for ", plural(accepting, "chunk server"));
         self.raise_for(Code::NewDataRefused, &lead, refused);
     }

@@ -10,6 +10,7 @@ use super::servers::registry::GRACE;
 use super::waiting::{Awaits, Deadline, Read, Request};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config, queries};
+use wire::coding::CodingRequest;
 use wire::cs_api::{CsReply, CsRequest};
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::usage::UsageRequest;
@@ -113,7 +114,7 @@ impl Master {
                     return self.await_reports(read.asker, request, read.deadline, cx);
                 }
                 UsageRequest::Space { file } => {
-                    self.limits.space(file, self.registry.servers(cx).fs_stat(), cx.state)
+                    self.limits.space(file, self.report(cx).fs_stat_at(file), cx.state)
                 }
                 UsageRequest::BusiestFiles => self.limits.busiest_files(cx),
                 UsageRequest::Report { .. } | UsageRequest::Account { .. } => {
@@ -202,8 +203,10 @@ impl Master {
             }
             // A new master would find too few servers for an encoding.
             MdsRequest::Coding(coding)
-                if **coding != wire::coding::CodingRequest::Stat
-                    && !read.deadline.is_over(cx.now())
+                if !matches!(
+                    **coding,
+                    CodingRequest::Stat | CodingRequest::Cost | CodingRequest::AtRest { .. }
+                ) && !read.deadline.is_over(cx.now())
                     && self.awaits_space(cx) =>
             {
                 return self.await_reports(read.asker, request, read.deadline, cx);

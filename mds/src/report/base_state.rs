@@ -2,9 +2,8 @@
 //! state and this one.
 
 use super::chunk_state::Surroundings;
-use crate::master::chunks::placement::{CsView, Deviation};
-use crate::state::{BaseRecord, Fragment, Liveness, NO_SERVER};
-use wire::attribute::Policy;
+use crate::master::chunks::placement::{BasePolicy, Deviation};
+use crate::state::{BaseRecord, ChunkView, Fragment, Liveness, NO_SERVER};
 use wire::mds_api::ChunkState;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,18 +18,21 @@ pub struct BaseCondition {
     pub is_short: bool,
 }
 
+/// Where the base of this chunk belongs.
+pub fn policy_of(record: &BaseRecord, view: &ChunkView, around: &Surroundings<'_>) -> BasePolicy {
+    BasePolicy::new(&view.policy, record.encoding(), (around.parity_tier)(view.chunk), &around.tiers)
+}
+
 impl BaseCondition {
-    pub fn of(record: &BaseRecord, policy: &Policy, around: &Surroundings<'_>) -> BaseCondition {
+    pub fn of(record: &BaseRecord, view: &ChunkView, around: &Surroundings<'_>) -> BaseCondition {
         let live = |fragment: &Fragment| {
             if fragment.cs == NO_SERVER { Liveness::Offline } else { (around.live)(fragment.cs) }
         };
         let up = record.spare(|fragment| live(fragment) == Liveness::Active);
         let good = record.spare(|fragment| live(fragment) == Liveness::Active && !fragment.is_damaged);
         let awaited = record.spare(|fragment| live(fragment) != Liveness::Offline && !fragment.is_damaged);
-        let set: Vec<&CsView> =
-            record.fragments.iter().filter_map(|fragment| around.servers.get(&fragment.cs)).collect();
-        let (deviation, all) =
-            (Deviation::of(&set, policy).within(&around.tiers, policy), i32::from(record.parity));
+        let deviation = policy_of(record, view, around).deviation(&record.holders(), around.servers);
+        let all = i32::from(record.parity);
         let state = match () {
             () if up < 0 => ChunkState::Offline,
             () if good <= 0 => ChunkState::Urgent,

@@ -28,6 +28,8 @@ pub struct Surroundings<'a> {
     pub has_gone: &'a dyn Fn(ChunkId) -> bool,
     /// The base that a coded chunk is read from. `Some(None)`: a recovery has not found it yet.
     pub base: &'a dyn Fn(ChunkId) -> Option<Option<BaseRecord>>,
+    /// The `parity-tier` of a coded chunk's base.
+    pub parity_tier: &'a dyn Fn(ChunkId) -> Option<u8>,
 }
 
 /// Chunk servers report new chunks every ten seconds.
@@ -74,8 +76,7 @@ pub struct Condition {
 impl Condition {
     pub fn of(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
         let own = Condition::of_replicas(view, around);
-        match (around.base)(view.chunk).map(|record| Some(BaseCondition::of(&record?, &view.policy, around)))
-        {
+        match (around.base)(view.chunk).map(|record| Some(BaseCondition::of(&record?, view, around))) {
             None => own,
             Some(None) => Condition { state: ChunkState::Offline, ..own },
             Some(Some(base)) => Condition {
@@ -220,6 +221,7 @@ mod tests {
             was_reported: &|_| true,
             has_gone: &|_| false,
             base: &|_| None,
+            parity_tier: &|_| None,
         };
         Condition::of(&view, &around)
     }

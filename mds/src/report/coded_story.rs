@@ -1,13 +1,13 @@
 //! `explain` of a chunk that has a base or is to get one: the sentences that [`super::story`] adds to those about its
 //! replicas.
 
-use super::base_state::BaseCondition;
+use super::base_state::{BaseCondition, policy_of};
 use super::coding::fragment_state;
 use super::story::{Teller, list};
 use crate::state::{BaseRecord, ChunkView, Link, Liveness, Stage, Wish, config, queries};
 use shards::{plural, plural_as};
 use wire::coding::FragmentState;
-use wire::{CsId, Epoch};
+use wire::{CsId, Epoch, Feature};
 
 /// An epoch for people. That of a chunk which has had a base counts from 2^31.
 pub fn epoch_text(epoch: Epoch) -> String {
@@ -68,8 +68,10 @@ fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
         0 => String::new(),
         _ => format!(", and longer, because writes have thawed it {}", plural(thaws, "time")),
     };
+    let when =
+        if state.level().has(Feature::Rebases) { "at an age of" } else { "when it was not written for" };
     told.next.push(format!(
-        "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed after {} s without writes \
+        "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed {when} {} s \
          (mds.encode.after){longer}. 'pstorage encode' seals it now.",
         state.cluster().config_number(config::ENCODE_AFTER_S)
     ));
@@ -101,6 +103,9 @@ fn stage(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<'_>,
             }
             Stage::Attaching => {
                 "The replicas give up the blocks that the base has, while all fragments are up."
+            }
+            Stage::Coded if state.chunks().coded().rebase_of(view.chunk).is_some() => {
+                "The chunk and its snapshots are getting a new base, which takes in what the overlay holds."
             }
             Stage::Coded if is_wanted => {
                 "The chunk stays coded, unless writes or discards replace much of the base."
@@ -137,9 +142,17 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
             encoding.fragments()
         ));
     }
-    let condition = BaseCondition::of(record, &view.policy, teller.around);
+    let condition = BaseCondition::of(record, view, teller.around);
     let deviation = condition.deviation;
-    if deviation.shared > 0 {
+    let policy = policy_of(record, view, teller.around);
+    let most = policy.data.most_per_domain();
+    if deviation.shared > 0 && most > 1 {
+        told.wrong.push(format!(
+            "The base has {} beyond the {most} that a failure domain ({}) may have.",
+            plural(deviation.shared, "fragment"),
+            view.policy.domain
+        ));
+    } else if deviation.shared > 0 {
         told.wrong.push(format!(
             "The base has {} in the same failure domain ({}) as another one: one failure can take both.",
             plural(deviation.shared, "fragment"),
@@ -148,7 +161,9 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
     }
     if deviation.other_tier > 0 {
         let number = plural(deviation.other_tier, "fragment");
-        told.wrong.push(format!("The base has {number} outside tier {}.", view.policy.tier));
+        let of_parity =
+            policy.parity_tier().map_or(String::new(), |tier| format!(" (tier {tier} for parity)"));
+        told.wrong.push(format!("The base has {number} outside tier {}{of_parity}.", view.policy.tier));
     }
     let moving =
         (link.base.0..).zip(&record.fragments).filter_map(|(id, fragment)| Some((id, fragment.next?)));
@@ -156,11 +171,9 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
     let mut next: Vec<String> =
         moving.map(|(id, to)| format!("Fragment {id} is being rebuilt on CS#{to}.")).collect();
     let is_unused = |cs: &CsId| record.fragments.iter().all(|fragment| fragment.cs != *cs);
-    let has_target = teller
-        .around
-        .servers
-        .values()
-        .any(|to| !to.leaving && live(to.cs) == Liveness::Active && is_unused(&to.cs));
+    let up = || teller.around.servers.values().filter(|view| live(view.cs) == Liveness::Active);
+    let targets = || up().filter(|to| !to.leaving && is_unused(&to.cs));
+    let beside = Vec::from_iter(up().filter(|view| !is_unused(&view.cs)));
     let is_awaited = good > needed && down.iter().all(|cs| live(*cs) == Liveness::Inactive)
         || down.iter().all(|cs| teller.state.cluster().in_maintenance(*cs));
     let sentence = match () {
@@ -184,10 +197,16 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
         () if !teller.may_place && good > needed => {
             Some("Too many hosts are offline (mds.wd.max_offline_cs_hosts): no fragment is rebuilt.".into())
         }
-        () if !has_target => Some(
+        () if targets().next().is_none() => Some(
             "Every chunk server that is up has a fragment of this base already: start or add another one."
                 .into(),
         ),
+        () if !targets().any(|to| policy.admits(to, &beside)) => Some(format!(
+            "Each failure domain ({}) with a further chunk server has its {} of this base already: start the servers that \
+             are down, or add one in another domain.",
+            view.policy.domain,
+            plural(most, "fragment")
+        )),
         () => Some(
             "The base is queued for a rebuild; those that can spare the fewest fragments come first.".into(),
         ),

@@ -1,7 +1,9 @@
 //! The coded chunks in figures: their stages, their fragments, and the space that they save.
 
 use super::Report;
-use crate::state::{BaseRecord, ChunkView, Fragment, Liveness, NO_SERVER, Refusal, Stage, State, queries};
+use crate::state::{
+    BaseRecord, ChunkView, Fragment, Link, Liveness, NO_SERVER, Refusal, Sealed, Stage, State, queries,
+};
 use shards::sorted::SortedSet;
 use wire::coding::{CodedChunk, CodingReply, CodingStage, CodingStat, FragmentInfo, FragmentState};
 use wire::extents::EXTENT_BYTES;
@@ -9,6 +11,23 @@ use wire::{ChunkId, FileId};
 
 fn bytes(extents: u32) -> u64 {
     u64::from(extents) * EXTENT_BYTES
+}
+
+/// The bytes of a base that its only chunk no longer reads. In doubt, the overlay has replaced data and added none.
+fn replaced_in(sealed: &Sealed, link: Link, state: &State) -> u64 {
+    if state.chunks().coded().users_of(link.base).nth(1).is_some() {
+        return 0;
+    }
+    let data_bytes = bytes(sealed.data_extents);
+    let visible_bytes = data_bytes * u64::from(link.usage.base_blocks) / u64::from(sealed.data_blocks.max(1));
+    data_bytes.saturating_sub(visible_bytes).max(bytes(link.usage.extents))
+}
+
+/// The same for any chunk.
+pub(super) fn replaced_bytes(chunk: ChunkId, state: &State) -> u64 {
+    let coded = state.chunks().coded();
+    let link = coded.base_link(chunk).filter(|link| link.stage == Stage::Coded);
+    link.and_then(|link| Some(replaced_in(coded.base(link.base)?.sealed.as_ref()?, link, state))).unwrap_or(0)
 }
 
 /// What one chunk adds to the figures. `counts_base` is asked whether its base has yet to be counted.
@@ -30,15 +49,8 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
         (0, 0)
     };
     let overlay_bytes = bytes(link.usage.extents);
-    // What one replica would hold without the base. In doubt, the overlay has replaced data and added none.
-    let plain_bytes = match state.chunks().coded().users_of(link.base).nth(1) {
-        Some(_) => data_bytes + overlay_bytes,
-        None => {
-            let visible =
-                data_bytes * u64::from(link.usage.base_blocks) / u64::from(sealed.data_blocks.max(1));
-            data_bytes.min(visible + overlay_bytes)
-        }
-    };
+    // What one replica would hold without the base.
+    let plain_bytes = data_bytes + overlay_bytes - replaced_in(sealed, link, state);
     let replicas = state.namespace().policy(view.file).map_or(view.policy.normal, |policy| policy.normal);
     let taken_bytes = stored_bytes + overlay_bytes * u64::from(view.policy.normal);
     let saved_bytes = (plain_bytes * u64::from(replicas)) as i64 - taken_bytes as i64;
@@ -47,10 +59,13 @@ fn stat_of(view: &ChunkView, state: &State, counts_base: &mut dyn FnMut(ChunkId)
 
 /// What one chunk adds to the figures of the cluster, where a base counts with its first coded chunk.
 pub(super) fn share_of_cluster(view: &ChunkView, state: &State) -> CodingStat {
-    let is_coded = |chunk: &ChunkId| {
-        state.chunks().coded().base_link(*chunk).is_some_and(|link| link.stage == Stage::Coded)
-    };
-    stat_of(view, state, &mut |base| state.chunks().coded().users_of(base).find(is_coded) == Some(view.chunk))
+    let coded = state.chunks().coded();
+    stat_of(view, state, &mut |base| {
+        let is_coded = |chunk: &ChunkId| {
+            coded.base_link(*chunk).is_some_and(|link| (link.base, link.stage) == (base, Stage::Coded))
+        };
+        coded.users_of(base).find(is_coded) == Some(view.chunk)
+    })
 }
 
 pub(super) fn fragment_state(
@@ -108,6 +123,7 @@ impl Report<'_, '_> {
             stage: match link.stage {
                 Stage::Sealing => CodingStage::Sealing,
                 Stage::Attaching => CodingStage::Attaching,
+                Stage::Coded if state.chunks().coded().rebase_of(chunk).is_some() => CodingStage::Rebasing,
                 Stage::Coded => CodingStage::Coded,
                 Stage::Thawing => CodingStage::Thawing,
                 Stage::Unconfirmed => CodingStage::Unconfirmed,

@@ -31,6 +31,8 @@ pub struct Counts {
     /// Chunks with several replicas in one failure domain.
     pub sharing: u64,
     pub coding: CodingStat,
+    /// The data in bases that no chunk reads any more.
+    pub replaced_bytes: u64,
     /// Chunks whose bases have too few fragments.
     pub lacking_fragments: Affected,
     /// Chunks that are healthy, but survive fewer failures than one of their files asks for.
@@ -98,6 +100,7 @@ impl Counting {
         self.pass.states.add(part.counts.states);
         self.pass.sharing += part.counts.sharing;
         self.pass.coding.add(part.counts.coding);
+        self.pass.replaced_bytes += part.counts.replaced_bytes;
         self.pass.copies_due += part.counts.copies_due;
         self.pass.copies_made = part.counts.copies_made;
         let Counts { lacking_fragments, underprotected, .. } = part.counts;
@@ -142,6 +145,7 @@ impl Report<'_, '_> {
                     coded.base_link(chunk).filter(|link| link.stage != crate::state::Stage::Sealing)?;
                 Some(coded.base(link.base).cloned())
             },
+            parity_tier: &|chunk| queries::parity_tier_of_base(self.cx.state, coded.base_link(chunk)?.base),
             was_reported: &|chunk| self.inventory.was_reported(chunk),
         })
     }
@@ -247,6 +251,7 @@ impl Report<'_, '_> {
                 counts.copies_due += super::due::copies_due(&view, &condition, around, self.cx.state);
                 counts.sharing += u64::from(condition.deviation.shared > 0);
                 counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
+                counts.replaced_bytes += super::coding::replaced_bytes(view.chunk, self.cx.state);
                 if condition.lacks_fragments {
                     counts.lacking_fragments.add(1, self.cx.state.chunks().files_of(view.chunk));
                 }

@@ -1,8 +1,10 @@
 //! How many replicas and fragments a chunk is yet to get, whether repair has queued it or not.
 
 use super::chunk_state::{Condition, Surroundings};
+use crate::master::chunks::placement;
 use crate::master::chunks::repair::Stage;
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, State};
+use shards::sorted::SortedMap;
 use wire::{CsId, Role};
 
 pub(super) fn copies_due(
@@ -14,7 +16,7 @@ pub(super) fn copies_due(
     let coded = state.chunks().coded();
     // Chunks that share a base share its rebuild.
     let base = coded.base_of(view.chunk).filter(|(base, _)| coded.users_of(*base).next() == Some(view.chunk));
-    (replicas(view, condition, around) + base.map_or(0, |(_, record)| fragments(record, around))) as u64
+    (replicas(view, condition, around) + base.map_or(0, |(_, record)| fragments(record, view, around))) as u64
 }
 
 /// Whether a server keeps its data, or is waited for.
@@ -31,13 +33,23 @@ fn replicas(view: &ChunkView, condition: &Condition, around: &Surroundings<'_>) 
     usize::from(view.policy.normal).saturating_sub(staying)
 }
 
-fn fragments(record: &BaseRecord, around: &Surroundings<'_>) -> usize {
+fn fragments(record: &BaseRecord, view: &ChunkView, around: &Surroundings<'_>) -> usize {
     let is_up = |cs: CsId| cs != NO_SERVER && (around.live)(cs) == Liveness::Active;
     let staying = record.fragments.iter().filter(|fragment| stays(fragment.cs, around)).count();
     if staying == record.fragments.len() || record.sealed.is_none() || record.spare(|f| is_up(f.cs)) < 0 {
         return 0;
     }
-    // No server takes two fragments of a base.
-    let places = around.servers.keys().filter(|cs| stays(**cs, around)).take(record.fragments.len());
-    places.count().saturating_sub(staying)
+    // No server takes two fragments of a base, and no failure domain more than `per-domain`.
+    let policy = view.policy.for_fragments(record.parity);
+    let mut places = 0;
+    let mut counts = SortedMap::<_, usize>::new();
+    for server in around.servers.values().filter(|server| stays(server.cs, around)) {
+        let count = counts.entry(placement::domain_of(server, policy.domain)).or_default();
+        *count += 1;
+        places += usize::from(!policy.is_capped() || *count <= policy.most_per_domain());
+        if places == record.fragments.len() {
+            break;
+        }
+    }
+    places.saturating_sub(staying)
 }

@@ -10,10 +10,11 @@ use crate::master::cluster::upgrade;
 use crate::state::{Site, config, queries, room_of};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
+use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
-use wire::property::ENCODING;
+use wire::property::{ENCODING, PARITY_TIER};
 use wire::{CsId, Feature, FileId, MdsId, NodeId};
 
 impl Report<'_, '_> {
@@ -58,6 +59,7 @@ impl Report<'_, '_> {
         // The reason may name a file.
         let failed_snapshots =
             self.schedules.failures().map(|(file, why)| (file, shows_paths.then(|| why.into())));
+        let encodings = self.encodings(shows_paths);
         Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -112,7 +114,9 @@ impl Report<'_, '_> {
             files_lacking_fragments: names(counts.lacking_fragments),
             underprotected_chunks: counts.underprotected.chunks,
             underprotected_files: names(counts.underprotected),
-            encodings: self.encodings(shows_paths),
+            write_reserve: self.write_reserve(&encodings, &views),
+            encodings,
+            parity_tiers: self.parity_tiers(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             quarantined: self.quarantined(shows_paths),
             lost_guests: self.lost_guests(shows_paths),
@@ -184,8 +188,24 @@ impl Report<'_, '_> {
         if shows_paths { self.cx.state.path_of(file) } else { format!("file {file}") }
     }
 
-    /// Each pair of an encoding and a failure domain that is set, with an example.
-    pub fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, FailureDomain, String)> {
+    /// Each `parity-tier` that is set, with an example.
+    fn parity_tiers(&self, shows_paths: bool) -> Vec<(u8, String)> {
+        let state = self.cx.state;
+        let mut found: Vec<(u8, String)> = Vec::new();
+        for (file, value) in state.namespace().properties().files_with(PARITY_TIER) {
+            if let Ok(tier) = value.parse()
+                && found.iter().all(|(known, _)| *known != tier)
+                && !state.snapshots().is_frozen(file)
+                && state.namespace().named_policy(file).is_some()
+            {
+                found.push((tier, self.name(file, shows_paths)));
+            }
+        }
+        found
+    }
+
+    /// Each pair of an encoding and a policy that is set, with an example.
+    pub fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, Policy, String)> {
         let (state, mut found) = (self.cx.state, Vec::new());
         for (file, value) in state
             .namespace()
@@ -195,9 +215,9 @@ impl Report<'_, '_> {
         {
             if let (Ok(encoding), Some(policy)) =
                 (Encoding::parse(value), state.namespace().named_policy(file))
-                && found.iter().all(|(known, domain, _)| (*known, *domain) != (encoding, policy.domain))
+                && found.iter().all(|(known, its, _)| (*known, *its) != (encoding, policy))
             {
-                found.push((encoding, policy.domain, self.name(file, shows_paths)));
+                found.push((encoding, policy, self.name(file, shows_paths)));
             }
         }
         found

@@ -57,12 +57,17 @@ impl<'a> ProtectionCheck<'a> {
             checked.push((policy, min_parity));
             let domain = policy.domain;
             let spare_domains = policy.domains_for(policy.normal.into()).saturating_sub(1) as u8;
-            let of_replicas = (spare_domains, survived(view.in_sync(), 1, domain, servers));
-            let of_base = base.map(|base| {
+            let of_replicas = (domain, spare_domains, survived(view.in_sync(), 1, domain, servers));
+            let of_base = base.into_iter().flat_map(|base| {
                 let holders = base.fragments.iter().map(|fragment| fragment.cs);
-                (min_parity, survived(holders, base.encoding().data.into(), domain, servers))
+                let domains = survived(holders, base.encoding().data.into(), domain, servers);
+                [
+                    (domain, policy.domains_survived(min_parity), domains),
+                    (FailureDomain::Disk, min_parity, base.parity),
+                ]
             });
-            if let Some((wanted, survived)) = of_base.into_iter().chain([of_replicas]).find(|(w, s)| s < w) {
+            let mut all = of_base.chain([of_replicas]);
+            if let Some((domain, wanted, survived)) = all.find(|(_, wanted, survived)| survived < wanted) {
                 return Some(Shortfall { file, domain, wanted, survived });
             }
         }

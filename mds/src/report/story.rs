@@ -415,6 +415,7 @@ mod tests {
                 was_reported: &|_| true,
                 has_gone: &|_| false,
                 base: &|_| None,
+                parity_tier: &|_| None,
             };
             let teller = Teller {
                 state: &state,

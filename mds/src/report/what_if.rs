@@ -4,7 +4,9 @@
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 
 use super::space::allocatable_bytes;
-use crate::master::chunks::placement::{Availability, CsView, Deviation, Missing, Pool, is_forbidden};
+use crate::master::chunks::placement::{
+    Availability, BasePolicy, CsView, Deviation, Missing, Pool, is_forbidden,
+};
 use crate::master::cluster::copy_rates::{CopyRates, replica_bytes};
 use crate::master::servers::{Margin, Servers, members};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config, queries};
@@ -18,12 +20,15 @@ use wire::mds_api::{
 use wire::{ChunkId, CsId, FileId, Status};
 
 /// The work of one request, some ms. A chunk and each of its files count 1.
-const PAGE_WORK: u64 = 16_384;
+pub(super) const PAGE_WORK: u64 = 16_384;
 const PLACEMENT_WORK: u64 = 16;
 
 pub fn answer(request: &WhatIfRequest, servers: Servers<'_>, rates: &CopyRates) -> Result<MdsReply, Refusal> {
     let reply = match request {
         WhatIfRequest::Plan(plan) => WhatIfReply::Page(Planner::new(plan, servers)?.page(plan.after)),
+        WhatIfRequest::Saving(plan) => {
+            WhatIfReply::Saving(Box::new(super::saving::page(plan, servers.state)?))
+        }
         WhatIfRequest::Rates => WhatIfReply::Rates(rates.measured()),
         WhatIfRequest::Paths(files) => {
             let paths = files.iter().take(MAX_WHAT_IF_PATHS).map(|file| {
@@ -150,6 +155,7 @@ impl<'a> Planner<'a> {
             let of_base = state.chunks().coded().base_of(view.chunk).and_then(|(base, record)| {
                 // Chunks that share a base share its rebuild.
                 self.plan_base(
+                    base,
                     record,
                     &view.policy,
                     state.chunks().coded().users_of(base).next() == Some(view.chunk),
@@ -198,14 +204,10 @@ impl<'a> Planner<'a> {
         let mut set: Vec<CsId> = all.iter().copied().filter(|cs| self.stays(*cs)).collect();
         let like = all.iter().copied().find(|cs| !self.stays(*cs)).unwrap_or(source);
         let bytes = replica_bytes(like, self.servers);
-        self.rebuild(
-            &mut set,
-            &view.policy,
-            view.policy.normal.into(),
-            view.policy.minimum.into(),
-            &[source],
-            bytes,
-        );
+        let normal = usize::from(view.policy.normal);
+        let missing = vec![view.policy; normal.saturating_sub(set.len())];
+        self.rebuild(&mut set, &missing, normal, view.policy.minimum.into(), &[source], bytes);
+        self.separate(&mut set, &view.policy, &[source], bytes);
         let is_enough = |count: usize| count >= view.policy.minimum.into();
         let is_up = |cs: &CsId| self.outlook(*cs) == Outlook::Up;
         match is_enough(set.iter().copied().filter(is_up).count()) {
@@ -215,7 +217,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn plan_base(&mut self, record: &BaseRecord, policy: &Policy, rebuilds: bool) -> Option<Fate> {
+    fn plan_base(
+        &mut self,
+        base: ChunkId,
+        record: &BaseRecord,
+        policy: &Policy,
+        rebuilds: bool,
+    ) -> Option<Fate> {
         let sealed = record.sealed.as_ref()?;
         let whole =
             || record.fragments.iter().filter(|fragment| !fragment.is_damaged).map(|fragment| fragment.cs);
@@ -226,37 +234,35 @@ impl<'a> Planner<'a> {
             return Some(if is_lost { Fate::Lost } else { Fate::Unavailable });
         }
         if rebuilds {
-            let width = record.fragments.len();
-            let mut set =
-                record.fragments.iter().map(|fragment| fragment.cs).filter(|cs| self.stays(*cs)).collect();
-            self.rebuild(
-                &mut set,
-                policy,
-                width,
-                needed + 1,
-                &sources,
-                u64::from(sealed.stored_extents) * EXTENT_BYTES / width as u64,
-            );
+            let parity_tier = queries::parity_tier_of_base(self.servers.state, base);
+            let policy = BasePolicy::new(policy, record.encoding(), parity_tier, &self.pool.tiers());
+            let holders = record.holders();
+            let missing = (0..holders.len()).filter(|nth| !self.stays(holders[*nth]));
+            let missing: Vec<Policy> = missing.map(|nth| policy.of_fragment(nth)).collect();
+            let mut set = holders.iter().copied().filter(|cs| self.stays(*cs)).collect();
+            let bytes = u64::from(sealed.stored_extents) * EXTENT_BYTES / holders.len() as u64;
+            self.rebuild(&mut set, &missing, policy.copyset_width(), needed + 1, &sources, bytes);
+            self.separate(&mut set, &policy.data, &sources, bytes);
         }
         None
     }
 
-    /// Adds servers to a set until it has `width`. Then moves those that share a failure domain, if there are better places.
+    /// Adds a server to a set for each of the `missing` replicas or fragments, by its policy.
     fn rebuild(
         &mut self,
         set: &mut Vec<CsId>,
-        policy: &Policy,
+        missing: &[Policy],
         width: usize,
         minimum: usize,
         sources: &[CsId],
         bytes: u64,
     ) {
-        while set.len() < width {
+        for (done, policy) in missing.iter().enumerate() {
             self.work += PLACEMENT_WORK;
             let random = &mut || splitmix(&mut self.seed);
             let beside = &self.pool.views(set);
-            let missing = Missing { policy, width, beside, is_below_minimum: set.len() < minimum, bytes };
-            let Some(to) = missing.place(&self.pool, &|_| true, random) else {
+            let next = Missing { policy, width, beside, is_below_minimum: set.len() < minimum, bytes };
+            let Some(to) = next.place(&self.pool, &|_| true, random) else {
                 let has_other = self.pool.servers().values().any(|view| {
                     self.pool.is_well(view) && !set.contains(&view.cs) && !is_forbidden(view, beside, policy)
                 });
@@ -265,12 +271,16 @@ impl<'a> Planner<'a> {
                 } else {
                     &mut self.page.without_server_bytes
                 };
-                *sum += (width - set.len()) as u64 * bytes.max(1);
+                *sum += (missing.len() - done) as u64 * bytes.max(1);
                 break;
             };
             self.copy(sources, to, bytes);
             set.push(to);
         }
+    }
+
+    /// Moves the members of a set that share a failure domain, if there are better places.
+    fn separate(&mut self, set: &mut Vec<CsId>, policy: &Policy, sources: &[CsId], bytes: u64) {
         while self.shared(set, policy) > 0 {
             self.work += PLACEMENT_WORK;
             let random = &mut || splitmix(&mut self.seed);

@@ -309,7 +309,7 @@ impl State {
             Internal::StillLost { chunk, epoch, lost } => {
                 ops::replace_lost(tables.chunks, tables.cluster, now, *chunk, *epoch, lost, tables.effects)
             }
-            Internal::Coding(op) => ops::coding_op(tables, op),
+            Internal::Coding(op) => ops::coding_op(tables, now, op),
             Internal::Salvage(op) => ops::salvage_op(tables, now, op)?,
             Internal::Recovery(step) => ops::recovery_step(tables, now, step)?,
 

@@ -26,7 +26,9 @@ pub const SCRUB_PERIOD_HOURS: &str = "cs.scrub.period";
 pub const ARCHIVE_COPIES: &str = "mds.archive.copies";
 pub const BACKUP_MAX_AGE_HOURS: &str = "mds.backup.max_age";
 pub const ENCODE_AFTER_S: &str = "mds.encode.after";
+pub const ENCODE_DAILY_WRITES_PERCENT: &str = "mds.encode.daily_writes";
 pub const ENCODE_MIN_SIZE_MB: &str = "mds.encode.min_size";
+pub const ENCODE_RESERVE_PERCENT: &str = "mds.encode.reserve";
 
 pub(super) struct Key {
     pub name: &'static str,
@@ -149,7 +151,16 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 31_536_000,
         unit: "seconds",
-        meaning: "A chunk of a file with an encoding is sealed when nothing was written to it for this long.",
+        meaning: "A chunk of a file with an encoding is sealed at this age, and keeps a base at least this long.",
+    },
+    Key {
+        name: ENCODE_DAILY_WRITES_PERCENT,
+        level: FeatureLevel::L9,
+        default: 10,
+        least: 0,
+        most: 1000,
+        unit: "percent, 0 = off",
+        meaning: "Erasure coding writes at most this share of a chunk server's capacity in a day.",
     },
     Key {
         name: ENCODE_MIN_SIZE_MB,
@@ -159,6 +170,15 @@ pub(super) const KEYS: &[Key] = &[
         most: 128,
         unit: "MB",
         meaning: "A chunk with less data stays replicated: its fragments would save no space.",
+    },
+    Key {
+        name: ENCODE_RESERVE_PERCENT,
+        level: FeatureLevel::L9,
+        default: 10,
+        least: 0,
+        most: 100,
+        unit: "percent",
+        meaning: "'health' warns unless replicas of this share of the coded data would fit. 0: it never does.",
     },
     Key {
         name: COPIES_FROM_SHARD,

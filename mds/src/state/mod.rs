@@ -49,8 +49,8 @@ pub mod tests;
 
 pub use answer::{Changes, ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::{
-    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Sealed,
-    Stage, StoredCount, Totals, Usage, chunks_behind,
+    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Rebase,
+    Sealed, Stage, StoredCount, Totals, Usage, chunks_behind,
 };
 pub use cluster::{
     Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, Seat, SeatChange, ServerId,

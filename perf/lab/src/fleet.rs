@@ -1,5 +1,5 @@
 //! Many chunk servers without stores, and one client, as one node. They say to the master what real ones do when idle,
-//! and confirm its forks, deletions and counts. The program `growth` has this file too.
+//! and confirm its forks, deletions, counts and conversions. The program `growth` has this file too.
 
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Event, Io, Node, TimerId};
@@ -7,6 +7,9 @@ use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 use wire::auth::Credentials;
+use wire::coding::{
+    Base, BlockSet, CodingCommand, CodingReport, Conversion, Geometry, JobEnd, Measurement, OverlayUsage,
+};
 use wire::cs_api::{CsCommand, CsReply, CsRequest, ShardHeartbeat, Space};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
@@ -20,6 +23,10 @@ const HOSTS_OF_RACK: u32 = 10;
 const SPACE: Space = Space { total_bytes: 1 << 40, free_bytes: 1 << 40, shared_bytes: 0, chunks: 0 };
 
 const COUNT: ChunkCount = ChunkCount { held: 8, written: 1, released: 1 };
+
+/// Of a chunk that is coded: it is full, and has so much in its overlay that a rebase pays.
+const DATA_EXTENTS: u32 = 1024;
+const OVERLAY_EXTENTS: u32 = 128;
 
 pub enum Order {
     Ask(Box<MdsRequest>),
@@ -39,6 +46,8 @@ struct Shard {
     heartbeat: ShardHeartbeat,
     is_vouched: bool,
     counts: Counts,
+    /// The last base that a chunk was attached to, which stands for the header of each.
+    base: Option<Base>,
 }
 
 /// What a shard has to report of its chunks.
@@ -64,12 +73,57 @@ impl Counts {
 }
 
 impl Shard {
+    fn answer(&mut self, command: CodingCommand) -> CodingReport {
+        match command {
+            CodingCommand::Survey(chunks) => {
+                CodingReport::Surveyed(chunks.into_iter().map(|chunk| (chunk, Sequence(0))).collect())
+            }
+            CodingCommand::Convert { job, conversion, .. } => {
+                CodingReport::Ended { job, end: self.convert(conversion) }
+            }
+            CodingCommand::Rebuild { job, .. } => {
+                CodingReport::Ended { job, end: JobEnd::Rebuilt { blocks: 0 } }
+            }
+        }
+    }
+
+    fn convert(&mut self, conversion: Conversion) -> JobEnd {
+        let blocks = 16 * DATA_EXTENTS;
+        let mut extents = OVERLAY_EXTENTS;
+        match conversion {
+            Conversion::Seal { base, encoding, .. } => {
+                return JobEnd::Sealed(Base {
+                    id: base,
+                    geometry: Geometry::new(encoding, blocks),
+                    data_blocks: blocks,
+                    data_extents: DATA_EXTENTS,
+                    stored_extents: DATA_EXTENTS * encoding.fragments() as u32 / u32::from(encoding.data),
+                    digests: vec![0; encoding.fragments()],
+                });
+            }
+            Conversion::Attach(placed) => self.base = Some(placed.base),
+            Conversion::Rebase(change) => (self.base, extents) = (Some(change.to.base), 0),
+            Conversion::Measure => {}
+            other => return JobEnd::Failed(format!("a stand-in can't do {other:?}")),
+        }
+        JobEnd::Counted(Box::new(Measurement {
+            base: self.base.clone(),
+            usage: OverlayUsage { extents, base_blocks: blocks - extents },
+            data_extents: DATA_EXTENTS,
+            equal: BlockSet::default(),
+        }))
+    }
+
     fn obey(&mut self, command: CsCommand, io: &mut dyn Io) {
         let forks = match command {
             CsCommand::Fork { to, .. } => vec![to],
             CsCommand::NewChunks(new) => new.forks.into_iter().map(|(_, to)| to).collect(),
             CsCommand::Delete { chunks } => {
                 return tell(io, self.dialer.conn(), &CsRequest::Deleted { chunks });
+            }
+            CsCommand::Coding(command) => {
+                let report = CsRequest::Coding(Box::new(self.answer(*command)));
+                return tell(io, self.dialer.conn(), &report);
             }
             CsCommand::ReportCounts => return self.counts.is_wanted = true,
             _ => return,
@@ -131,7 +185,7 @@ impl Fleet {
             conns.push(dialer.conn());
             self.shards.insert(
                 dialer.conn(),
-                Shard { dialer, server, heartbeat, is_vouched: false, counts: Counts::default() },
+                Shard { dialer, server, heartbeat, is_vouched: false, counts: Counts::default(), base: None },
             );
         }
         self.servers.push((cs, conns));

@@ -31,6 +31,8 @@ pub enum Sabotage {
     LeadFlaps,
     /// While a room is down, the other one gets more replicas than `per-domain` allows.
     FillSurvivingRoom,
+    /// A failure domain gets as many fragments as `per-domain` allows, even if the base can't lose that many.
+    FragmentsBeyondParity,
     /// A client reads from the other room as readily as from its own.
     ReadAcrossRooms,
     /// The lead stays in the other room if the writer's host has no replica.
@@ -245,8 +247,14 @@ pub enum Sabotage {
     ConvertOverWrites,
     /// Attaching discards blocks of the overlay without comparing them with the base.
     TrimUnequal,
+    /// A rebase names the new base in the header before it has copied the blocks that differ there.
+    NameBaseBeforeCopy,
+    /// The old base is freed when the first chunk has left it, although its snapshots have not.
+    FreeOldBaseEarly,
     /// Blocks of a fragment are not compared with the table of the base.
     TrustAnyFragment,
+    /// The blocks of a compressed group that can't be unpacked are returned as zeros.
+    HideLostGroups,
     /// The master has chunks deleted before the entry that frees them is archived.
     DeleteBeforeArchived,
     /// The archive lacks some entries of the log.

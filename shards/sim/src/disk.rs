@@ -85,6 +85,7 @@ pub struct VirtualDisk {
     last_version: u64,
     /// A write or sync has started or completed since [`VirtualDisk::take_changed`].
     changed: bool,
+    reads: u64,
     capacity_bytes: u64,
     faults: Faults,
 }
@@ -98,6 +99,7 @@ impl Default for VirtualDisk {
             next_ticket: 1,
             last_version: 0,
             changed: false,
+            reads: 0,
             capacity_bytes: 64 << 30,
             faults: Faults::default(),
         }
@@ -121,6 +123,11 @@ impl VirtualDisk {
     /// For tests that crash at every write.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
+    }
+
+    /// The read requests that have started.
+    pub fn reads(&self) -> u64 {
+        self.reads
     }
 
     /// Flips one bit of a file (or blob), like a decaying disk. Returns whether the file exists.
@@ -281,6 +288,7 @@ impl VirtualDisk {
         };
         let effect = self.faults.due(on, path, range);
         self.changed |= on != FaultOn::Read;
+        self.reads += u64::from(on == FaultOn::Read);
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         self.in_flight.insert(ticket, InFlight { op, effect, covers: self.last_version });

@@ -150,9 +150,11 @@ impl Cluster {
             })?;
             // Chunks that are healthy may have replicas that are on their way out.
             let maps = self.maps()?;
+            // An overlay survives as many failures as its base.
+            let of_overlays = self.shape.encoding.map_or(0, |encoding| usize::from(encoding.parity) + 1);
             let settled = |map: &ChunkMap| {
                 let replicas = &map.grant.replicas;
-                replicas.len() == REPLICAS && replicas.iter().all(|r| r.role == Role::InSync)
+                replicas.len() == REPLICAS.max(of_overlays) && replicas.iter().all(|r| r.role == Role::InSync)
             };
             let Some(unsettled) = maps.iter().find(|map| !settled(map)) else { return Ok(()) };
             if self.world.now() > until {

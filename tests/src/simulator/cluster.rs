@@ -65,6 +65,8 @@ pub struct Cluster {
     pub(super) images: Option<super::coding::Work>,
     pub(super) coded: super::coding::Observed,
     pub(super) has_punched_fragments: bool,
+    /// The chunk servers have no read cache, and room for all map pages. Their disks then get no other reads than for data.
+    pub(super) reads_only_data: bool,
     /// Chunks of each file, by their place in it.
     chunks: Vec<Vec<ChunkId>>,
     /// What the administrator asked for and has no answer to yet.
@@ -187,6 +189,7 @@ impl Cluster {
             images: None,
             coded: Default::default(),
             has_punched_fragments: false,
+            reads_only_data: false,
             watch: Watch::default(),
             consistency: Consistency::default(),
             disaster: Default::default(),
@@ -380,13 +383,13 @@ impl Cluster {
                 capacity_bytes: self.shard_capacity_bytes,
                 data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
-                map_cache_bytes: 20 << 10,
+                map_cache_bytes: if self.reads_only_data { 4 << 20 } else { 20 << 10 },
                 map_copy_path: (n % 4 == 2).then(|| format!("ssd/{shard}.maps")),
                 // Little, so that blocks wait in the journal alone.
                 overlay_bytes: 256 << 10,
                 is_flash: [Some(false), Some(true), None][n % 3],
                 // On half of the servers, so that both ways are gone.
-                cache: (n % 2 == 0).then(|| engine::cache::CacheConfig {
+                cache: (n % 2 == 0 && !self.reads_only_data).then(|| engine::cache::CacheConfig {
                     path: format!("ssd/{shard}.cache"),
                     bytes: 4 << 20,
                     id: [shard as u8; 16],

@@ -60,6 +60,7 @@ mod shared_pages;
 mod sharers;
 mod shrink;
 mod sites;
+mod small_clusters;
 mod small_files;
 mod snapshots;
 mod space;

@@ -26,6 +26,7 @@ const WHILE_RUNNING: &str = "
     pstorage encode /NAME
     pstorage explain /NAME/NAME
     pstorage what-if --lose 127.0.0.1 --add 1G
+    pstorage what-if --encoding 2+1
     pstorage trace /NAME/NAME
     pstorage trace --slow
     pstorage revoke /NAME/NAME

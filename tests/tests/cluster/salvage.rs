@@ -1,6 +1,7 @@
 //! `pstorage salvage`: stale replicas, holes, damaged blocks and coded chunks; and servers that return afterwards.
 
 use crate::common::{Cluster, Running, pattern, read, run_command, wait_until, write_synced};
+use pstorage_tests::processes::compressible;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -208,8 +209,18 @@ fn blocks_come_from_several_stale_replicas_and_newer_data_that_returns_is_kept()
 
 #[test]
 fn a_coded_chunk_keeps_its_overlay_and_what_its_fragments_still_have() {
-    let (c, mut image) = (cluster("salvage-coded", 4), pattern(1, 2048));
-    c.admin(&["set-attr", "/", "chunk-size=8M", "replicas=4:1"]);
+    salvage_coded_chunk("none");
+}
+
+#[test]
+fn a_compressed_chunk_does_so_too() {
+    salvage_coded_chunk("lz4");
+}
+
+fn salvage_coded_chunk(compression: &str) {
+    let c = cluster(&format!("salvage-coded-{compression}"), 4);
+    let mut image = compressible(1, 2048);
+    c.admin(&["set-attr", "/", "chunk-size=8M", "replicas=4:1", &format!("compression={compression}")]);
     c.admin(&["set-config", "mds.wd.offline_tout=3000", "mds.wd.max_offline_cs_hosts=10"]);
     write_synced(&c.mnt("disk"), &image);
     c.admin(&["set-attr", "/disk", "encoding=2+1"]);

@@ -1,5 +1,6 @@
 //! Erasure coding under faults. `simulator --coding` runs more seeds.
 
+use pstorage_tests::simulator::coding::{REBASE_SEEDS, snapshots_are_rebased};
 use pstorage_tests::simulator::{Options, all_cores, campaign, run};
 
 const SEEDS: u64 = 60;
@@ -14,9 +15,9 @@ fn coding_seeds_hold() {
     }
     #[rustfmt::skip]
     let expected = [
-        "seals", "attaches", "thaws", "rebuilds", "decoded blocks", "direct reads", "clones", "snapshots", "servers lost",
+        "seals", "attaches", "rebases", "thaws", "rebuilds", "decoded blocks", "direct reads", "clones", "snapshots", "servers lost",
         "fragments that lose blocks", "runs with a shared base", "runs that thaw by overwriting", "recoveries",
-        "forced quorums", "reads refused beyond M losses",
+        "forced quorums", "reads refused beyond M losses", "unpacked blocks",
     ];
     for what in expected {
         assert!(totals.sum.coding.get(what).is_some_and(|count| *count > 0), "no {what}: {totals}");
@@ -31,5 +32,12 @@ fn a_coding_seed_is_one_run() {
         let [first, again] =
             [(); 2].map(|()| run(seed, &options).unwrap_or_else(|failure| panic!("{failure}")));
         assert_eq!((first.trace, first.events), (again.trace, again.events), "seed {seed}");
+    }
+}
+
+#[test]
+fn servers_are_lost_at_each_step_of_a_rebase() {
+    for seed in 1..=REBASE_SEEDS {
+        snapshots_are_rebased(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }

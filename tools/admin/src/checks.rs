@@ -6,6 +6,7 @@ use health::Code;
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use wire::attribute::Policy;
 use wire::auth::Credentials;
 use wire::coding::EncodingInUse;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health, HealthCondition, HealthSeverity};
@@ -18,12 +19,17 @@ const SLOWER_TIMES: u32 = 10;
 const SLOW_US: u32 = 10_000;
 
 /// Is there a failure domain in which to rebuild fragments? With too few for all of them, a health condition is raised.
-pub fn spare_for_fragments(stat: &ClusterStat, in_use: &EncodingInUse) -> Option<Finding> {
+pub fn spare_for_fragments(stat: &ClusterStat, in_use: &EncodingInUse, policy: &Policy) -> Option<Finding> {
     let &EncodingInUse { encoding, domain: kind, ref path } = in_use;
     let name = "encoding";
-    let places = there(stat).map(|cs| domain_of(cs, kind)).collect::<BTreeSet<_>>().len();
-    let found = format!("{} for encoding={encoding} in {path}", plural(places, &kind.to_string()));
-    if places.checked_sub(encoding.fragments())? > 0 {
+    let most = Policy { domain: kind, ..*policy }.for_fragments(encoding.parity).most_per_domain();
+    let mut shares = BTreeMap::new();
+    for cs in there(stat) {
+        let share = shares.entry(domain_of(cs, kind)).or_insert(0);
+        *share = most.min(*share + 1);
+    }
+    let found = format!("{} for encoding={encoding} in {path}", plural(shares.len(), &kind.to_string()));
+    if shares.values().sum::<usize>().checked_sub(encoding.fragments())? >= *shares.values().max()? {
         return Some(Finding::ok(name, "", found));
     }
     let found = format!("{found}: if one fails, there is no spare on which to rebuild its fragments");
@@ -101,7 +107,7 @@ fn check_of(condition: &HealthCondition) -> &'static str {
             | ChunksMisplaced | FragmentsLost,
         ) => "chunks",
         Some(NoRoomForRebuild) => "room for repair",
-        Some(NoSpace) => "free space",
+        Some(NoSpace | NoRoomForWrites) => "free space",
         Some(LicenseGrace | LicenseInvalid) => "license",
         _ => "health",
     }

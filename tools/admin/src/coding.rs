@@ -6,6 +6,7 @@ use crate::{Error, Result};
 use shards::plural;
 use wire::coding::{
     CodedChunk, CodingReply, CodingRequest, CodingStat, DESCRIBED_CHUNKS, Encoding, EncodingInUse, Progress,
+    SpaceCost,
 };
 use wire::mds_api::{ClusterStat, MdsReply, MdsRequest};
 use wire::{ChunkId, Feature, FileId};
@@ -26,6 +27,26 @@ pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
         Ok(CodingReply::Stat(stat)) if !stat.is_empty() => Some(stat),
         _ => None,
     }
+}
+
+/// Of the cluster. `None` without data, or if the master does not tell.
+pub fn cost(link: &mut MdsLink) -> Option<SpaceCost> {
+    if !link.stamp().level.has(Feature::SpaceCosts) {
+        return None;
+    }
+    match ask(link, CodingRequest::Cost) {
+        Ok(CodingReply::Cost(cost)) if cost.data_bytes > 0 => Some(cost),
+        _ => None,
+    }
+}
+
+/// Such as `Cost: 1.62 raw bytes for each byte (1.6TB for 1.0TB); 2.0TB more would fit at that cost`.
+pub fn cost_line(cost: &SpaceCost) -> String {
+    let [raw, data, available] = [cost.raw_bytes, cost.data_bytes, cost.available_bytes].map(human);
+    let per_byte = cost.per_byte().unwrap_or(0.0);
+    format!(
+        "Cost: {per_byte:.2} raw bytes for each byte ({raw} for {data}); {available} more would fit at that cost"
+    )
 }
 
 /// The answer to Encode or Progress.

@@ -4,7 +4,7 @@ use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::Feature;
-use wire::coding::CodingStat;
+use wire::coding::{CodingStat, SpaceCost};
 use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, Outage, Overview, mds_to_try};
 use wire::usage::{BusyFile, UsageReply, UsageRequest};
 
@@ -18,6 +18,7 @@ pub struct News {
     pub files: Vec<BusyFile>,
     /// `None` if no chunk is coded.
     pub coding: Option<CodingStat>,
+    pub cost: Option<SpaceCost>,
     /// Only from [`Watch::look_at_files_too`].
     pub sites: Option<wire::mds_api::SitesStat>,
 }
@@ -50,6 +51,7 @@ impl Watch {
                     files: Vec::new(),
                     outage: None,
                     coding: None,
+                    cost: None,
                     sites: None,
                 };
             }
@@ -67,6 +69,7 @@ impl Watch {
             events: self.new_events(),
             files: Vec::new(),
             coding,
+            cost: coding.and_then(|_| crate::coding::cost(&mut self.link)),
             sites: None,
         }
     }

@@ -70,7 +70,16 @@ pub fn health(stat: &ClusterStat) -> wire::mds_api::Health {
 /// What a poll of a made-up cluster returns.
 pub fn news(stat: crate::Result<Box<ClusterStat>>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
     let health = stat.as_deref().map_or_else(|why| health::without_master(why.to_string()), health);
-    crate::poll::News { stat, health, outage: None, events, files: Vec::new(), coding: None, sites: None }
+    crate::poll::News {
+        stat,
+        health,
+        outage: None,
+        events,
+        files: Vec::new(),
+        coding: None,
+        cost: None,
+        sites: None,
+    }
 }
 
 /// An error with this message.

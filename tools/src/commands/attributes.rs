@@ -1,5 +1,6 @@
 //! `set-attr`, `get-attr`. Paths are those inside the cluster.
 
+use super::encodings::{self, check_encoding, encoding_of, note_hot_data, warn_of_parity_tier};
 use super::explain::states;
 use super::properties;
 use crate::mds_link::MdsLink;
@@ -12,7 +13,7 @@ use wire::attribute::{Attribute, PER_DOMAIN, Policy};
 use wire::coding::{CodingRequest, CodingStat, Encoding};
 use wire::encryption::ENCRYPTION_KEY;
 use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest};
-use wire::property::ENCODING;
+use wire::property::{AUTO, ENCODING, PARITY_TIER};
 use wire::{Feature, FileId};
 
 /// Most directories in one request that changes everything below them.
@@ -89,17 +90,44 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     if wanted.1 != attr.chunk_bytes && chunks_of(&mut link, &attr)?.is_some_and(has_data) {
         return Err(format!("{path}: the chunk size of a file with data can't change. Nothing was changed"));
     }
-    let typed = changes.iter().rev().find_map(properties::Change::encoding).map(str::to_string);
-    if typed.is_some() && link.has_answered_below(Feature::ErasureCoding.level()) {
-        link.stamp().level.require(Feature::ErasureCoding)?;
+    let mut typed = changes.iter().rev().find_map(properties::Change::encoding).map(str::to_string);
+    if let Some(typed) = &typed {
+        let is_new = typed == AUTO
+            || Encoding::parse(typed).is_ok_and(|encoding| encoding.level() > Feature::ErasureCoding.level());
+        let feature = if is_new { Feature::SmallClusterCodes } else { Feature::ErasureCoding };
+        if link.has_answered_below(feature.level()) {
+            link.stamp().level.require(feature)?;
+        }
     }
+    // A node that may not ask for `stat` leaves the choice to the master, which keeps to the file's per-domain.
+    if typed.as_deref() == Some(AUTO)
+        && let Ok(stat) = link.stat(&MdsRequest::ClusterStat)
+    {
+        let (encoding, per_domain) = encodings::choose(&wanted.0, &stat.cs)
+            .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
+        let differs = per_domain != wanted.0.per_domain;
+        let mut chosen = encoding.to_string();
+        changes.retain(|change| change.encoding().is_none());
+        changes.extend(properties::Change::parse(ENCODING, &chosen, &attr, arguments.recursive)?);
+        typed = Some(chosen.clone());
+        // With -R the entries below need it too, even if the directory has it.
+        if differs || arguments.recursive && wanted.0.most_per_domain() > 1 {
+            wanted.0.per_domain = per_domain;
+            attributes.push((PER_DOMAIN.into(), per_domain.to_string(), differs));
+            chosen += &format!(" with {PER_DOMAIN}={per_domain}");
+        }
+        context.say(&format!("{ENCODING}={AUTO} is {chosen} in this cluster."));
+    }
+    let parity_tier = changes.iter().rev().find(|change| change.property().name == PARITY_TIER);
+    let parity_tier = parity_tier.and_then(|change| change.value()?.parse().ok());
     let encoding = match &typed {
         Some(typed) => Encoding::parse(typed).ok(),
         None if wanted != (present, attr.chunk_bytes) => encoding_of(&mut link, attr.file)?,
         None => None,
     };
     // An encoding that is set alone is left to the master, which knows the servers better.
-    let is_alone = typed.is_some() && arguments.assignments.len() == 1 && !arguments.dry_run;
+    let is_alone =
+        typed.is_some() && arguments.assignments.len() == 1 && attributes.is_empty() && !arguments.dry_run;
     if let Some(encoding) = encoding.filter(|_| !is_alone) {
         check_encoding(&mut link, encoding, wanted, typed.is_some())
             .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
@@ -134,6 +162,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         context.say(&format!("Dry run: nothing was changed.{below}"));
         warn_if_unmet(&mut link, &present, &wanted.0);
+        warn_of_parity_tier(&mut link, parity_tier);
         note_hot_data(encoding, &wanted.0);
         return context.tell_json(facts);
     }
@@ -145,8 +174,11 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     for change in changes {
         change.make(&mut link, attr.file, arguments.recursive).map_err(|e| format!("{path}: {e}"))?;
     }
-    let others_are_set =
-        if encodings.len() < arguments.assignments.len() { ". The other attributes are set" } else { "" };
+    let others_are_set = if encodings.len() < arguments.assignments.len() || !attributes.is_empty() {
+        ". The other attributes are set"
+    } else {
+        ""
+    };
     for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
         let request = MdsRequest::SetPolicy { file, name: name.clone(), value: value.clone(), recursive };
@@ -171,55 +203,15 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         println!("{ENCODING}={typed} is set on {path} and everything below it.");
     }
     warn_if_unmet(&mut link, &present, &wanted.0);
+    warn_of_parity_tier(&mut link, parity_tier);
     note_hot_data(encoding, &wanted.0);
-    context.tell_json(facts)
-}
-
-fn encoding_of(link: &mut MdsLink, file: FileId) -> Outcome<Option<Encoding>> {
-    let found = properties::of(link, file)?.into_iter().find(|property| property.name == ENCODING);
-    Ok(found.and_then(|property| Encoding::parse(&property.value).ok()))
-}
-
-/// Refuses what the master would refuse, as far as that can be told before any attribute is set. An encoding that the file
-/// has already is no reason to refuse other attributes: it gets a warning.
-fn check_encoding(
-    link: &mut MdsLink,
-    encoding: Encoding,
-    (policy, chunk_bytes): (Policy, u32),
-    is_new: bool,
-) -> Outcome {
-    let most = wire::coding::MAX_CODED_CHUNK_BYTES;
-    let why = match link.stat(&MdsRequest::ClusterStat) {
-        _ if chunk_bytes > most => {
-            Some(format!("encoding={encoding} needs a chunk-size of at most {}M", most >> 20))
-        }
-        Ok(stat) => {
-            health::why_uncodable(encoding, policy.domain, &stat.cs, &health::Facts::default()).map(|why| {
-                format!("{why}: add chunk servers, or choose a narrower encoding or a smaller failure-domain")
-            })
-        }
-        Err(_) => None, // A client's node may not ask.
-    };
-    match why {
-        Some(why) if is_new => return Err(why),
-        Some(why) => eprintln!("pstorage: warning: no more chunks are coded: {why}"),
-        None => {}
-    }
-    Ok(())
-}
-
-/// An overlay gets as many replicas as its base needs. A chunk without a base does not.
-fn note_hot_data(encoding: Option<Encoding>, policy: &Policy) {
-    if let Some(encoding) = encoding.filter(|encoding| policy.normal <= encoding.parity) {
+    let spares_files = attr.kind == FileKind::Directory && !arguments.recursive;
+    if encoding.is_some() && wanted.0.most_per_domain() > present.most_per_domain() && spares_files {
         eprintln!(
-            "pstorage: note: encoding={encoding} survives {}, but new and hot data has {} and survives {}. \
-             replicas={} protects both alike",
-            plural_as(encoding.parity, "failure", "failures"),
-            plural_as(policy.normal, "replica", "replicas"),
-            policy.normal - 1,
-            encoding.parity + 1
+            "pstorage: note: the files that are below {path} now keep their {PER_DOMAIN}, and may not be coded: -R changes them too"
         );
     }
+    context.tell_json(facts)
 }
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.

@@ -285,7 +285,7 @@ fn tell(context: &Context, arguments: &Arguments, kind: FileKind, subjects: &[Su
             rewritten,
             "chunk was",
             "chunks were",
-            "written meanwhile, and will be sealed when idle (mds.encode.after).",
+            "written meanwhile, and will be sealed again later (mds.encode.after).",
         ),
         (
             kept,

@@ -19,6 +19,7 @@ pub mod discover;
 pub mod doctor;
 pub mod drives;
 pub mod encode;
+mod encodings;
 pub mod explain;
 mod explain_volume;
 pub mod health;

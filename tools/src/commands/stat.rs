@@ -7,7 +7,7 @@ use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
 use std::time::Duration;
-use wire::coding::CodingStat;
+use wire::coding::{CodingStat, SpaceCost};
 use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest, TrashTotals};
 
 /// How often `get-event -f` looks for new events, and how long it waits after an error.
@@ -19,13 +19,18 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let (s, health) = super::health::ask_with_stat(&mut link)?;
     let trash = super::trash::totals(&mut link);
     let sites = admin::sites::stat(&mut link);
-    let extras = Extras { trash, coding: admin::coding::stat(&mut link), sites: sites.as_ref() };
+    let coding = admin::coding::stat(&mut link);
+    let cost = coding.and_then(|_| admin::coding::cost(&mut link));
+    let has_per_domain = link.stamp().level.has(wire::Feature::PerDomain);
+    let policy = has_per_domain.then(|| admin::properties::root_policy(&mut link, &s));
+    let per_domain = policy.map(|policy| policy.per_domain).filter(|most| *most > 0);
+    let extras = Extras { per_domain, trash, coding, cost, sites: sites.as_ref() };
     if context.json {
         // The master may have gone meanwhile: what it said before still stands.
         let drives = super::drives::ask(&mut link).unwrap_or_default();
         return crate::print_json(&WithExtras { stat: super::drives::stat_with_drives(&s, &drives), extras });
     }
-    match (trash.is_some() || extras.coding.is_some() || sites.is_some())
+    match (per_domain.is_some() || trash.is_some() || extras.coding.is_some() || sites.is_some())
         .then_some(WithExtras { stat: &s, extras })
     {
         Some(all) if xml => print_page(as_xml(&all)?),
@@ -38,10 +43,15 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
 /// What is shown only in a cluster that has it.
 #[derive(Clone, Copy, Default, Serialize)]
 struct Extras<'a> {
+    /// That of the root, beside `default_policy`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    per_domain: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     trash: Option<TrashTotals>,
     #[serde(skip_serializing_if = "Option::is_none")]
     coding: Option<CodingStat>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cost: Option<SpaceCost>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sites: Option<&'a wire::mds_api::SitesStat>,
 }
@@ -70,19 +80,26 @@ fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras<'_>) 
     let clients = sorted(tables::clients(&s.clients, hosts), conf.clnt_sort.as_deref())?;
     let [mds_line, cs_line] = tables::server_lines(s);
     let [fs_line, io_line] = tables::use_lines(s);
+    let per_domain =
+        extras.per_domain.map(|most| format!(", at most {most} in a {}", s.default_policy.domain));
+    let per_domain = per_domain.unwrap_or_default();
     let mut lines = vec![
         format!("Cluster '{}': {}", s.cluster, s.status),
         format!("Space: [{}] {}", verdict(tables::space_mood(s, conf)), tables::space_line(s)),
         mds_line,
         cs_line,
         format!("License: {}", s.license),
-        format!("Replication: {} norm, {} limit", s.default_policy.normal, s.default_policy.minimum),
+        format!(
+            "Replication: {} norm, {} limit{per_domain}",
+            s.default_policy.normal, s.default_policy.minimum
+        ),
         chunks_line(&s.chunks),
         fs_line,
         io_line,
     ];
     lines.extend(extras.sites.map(admin::sites::line));
     lines.extend(extras.coding.map(|coding| format!("Erasure coding: {}", admin::coding::line(&coding))));
+    lines.extend(extras.cost.as_ref().map(admin::coding::cost_line));
     lines.extend(extras.trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
     let r = &s.repair;
     if r.waiting + r.copying + r.without_place > 0 {

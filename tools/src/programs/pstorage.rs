@@ -274,9 +274,11 @@ enum Command {
     /// Example: pstorage -c pcs1 host fence node3
     #[command(subcommand)]
     Host(crate::commands::host::Action),
-    /// Shows what the loss of hosts, racks or chunk servers would do, or the addition of disks. It changes nothing.
+    /// Shows what the loss of hosts, racks or chunk servers would do, the addition of disks, or an encoding. It changes
+    /// nothing.
     ///
-    /// Examples: pstorage -c pcs1 what-if --lose node3; pstorage -c pcs1 what-if --lose CS#7 --add 4x8T
+    /// Examples: pstorage -c pcs1 what-if --lose node3; pstorage -c pcs1 what-if --lose CS#7 --add 4x8T;
+    /// pstorage -c pcs1 what-if --encoding auto
     WhatIf(what_if::Arguments),
     /// Creates a chunk server.
     ///
@@ -517,7 +519,7 @@ enum Command {
         path: String,
     },
     /// Erasure-codes a file, or all files below a directory, now (on a mount, or its path inside the cluster). Otherwise
-    /// chunks are coded when they have been idle for mds.encode.after. With encoding=none it makes them replicated.
+    /// chunks are coded when they are as old as mds.encode.after. With encoding=none it makes them replicated.
     ///
     /// Example: pstorage -c pcs1 set-attr /templates encoding=4+2; pstorage -c pcs1 encode --wait /templates
     Encode(encode::Arguments),

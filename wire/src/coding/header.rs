@@ -8,9 +8,10 @@
 //!
 //! | bytes | little-endian field of the header |
 //! |---|---|
-//! | 0..8 | `PSBASE`, and the version 1 in two bytes |
+//! | 0..8 | `PSBASE`, and the version in two bytes: 1, or 2 for a compressed base |
 //! | 8..16 | [`Base::id`] |
 //! | 16..44 | seven words: data fragments, parity fragments, blocks of a cell, blocks, data blocks, data extents, stored extents |
+//! | 27 | in version 2, this top byte of the third word is the compression: 1 for LZ4 |
 //! | 44.. | a word for each of [`Base::digests`]; then zeros |
 
 use super::{Base, EXTENT_BLOCKS, Encoding, Geometry, MAX_CODED_BLOCKS};
@@ -23,6 +24,7 @@ use std::ops::Range;
 pub const HEADER_BLOCK: u32 = MAX_CODED_BLOCKS;
 pub const VISIBLE_BLOCK: u32 = HEADER_BLOCK + 1;
 const MAGIC: [u8; 8] = *b"PSBASE\x01\x00";
+const MAGIC_OF_COMPRESSED: [u8; 8] = *b"PSBASE\x02\x00";
 const DIGESTS_AT: usize = 44;
 const _: () = assert!(MAX_CODED_BLOCKS as usize == 8 * BLOCK_BYTES && EXTENT_BLOCKS == 16);
 
@@ -34,14 +36,17 @@ impl Base {
         let words = [data.into(), parity.into(), cell_blocks, blocks].into_iter().chain(sizes);
         let words = words.chain(self.digests.iter().copied()).flat_map(u32::to_le_bytes);
         let mut block = BufMut::zeroed(BLOCK_BYTES);
-        let bytes = MAGIC.into_iter().chain(self.id.0.to_le_bytes()).chain(words);
+        let magic = if self.geometry.compression().is_some() { MAGIC_OF_COMPRESSED } else { MAGIC };
+        let bytes = magic.into_iter().chain(self.id.0.to_le_bytes()).chain(words);
         block.iter_mut().zip(bytes).for_each(|(to, byte)| *to = byte);
         block.freeze()
     }
 
     pub fn from_header(block: &[u8]) -> Result<Base, String> {
-        if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) {
-            return Err("the header of the overlay is not of version 1".into());
+        if block.len() != BLOCK_BYTES
+            || !(block.starts_with(&MAGIC) || block.starts_with(&MAGIC_OF_COMPRESSED))
+        {
+            return Err("the header of the overlay is not of version 1 or 2".into());
         }
         let [data, parity, cell_blocks, blocks, data_blocks, data_extents, stored_extents] =
             std::array::from_fn(|nth| u32_at(block, 16 + 4 * nth));
@@ -103,6 +108,21 @@ impl BlockSet {
         self.0.iter_mut().zip(&other.0).for_each(|(byte, other)| *byte &= !other);
     }
 
+    pub fn add(&mut self, other: &BlockSet) {
+        self.0.resize(self.0.len().max(other.0.len()), 0);
+        self.0.iter_mut().zip(&other.0).for_each(|(byte, other)| *byte |= other);
+    }
+
+    pub fn keep_only(&mut self, other: &BlockSet) {
+        self.0.truncate(other.0.len());
+        self.0.iter_mut().zip(&other.0).for_each(|(byte, other)| *byte &= other);
+    }
+
+    /// Whether all its blocks lie before the header.
+    pub fn is_valid(&self) -> bool {
+        self.0.len() <= BLOCK_BYTES
+    }
+
     pub fn count(&self) -> u32 {
         self.0.iter().map(|byte| byte.count_ones()).sum()
     }
@@ -120,6 +140,7 @@ impl BlockSet {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::coding::Compression;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -140,12 +161,36 @@ mod tests {
         assert_eq!(Base::from_header(&header), Ok(sample()));
     }
 
+    fn compressed() -> Base {
+        Base { geometry: sample().geometry.with_compression(Some(Compression::Lz4)), ..sample() }
+    }
+
+    #[test]
+    fn the_header_of_a_compressed_base_is_pinned() {
+        let header = compressed().to_header();
+        assert_eq!(
+            host::text::hex(&header[..60]),
+            "50534241534502000201000000000000020000000100000000010001bc020000050000000600000007000000\
+             11000000220000003300000000000000"
+        );
+        assert_eq!(Base::from_header(&header), Ok(compressed()));
+        // The other version, no compression, an unknown one, and a cell that ends within a group.
+        for (at, bytes) in [(6, &[1][..]), (27, &[0]), (27, &[2]), (24, &[6, 0])] {
+            let mut block = header.to_vec();
+            block[at..][..bytes.len()].copy_from_slice(bytes);
+            assert!(Base::from_header(&block).is_err(), "{bytes:?} at {at}");
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn whatever_is_read_as_a_header_is_one(changes in prop::collection::vec((0..64usize, any::<u8>()), 0..3)) {
-            let mut block = sample().to_header().to_vec();
+        fn whatever_is_read_as_a_header_is_one(
+            base in prop::sample::select(vec![sample(), compressed()]),
+            changes in prop::collection::vec((0..64usize, any::<u8>()), 0..3),
+        ) {
+            let mut block = base.to_header().to_vec();
             changes.into_iter().for_each(|(at, byte)| block[at] = byte);
             if let Ok(base) = Base::from_header(&block) {
                 prop_assert!(base.geometry.table().end < HEADER_BLOCK);

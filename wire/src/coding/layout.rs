@@ -2,8 +2,10 @@
 //!
 //! The chunk is cut into cells, which are dealt round-robin to the data fragments. Block `n` of each parity fragment is
 //! the Reed-Solomon parity of the blocks `n` of the data fragments, where a hole counts as zeros. The table follows in
-//! every fragment: the CRCs of all those blocks, fragment by fragment, as little-endian words padded with zeros.
+//! every fragment: the CRCs of all those blocks, fragment by fragment, as little-endian words; then the
+//! [`Packing`](super::Packing) of a compressed base; then zeros.
 
+use super::{Compression, GROUP_BLOCKS};
 use crate::{BLOCK_BYTES, BlockCrc, ChunkId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -16,6 +18,8 @@ pub const MAX_CODED_BLOCKS: u32 = MAX_CODED_CHUNK_BYTES / BLOCK_BYTES as u32;
 pub const EXTENT_BLOCKS: u32 = (crate::extents::EXTENT_BYTES / BLOCK_BYTES as u64) as u32;
 /// The largest request, if it is aligned, lies in one cell.
 const MAX_CELL_BLOCKS: u32 = (crate::MAX_IO_BYTES / BLOCK_BYTES) as u32;
+/// See [`Geometry::cell_blocks`].
+const COMPRESSION_SHIFT: u32 = 24;
 
 /// So many fragments of data and of parity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Archive, Serialize, Deserialize)]
@@ -25,6 +29,7 @@ pub struct Encoding {
 }
 
 impl Encoding {
+    /// Those of level 5. [`Encoding::ALL`] has the later ones too.
     pub const SUPPORTED: [Encoding; 6] = [
         Encoding { data: 2, parity: 1 },
         Encoding { data: 2, parity: 2 },
@@ -45,8 +50,8 @@ impl Encoding {
         let is_typed = |encoding: &Encoding| {
             numbers == Some([encoding.data, encoding.parity].map(|count| Ok(u64::from(count))))
         };
-        Encoding::SUPPORTED.into_iter().find(is_typed).ok_or_else(|| {
-            let supported = Encoding::SUPPORTED.map(|encoding| encoding.to_string()).join(", ");
+        Encoding::ALL.into_iter().find(is_typed).ok_or_else(|| {
+            let supported = Encoding::ALL.map(|encoding| encoding.to_string()).join(", ");
             format!("'{}' is not one of {supported} and none", host::input::excerpt(text))
         })
     }
@@ -61,6 +66,8 @@ impl fmt::Display for Encoding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct Geometry {
     pub encoding: Encoding,
+    /// Read it by [`Geometry::cell`]: from level 9 on, its top byte is the [`Geometry::compression`]. Released messages and
+    /// log entries have no room for another field, and older programs refuse such a geometry as invalid.
     pub cell_blocks: u32,
     /// The base has no data from this block of the chunk on.
     pub blocks: u32,
@@ -83,46 +90,70 @@ impl Geometry {
         Geometry { encoding, cell_blocks, blocks }
     }
 
+    /// A compressed base has cells of whole groups.
+    pub fn with_compression(self, compression: Option<Compression>) -> Geometry {
+        let cell_blocks = compression.map_or(self.cell(), |compression| {
+            self.cell().next_multiple_of(GROUP_BLOCKS) | compression.number() << COMPRESSION_SHIFT
+        });
+        Geometry { cell_blocks, ..self }
+    }
+
+    /// The blocks of a cell.
+    pub fn cell(&self) -> u32 {
+        self.cell_blocks % (1 << COMPRESSION_SHIFT)
+    }
+
+    pub fn compression(&self) -> Option<Compression> {
+        Compression::of_number(self.cell_blocks >> COMPRESSION_SHIFT)
+    }
+
+    /// The length of the [`Packing`](super::Packing); 0 without compression.
+    pub fn packing_bytes(&self) -> usize {
+        self.compression().map_or(0, |_| 2 * self.blocks.div_ceil(GROUP_BLOCKS) as usize)
+    }
+
     pub fn is_valid(&self) -> bool {
-        Encoding::SUPPORTED.contains(&self.encoding)
-            && (1..=MAX_CELL_BLOCKS).contains(&self.cell_blocks)
+        Encoding::ALL.contains(&self.encoding)
+            && (1..=MAX_CELL_BLOCKS).contains(&self.cell())
             && (1..=MAX_CODED_BLOCKS).contains(&self.blocks)
+            && self.with_compression(self.compression()) == *self
     }
 
     fn row_blocks(&self) -> u32 {
-        self.cell_blocks * u32::from(self.encoding.data)
+        self.cell() * u32::from(self.encoding.data)
     }
 
     /// The blocks of each fragment that hold data or parity.
     pub fn coded_blocks(&self) -> u32 {
-        self.blocks.div_ceil(self.row_blocks()) * self.cell_blocks
+        self.blocks.div_ceil(self.row_blocks()) * self.cell()
     }
 
     /// The blocks of each fragment that hold the table.
     pub fn table(&self) -> Range<u32> {
         let (first, words) = (self.coded_blocks(), self.encoding.fragments() as u32 * self.coded_blocks());
-        first..first + (words * 4).div_ceil(BLOCK_BYTES as u32)
+        first..first + (words * 4 + self.packing_bytes() as u32).div_ceil(BLOCK_BYTES as u32)
     }
 
-    /// Where these blocks of the chunk are, up to the end of the first one's cell.
+    /// Where these blocks of the chunk are, up to the end of the first one's cell. In a compressed base it is where they
+    /// would be without compression.
     pub fn locate(&self, blocks: &Range<u32>) -> Span {
         let (row, in_row) = (blocks.start / self.row_blocks(), blocks.start % self.row_blocks());
-        let (fragment, in_cell) = (in_row / self.cell_blocks, in_row % self.cell_blocks);
-        let first = row * self.cell_blocks + in_cell;
-        let count = (blocks.end - blocks.start).min(self.cell_blocks - in_cell);
+        let (fragment, in_cell) = (in_row / self.cell(), in_row % self.cell());
+        let first = row * self.cell() + in_cell;
+        let count = (blocks.end - blocks.start).min(self.cell() - in_cell);
         Span { fragment: fragment as usize, blocks: first..first + count }
     }
 
     /// The block of the chunk that this block of a data fragment holds.
     pub fn block_at(&self, fragment: usize, block: u32) -> u32 {
-        let (row, in_cell) = (block / self.cell_blocks, block % self.cell_blocks);
-        row * self.row_blocks() + fragment as u32 * self.cell_blocks + in_cell
+        let (row, in_cell) = (block / self.cell(), block % self.cell());
+        row * self.row_blocks() + fragment as u32 * self.cell() + in_cell
     }
 
     /// The blocks from `first` to the end of its cell, of the chunk and of fragments alike. Jobs work in such pieces: a
     /// cell that is written at once is contiguous on its disk, whatever other jobs write there.
     pub fn piece(&self, first: u32) -> Range<u32> {
-        first..first + self.cell_blocks - first % self.cell_blocks
+        first..first + self.cell() - first % self.cell()
     }
 }
 
@@ -135,7 +166,7 @@ pub struct Base {
     /// The blocks of the chunk that hold data, and their extents.
     pub data_blocks: u32,
     pub data_extents: u32,
-    /// The extents of all fragments.
+    /// The extents of all fragments. Unlike the two above, they count after compression.
     pub stored_extents: u32,
     /// The [`digest`] of each fragment, up to the end of its table.
     pub digests: Vec<u32>,
@@ -181,7 +212,7 @@ mod tests {
 
     #[test]
     fn every_block_has_a_place_of_its_own() {
-        for encoding in Encoding::SUPPORTED {
+        for encoding in Encoding::ALL {
             for blocks in [1, 7, 33, 64, 700, 2049, MAX_CODED_BLOCKS] {
                 let geometry = Geometry::new(encoding, blocks);
                 assert!(geometry.is_valid());

@@ -1,6 +1,6 @@
 //! What metadata servers, chunk servers and clients say about bases (rkyv, validated before use).
 
-use super::{Base, BlockSet, CodedChunk, CodingStat, Encoding};
+use super::{Base, BlockSet, CodedChunk, CodingStat, Compression, Encoding, Packing, SpaceCost};
 use crate::cs_api::ChunkSet;
 use crate::{ChunkId, CsId, FileId, Sequence};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -26,7 +26,8 @@ impl PlacedBase {
     }
 }
 
-/// The payload of the answer to a read with [`crate::flags::BASE_MAP`], unless the chunk has no base.
+/// The payload of the answer to a read with [`crate::flags::BASE_MAP`], unless the chunk has no base. The [`Packing`] of a
+/// compressed base stands in front of it, where rkyv does not look.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct BaseMap {
     pub placed: PlacedBase,
@@ -35,6 +36,13 @@ pub struct BaseMap {
 }
 
 impl BaseMap {
+    pub fn encode(&self, packing: Option<&Packing>) -> Vec<u8> {
+        assert_eq!(packing.is_some(), self.placed.base.geometry.compression().is_some());
+        let mut bytes = Vec::from_iter(packing.into_iter().flat_map(Packing::bytes));
+        bytes.extend_from_slice(&crate::encode!(self));
+        bytes
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<BaseMap, String> {
         let map = crate::decode!(BaseMap, bytes)?;
         if map.placed.is_valid() { Ok(map) } else { Err("a malformed base".into()) }
@@ -68,6 +76,50 @@ pub enum Conversion {
     /// Copy the blocks that are read from the base, and remove the header.
     Thaw(PlacedBase),
     Measure,
+
+    // Level 9.
+    /// Like `Seal`.
+    SealCompressed {
+        base: ChunkId,
+        encoding: Encoding,
+        places: Vec<Place>,
+        min_blocks: u32,
+        compression: Compression,
+    },
+    /// Copy the blocks that are read from the old base and differ in the new one. Then attach to the new one.
+    Rebase(Box<BaseChange>),
+}
+
+impl Conversion {
+    /// Makes a seal compress its base.
+    pub fn with_compression(self, compression: Option<Compression>) -> Conversion {
+        match (self, compression) {
+            (Conversion::Seal { base, encoding, places, min_blocks }, Some(compression)) => {
+                Conversion::SealCompressed { base, encoding, places, min_blocks, compression }
+            }
+            (other, _) => other,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct BaseChange {
+    pub from: PlacedBase,
+    pub to: PlacedBase,
+    /// Blocks that the job of a relative has found equal in both bases, byte for byte.
+    pub equal: BlockSet,
+}
+
+/// What a conversion has found at its end.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Measurement {
+    /// As the chunk's header says.
+    pub base: Option<Base>,
+    pub usage: OverlayUsage,
+    /// The extents in which the chunk reads data, from its overlay or its base.
+    pub data_extents: u32,
+    /// After a rebase: [`BaseChange::equal`], with the blocks that this job has found equal.
+    pub equal: BlockSet,
 }
 
 /// How far a chunk has moved away from its base.
@@ -95,6 +147,10 @@ pub enum JobEnd {
     /// The fragment lacks blocks that the others can't supply.
     Incomplete,
     Failed(String),
+
+    // Level 9.
+    /// In the place of `Measured`.
+    Counted(Box<Measurement>),
 }
 
 /// From a shard to the master.
@@ -113,6 +169,13 @@ pub enum CodingReport {
     /// Asks for the base of a chunk. Answered by [`crate::cs_api::CsReply::Base`].
     Locate {
         chunk: ChunkId,
+    },
+
+    // Level 9.
+    /// In the place of `Locate`, with the base that the header names. A chunk has two during a rebase.
+    LocateBase {
+        chunk: ChunkId,
+        base: ChunkId,
     },
 }
 
@@ -147,6 +210,16 @@ pub enum CodingRequest {
     },
     /// Answered by Encodings.
     Encodings,
+
+    // Level 9.
+    /// Answered by Cost.
+    Cost,
+    /// Asks whether these chunks of a file stay on their bases. Answered by AtRest.
+    AtRest {
+        file: FileId,
+        first: u32,
+        count: u32,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -165,6 +238,12 @@ pub enum CodingReply {
     Failures(u64),
     /// Each pair of an encoding and a failure domain that is set, with a path that has it.
     Encodings(Vec<EncodingInUse>),
+
+    // Level 9.
+    Cost(SpaceCost),
+    /// The sum of the chunks' epochs, which grows with each change of a base. `None`: a chunk is on its way to the base of
+    /// its relatives, so ask again.
+    AtRest(Option<u64>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

@@ -44,6 +44,24 @@ impl CodingStat {
     }
 }
 
+/// What the data of the whole cluster costs, coded or not. Level 9.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct SpaceCost {
+    /// Users' data, counted once. What an overlay has replaced in a base of its own is no longer data.
+    pub data_bytes: u64,
+    /// The used space of all chunk servers.
+    pub raw_bytes: u64,
+    /// How much more data would fit at this cost.
+    pub available_bytes: u64,
+}
+
+impl SpaceCost {
+    /// Raw bytes for each byte of data. `None` without data.
+    pub fn per_byte(&self) -> Option<f64> {
+        (self.data_bytes > 0).then(|| self.raw_bytes as f64 / self.data_bytes as f64)
+    }
+}
+
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize, strum::Display,
 )]
@@ -59,6 +77,8 @@ pub enum CodingStage {
     Thawing,
     /// A recovered master has not read the chunk's header yet.
     Unconfirmed,
+    /// It is coded, and is getting a new base. Level 9.
+    Rebasing,
 }
 
 #[derive(

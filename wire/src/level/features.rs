@@ -105,16 +105,20 @@ features! {
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
     L9 BootingSources "migrating a guest that has not started its disk";
+    L9 Compression "compressing coded data";
     L9 CopyRates "telling the measured rates of copies";
     L9 CopyTurns "giving copies the time that the clients of another server leave";
     L9 GuestReports "reporting guests that have no disk";
     L9 LinkProbes "probing the links between hosts, and reporting lost packets";
     L9 MasterRelays "reaching the master through another metadata server";
     L9 PerDomain "a maximum of replicas for each failure domain";
+    L9 Rebases "coding chunks that are being written";
     L9 RoomsOfClients "keeping reads and the lead in the room of a client";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 Sites "a witness, or two sites";
+    L9 SmallClusterCodes "an encoding for three to five hosts, or encoding=auto";
+    L9 SpaceCosts "telling the cost of a byte, and what an encoding would save";
     L9 SpaceCounts "counting the space of files on the chunk servers";
     L9 UsageRecords "keeping usage records";
 }

@@ -135,11 +135,12 @@ crate::variant_levels! {
     ArchiveReply { L7: Slots, Data, Failed { status }; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
     CodingCommand { L5: Survey, Convert { conversion }, Rebuild; }
-    CodingReply { L5: Progress, Stat, Chunks, Unshared; L8: Failures, Encodings; }
-    CodingReport { L5: Surveyed, Ended { end }, Suspect, Locate; }
-    CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; L8: Failures, Encodings; }
-    CodingStage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
-    Conversion { L5: Seal, Attach, Thaw, Measure; }
+    CodingReply { L5: Progress, Stat, Chunks, Unshared; L8: Failures, Encodings; L9: Cost, AtRest; }
+    CodingReport { L5: Surveyed, Ended { end }, Suspect, Locate; L9: LocateBase; }
+    CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; L8: Failures, Encodings; L9: Cost, AtRest; }
+    CodingStage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; L9: Rebasing; }
+    Compression { L9: Lz4; }
+    Conversion { L5: Seal, Attach, Thaw, Measure; L9: SealCompressed { compression }, Rebase; }
     CsStatus { L1: Active, Inactive, Offline, Dropped; }
     DelayCause { L7: ChunkServer, Retry, Limit, Metadata, NoSpace, Quota, TooFewServers, OtherRequests; }
     ExplainTarget { L1: File, Chunk, Cs; }
@@ -154,7 +155,7 @@ crate::variant_levels! {
     Holding { L4: Locks, Delegation(inner); }
     HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; L9: Sites; }
     HostRequest { L7: MayStop, Services, SetExport, Unserved; L8: ConnectBack, SetMdsAddress, MdsNodes; L9: Sites, SetWitness; }
-    JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
+    JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; L9: Counted; }
     KeyStep { L1: Begin, Finish, Cancel; }
     LeaseMode { L1: Read, Write, Look; }
     LicenseStatus { L1: Free, Active, Graced, Expired, Exceeded; }
@@ -194,7 +195,7 @@ crate::variant_levels! {
     VolumeRequest { L7: Report, List, Grow; L8: Quarantined, Change, Records; L9: Guests, LostOn; }
     AttachmentChange { L8: Put, Remove, Announce, CancelAnnouncement; }
     AttachmentState { L8: Attached, Owned, Incoming, Fenced, TakenOver; }
-    WhatIfReply { L7: Page, Paths; L9: Rates; }
-    WhatIfRequest { L7: Plan, Paths; L9: Rates; }
+    WhatIfReply { L7: Page, Paths; L9: Rates, Saving; }
+    WhatIfRequest { L7: Plan, Paths; L9: Rates, Saving; }
     Work { L1: Read, Write, Discard, Store; }
 }

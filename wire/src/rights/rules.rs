@@ -259,8 +259,8 @@ impl MdsRequest {
             R::Coding(request) => match &mut **request {
                 CodingRequest::Encode { file } => Demand::writes(file),
                 CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Demand::reads(file),
-                CodingRequest::Failures { file } => Demand::reads(file),
-                CodingRequest::Stat | CodingRequest::Encodings => Demand::of(STATUS),
+                CodingRequest::Failures { file } | CodingRequest::AtRest { file, .. } => Demand::reads(file),
+                CodingRequest::Stat | CodingRequest::Encodings | CodingRequest::Cost => Demand::of(STATUS),
                 CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Demand::of(ADMIN),
             },
 

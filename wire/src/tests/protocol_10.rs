@@ -28,6 +28,33 @@ fn sites() -> mds_api::SitesStat {
     }
 }
 
+fn rebase_samples() -> Vec<Sample> {
+    use crate::coding::*;
+    let geometry = Geometry { encoding: Encoding { data: 2, parity: 1 }, cell_blocks: 3, blocks: 4 };
+    let base = |id| Base {
+        id: ChunkId(id),
+        geometry,
+        data_blocks: 5,
+        data_extents: 6,
+        stored_extents: 7,
+        digests: vec![8],
+    };
+    let place = Place { cs: CsId(9), addr: ([10, 0, 0, 1], 11).into() };
+    let placed = |id| PlacedBase { base: base(id), places: vec![place] };
+    let change = BaseChange { from: placed(12), to: placed(13), equal: BlockSet(vec![14]) };
+    let usage = OverlayUsage { extents: 15, base_blocks: 16 };
+    let measurement =
+        Measurement { base: Some(base(17)), usage, data_extents: 18, equal: BlockSet(vec![19]) };
+    vec![
+        sample("Conversion::Rebase", Conversion::Rebase(Box::new(change))),
+        sample("JobEnd::Counted", JobEnd::Counted(Box::new(measurement))),
+        sample("CodingReport::LocateBase", CodingReport::LocateBase { chunk: ChunkId(1), base: ChunkId(2) }),
+        sample("CodingRequest::AtRest", CodingRequest::AtRest { file: FileId(1), first: 2, count: 3 }),
+        sample("CodingReply::AtRest", CodingReply::AtRest(Some(1))),
+        sample("CodingStage::Rebasing", CodingStage::Rebasing),
+    ]
+}
+
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
     let query = CountQuery { chunk: ChunkId(3), original: Some(ChunkId(2)), shared: Some(ChunkId(1)) };
@@ -55,7 +82,7 @@ pub(super) fn samples() -> Vec<Sample> {
         GuestReport { host: "a".into(), daemon: "b".into(), lost: vec![FileId(1)], waiting: vec![FileId(2)] };
     let mut stored = Head::new(Kind::Stored, 0);
     CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
-    vec![
+    [
         sample("ClusterStamp at level 9", stamp),
         sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
         sample(
@@ -74,8 +101,47 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("UsageRequest::Spaces", UsageRequest::Spaces { files: vec![FileId(1)] }),
         sample("UsageReply::Records", UsageReply::Records(Box::new(page))),
         sample("UsageReply::Spaces", UsageReply::Spaces(vec![space])),
+        sample("Compression::Lz4", coding::Compression::Lz4),
+        sample(
+            "Conversion::SealCompressed",
+            coding::Conversion::SealCompressed {
+                base: ChunkId(1),
+                encoding: coding::Encoding { data: 2, parity: 3 },
+                places: vec![coding::Place { cs: CsId(4), addr: ([10, 0, 0, 5], 6).into() }],
+                min_blocks: 7,
+                compression: coding::Compression::Lz4,
+            },
+        ),
         sample("WhatIfRequest::Rates", WhatIfRequest::Rates),
         sample("WhatIfReply::Rates", WhatIfReply::Rates(vec![(CsId(1), 2)])),
+        sample(
+            "WhatIfRequest::Saving",
+            WhatIfRequest::Saving(Box::new(mds_api::SavingPlan {
+                encoding: coding::Encoding { data: 5, parity: 3 },
+                top: FileId(1),
+                after: ChunkId(2),
+            })),
+        ),
+        sample(
+            "WhatIfReply::Saving",
+            WhatIfReply::Saving(Box::new(mds_api::SavingPage {
+                next: Some(ChunkId(1)),
+                chunks: 2,
+                coded_chunks: 3,
+                uncounted_chunks: 4,
+                data_bytes: 5,
+                present_bytes: 6,
+                base_bytes: 7,
+                bases: 8,
+                replica_bytes: 9,
+                sample: vec![ChunkId(10)],
+            })),
+        ),
+        sample("CodingRequest::Cost", coding::CodingRequest::Cost),
+        sample(
+            "CodingReply::Cost",
+            coding::CodingReply::Cost(coding::SpaceCost { data_bytes: 1, raw_bytes: 2, available_bytes: 3 }),
+        ),
         sample("VolumeRequest::Guests", VolumeRequest::Guests(Box::new(guests))),
         sample("VolumeReply::GuestsNoted", VolumeReply::GuestsNoted { is_fenced: true }),
         sample("VolumeRequest::LostOn", VolumeRequest::LostOn { file: FileId(1) }),
@@ -110,4 +176,7 @@ pub(super) fn samples() -> Vec<Sample> {
             mds_api::SiteReport { host: "a".into(), room: "b".into(), witness: true, hears: vec![MdsId(1)] },
         ),
     ]
+    .into_iter()
+    .chain(rebase_samples())
+    .collect()
 }

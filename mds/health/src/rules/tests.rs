@@ -114,6 +114,10 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
     use Code::*;
     let faults: &[(Code, &str, &str, Change)] = &[
         (HealthUnknown, "unknown", "reported", |s, _| (s.status, s.chunks.offline) = ("unknown".into(), 9)),
+        (NoRoomForWrites, "degraded", "rewriting 10 % of the coded data takes", |_, f| {
+            f.write_reserve =
+                Some(crate::WriteReserve { percent: 10, wanted_bytes: 2 << 30, room_bytes: 1 << 30 })
+        }),
         (NoRoomForRebuild, "degraded", "host host2 has", |s, _| {
             s.cs[1].total_bytes = 1 << 50;
             s.cs[1].free_bytes = 1 << 49;
@@ -195,8 +199,20 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
             EncodingUnsatisfiable,
             "degraded",
             "/a: encoding=3+2 needs 5 failure domains (host), and the cluster has 4",
-            |_, f| f.encodings = vec![(Encoding { data: 3, parity: 2 }, FailureDomain::Host, "/a".into())],
+            |s, f| f.encodings = vec![(Encoding { data: 3, parity: 2 }, f.root_policy(s), "/a".into())],
         ),
+        (
+            EncodingUnsatisfiable,
+            "degraded",
+            "at most 2 in a failure domain (host), and the cluster has 4",
+            |s, f| {
+                let policy = wire::attribute::Policy { per_domain: 3, ..f.root_policy(s) };
+                f.encodings = vec![(Encoding { data: 4, parity: 2 }, policy, "/a".into())]
+            },
+        ),
+        (EncodingUnsatisfiable, "degraded", "/a: parity-tier=3 has no chunk server", |_, f| {
+            f.parity_tiers = vec![(3, "/a".into())]
+        }),
         (ChunksDegraded, "degraded", "1 urgent, 2 standby", |s, _| {
             (s.chunks.urgent, s.chunks.standby) = (1, 2)
         }),
@@ -342,7 +358,8 @@ fn what_is_no_fault_raises_nothing() {
         |s, _| (s.chunks.overcommitted, s.chunks.void, s.chunks.deleting) = (1, 1, 1),
         |_, f| f.backup = Some(Backup { age: 999 * HOUR, exists: false, max_age: Duration::ZERO }),
         |_, f| *release(f) = None,
-        |_, f| f.encodings = vec![(Encoding { data: 2, parity: 2 }, FailureDomain::Host, "/a".into())],
+        |_, f| f.write_reserve = Some(crate::WriteReserve { percent: 10, wanted_bytes: 9, room_bytes: 9 }),
+        |s, f| f.encodings = vec![(Encoding { data: 2, parity: 2 }, f.root_policy(s), "/a".into())],
     ];
     for (n, change) in harmless.iter().enumerate() {
         assert_eq!(after(*change), Health { status: "healthy".into(), conditions: Vec::new() }, "change {n}");

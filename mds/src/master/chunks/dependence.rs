@@ -48,8 +48,8 @@ pub struct Dependence {
     pub needed_bases: Chunks,
     /// Coded chunks that could not be read from those that are up and not in maintenance.
     pub undecodable: Chunks,
-    /// Of the bases with a fragment on the servers.
-    pub encodings: SortedSet<(Encoding, FailureDomain)>,
+    /// Of the bases with a fragment on the servers, each with the most fragments in a domain.
+    pub encodings: SortedSet<(Encoding, FailureDomain, usize)>,
 }
 
 impl Dependence {
@@ -91,7 +91,8 @@ impl Dependence {
         else {
             return 1;
         };
-        self.encodings.insert((record.encoding(), user.policy.domain));
+        let most = user.policy.for_fragments(record.parity).most_per_domain();
+        self.encodings.insert((record.encoding(), user.policy.domain, most));
         if needs.is_needed(on, fragment) {
             self.needed_bases.add(&user);
         }

@@ -8,10 +8,12 @@
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
 
+mod bases;
 pub mod claims;
 mod copysets;
 mod pool;
 
+pub use bases::BasePolicy;
 pub use claims::{Claim, Missing};
 pub use copysets::{Seat, has_copysets};
 pub use pool::{Availability, Pool, Random};
@@ -129,20 +131,24 @@ pub fn is_forbidden(place: &CsView, others: &[&CsView], policy: &Policy) -> bool
 }
 
 /// How many replicas of a chunk these servers can take, with at most `most` in each failure domain.
-pub fn places(servers: &[CsView], domain: FailureDomain, most: usize) -> usize {
+pub fn places<'a>(
+    servers: impl IntoIterator<Item = &'a CsView>,
+    domain: FailureDomain,
+    most: usize,
+) -> usize {
+    domain_sizes(servers, domain).into_iter().map(|size| most.min(size)).sum()
+}
+
+/// How many of these servers each of their failure domains has.
+pub fn domain_sizes<'a>(servers: impl IntoIterator<Item = &'a CsView>, domain: FailureDomain) -> Vec<usize> {
     let mut sizes = SortedMap::<_, usize>::new();
-    servers.iter().for_each(|view| *sizes.entry(domain_of(view, domain)).or_default() += 1);
-    sizes.values().map(|size| most.min(*size)).sum()
+    servers.into_iter().for_each(|view| *sizes.entry(domain_of(view, domain)).or_default() += 1);
+    sizes.into_values().collect()
 }
 
 /// The tiers of all servers that stay.
 pub fn tiers(servers: &SortedMap<CsId, CsView>) -> SortedSet<u8> {
     servers.values().filter(|v| !v.leaving).map(|v| v.tier).collect()
-}
-
-/// How many failure domains the servers are in.
-pub fn domains(servers: &[CsView], domain: FailureDomain) -> usize {
-    servers.iter().map(|view| domain_of(view, domain)).collect::<SortedSet<_>>().len()
 }
 
 /// How bad a place beside others is: neighbours in the policy's domain beyond its maximum, then a wrong tier, then any

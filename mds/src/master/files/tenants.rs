@@ -5,7 +5,7 @@ use crate::state::{Refusal, State, queries};
 use wire::attribute::Attribute;
 use wire::coding::MAX_CODED_CHUNK_BYTES;
 use wire::mds_api::{MAX_SNAPSHOTS, MdsRequest, PosixChange, SnapshotRequest, TrashRequest};
-use wire::property::{ENCODING, KNOWN, PropertyRequest, TRASH, known};
+use wire::property::{COMPRESSION, ENCODING, KNOWN, PARITY_TIER, PropertyRequest, TRASH, known};
 use wire::schedule::{SNAPSHOT_SCHEDULE, rules};
 use wire::{Feature, FileId, Status};
 
@@ -25,7 +25,10 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
         }
         MdsRequest::Properties(request) => match &**request {
             PropertyRequest::Set { name, .. }
-                if name == ENCODING || known(name).is_some_and(|known| known.restrains) =>
+                if name == ENCODING
+                    || name == COMPRESSION
+                    || name == PARITY_TIER
+                    || known(name).is_some_and(|known| known.restrains) =>
             {
                 deny_change(name)
             }

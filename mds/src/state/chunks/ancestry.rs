@@ -71,14 +71,18 @@ impl Ancestry {
         let line =
             std::iter::successors(self.descents.get(&chunk), |descent| self.descents.get(&descent.original));
         line.take_while(|descent| descent.sequence != UNPROVEN).map(|descent| {
-            let is_still_idle = |idle: IdleFile| {
-                namespace.get(idle.file).is_some_and(|inode| inode.last_writer == idle.last_writer)
-            };
             let is_unchanged =
-                self.writable.get(&descent.original).is_none_or(|idle| idle.is_some_and(is_still_idle))
-                    || on(Sabotage::TrustRewrittenAncestor);
+                self.is_unchanged(namespace, descent.original) || on(Sabotage::TrustRewrittenAncestor);
             (descent.original, (!is_unchanged).then_some(descent.sequence))
         })
+    }
+
+    /// Whether no file can have written to an original since its forks were made.
+    pub(in crate::state) fn is_unchanged(&self, namespace: &Namespace, original: ChunkId) -> bool {
+        let is_still_idle = |idle: IdleFile| {
+            namespace.get(idle.file).is_some_and(|inode| inode.last_writer == idle.last_writer)
+        };
+        self.writable.get(&original).is_none_or(|idle| idle.is_some_and(is_still_idle))
     }
 
     /// The nearest ancestor that is not deleted.

@@ -74,6 +74,11 @@ impl BaseRecord {
         Some(Base { id, geometry, data_blocks, data_extents, stored_extents, digests })
     }
 
+    /// The server of each fragment.
+    pub fn holders(&self) -> Vec<CsId> {
+        self.fragments.iter().map(|fragment| fragment.cs).collect()
+    }
+
     /// How many more fragments than are needed satisfy a condition; negative if too few do.
     pub fn spare(&self, counts: impl Fn(&Fragment) -> bool) -> i32 {
         self.fragments.iter().filter(|fragment| counts(fragment)).count() as i32
@@ -93,6 +98,7 @@ impl BaseRecord {
 /// (replicated) ──▶ Sealing ──▶ Attaching ──▶ Coded ──▶ Thawing ──▶ (replicated)
 ///      └─ to a relative's base ────▲    └──────────────────▲
 /// ```
+/// A [`Rebase`] leads from `Coded` to `Coded`.
 /// The chunk's header can name the base from `Attaching` on, until the link is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum Stage {
@@ -130,4 +136,13 @@ impl From<OverlayUsage> for Usage {
 pub struct Outgrown {
     pub times: u8,
     pub base: ChunkId,
+}
+
+/// The second base of a chunk that stays [`Stage::Coded`] while it is rebased. Once that base is complete, the chunk's header
+/// may name either.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Rebase {
+    pub to: ChunkId,
+    /// The chunk keeps whichever base its header names.
+    pub is_given_up: bool,
 }

@@ -1,10 +1,11 @@
 //! The tables of erasure coding: the bases with their fragments, and the chunks that use each.
 //!
 //! Invariants:
-//! - a base exists exactly while a chunk is linked to it;
-//! - the indexes and totals follow from the rows, which change only through [`Coded::put_base`] and [`Coded::put_link`].
+//! - a base exists exactly while a chunk is linked to it, or is being rebased to it;
+//! - the indexes and totals follow from the rows, which change only through [`Coded::put_base`], [`Coded::put_link`] and
+//!   [`Coded::put_rebase`].
 
-use super::bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Stage};
+use super::bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Rebase, Stage};
 use super::record::ChunkRecord;
 use crate::state::format::{Block, Order, ROWS, Sections, of_map};
 use crate::state::table::Table;
@@ -14,6 +15,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use shards::sorted::SortedMap;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ChunkId, CsId};
+
+/// The most rows in [`Coded::births`].
+const MAX_BIRTHS: usize = 32;
 
 /// Sums over all complete bases.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -41,6 +45,11 @@ pub(in crate::state) enum CodedRows {
     Bases(Vec<(ChunkId, BaseRecord)>),
     Links(Vec<(ChunkId, Link)>),
     Outgrown(Vec<(ChunkId, Outgrown)>),
+    Rebases(Vec<(ChunkId, Rebase)>),
+    Sources(Vec<(ChunkId, ChunkId)>),
+    DataExtents(Vec<(ChunkId, u32)>),
+    Thaws(Vec<(ChunkId, u64)>),
+    Births(Vec<(ChunkId, u64)>),
 }
 
 #[derive(Clone, Default)]
@@ -49,6 +58,16 @@ pub struct Coded {
     bases: CowMap<ChunkId, BaseRecord>,
     links: CowMap<ChunkId, Link>,
     outgrown: CowMap<ChunkId, Outgrown>,
+    /// This table and the next four have rows from feature level 9 on.
+    rebases: CowMap<ChunkId, Rebase>,
+    /// The chunk that each base was sealed from. It may be gone.
+    sources: CowMap<ChunkId, ChunkId>,
+    /// The extents in which a coded chunk reads data, as last measured.
+    data_extents: CowMap<ChunkId, u32>,
+    /// The Unix time in ms at which writes last thawed a chunk.
+    thaws: CowMap<ChunkId, u64>,
+    /// The newest id at some Unix times in ms. Ids only grow, so these few rows give the age of every chunk and base.
+    births: CowMap<ChunkId, u64>,
     /// Base and chunk.
     users: CowSet<(ChunkId, ChunkId)>,
     copies: CowSet<(CsId, ChunkId)>,
@@ -59,6 +78,45 @@ pub struct Coded {
 impl Coded {
     pub fn base_link(&self, chunk: ChunkId) -> Option<Link> {
         self.links.get(&chunk).copied()
+    }
+
+    pub fn rebase_of(&self, chunk: ChunkId) -> Option<Rebase> {
+        self.rebases.get(&chunk).copied()
+    }
+
+    /// The complete base that a chunk is being rebased to.
+    pub fn next_base(&self, chunk: ChunkId) -> Option<ChunkId> {
+        let to = self.rebase_of(chunk)?.to;
+        self.base(to)?.sealed.is_some().then_some(to)
+    }
+
+    /// Whether the header of a chunk may name this base.
+    pub fn may_read(&self, chunk: ChunkId, base: ChunkId) -> bool {
+        [self.base_of(chunk).map(|(id, _)| id), self.next_base(chunk)].contains(&Some(base))
+    }
+
+    /// Whether a chunk is older than the one that its base was sealed from. Its overlay then holds older data than the base.
+    pub fn precedes_base(&self, chunk: ChunkId, base: ChunkId) -> bool {
+        self.sources.get(&base).is_some_and(|source| chunk < *source)
+    }
+
+    /// The extents in which a coded chunk reads data, from its overlay or its base. `None` if they were not measured.
+    pub fn data_extents_of(&self, chunk: ChunkId) -> Option<u32> {
+        self.data_extents.get(&chunk).copied()
+    }
+
+    pub fn thawed_ms(&self, chunk: ChunkId) -> Option<u64> {
+        self.thaws.get(&chunk).copied()
+    }
+
+    /// The earliest Unix time in ms at which a chunk or base is known to have existed.
+    pub fn born_by_ms(&self, id: ChunkId) -> Option<u64> {
+        self.births.range(id..).next().map(|(_, at_ms)| *at_ms)
+    }
+
+    /// The newest id whose age is known, with its time.
+    pub fn last_birth(&self) -> Option<(ChunkId, u64)> {
+        self.births.get_prev(&ChunkId(u64::MAX)).map(|(id, at_ms)| (*id, *at_ms))
     }
 
     pub fn has_links(&self) -> bool {
@@ -143,6 +201,13 @@ impl Coded {
                 rows.into_iter().for_each(|(chunk, link)| _ = self.put_link(chunk, Some(link)))
             }
             CodedRows::Outgrown(rows) => self.outgrown.extend(rows),
+            CodedRows::Rebases(rows) => {
+                rows.into_iter().for_each(|(chunk, rebase)| _ = self.put_rebase(chunk, Some(rebase)))
+            }
+            CodedRows::Sources(rows) => self.sources.extend(rows),
+            CodedRows::DataExtents(rows) => self.data_extents.extend(rows),
+            CodedRows::Thaws(rows) => self.thaws.extend(rows),
+            CodedRows::Births(rows) => self.births.extend(rows),
         }
     }
 
@@ -168,6 +233,8 @@ impl Coded {
                 *self.copy_counts.entry(copy.0).or_default() += 1;
             }
             self.bases.insert(id, record);
+        } else {
+            self.sources.remove(&id);
         }
         left.retain(|copy| !self.copies.contains(copy));
         left
@@ -179,10 +246,53 @@ impl Coded {
         if let Some(link) = link {
             self.users.insert((link.base, chunk));
             self.links.insert(chunk, link);
+        } else {
+            self.data_extents.remove(&chunk);
         }
-        old.map(|old| old.base).filter(|base| self.users_of(*base).next().is_none())
+        old.map(|old| old.base).filter(|base| self.is_unused(*base))
     }
 
+    /// Returns the base that has lost its last user.
+    pub(in crate::state) fn put_rebase(&mut self, chunk: ChunkId, rebase: Option<Rebase>) -> Option<ChunkId> {
+        let old = self.rebases.remove(&chunk).inspect(|old| _ = self.users.remove(&(old.to, chunk)));
+        if let Some(rebase) = rebase {
+            self.users.insert((rebase.to, chunk));
+            self.rebases.insert(chunk, rebase);
+        }
+        old.map(|old| old.to).filter(|base| self.is_unused(*base))
+    }
+
+    pub(in crate::state) fn is_unused(&self, base: ChunkId) -> bool {
+        self.users_of(base).next().is_none()
+    }
+
+    pub(in crate::state) fn note_source(&mut self, base: ChunkId, source: ChunkId) {
+        self.sources.insert(base, source);
+    }
+
+    pub(in crate::state) fn set_data_extents(&mut self, chunk: ChunkId, extents: Option<u32>) {
+        match extents {
+            Some(extents) => self.data_extents.insert(chunk, extents),
+            None => self.data_extents.remove(&chunk),
+        };
+    }
+
+    pub(in crate::state) fn note_thaw(&mut self, chunk: ChunkId, at_ms: u64) {
+        self.thaws.insert(chunk, at_ms);
+    }
+
+    /// The ids of the oldest row then count as born at the time of the next one.
+    pub(in crate::state) fn note_birth(&mut self, newest: ChunkId, at_ms: u64) {
+        if self.born_by_ms(newest).is_none() {
+            self.births.insert(newest, at_ms);
+        }
+        let oldest = self.births.keys().next().copied();
+        if let Some(oldest) = oldest.filter(|_| self.births.len() > MAX_BIRTHS) {
+            self.births.remove(&oldest);
+        }
+    }
+
+    /// With the chunks that are being rebased to it.
     pub fn users_of(&self, base: ChunkId) -> impl Iterator<Item = ChunkId> {
         self.users.range((base, ChunkId(0))..=(base, ChunkId(u64::MAX))).map(|(_, chunk)| *chunk)
     }
@@ -193,6 +303,11 @@ impl Coded {
         if let Some(outgrown) = self.outgrown.get(&from).copied() {
             self.outgrown.insert(fork, outgrown);
         }
+        self.put_rebase(fork, self.next_base(from).and(self.rebase_of(from)));
+        self.set_data_extents(fork, self.data_extents_of(from));
+        if let Some(at_ms) = self.thawed_ms(from) {
+            self.note_thaw(fork, at_ms);
+        }
     }
 
     /// Writes have made a chunk leave this base.
@@ -201,17 +316,19 @@ impl Coded {
         self.outgrown.insert(chunk, Outgrown { times, base });
     }
 
-    /// The chunk is deleted. Returns the base that has lost its last user.
-    pub(super) fn remove_user(&mut self, chunk: ChunkId) -> Option<ChunkId> {
+    /// The chunk is deleted. Returns the bases that have lost their last user.
+    pub(super) fn remove_user(&mut self, chunk: ChunkId) -> [Option<ChunkId>; 2] {
         self.outgrown.remove(&chunk);
-        self.put_link(chunk, None)
+        self.thaws.remove(&chunk);
+        [self.put_link(chunk, None), self.put_rebase(chunk, None)]
     }
 
     pub(super) fn write(&self, sections: &mut Sections) {
         fn block(rows: CodedRows) -> Block {
             Block::Coded(Box::new(rows))
         }
-        let Coded { bases, links, outgrown, .. } = self.clone();
+        let Coded { bases, links, outgrown, rebases, sources, data_extents, thaws, births, .. } =
+            self.clone();
         sections.add(
             Order::Coded,
             of_map(bases, ROWS, |id, base| (*id, base.clone()), |rows| block(CodedRows::Bases(rows))),
@@ -224,10 +341,18 @@ impl Coded {
             Order::Coded,
             of_map(outgrown, ROWS, |chunk, left| (*chunk, *left), |rows| block(CodedRows::Outgrown(rows))),
         );
+        let of_level_9 = [
+            of_map(rebases, ROWS, |chunk, to| (*chunk, *to), |rows| block(CodedRows::Rebases(rows))),
+            of_map(sources, ROWS, |base, chunk| (*base, *chunk), |rows| block(CodedRows::Sources(rows))),
+            of_map(data_extents, ROWS, |chunk, n| (*chunk, *n), |rows| block(CodedRows::DataExtents(rows))),
+            of_map(thaws, ROWS, |chunk, at_ms| (*chunk, *at_ms), |rows| block(CodedRows::Thaws(rows))),
+            of_map(births, ROWS, |id, at_ms| (*id, *at_ms), |rows| block(CodedRows::Births(rows))),
+        ];
+        of_level_9.into_iter().for_each(|section| sections.add(Order::Coded, section));
     }
 
     pub(super) fn verify(&self, records: &Table<ChunkId, ChunkRecord>, report: &mut Report) {
-        for chunk in self.links.keys().chain(self.outgrown.keys()) {
+        for chunk in self.links.keys().chain(self.outgrown.keys()).chain(self.thaws.keys()) {
             require!(report, records.contains(*chunk), ROW_HAS_CHUNK, "chunk {chunk} in the coded chunks");
         }
         for (chunk, Link { base, stage, .. }) in &self.links {
@@ -245,6 +370,23 @@ impl Coded {
                 "chunk {chunk}, {stage:?}, with base {base}"
             );
         }
+        for (chunk, Rebase { to, .. }) in &self.rebases {
+            let is_coded =
+                self.base_link(*chunk).is_some_and(|link| link.stage == Stage::Coded && link.base != *to);
+            let rule = "a chunk that is being rebased is coded, and has two bases";
+            require!(report, is_coded && self.bases.contains_key(to), rule, "chunk {chunk} with base {to}");
+        }
+        for chunk in self.data_extents.keys() {
+            require!(
+                report,
+                self.links.contains_key(chunk),
+                "only a coded chunk is measured",
+                "chunk {chunk}"
+            );
+        }
+        for base in self.sources.keys() {
+            require!(report, self.bases.contains_key(base), "only a base has a source", "base {base}");
+        }
         let mut totals = Totals::default();
         let mut copies = BTreeSet::new();
         let mut counts = BTreeMap::<CsId, u64>::new();
@@ -257,7 +399,8 @@ impl Coded {
             }
         }
         let rule = "the indexes and totals of erasure coding follow from the bases and their users";
-        let users: BTreeSet<_> = self.links.iter().map(|(chunk, link)| (link.base, *chunk)).collect();
+        let mut users: BTreeSet<_> = self.links.iter().map(|(chunk, link)| (link.base, *chunk)).collect();
+        users.extend(self.rebases.iter().map(|(chunk, rebase)| (rebase.to, *chunk)));
         report.compare(rule, &self.users, &users);
         report.compare(rule, &self.copies, &copies);
         report.compare(rule, self.copy_counts.iter().filter(|(_, count)| **count > 0), &counts);

@@ -24,7 +24,7 @@ mod sharers;
 mod verify;
 
 pub(super) use ancestry::{AncestryRows, Descent, IdleFile, Retired};
-pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Sealed, Stage, Usage};
+pub use bases::{BaseRecord, Fragment, Link, NO_SERVER, Outgrown, Rebase, Sealed, Stage, Usage};
 pub(super) use coded::CodedRows;
 pub use coded::Totals;
 pub use counts::StoredCount;
@@ -104,8 +104,8 @@ pub struct Chunks {
 /// What a chunk leaves to be deleted.
 pub(in crate::state) struct RemovedChunk {
     pub replicas: Replicas,
-    /// The base whose last user it was.
-    pub unused_base: Option<ChunkId>,
+    /// The bases whose last user it was.
+    pub unused_bases: [Option<ChunkId>; 2],
 }
 
 impl Chunks {
@@ -459,7 +459,7 @@ impl Chunks {
         self.history.remove(chunk);
         self.losses.replace(chunk, &[]);
         self.families.remove(chunk);
-        Some(RemovedChunk { replicas, unused_base: self.coded.remove_user(chunk) })
+        Some(RemovedChunk { replicas, unused_bases: self.coded.remove_user(chunk) })
     }
 
     /// A chunk is about to be removed. It stays an ancestor while servers have it that lack one of its forks.

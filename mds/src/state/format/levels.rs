@@ -74,8 +74,8 @@ wire::variant_levels! {
     LockOp { L4: Set { holding }, Drop; }
     MirrorOp { L4: Set, Stage, Discard; L7: Hold; }
     TrashOp { L4: Restore, Purge, Expire; }
-    CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; L7: Lose; }
-    ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; }
+    CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; L7: Lose; L9: Birth; }
+    ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; L9: Counted, Reseal, GiveUpRebase, Rebased; }
     FragmentStep { L5: Move, Rebuilt, Found; }
 
     // Snapshot records.
@@ -105,7 +105,7 @@ wire::variant_levels! {
     MergePhase { L7: Pairing, Removing, Adding; }
     UsageRows { L9: Head, Open, Parts, Bytes; }
     AncestryRows { L8: Descents, Writable, Retired; }
-    CodedRows { L5: Bases, Links, Outgrown; }
+    CodedRows { L5: Bases, Links, Outgrown; L9: Rebases, Sources, DataExtents, Thaws, Births; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
 }
 

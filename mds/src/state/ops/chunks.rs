@@ -91,8 +91,8 @@ pub(super) fn delete_chunks(
 ) {
     let mut by_cs: SortedMap<CsId, Vec<ChunkId>> = SortedMap::new();
     for chunk in ids {
-        let Some(RemovedChunk { replicas, unused_base }) = chunks.remove(*chunk) else { continue };
-        if let Some(base) = unused_base {
+        let Some(RemovedChunk { replicas, unused_bases }) = chunks.remove(*chunk) else { continue };
+        for base in unused_bases.into_iter().flatten() {
             put_base(chunks, cluster, base, None, effects);
         }
         for (cs, _) in replicas.iter() {

@@ -3,6 +3,7 @@
 //!
 //! Invariants:
 //! - a link exists before any job may write the header, and goes only after a thaw has removed that;
+//! - a chunk keeps both bases of a rebase until a job of its present epoch has told which one the header names;
 //! - each change of stage raises the chunk's epoch, which ends the jobs of the stage before, and cancels its forks, which
 //!   may have copied the header of that stage;
 //! - a fragment leaves a server only when it is complete on another one, or with its base.
@@ -11,11 +12,12 @@ use super::Tables;
 use super::chunks::must_delete;
 use super::forks::cancel_forks_of;
 use crate::state::answer::Effect;
-use crate::state::chunks::{BaseRecord, Chunks, Fragment, Link, NO_SERVER, Sealed, Stage, Usage};
+use crate::state::chunks::{BaseRecord, Chunks, Fragment, Link, NO_SERVER, Rebase, Sealed, Stage, Usage};
 use crate::state::cluster::Cluster;
-use crate::state::queries::chunk_view;
+use crate::state::queries::{chunk_view, line_of};
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::{ChunkId, CsId, Epoch};
+use shards::sabotage::{Sabotage, on};
+use wire::{ChunkId, CsId, Epoch, Feature};
 
 /// A log entry. It does nothing if the state has moved on since the master looked.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -26,7 +28,8 @@ pub enum CodingOp {
         epoch: Epoch,
         step: ChunkStep,
     },
-    /// The fragments of the chunk's new base are complete, or with `None` are given up.
+    /// The fragments of the chunk's new base are complete, or with `None` are given up. In a rebase, the chunk's
+    /// [line](line_of) then follows it to that base.
     Sealed {
         chunk: ChunkId,
         base: ChunkId,
@@ -41,6 +44,8 @@ pub enum CodingOp {
         cs: CsId,
         fragments: Vec<ChunkId>,
     },
+    /// All chunks and bases so far were born by the time of this entry. Level 9.
+    Birth,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -62,6 +67,25 @@ pub enum ChunkStep {
     Thawed,
     /// What the header of an unconfirmed chunk says, with the servers that have reported the fragments.
     Confirm(Option<(ChunkId, BaseRecord, Usage)>),
+
+    // Level 9.
+    /// As `Measured`, with the extents in which the chunk reads data.
+    Counted {
+        usage: Usage,
+        data_extents: u32,
+    },
+    /// As `Seal`, for a coded chunk. It begins a rebase.
+    Reseal {
+        parity: u8,
+        servers: Vec<CsId>,
+    },
+    GiveUpRebase,
+    /// Ends a rebase with the base that the header names.
+    Rebased {
+        base: ChunkId,
+        usage: Usage,
+        data_extents: u32,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -74,32 +98,25 @@ pub enum FragmentStep {
     Found { on: CsId },
 }
 
-pub(in crate::state) fn coding_op(tables: &mut Tables, op: &CodingOp) {
+pub(in crate::state) fn coding_op(tables: &mut Tables, now_ms: u64, op: &CodingOp) {
     match *op {
+        CodingOp::Birth => {
+            let newest = tables.chunks.newest();
+            tables.chunks.coded_mut().note_birth(newest, now_ms);
+        }
         CodingOp::Chunk { chunk, epoch, ref step } => {
             if tables
                 .chunks
                 .get(chunk)
                 .is_some_and(|record| record.epoch == epoch && !record.replicas.is_waiting())
             {
-                chunk_step(tables, chunk, step);
+                match tables.chunks.coded().rebase_of(chunk) {
+                    Some(rebase) => rebase_step(tables, chunk, rebase, step),
+                    None => chunk_step(tables, chunk, step, now_ms),
+                }
             }
         }
-        CodingOp::Sealed { chunk, base, ref sealed } => {
-            if tables
-                .chunks
-                .coded()
-                .base_link(chunk)
-                .is_some_and(|link| (link.base, link.stage) == (base, Stage::Sealing))
-            {
-                let record = BaseRecord {
-                    sealed: sealed.clone(),
-                    ..tables.chunks.coded().base(base).expect("a link has its base").clone()
-                };
-                put_base(tables.chunks, tables.cluster, base, Some(record), tables.effects);
-                enter_stage(tables, chunk, sealed.as_ref().map(|_| new_link(base, Stage::Attaching)));
-            }
-        }
+        CodingOp::Sealed { chunk, base, ref sealed } => end_seal(tables, chunk, base, sealed),
         CodingOp::Fragment { fragment, step } => {
             fragment_step(tables.chunks, tables.cluster, fragment, step, tables.effects)
         }
@@ -115,39 +132,114 @@ pub(in crate::state) fn coding_op(tables: &mut Tables, op: &CodingOp) {
     }
 }
 
-fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep) {
-    let next = match (step, tables.chunks.coded().base_link(chunk)) {
-        (ChunkStep::Seal { parity, servers }, None)
-            if servers.iter().all(|cs| tables.cluster.is_member(*cs)) =>
+/// `None` if a server has left the cluster.
+fn begin_base(tables: &mut Tables, source: ChunkId, parity: u8, servers: &[CsId]) -> Option<ChunkId> {
+    if !servers.iter().all(|cs| tables.cluster.is_member(*cs)) {
+        return None;
+    }
+    let base = tables.chunks.take_ids(servers.len() as u64);
+    put_base(
+        tables.chunks,
+        tables.cluster,
+        base,
+        Some(BaseRecord::new(parity, servers, None)),
+        tables.effects,
+    );
+    if tables.cluster.level().has(Feature::Rebases) {
+        tables.chunks.coded_mut().note_source(base, source);
+    }
+    Some(base)
+}
+
+fn end_seal(tables: &mut Tables, chunk: ChunkId, base: ChunkId, sealed: &Option<Sealed>) {
+    let coded = tables.chunks.coded();
+    let (Some(link), Some(record)) = (coded.base_link(chunk), coded.base(base)) else { return };
+    let rebase = coded.rebase_of(chunk).filter(|rebase| rebase.to == base);
+    if record.sealed.is_some() || link.base != base && rebase.is_none() {
+        return;
+    }
+    let record = BaseRecord { sealed: sealed.clone(), ..record.clone() };
+    put_base(tables.chunks, tables.cluster, base, Some(record), tables.effects);
+    match (rebase, sealed) {
+        (None, _) => {
+            enter_stage(tables, chunk, sealed.as_ref().map(|_| new_link(base, Stage::Attaching)), None)
+        }
+        (Some(_), None) => enter_stage(tables, chunk, Some(link), None),
+        (Some(rebase), Some(_)) => {
+            for member in line_of(tables.namespace, tables.chunks, chunk).members {
+                let link = tables.chunks.coded().base_link(member);
+                enter_stage(tables, member, link, Some(rebase));
+            }
+        }
+    }
+}
+
+fn rebase_step(tables: &mut Tables, chunk: ChunkId, rebase: Rebase, step: &ChunkStep) {
+    let coded = tables.chunks.coded();
+    let Some(link) = coded.base_link(chunk).filter(|_| coded.next_base(chunk).is_some()) else { return };
+    match *step {
+        ChunkStep::GiveUpRebase => {
+            enter_stage(tables, chunk, Some(link), Some(Rebase { is_given_up: true, ..rebase }))
+        }
+        ChunkStep::Rebased { base, usage, data_extents }
+            if base == rebase.to || base == link.base && rebase.is_given_up =>
         {
-            let base = tables.chunks.take_ids(servers.len() as u64);
-            put_base(
-                tables.chunks,
-                tables.cluster,
-                base,
-                Some(BaseRecord::new(*parity, servers, None)),
-                tables.effects,
-            );
+            let mut ended = vec![chunk];
+            if on(Sabotage::FreeOldBaseEarly) {
+                ended = coded.users_of(rebase.to).collect();
+            }
+            for chunk in ended {
+                tables.chunks.coded_mut().set_data_extents(chunk, Some(data_extents));
+                enter_stage(tables, chunk, Some(Link { base, usage, ..link }), None);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// A measurement, which also ends an attach.
+fn measured(tables: &mut Tables, chunk: ChunkId, link: Link, usage: Usage, data_extents: Option<u32>) {
+    let coded = Link { stage: Stage::Coded, usage, ..link };
+    tables.chunks.coded_mut().set_data_extents(chunk, data_extents);
+    if link.stage == Stage::Attaching {
+        return enter_stage(tables, chunk, Some(coded), None);
+    }
+    tables.chunks.coded_mut().put_link(chunk, Some(coded));
+    tables.chunks.note_changed(chunk);
+    tables.effects.push(Effect::BaseChanged { base: link.base });
+}
+
+fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep, now_ms: u64) {
+    let next = match (step, tables.chunks.coded().base_link(chunk)) {
+        (ChunkStep::Seal { parity, servers }, None) => {
+            let Some(base) = begin_base(tables, chunk, *parity, servers) else { return };
             Some(new_link(base, Stage::Sealing))
+        }
+        (ChunkStep::Reseal { parity, servers }, link @ Some(Link { stage: Stage::Coded, .. })) => {
+            let Some(to) = begin_base(tables, chunk, *parity, servers) else { return };
+            return enter_stage(tables, chunk, link, Some(Rebase { to, is_given_up: false }));
         }
         (&ChunkStep::Share { base }, None)
             if tables.chunks.coded().base(base).is_some_and(|record| record.sealed.is_some()) =>
         {
             Some(new_link(base, Stage::Attaching))
         }
-        (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Attaching, .. })) => {
-            Some(Link { stage: Stage::Coded, usage, ..link })
+        (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Attaching | Stage::Coded, .. })) => {
+            return measured(tables, chunk, link, usage, None);
         }
-        (&ChunkStep::Measured(usage), Some(link @ Link { stage: Stage::Coded, .. })) => {
-            tables.chunks.coded_mut().put_link(chunk, Some(Link { usage, ..link }));
-            return tables.effects.push(Effect::BaseChanged { base: link.base });
-        }
+        (
+            &ChunkStep::Counted { usage, data_extents },
+            Some(link @ Link { stage: Stage::Attaching | Stage::Coded, .. }),
+        ) => return measured(tables, chunk, link, usage, Some(data_extents)),
         (
             &ChunkStep::Thaw { is_outgrown },
             Some(link @ Link { stage: Stage::Attaching | Stage::Coded, .. }),
         ) => {
             if is_outgrown {
                 tables.chunks.coded_mut().note_outgrown(chunk, link.base);
+            }
+            if is_outgrown && tables.cluster.level().has(Feature::Rebases) {
+                tables.chunks.coded_mut().note_thaw(chunk, now_ms);
             }
             Some(Link { stage: Stage::Thawing, ..link })
         }
@@ -165,14 +257,20 @@ fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep) {
         }
         _ => return,
     };
-    enter_stage(tables, chunk, next);
+    enter_stage(tables, chunk, next, None);
 }
 
-fn enter_stage(tables: &mut Tables, chunk: ChunkId, link: Option<Link>) {
+fn enter_stage(tables: &mut Tables, chunk: ChunkId, link: Option<Link>, rebase: Option<Rebase>) {
     let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
-    if let Some(unused) = chunks.coded_mut().put_link(chunk, link) {
-        put_base(chunks, cluster, unused, None, effects);
+    let coded = chunks.coded_mut();
+    // At the end of a rebase, the link takes over the base that the first call releases.
+    let released = [coded.put_rebase(chunk, rebase), coded.put_link(chunk, link)];
+    for base in released.into_iter().flatten() {
+        if chunks.coded().is_unused(base) {
+            put_base(chunks, cluster, base, None, effects);
+        }
     }
+    chunks.note_changed(chunk);
     cancel_forks_of(chunks, cluster, chunk, effects);
     chunks.raise_epoch(chunk, Epoch::FIRST_OF_OVERLAYS);
     effects.extend(chunk_view(namespace, chunks, snapshots, chunk).map(|view| Effect::SetChanged { view }));

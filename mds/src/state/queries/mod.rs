@@ -6,11 +6,13 @@
 mod ancestors;
 mod attachments;
 mod chunks;
+mod compression;
 mod exports;
 mod families;
 mod files;
 mod keys;
 mod leases;
+mod lines;
 mod marks;
 mod mirrors;
 mod name_walk;
@@ -33,6 +35,7 @@ pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
     list_chunks, missing_chunks,
 };
+pub use compression::compression_of_chunk;
 pub use exports::{exported_by, exports, exports_except, exports_of, is_live_file, set_export};
 pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
 pub use files::{
@@ -47,6 +50,7 @@ pub use leases::{
     may_hold, open_files,
 };
 pub(super) use leases::{describe_lease, ownership, reserved_within};
+pub use lines::{Line, line_of};
 pub(super) use marks::mark_of;
 pub use marks::{check_marks, list_marks, marked_files};
 pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
@@ -62,7 +66,10 @@ pub use recovery::{
     may_add_lost_files,
 };
 pub(super) use redundancy::chunk_policy;
-pub use redundancy::{Wish, min_parity_of, placement_policy, wish_of_chunk, wish_of_file};
+pub use redundancy::{
+    Wish, min_parity_of, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_chunk,
+    wish_of_file,
+};
 pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
 pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};
 pub use rights::{

@@ -12,7 +12,7 @@ use shards::sabotage::{Sabotage, on};
 use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
-use wire::property::ENCODING;
+use wire::property::{ENCODING, PARITY_TIER};
 use wire::{ChunkId, FileId, ROOT};
 
 /// What the `encoding` of a file asks for.
@@ -31,6 +31,9 @@ struct Redundancy {
     encoding: Wish,
     /// A base must survive the loss of this many fragments.
     min_parity: u8,
+    /// It must also survive the loss of this many failure domains, and a base of `encoding` survives that many.
+    min_domains: u8,
+    domains_of_encoding: u8,
     /// Of the file that asks for the widest spread: its failure domain, how many of those it needs, and its `per-domain`.
     spread: (FailureDomain, usize, u8),
 }
@@ -38,7 +41,25 @@ struct Redundancy {
 impl Redundancy {
     fn of_replicas(policy: Policy) -> Redundancy {
         let spread = (policy.domain, policy.domains_for(policy.normal.into()), policy.per_domain);
-        Redundancy { policy, encoding: Wish::Unset, min_parity: 0, spread }
+        Redundancy {
+            policy,
+            encoding: Wish::Unset,
+            min_parity: 0,
+            min_domains: 0,
+            domains_of_encoding: 0,
+            spread,
+        }
+    }
+
+    fn of_file(policy: Policy, encoding: Wish, min_parity: u8) -> Redundancy {
+        let parity = if let Wish::Coded(encoding) = encoding { encoding.parity } else { 0 };
+        Redundancy {
+            encoding,
+            min_parity,
+            min_domains: policy.domains_survived(min_parity),
+            domains_of_encoding: policy.domains_survived(parity),
+            ..Redundancy::of_replicas(policy)
+        }
     }
 
     /// What satisfies both. The state machine depends on the counts of replicas, so their rule never changes.
@@ -55,13 +76,18 @@ impl Redundancy {
             domain: ours.domain.max(theirs.domain),
             tier: if theirs.normal > ours.normal { theirs.tier } else { ours.tier },
         };
-        let weight = |wish: &Wish| match wish {
-            Wish::Unset => (0, 0, 0),
-            Wish::Replicated => (1, 0, 0),
-            Wish::Coded(encoding) => (2, encoding.parity, encoding.data),
+        let weight = |of: &Redundancy| match of.encoding {
+            Wish::Unset => (0, 0, 0, 0),
+            Wish::Replicated => (1, 0, 0, 0),
+            Wish::Coded(encoding) => (2, encoding.parity, of.domains_of_encoding, encoding.data),
         };
-        let encoding = std::cmp::max_by_key(self.encoding, other.encoding, weight);
-        Redundancy { policy, encoding, min_parity: self.min_parity.max(other.min_parity), spread }
+        Redundancy {
+            policy,
+            min_parity: self.min_parity.max(other.min_parity),
+            min_domains: self.min_domains.max(other.min_domains),
+            spread,
+            ..std::cmp::max_by_key(self, other, weight)
+        }
     }
 
     /// `base`: the encoding that the chunk has at present.
@@ -71,7 +97,8 @@ impl Redundancy {
             Wish::Unset => base,
             Wish::Replicated => None,
         };
-        let is_too_weak = coded_as.is_some_and(|encoding| encoding.parity < self.min_parity);
+        let is_too_weak = coded_as.is_some_and(|encoding| encoding.parity < self.min_parity)
+            || matches!(self.encoding, Wish::Coded(_)) && self.domains_of_encoding < self.min_domains;
         if is_too_weak && !on(Sabotage::CodeForAnyFile) { Wish::Replicated } else { self.encoding }
     }
 }
@@ -105,10 +132,9 @@ pub fn wish_of_file(state: &State, file: FileId) -> Wish {
 
 /// Whether a chunk is to be coded, and how.
 pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
-    let of_file = |file| Redundancy {
-        encoding: wish_of_file(state, file),
-        min_parity: min_parity_of(state, file),
-        ..Redundancy::of_replicas(placement_policy(state.namespace(), state.snapshots(), file))
+    let of_file = |file| {
+        let policy = placement_policy(state.namespace(), state.snapshots(), file);
+        Redundancy::of_file(policy, wish_of_file(state, file), min_parity_of(state, file))
     };
     let base = state
         .chunks()
@@ -139,6 +165,19 @@ pub fn min_parity_of(state: &State, file: FileId) -> u8 {
     }
 }
 
+/// The `parity-tier` that holds for a file's data.
+pub fn parity_tier_of_file(state: &State, file: FileId) -> Option<u8> {
+    let file = state.snapshots().placed_like(state.namespace(), file);
+    state.namespace().inherited(file, PARITY_TIER)?.parse().ok()
+}
+
+/// A base follows the file of its oldest chunk, so a clone does not move the parity of its template.
+pub fn parity_tier_of_base(state: &State, base: ChunkId) -> Option<u8> {
+    state.namespace().properties().files_from(PARITY_TIER, FileId(0)).next()?;
+    let oldest = state.chunks().coded().users_of(base).next()?;
+    parity_tier_of_file(state, state.chunks().each_file_of(oldest).next()?)
+}
+
 /// False for a file that was removed while open, is in a deleted snapshot, or is staged for a transfer.
 fn is_lasting(state: &State, file: FileId) -> bool {
     state.namespace().counted_upwards(file).take_while(|at| !is_staging(state.namespace(), *at)).last()
@@ -160,8 +199,23 @@ mod tests {
                 parity => (Wish::Coded(Encoding { data: 4, parity }), parity),
             };
             let policy = Policy { normal, minimum: 1, tier: 0, domain, per_domain };
-            Redundancy { encoding, min_parity, ..Redundancy::of_replicas(policy) }
+            Redundancy::of_file(policy, encoding, min_parity)
         })
+    }
+
+    #[test]
+    fn two_fragments_on_a_host_do_not_serve_a_file_that_is_to_survive_two_hosts() {
+        let stacked = Policy { normal: 3, minimum: 2, tier: 0, domain: Host, per_domain: 2 };
+        let apart = Policy { per_domain: 0, ..stacked };
+        let coded = Wish::Coded(Encoding { data: 4, parity: 2 });
+        let with_clone = |template, clone| {
+            Redundancy::of_file(template, coded, 2)
+                .with(Redundancy::of_file(clone, Wish::Unset, 2))
+                .wish(None)
+        };
+        assert_eq!(with_clone(stacked, stacked), coded);
+        assert_eq!(with_clone(apart, stacked), coded);
+        assert_eq!(with_clone(stacked, apart), Wish::Replicated);
     }
 
     proptest! {

@@ -5,7 +5,7 @@
 //! original, and all that was written to the chunks off that way.
 
 use crate::state::namespace::StoredSpace;
-use crate::state::{State, Usage};
+use crate::state::{Stage, State, Usage};
 use base::sabotage::{Sabotage, on};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -154,32 +154,67 @@ impl<'a> Disk<'a> {
         wanted.extend((!is_current).then_some(query.chunk));
         let mut count = stored?.count();
         count.written = if query.original.is_none() { count.held } else { count.written };
-        let original_base = query.original.and_then(|original| base_of(self.state, original));
-        let base = base_of(self.state, query.chunk);
+        let part_of = |chunk: Option<ChunkId>| base_part(self.state, chunk?);
+        let (own, original) = (part_of(Some(query.chunk)), part_of(query.original));
+        let is_inherited = own.zip(original).is_some_and(|(own, original)| own.base == original.base);
         // The replicas of a coded chunk hold only what was written since it was sealed.
-        if let Some((id, extents)) = base {
+        if let Some(own) = own {
+            let extents = own.beside(count.held);
             count.held = count.held.saturating_add(extents);
-            let is_inherited = original_base.is_some_and(|(other, _)| other == id);
             count.written = count.written.saturating_add(if is_inherited { 0 } else { extents });
         }
-        if let Some((_, extents)) = original_base.filter(|(other, _)| base.is_none_or(|(id, _)| id != *other))
-        {
-            count.released = count.released.saturating_add(extents);
+        match original {
+            Some(original) if !is_inherited => {
+                count.released = count.released.saturating_add(original.extents)
+            }
+            // A write that replaces an extent of the base releases nothing on a chunk server.
+            Some(BasePart { base, total: Some(total), .. })
+                if part_of(query.shared).is_none_or(|shared| shared.base != base) =>
+            {
+                let replaced = total.saturating_add(count.written).saturating_sub(count.held);
+                count.released = count.released.max(replaced);
+            }
+            _ => {}
         }
         Some(count)
     }
 }
 
-/// The base of a coded chunk, and the extents that the chunk still reads from it.
-fn base_of(state: &State, chunk: ChunkId) -> Option<(ChunkId, u16)> {
+/// What a coded chunk reads from its base.
+#[derive(Clone, Copy)]
+struct BasePart {
+    /// During a rebase the new one, so that relatives have the same whichever of them is done first.
+    base: ChunkId,
+    /// The extents that the overlay has nothing of, as last measured.
+    extents: u16,
+    /// Those together with the overlay's, if they were measured. A rebase does not change this number.
+    total: Option<u16>,
+}
+
+impl BasePart {
+    /// The extents that the base adds to so many of the overlay.
+    fn beside(self, held: u16) -> u16 {
+        self.total.map_or(self.extents, |total| total.saturating_sub(held))
+    }
+}
+
+fn base_part(state: &State, chunk: ChunkId) -> Option<BasePart> {
     let coded = state.chunks().coded();
-    let link = coded.base_link(chunk).filter(|link| link.stage != crate::state::Stage::Sealing)?;
+    let link = coded.base_link(chunk).filter(|link| link.stage != Stage::Sealing)?;
     let sealed = coded.base(link.base)?.sealed.as_ref()?;
-    let Usage { base_blocks, .. } = link.usage;
-    let extents =
+    let Usage { extents: in_overlay, base_blocks } = link.usage;
+    let total = match link.stage {
+        Stage::Attaching => Some(sealed.data_extents),
+        _ => coded.data_extents_of(chunk),
+    };
+    let share =
         u64::from(sealed.data_extents) * u64::from(base_blocks) / u64::from(sealed.data_blocks.max(1));
-    let at_least = (u64::from(base_blocks) * BLOCK_BYTES as u64).div_ceil(EXTENT_BYTES);
-    Some((link.base, extents.max(at_least) as u16))
+    let estimate = share.max((u64::from(base_blocks) * BLOCK_BYTES as u64).div_ceil(EXTENT_BYTES));
+    Some(BasePart {
+        base: coded.next_base(chunk).unwrap_or(link.base),
+        extents: total.map_or(estimate as u16, |total| total.saturating_sub(in_overlay) as u16),
+        total: total.map(|total| total as u16),
+    })
 }
 
 /// What the primary of a chunk is to count. `None` if no file that is counted has the chunk.

@@ -15,7 +15,7 @@ use crate::state::recovery::RecoveriesRow;
 use crate::state::snapshots::{Copying, FrozenRows, Merge, Taken, Work};
 use crate::state::usage::{self, Figures, UsageRows};
 use crate::state::{
-    BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
+    BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Rebase, Sealed, Stage, Usage,
 };
 use crate::state::{Fence, FenceOp, SalvageOp};
 use crate::state::{Seat, SpaceOp, StoredCount, StoredSpace};
@@ -323,9 +323,12 @@ fn coding_ops() -> Vec<CodingOp> {
     let of_chunks = [
         ChunkStep::Seal { parity: 2, servers: vec![cs, CsId(10)] }, ChunkStep::Share { base }, ChunkStep::Measured(usage),
         ChunkStep::Thaw { is_outgrown: true }, ChunkStep::Thawed, ChunkStep::Confirm(Some((base, base_record(), usage))),
-        ChunkStep::Confirm(None),
+        ChunkStep::Confirm(None), ChunkStep::Counted { usage, data_extents: 10 },
+        ChunkStep::Reseal { parity: 2, servers: vec![cs, CsId(10)] }, ChunkStep::GiveUpRebase,
+        ChunkStep::Rebased { base, usage, data_extents: 10 },
     ];
-    covers!(&of_chunks, ChunkStep: Seal | Share | Measured | Thaw | Thawed | Confirm);
+    covers!(&of_chunks, ChunkStep: Seal | Share | Measured | Thaw | Thawed | Confirm | Counted | Reseal
+        | GiveUpRebase | Rebased);
     let of_fragments = [
         FragmentStep::Move { to: Some(cs) }, FragmentStep::Move { to: None },
         FragmentStep::Rebuilt { on: cs, is_damaged: true }, FragmentStep::Found { on: cs },
@@ -335,7 +338,8 @@ fn coding_ops() -> Vec<CodingOp> {
     ops.extend([base_record().sealed, None].map(|sealed| CodingOp::Sealed { chunk, base, sealed }));
     ops.extend(of_fragments.map(|step| CodingOp::Fragment { fragment: base, step }));
     ops.push(CodingOp::Lose { cs, fragments: vec![base, chunk] });
-    covers!(&ops, CodingOp: Chunk | Sealed | Fragment | Lose);
+    ops.push(CodingOp::Birth);
+    covers!(&ops, CodingOp: Chunk | Sealed | Fragment | Lose | Birth);
     ops
 }
 
@@ -617,9 +621,20 @@ fn state_at_level_5() -> State {
             (ChunkId(2), Outgrown { times: 3, base }),
         ]),
     ];
-    covers!(&rows, CodedRows: Bases | Links | Outgrown);
+    covers!(rows.iter().chain(&rebase_rows()), CodedRows: Bases | Links | Outgrown | Rebases | Sources | DataExtents
+        | Thaws | Births);
     load(&mut state, rows.map(|rows| Block::Coded(Box::new(rows))));
     state
+}
+
+fn rebase_rows() -> [CodedRows; 5] {
+    [
+        CodedRows::Rebases(vec![(ChunkId(3), Rebase { to: ChunkId(30), is_given_up: true })]),
+        CodedRows::Sources(vec![(ChunkId(30), ChunkId(3))]),
+        CodedRows::DataExtents(vec![(ChunkId(3), 4)]),
+        CodedRows::Thaws(vec![(ChunkId(1), 5)]),
+        CodedRows::Births(vec![(ChunkId(6), 7)]),
+    ]
 }
 
 fn witness_place() -> crate::state::MdsPlace {
@@ -718,6 +733,7 @@ fn state_at_level_9() -> State {
     ];
     covers!(&rows, UsageRows: Head | Open | Parts | Bytes);
     load(&mut state, rows.map(|rows| Block::Usage(Box::new(rows))));
+    load(&mut state, rebase_rows().map(|rows| Block::Coded(Box::new(rows))));
     state
 }
 

@@ -212,7 +212,7 @@ impl Bench {
                 CodingOp::Chunk { chunk, epoch, step },
                 CodingOp::Sealed { chunk, base, sealed: Some(sealed.clone()) },
             ];
-            ops.iter().for_each(|op| ops::coding_op(&mut self.state.tables(&mut Vec::new()), op));
+            ops.iter().for_each(|op| ops::coding_op(&mut self.state.tables(&mut Vec::new()), 0, op));
         }
     }
 

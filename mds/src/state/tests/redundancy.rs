@@ -90,6 +90,23 @@ fn a_chunk_is_coded_only_if_that_survives_what_each_file_asks_for() {
 }
 
 #[test]
+fn a_chunk_is_compressed_if_one_of_its_files_asks_for_that_and_none_objects() {
+    use wire::coding::Compression::Lz4;
+    use wire::property::COMPRESSION;
+    let mut b = with_archive();
+    let wanted = |b: &Bench| queries::compression_of_chunk(&b.state, b.chunk_of(b.at("/archive/disk")).chunk);
+    assert_eq!(wanted(&b), None);
+    b.set_at("/prod", COMPRESSION, "lz4");
+    assert_eq!(wanted(&b), None);
+    b.clone_path("/archive/disk", "/prod/disk");
+    assert_eq!(wanted(&b), Some(Lz4));
+    b.set_at("/archive", COMPRESSION, "none");
+    assert_eq!(wanted(&b), None);
+    b.set_at("/archive/disk", COMPRESSION, "lz4");
+    assert_eq!(wanted(&b), Some(Lz4));
+}
+
+#[test]
 fn files_that_are_about_to_go_thaw_nothing() {
     let mut b = with_archive();
     let stage = MirrorOp::Stage { parent: ROOT, name: "staged".into(), like: ROOT, is_kept: true };

@@ -157,7 +157,7 @@ fn a_tenant_changes_no_placement_and_no_limit() {
         assert_eq!(b.tenant(below), refusal, "{name}");
         assert_eq!(b.tenant(MdsRequest::SetPolicy { file, name, value, recursive: false }), refusal);
     }
-    for name in [ENCODING, QUOTA, IOPS_LIMIT, IOPS_BURST] {
+    for name in [ENCODING, wire::property::COMPRESSION, QUOTA, IOPS_LIMIT, IOPS_BURST] {
         assert_eq!(b.tenant_sets("/t", name, None, false), Some(Status::Denied), "{name}");
     }
 }

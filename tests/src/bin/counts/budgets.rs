@@ -11,3 +11,6 @@ pub const BUDGETS: [(Subject, Work, Counts); 4] = [
     (Servers, Write, Counts { instructions: 41_000, misses: 370 }),
     (Servers, Read, Counts { instructions: 6_500, misses: 12 }),
 ];
+
+/// The instructions of a write to a coded chunk, in percent of those of the same write to a replicated one.
+pub const CODED_WRITE_PERCENT: u64 = 120;

@@ -6,11 +6,11 @@ mod callgrind;
 mod common;
 mod guest;
 
-use budgets::BUDGETS;
+use budgets::{BUDGETS, CODED_WRITE_PERCENT};
 use callgrind::{Callgrind, Counts};
 use clap::{Parser, ValueEnum};
 use common::{Cluster, OUTER_NETWORK, Running, children_of, wait_until};
-use guest::{DISK_BYTES, Guest, PLACES};
+use guest::{Guest, Places};
 use pstorage_tests::debian::wait_for_process;
 use pstorage_tests::real::is_running;
 use std::fs::{self, File};
@@ -21,7 +21,7 @@ use std::time::Duration;
 use wire::Work;
 
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
-const REQUESTS: u64 = PLACES;
+const REQUESTS: u64 = Places::THIN.count();
 /// Requests before the count. Valgrind translates the code meanwhile, and the simulated caches fill.
 const WARM_UP: u64 = 2000;
 /// Ticks and batches go by the clock, so a disturbance raises a count. A budget is missed if so many rounds miss it.
@@ -29,6 +29,8 @@ const ROUNDS: u32 = 3;
 /// An idle server has written its journal back after this time. To ask it would add to its count.
 const WRITE_BACK: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The servers may seal under valgrind.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Counts what 4 KiB requests cost in user space, and fails if that exceeds a budget. Run it with 'cargo xtask counts'.
 #[derive(Parser)]
@@ -42,6 +44,9 @@ struct Args {
     /// Count only these programs.
     #[arg(long)]
     only: Option<Subject>,
+    /// Count only the writes to coded chunks.
+    #[arg(long)]
+    coded: bool,
 }
 
 /// One subject runs under callgrind at a time. It is then the slowest part, and works on full batches as under load.
@@ -54,6 +59,7 @@ enum Subject {
 struct Rig<'a> {
     args: &'a Args,
     subject: Subject,
+    is_coded: bool,
     callgrind: Callgrind,
     cluster: Cluster,
 }
@@ -101,27 +107,41 @@ impl Rig<'_> {
         servers
     }
 
-    fn start_daemon(&self) -> (Running, Guest) {
+    fn start_daemon(&self) -> Running {
         let daemon = self.start(Subject::Daemon, "volumed", &["-c", "local", "--threads", "1"]);
+        let control = self.cluster.dir.path("volumed/control");
+        wait_for_process(daemon.0.id(), "the daemon listens", TIMEOUT, || {
+            UnixStream::connect(&control).is_ok()
+        });
+        daemon
+    }
+
+    /// A new disk whose places are written.
+    fn attach(&self, name: &str, places: Places) -> Guest {
+        let path = format!("/{name}");
+        let socket = self.cluster.dir.path(&format!("{name}.sock"));
         let root = self.cluster.dir.path("volumed");
-        let socket = self.cluster.dir.path("disk.sock");
-        let listens = || UnixStream::connect(format!("{root}/control")).is_ok();
-        wait_for_process(daemon.0.id(), "the daemon listens", TIMEOUT, listens);
-        self.cluster.admin(&["volume", "create", "/disk", &format!("{}G", DISK_BYTES >> 30)]);
-        self.cluster.admin(&["volume", "attach", "/disk", "--vhost-user", &socket, "--daemon", &root]);
-        (daemon, Guest::connect(socket.as_ref()))
+        self.cluster.admin(&["volume", "create", &path, &format!("{}M", places.disk_bytes >> 20)]);
+        self.cluster.admin(&["volume", "attach", &path, "--vhost-user", &socket, "--daemon", &root]);
+        let mut guest = Guest::connect(socket.as_ref(), places);
+        guest.fill();
+        guest
     }
 
     /// Returns whether the subject keeps all its budgets.
     fn check(&self) -> Result<bool, String> {
         let servers = self.start_servers();
-        let (daemon, mut guest) = self.start_daemon();
+        let daemon = self.start_daemon();
         let pids: Vec<u32> = match self.subject {
             Subject::Daemon => children_of(daemon.0.id()).iter().map(|pid| pid.as_raw() as u32).collect(),
             Subject::Servers => servers.iter().map(|server| server.0.id()).collect(),
         };
+        if self.is_coded { self.check_coded(&pids) } else { self.check_replicated(&pids) }
+    }
+
+    fn check_replicated(&self, pids: &[u32]) -> Result<bool, String> {
+        let mut guest = self.attach("disk", Places::THIN);
         // The first pass allocates the chunks, and each new one recalls the lane's permit.
-        guest.fill();
         guest.fill();
         pids.iter().for_each(|pid| self.callgrind.instrument(*pid));
         let mut are_kept = true;
@@ -129,7 +149,7 @@ impl Rig<'_> {
             self.load(&mut guest, work, WARM_UP);
             for round in 1..=ROUNDS {
                 self.cluster.wait_healthy();
-                let counts = self.count(&mut guest, &pids, work)?;
+                let counts = self.count(&mut guest, pids, work, "")?;
                 let is_healthy = common::is_healthy(&self.cluster.json(&["stat"]));
                 let is_kept = is_healthy && counts.are_within(budget);
                 println!(
@@ -138,13 +158,7 @@ impl Rig<'_> {
                     budget.instructions,
                     counts.misses,
                     budget.misses,
-                    if is_kept {
-                        "ok"
-                    } else if is_healthy {
-                        "too many"
-                    } else {
-                        "a replica was dropped"
-                    }
+                    verdict(is_healthy, is_kept)
                 );
                 if is_kept {
                     break;
@@ -155,6 +169,39 @@ impl Rig<'_> {
         Ok(are_kept)
     }
 
+    /// Compares the writes to a coded disk with the same writes to a replicated one.
+    fn check_coded(&self, pids: &[u32]) -> Result<bool, String> {
+        let mut guests = ["replicated", "coded"].map(|name| self.attach(name, Places::FULL));
+        let coded_chunks = || self.cluster.json(&["get-attr", "/coded"])["coding"]["coded"].as_u64();
+        let chunks = Some(Places::FULL.disk_bytes / u64::from(wire::DEFAULT_CHUNK_BYTES));
+        self.cluster.admin(&["set-attr", "/coded", "encoding=2+1"]);
+        self.cluster.admin(&["encode", "/coded"]);
+        wait_until("the disk is coded", SEAL_TIMEOUT, || coded_chunks() == chunks);
+        for guest in &mut guests {
+            guest.places = Places::HOT;
+            guest.fill();
+        }
+        pids.iter().for_each(|pid| self.callgrind.instrument(*pid));
+        guests.iter_mut().for_each(|guest| self.load(guest, Work::Write, WARM_UP));
+        for _ in 0..ROUNDS {
+            self.cluster.wait_healthy();
+            let replicated = self.count(&mut guests[0], pids, Work::Write, "-replicated")?.instructions;
+            let coded = self.count(&mut guests[1], pids, Work::Write, "-coded")?.instructions;
+            assert_eq!(coded_chunks(), chunks, "the writes have made a chunk leave its base");
+            let budget = replicated * CODED_WRITE_PERCENT / 100;
+            let is_healthy = common::is_healthy(&self.cluster.json(&["stat"]));
+            println!(
+                "{:?}, Write to coded chunks: {coded} instructions of at most {budget}, {replicated} to replicated ones: {}",
+                self.subject,
+                verdict(is_healthy, coded <= budget)
+            );
+            if is_healthy && coded <= budget {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn load(&self, guest: &mut Guest, work: Work, requests: u64) {
         guest.scatter(work, requests);
         if self.subject == Subject::Servers && work == Work::Write {
@@ -162,19 +209,28 @@ impl Rig<'_> {
         }
     }
 
-    fn count(&self, guest: &mut Guest, pids: &[u32], work: Work) -> Result<Counts, String> {
+    fn count(&self, guest: &mut Guest, pids: &[u32], work: Work, suffix: &str) -> Result<Counts, String> {
         pids.iter().for_each(|pid| self.callgrind.zero(*pid));
         self.load(guest, work, REQUESTS);
         let profiles: Vec<String> = pids.iter().map(|pid| self.callgrind.dump(*pid)).collect();
         if let Some(dir) = &self.args.keep {
             for (number, profile) in (1..).zip(&profiles) {
-                let path = dir.join(format!("{:?}-{work:?}-{number}.callgrind", self.subject).to_lowercase());
+                let path = dir
+                    .join(format!("{:?}-{work:?}{suffix}-{number}.callgrind", self.subject).to_lowercase());
                 fs::write(&path, profile).map_err(|why| format!("{}: {why}", path.display()))?;
             }
         }
         let counts = Counts::per_request(&profiles, REQUESTS);
         assert!(counts.instructions > 500, "the counted processes can't even have checksummed the data");
         Ok(counts)
+    }
+}
+
+fn verdict(is_healthy: bool, is_within_budget: bool) -> &'static str {
+    match (is_healthy, is_within_budget) {
+        (false, _) => "a replica was dropped",
+        (true, false) => "too many",
+        (true, true) => "ok",
     }
 }
 
@@ -197,8 +253,11 @@ fn run(args: &Args) -> Result<(), String> {
     }
     let mut are_kept = true;
     for subject in args.only.map_or(Subject::value_variants().to_vec(), |only| vec![only]) {
-        let cluster = Cluster::new("counts");
-        are_kept &= Rig { args, subject, callgrind: Callgrind::install(&cluster.dir.0)?, cluster }.check()?;
+        for is_coded in [false, true].into_iter().filter(|is_coded| *is_coded || !args.coded) {
+            let cluster = Cluster::new("counts");
+            let callgrind = Callgrind::install(&cluster.dir.0)?;
+            are_kept &= Rig { args, subject, is_coded, callgrind, cluster }.check()?;
+        }
     }
     if are_kept {
         Ok(())

@@ -12,7 +12,7 @@ mod verdict;
 use clap::Parser;
 use pstorage_tests::valgrind;
 use rig::Rig;
-use rows::{LOSS, ROWS, Row};
+use rows::{CODING, LOSS, ROWS, Row};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -46,7 +46,8 @@ impl Args {
     /// The selected rows with their names, in the order in which they run.
     fn rows(&self) -> Vec<(String, &'static Row)> {
         let all = |state| ROWS.iter().map(move |row| (format!("{state}: {}", row.name), row));
-        let rows = all("healthy").chain([(LOSS.name.into(), &LOSS)]).chain(all("down"));
+        let between = CODING.iter().chain([&LOSS]).map(|row| (row.name.into(), row));
+        let rows = all("healthy").chain(between).chain(all("down"));
         rows.filter(|(name, _)| self.selects(name)).collect()
     }
 }

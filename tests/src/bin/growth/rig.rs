@@ -18,8 +18,9 @@ use std::rc::Rc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use wire::auth::Credentials;
+use wire::coding::{CodingReply, CodingRequest, CodingStage};
 use wire::mds_api::*;
-use wire::property::{IOPS_LIMIT, PropertyRequest, QUOTA};
+use wire::property::{ENCODING, IOPS_LIMIT, PropertyRequest, QUOTA};
 use wire::schedule::SNAPSHOT_SCHEDULE;
 use wire::{ChunkId, ClientId, ClusterStamp, DEFAULT_CHUNK_BYTES, FileId, LeaseId, MdsId, ROOT};
 
@@ -37,6 +38,8 @@ const SETTLE: Duration = Duration::from_secs(30);
 pub const IDLE: Duration = Duration::from_secs(10);
 /// What a reply leaves to do, such as the deletion of chunks, is done after this time.
 const AFTERMATH: Duration = Duration::from_millis(10);
+/// The jobs for one chunk and its snapshots end within this time.
+const CONVERSION: Duration = Duration::from_millis(1800);
 const PATIENCE: Duration = Duration::from_secs(3600);
 const DAY_MS: i64 = 86_400_000;
 /// The master deletes nothing by a clock that was set forward. So its clock is first set back, to the beginning of a day.
@@ -373,6 +376,37 @@ impl Rig {
         let lease = self.open(TOOL, guest.disk);
         self.allocate(TOOL, guest.disk, lease, 0);
         self.release(guest.disk, lease);
+    }
+
+    /// A guest whose disk is no clone, and has one chunk and an encoding.
+    pub fn disk_to_encode(&mut self) -> Guest {
+        let guest = self.new_directory();
+        let (client, file) = (self.client(TOOL), self.create(guest.directory, "disk.raw", FileKind::File));
+        let lease = self.open(TOOL, file);
+        let change = AttrChange { size_bytes: Some(DEFAULT_CHUNK_BYTES.into()), ..Default::default() };
+        self.ask(MdsRequest::SetAttr { client, file, change });
+        self.allocate(TOOL, file, lease, 0);
+        self.release(file, lease);
+        self.set(file, ENCODING, "2+1");
+        self.wait(IDLE / 5); // The space is counted, and a first scan ends.
+        Guest { disk: file, ..guest }
+    }
+
+    pub fn encode(&mut self, file: FileId) {
+        self.ask(MdsRequest::Coding(Box::new(CodingRequest::Encode { file })));
+        self.wait(CONVERSION);
+    }
+
+    /// Of the file's first chunk, which must be coded and at rest.
+    pub fn base_of(&mut self, file: FileId) -> ChunkId {
+        let lease = self.open(TOOL, file);
+        let chunks = vec![self.allocate(TOOL, file, lease, 0)];
+        self.release(file, lease);
+        let reply = self.ask(MdsRequest::Coding(Box::new(CodingRequest::Chunks(chunks))));
+        let MdsReply::Coding(reply) = reply else { panic!("no chunks: {reply:?}") };
+        let CodingReply::Chunks(mut coded) = *reply else { panic!("no chunks: {reply:?}") };
+        let base = coded.pop().filter(|coded| coded.stage == CodingStage::Coded).and_then(|coded| coded.base);
+        base.expect("the jobs have ended").id
     }
 
     /// The whole life of a guest.

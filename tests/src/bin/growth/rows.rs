@@ -4,6 +4,7 @@ use crate::daemon::{BUSY_DISKS, LOAD, disk_report, usage_report};
 use crate::meter::Events;
 use crate::rig::{Asker, CHUNKS, IDLE, Rig, TOOL};
 use crate::verdict::Growth;
+use wire::coding::CodingRequest;
 use wire::mds_api::{AttachmentChange, MdsReply, MdsRequest, SnapshotRequest, VolumeReply, VolumeRequest};
 use wire::property::{IOPS_LIMIT, PropertyRequest, QUOTA, TOTAL_IOPS_LIMIT};
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordQuery};
@@ -43,6 +44,48 @@ impl Row {
 
 /// It runs between the two rounds of [`ROWS`].
 pub const LOSS: Row = sliced("the loss of a server", |rig| rig.count(Rig::lose_server));
+
+/// They run before [`LOSS`], because a new base needs all servers. The work of a job is done in ticks, and the median leaves out
+/// a run that meets the scan.
+pub static CODING: &[Row] = &[
+    Row { events: Events::RequestsAndTicks, ..flat("coding: a seal", seal) },
+    Row { events: Events::RequestsAndTicks, ..flat("coding: a rebase with seven snapshots", rebase) },
+    flat("coding: whether chunks are at rest", |rig| {
+        let disk = rig.disk_to_encode();
+        rig.encode(disk.disk);
+        let request = CodingRequest::AtRest { file: disk.disk, first: 0, count: 32 };
+        rig.count_request(MdsRequest::Coding(Box::new(request)));
+        rig.delete_guest(disk);
+    }),
+    sliced("coding: a scan of all chunks", |rig| {
+        let disk = rig.disk_to_encode();
+        rig.count(|rig| rig.wait(IDLE + IDLE / 10));
+        rig.delete_guest(disk);
+        rig.wait(2 * IDLE); // The last scan ends.
+    }),
+];
+
+fn seal(rig: &mut Rig) {
+    let guest = rig.disk_to_encode();
+    rig.count(|rig| rig.encode(guest.disk));
+    rig.base_of(guest.disk);
+    rig.delete_guest(guest);
+}
+
+fn rebase(rig: &mut Rig) {
+    let guest = rig.disk_to_encode();
+    rig.encode(guest.disk);
+    let snapshots = [(); 7].map(|()| {
+        let snapshot = rig.snapshot(guest.disk);
+        rig.write(&guest);
+        snapshot
+    });
+    let old_base = rig.base_of(guest.disk);
+    rig.count(|rig| rig.encode(guest.disk));
+    assert_ne!(rig.base_of(guest.disk), old_base, "the disk has not followed its oldest snapshot");
+    snapshots.into_iter().for_each(|snapshot| rig.delete_snapshot(guest.disk, snapshot.id));
+    rig.delete_guest(guest);
+}
 
 pub static ROWS: &[Row] = &[
     flat("idle ticks", |rig| {

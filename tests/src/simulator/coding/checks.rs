@@ -36,6 +36,7 @@ fn epochs_at_rest(state: &State) -> Option<Vec<(ChunkId, Epoch)>> {
             .base(link.base)
             .map(|record| [Wish::Unset, Wish::Coded(record.encoding())]);
         link.stage == Stage::Coded
+            && state.chunks().coded().rebase_of(chunk).is_none()
             && fitting.is_some_and(|fitting| fitting.contains(&queries::wish_of_chunk(state, chunk)))
     };
     let is_at_rest = fragments.all(|f| f.next.is_none() && !f.is_damaged && f.cs != CsId(0))
@@ -52,8 +53,12 @@ impl Cluster {
             let (wish, link) =
                 (queries::wish_of_chunk(state, view.chunk), state.chunks().coded().base_link(view.chunk));
             format!(
-                "\n  chunk {} of file {} epoch {} {:?} {wish:?} {link:?}",
-                view.chunk, view.file, view.epoch, view.replicas
+                "\n  chunk {} of file {} epoch {} {:?} {wish:?} {link:?} {:?}",
+                view.chunk,
+                view.file,
+                view.epoch,
+                view.replicas,
+                state.chunks().coded().rebase_of(view.chunk)
             )
         });
         chunks
@@ -112,7 +117,7 @@ impl Cluster {
     }
 
     /// Each complete base, with the address of each fragment whose server runs.
-    fn placed_bases(&self) -> Vec<(Base, Vec<Option<SocketAddr>>)> {
+    pub(super) fn placed_bases(&self) -> Vec<(Base, Vec<Option<SocketAddr>>)> {
         let bases =
             self.newest_state().into_iter().flat_map(|state| state.chunks().coded().bases(ChunkId(0)));
         let placed = bases.filter_map(|(id, record)| {

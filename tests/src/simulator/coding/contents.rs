@@ -3,6 +3,7 @@
 
 use crate::registers::{self, UNWRITTEN};
 use shards::Timestamp;
+use shards::sim::Rng;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -26,8 +27,15 @@ const ZEROS: Version = Version { value: UNWRITTEN, from: Timestamp(0), until: NE
 #[derive(Default)]
 pub(super) struct Contents(BTreeMap<u32, Vec<Version>>);
 
+/// A cell ends with none, some or nearly all of it in noise, so a compressed base has groups of all lengths, and raw ones.
 pub(super) fn fill(bytes: &mut [u8], value: u64, cell: u32) {
     bytes.as_chunks_mut().0.fill(registers::cell(value, 0, cell));
+    if value != UNWRITTEN {
+        let noise_from =
+            [CELL_BYTES, registers::CELL_BYTES, CELL_BYTES / 2, CELL_BYTES / 4][value as usize % 4];
+        let mut rng = Rng::new(value << 32 | u64::from(cell));
+        bytes[noise_from..].as_chunks_mut().0.fill_with(|| rng.next_u64().to_le_bytes());
+    }
 }
 
 /// The value of a cell as it was read. Behind the end of a file, `bytes` is empty.
@@ -35,10 +43,10 @@ pub(super) fn value_of(bytes: &[u8], cell: u32) -> Result<u64, String> {
     let Some((first, _)) = bytes.split_first_chunk::<{ registers::CELL_BYTES }>() else {
         return Ok(UNWRITTEN);
     };
-    match bytes.len() == CELL_BYTES && bytes[first.len()..] == bytes[..CELL_BYTES - first.len()] {
-        true => registers::value_of(first, 0, cell),
-        false => Err(format!("cell {cell} is torn")),
-    }
+    let value = registers::value_of(first, 0, cell)?;
+    let mut whole = [0; CELL_BYTES];
+    fill(&mut whole, value, cell);
+    if bytes == whole { Ok(value) } else { Err(format!("cell {cell} is torn")) }
 }
 
 impl Contents {

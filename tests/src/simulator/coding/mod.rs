@@ -7,16 +7,21 @@
 //! | `work`, `contents` | clients that change, clone and read small images, and what each cell of those may hold |
 //! | `faults` | faults that wait for a step of a job, and the loss of servers and of blocks |
 //! | `checks` | the end of a run |
+//! | `compression` | a scenario: the reads of a compressed base |
+//! | `rebases` | a scenario: a disk and its snapshots lose servers at each step of a rebase |
 
 mod checks;
+pub(super) mod compression;
 mod contents;
 mod faults;
 mod plan;
+mod rebases;
 mod work;
 
 pub(super) use faults::Traps;
 pub use faults::{Strike, Trap, Victim};
 pub use plan::{Ending, Images, STEPS};
+pub use rebases::{REBASE_SEEDS, snapshots_are_rebased};
 pub(super) use work::Work;
 
 use super::cluster::Cluster;
@@ -31,7 +36,7 @@ use shards::sim::HostId;
 use std::collections::BTreeMap;
 use wire::coding::Encoding;
 use wire::mds_api::MdsRequest;
-use wire::property::{ENCODING, PropertyRequest};
+use wire::property::{COMPRESSION, ENCODING, PropertyRequest};
 use wire::{ChunkId, ROOT};
 
 /// How often each thing has happened.
@@ -59,9 +64,11 @@ impl Observed {
     pub fn add(&mut self, stats: CodingStats) {
         self.count("seals", stats.seals);
         self.count("attaches", stats.attaches);
+        self.count("rebases", stats.rebases);
         self.count("thaws", stats.thaws);
         self.count("rebuilds", stats.rebuilds);
         self.count("decoded blocks", stats.decoded_blocks);
+        self.count("unpacked blocks", stats.unpacked_blocks);
         self.count("direct reads", stats.direct_reads);
     }
 }
@@ -152,6 +159,9 @@ pub(super) fn play(
     cluster.configure("mds.wd.max_offline_cs_hosts", 3)?;
     let (name, value) = ("chunk-size".to_string(), format!("{}M", plan.shape.chunk_bytes >> 20));
     cluster.ask(MdsRequest::SetPolicy { file: ROOT, name, value, recursive: false })?;
+    if images.is_compressed {
+        cluster.set_property(ROOT, COMPRESSION, "lz4")?;
+    }
     cluster.create_images(plan.seed, images)?;
     let backup = (images.ending == Ending::Recovery).then(|| cluster.back_up()).transpose()?;
     cluster.set_up_encoding(images.idle_s)?;

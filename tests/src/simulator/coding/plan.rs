@@ -28,6 +28,9 @@ pub const STEPS: &[JobStep] = &[
     ("attach", "write"), ("attach", "list"), ("attach", "end"),
     ("thaw", "table"), ("thaw", "sums"), ("thaw", "read"), ("thaw", "gather"), ("thaw", "write"), ("thaw", "header"),
     ("thaw", "list"), ("thaw", "end"),
+    ("rebase", "table"), ("rebase", "look"), ("rebase", "compare"), ("rebase", "copy"), ("rebase", "sums"),
+    ("rebase", "header"), ("rebase", "read"), ("rebase", "gather"), ("rebase", "write"), ("rebase", "list"),
+    ("rebase", "end"),
     ("rebuild", "sums"), ("rebuild", "table"), ("rebuild", "read"), ("rebuild", "gather"), ("rebuild", "write"),
     ("rebuild", "verify"), ("rebuild", "end"),
 ];
@@ -52,6 +55,7 @@ pub struct Images {
     pub areas: Vec<Range<u32>>,
     /// The administrator switches between the encoding of the shape, this one, and none.
     pub other: Encoding,
+    pub is_compressed: bool,
     /// The first image is coded before the clients begin.
     pub is_sealed_first: bool,
     /// One in so many operations of a writer is a change.
@@ -156,6 +160,7 @@ impl Plan {
         let mut images = Images {
             areas: areas(rng, (shape.chunk_bytes / BLOCK_BYTES as u64) as u32),
             other,
+            is_compressed: seed.is_multiple_of(3),
             is_sealed_first: !rng.one_in(3),
             changes_one_in: *rng.pick(&[2, 2, 4, 10]),
             idle_s: u64::from(rng.one_in(4)),
@@ -179,7 +184,7 @@ impl Plan {
             faults.push(timed(rng, chaos_ms, what));
         }
         let rebuilds = matches!(harm, Harm::ServersLost | Harm::BlocksLost | Harm::Removal);
-        let jobs = &["seal", "attach", "thaw", "rebuild"][..3 + usize::from(rebuilds)];
+        let jobs = &["seal", "attach", "thaw", "rebase", "rebuild"][..4 + usize::from(rebuilds)];
         for _ in 0..rng.between(1, 3) {
             let strike = *rng.pick(&STRIKES);
             let (what, before_ms) =
@@ -195,7 +200,7 @@ impl Plan {
             Harm::None => {}
             Harm::ServersLost => {
                 let strike = Strike::Loss(encoding.parity.into());
-                let what = What::AtStep(trap(rng, &shape, &jobs[..3], strike, LOSS_WITHIN));
+                let what = What::AtStep(trap(rng, &shape, &jobs[..4], strike, LOSS_WITHIN));
                 let loss = timed(rng, 500, what);
                 for fault in faults.iter_mut().filter(|fault| hits_chunk_servers(&fault.what)) {
                     fault.at = loss.at + LOSS_WITHIN + Duration::from_millis(10) + fault.at / 3;

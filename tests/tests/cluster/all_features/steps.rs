@@ -5,8 +5,9 @@
 use super::model::{Contents, Tree};
 use super::site::{LONG, Site};
 use super::space::CountedDisk;
-use crate::common::{Dir, pattern, wait_until, write_synced};
+use crate::common::{Dir, wait_until, write_synced};
 use crate::half_dead::{BadPort, HUNG, start, with_bad_disk};
+use pstorage_tests::processes::compressible;
 use rustix::fs::{FallocateFlags, fallocate};
 use shards::sim::Rng;
 use std::collections::BTreeMap;
@@ -106,7 +107,7 @@ impl Run {
 
     /// A mirror does not carry them.
     fn set_attributes(&self) {
-        self.shell("p set-attr /vms trash=1d && p set-attr /vms/coded encoding=2+1");
+        self.shell("p set-attr /vms trash=1d compression=lz4 && p set-attr /vms/coded encoding=2+1");
         self.shell(&format!("p set-attr /vms/limited quota={QUOTA} trash=off"));
     }
 
@@ -192,7 +193,8 @@ impl Run {
 
     fn create(&mut self) {
         let path = self.any_new_path();
-        let contents = pattern(self.rng.below(1 << 40), self.rng.below((MAX_SIZE / BLOCK) as u64) as usize);
+        let contents =
+            compressible(self.rng.below(1 << 40), self.rng.below((MAX_SIZE / BLOCK) as u64) as usize);
         eprintln!("    {path}: {} bytes", contents.len());
         write_synced(&self.root().join(&path), &contents);
         self.added(&path, contents.into());
@@ -200,7 +202,7 @@ impl Run {
 
     fn write(&mut self) {
         let (path, (offset, length)) = (self.writable_file(), self.range());
-        let data = &pattern(self.rng.below(1 << 40), length.div_ceil(BLOCK))[..length];
+        let data = &compressible(self.rng.below(1 << 40), length.div_ceil(BLOCK))[..length];
         eprintln!("    {path}: {length} bytes at {offset}");
         self.change(&path, |file| file.write_all_at(data, offset as u64));
         let contents = self.tree.edit(&path);
@@ -369,7 +371,7 @@ impl Run {
     fn encode(&mut self) {
         let directory = if self.rng.one_in(2) { "coded" } else { SECRET };
         let path = self.new_name(&format!("{directory}/f"));
-        let contents = pattern(self.rng.below(1 << 40), 2 * CHUNK / BLOCK);
+        let contents = compressible(self.rng.below(1 << 40), 2 * CHUNK / BLOCK);
         write_synced(&self.root().join(&path), &contents);
         self.sites[0].cluster.wait_healthy();
         self.shell(&format!("p encode --wait /vms/{path}"));

@@ -1,6 +1,8 @@
 //! Coded chunks on real processes: what they read as through writes, clones, lost servers, a full cluster and a recovery.
 
+mod compression;
 mod figures;
+mod rebases;
 
 use crate::common::{Cluster, Running, pattern, read, run_command, shrink_journal, wait_until, write_synced};
 use serde_json::json;
@@ -166,7 +168,7 @@ fn an_image_stays_the_same_when_it_is_sealed_written_degraded_rebuilt_and_thawed
 }
 
 #[test]
-fn clones_and_snapshots_share_a_base_and_overwriting_thaws_it() {
+fn clones_and_snapshots_share_a_base_until_a_clone_is_overwritten() {
     let c = cluster("coding-clones", 4, "256M");
     c.admin(&["set-config", "mds.encode.after=4"]);
     let client = connect(&c);
@@ -203,10 +205,10 @@ fn clones_and_snapshots_share_a_base_and_overwriting_thaws_it() {
         Image { file: client.open("/clone", LeaseMode::Write).expect("opened"), model: image.model.clone() };
     clone.write(9 * MIB, 300, 1);
     assert_eq!(progress(&client, "/clone").coded, 2, "a fork keeps the base");
-    (0..7).for_each(|nth| clone.write(nth * MIB, 400, MIB / BLOCK));
-    wait_until("the overwritten chunk is thawed", LONG, || {
-        let progress = progress(&client, "/clone");
-        (progress.coded, progress.pending) == (1, 0)
+    (0..8).for_each(|nth| clone.write(nth * MIB, 400, MIB / BLOCK));
+    wait_until("the overwritten chunk leaves the base", LONG, || {
+        rebases::base_at_rest(&client, "/clone")
+            .is_some_and(|own| Some(own) != rebases::base_at_rest(&client, "/image"))
     });
     clone.verify();
     image.verify();

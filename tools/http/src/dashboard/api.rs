@@ -37,6 +37,8 @@ struct Status<'a> {
     outage: Option<&'a Outage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     coding: Option<wire::coding::CodingStat>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cost: Option<wire::coding::SpaceCost>,
     last_event: u64,
     last_sample: u64,
     #[serde(flatten)]
@@ -97,6 +99,7 @@ pub fn status(model: &Model, now: Moment) -> serde_json::Value {
         conditions: &model.conditions,
         outage: model.outage.as_ref(),
         coding: model.coding,
+        cost: model.cost,
         last_event: model.events.back().map_or(0, |event| event.number),
         last_sample: model.samples.back().map_or(0, |sample| sample.number),
         told: model.stat.as_deref().map(|stat| told(stat, &model.findings)),
@@ -236,7 +239,9 @@ mod tests {
         assert_eq!(status(&model, now).get("coding"), None);
         let coding = Some(wire::coding::CodingStat { coded: 2, saved_bytes: 7, ..Default::default() });
         let news = admin::sample::news(Ok(admin::sample::cluster(3)), Vec::new());
-        model.on_news(admin::poll::News { coding, ..news }, now);
+        let cost = Some(wire::coding::SpaceCost { data_bytes: 2, raw_bytes: 3, available_bytes: 4 });
+        model.on_news(admin::poll::News { coding, cost, ..news }, now);
+        assert_eq!(status(&model, now)["cost"]["raw_bytes"], 3);
         assert_eq!(status(&model, now)["coding"]["saved_bytes"], 7);
     }
 

@@ -48,6 +48,7 @@ pub struct Model {
     pub refresh: Duration,
     pub stat: Option<Box<ClusterStat>>,
     pub coding: Option<wire::coding::CodingStat>,
+    pub cost: Option<wire::coding::SpaceCost>,
     /// Findings about these figures, the worst first.
     pub findings: Vec<Finding>,
     /// Of the last poll, also if that failed.
@@ -69,6 +70,7 @@ impl Model {
             refresh,
             stat: None,
             coding: None,
+            cost: None,
             findings: Vec::new(),
             conditions: Vec::new(),
             outage: None,
@@ -97,6 +99,7 @@ impl Model {
         self.next_sample += 1;
         self.outage = news.outage;
         self.coding = news.coding;
+        self.cost = news.cost;
         self.findings = judge(&stat, &news.health);
         self.findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         (self.stat, self.heard, self.trouble) = (Some(stat), Some(now), None);

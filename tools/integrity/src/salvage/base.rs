@@ -9,7 +9,7 @@ use admin::mds_link::MdsLink;
 use engine::BaseTable;
 use shards::BLOCK_BYTES;
 use std::ops::Range;
-use wire::coding::PlacedBase;
+use wire::coding::{GROUP_BLOCKS, PlacedBase, Stored};
 use wire::{BlockCrc, ChunkId, Epoch};
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -62,16 +62,35 @@ impl<'a> BaseReader<'a> {
         if block >= geometry.blocks {
             return Ok(false);
         }
-        let span = geometry.locate(&(block..block + 1));
-        let wanted = span.fragment;
-        let row = span.blocks.start;
+        let blocks = block..block + 1;
+        let Some(Stored { span, .. }) = self.table.packing().map(|packing| packing.locate(&blocks)) else {
+            let span = geometry.locate(&blocks);
+            return self.read_stored(link, span.fragment, span.blocks.start, to);
+        };
+        let mut stored = vec![0; span.blocks.len() * BLOCK_BYTES];
+        for (row, to) in span.blocks.zip(stored.chunks_mut(BLOCK_BYTES)) {
+            if !self.read_stored(link, span.fragment, row, to)? {
+                return Ok(false);
+            }
+        }
+        let mut unpacked = ZEROS;
+        let packing = self.table.packing().expect("it has located the block");
+        let is_right = packing.unpack(&blocks, &stored, |_| true, &mut unpacked).is_empty();
+        if is_right {
+            to.copy_from_slice(&unpacked);
+        }
+        Ok(is_right)
+    }
+
+    /// Like [`BaseReader::read`], for a block as a fragment stores it.
+    fn read_stored(&mut self, link: &mut MdsLink, wanted: usize, row: u32, to: &mut [u8]) -> Result<bool> {
         self.load(link, wanted, row)?;
         if let Some(bytes) = self.intact(wanted, row) {
             to.copy_from_slice(bytes);
             return Ok(true);
         }
         (0..self.pieces.len()).try_for_each(|fragment| self.load(link, fragment, row))?;
-        let needed = usize::from(geometry.encoding.data);
+        let needed = usize::from(self.placed.base.geometry.encoding.data);
         let mut decoded = ZEROS;
         let intact =
             (0..self.pieces.len()).filter_map(|fragment| Some((fragment, self.intact(fragment, row)?)));
@@ -93,7 +112,9 @@ impl<'a> BaseReader<'a> {
 
     fn load(&mut self, link: &mut MdsLink, fragment: usize, row: u32) -> Result {
         if self.expected(fragment, row) != BlockCrc::HOLE && !self.pieces[fragment].0.contains(&row) {
-            let blocks = row..self.placed.base.geometry.coded_blocks().min(row + PIECE_BLOCKS);
+            // The next block of the chunk may be of the same group, which begins in an earlier row.
+            let first = row.saturating_sub(self.table.packing().map_or(0, |_| GROUP_BLOCKS));
+            let blocks = first..self.placed.base.geometry.coded_blocks().min(first + PIECE_BLOCKS);
             self.pieces[fragment] = (blocks.clone(), fetch(link, self.placed, fragment, blocks)?);
         }
         Ok(())

@@ -14,6 +14,7 @@ mod read;
 mod write;
 
 pub use error::{Error, Result};
+pub(crate) use read::Piece;
 pub use read::Quality;
 
 use admin::mds_link::MdsLink;

@@ -25,7 +25,15 @@ pub fn look(context: &Context) -> Vec<Finding> {
             findings
                 .extend(super::smart::of_cluster(&stat, &admin::drives::ask(&mut link).unwrap_or_default()));
             let encodings = admin::coding::encodings(&mut link, &stat).unwrap_or_default();
-            findings.extend(encodings.iter().filter_map(|in_use| spare_for_fragments(&stat, in_use)));
+            findings.extend(encodings.iter().filter_map(|in_use| {
+                let file = link.resolve(&in_use.path).map_or(wire::ROOT, |attr| attr.file);
+                let properties = admin::properties::of(&mut link, file).unwrap_or_default();
+                spare_for_fragments(
+                    &stat,
+                    in_use,
+                    &wire::attribute::Policy::of(stat.default_policy, &properties),
+                )
+            }));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
         }

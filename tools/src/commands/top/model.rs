@@ -47,6 +47,7 @@ pub struct Model {
     /// The codes of the conditions that keep the cluster from being healthy.
     pub conditions: String,
     pub coding: Option<wire::coding::CodingStat>,
+    pub cost: Option<wire::coding::SpaceCost>,
     pub sites: Option<wire::mds_api::SitesStat>,
     pub trouble: Option<String>,
     events: VecDeque<Event>,
@@ -82,6 +83,7 @@ impl Model {
             stat: None,
             conditions: String::new(),
             coding: None,
+            cost: None,
             sites: None,
             trouble: None,
             events: VecDeque::new(),
@@ -138,6 +140,7 @@ impl Model {
                 self.stat = Some(stat);
                 self.sites = news.sites;
                 (self.files, self.coding) = (news.files, news.coding);
+                self.cost = news.cost;
                 if !self.panes().contains(&self.focus) {
                     self.focus = Pane::Cs;
                 }

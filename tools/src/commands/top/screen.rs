@@ -130,6 +130,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
     lines.extend(model.sites.as_ref().map(|sites| Line::from(admin::sites::line(sites))));
     let coding = model.coding.as_ref().map(admin::coding::line);
     lines.extend(coding.map(|line| Line::from(format!("Erasure coding: {line}"))));
+    lines.extend(model.cost.as_ref().map(|cost| Line::from(admin::coding::cost_line(cost))));
     let r = &stat.repair;
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), tables::duration);

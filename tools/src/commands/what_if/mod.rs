@@ -1,5 +1,6 @@
 //! `what-if`: what the loss or the addition of servers would do. The master plans it page by page, and this adds up.
 
+mod saving;
 mod targets;
 mod time;
 
@@ -28,6 +29,13 @@ pub struct Arguments {
     /// The new disks of one host: [COUNTx]SIZE[,host=NAME][,location=ROOM.ROW.RACK][,tier=N], such as 4x8T.
     #[arg(long, value_name = "DISKS", num_args = 1.., group = "change")]
     add: Vec<String>,
+    /// Estimate the space that the replicated data would take with this encoding, and with compression.
+    #[arg(long, value_name = "K+M|auto", value_parser = saving::parse_choice, group = "change",
+          conflicts_with_all = ["lose", "add", "rate", "max_files"])]
+    encoding: Option<saving::Choice>,
+    /// The file or directory that would get the encoding. [default: /]
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["lose", "add"])]
+    below: Option<String>,
     /// What one chunk server copies in a second, for the estimate of the time. [default: as measured in the cluster]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -138,6 +146,9 @@ fn about(seconds: u64) -> String {
 }
 
 pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
+    if let Some(choice) = arguments.encoding {
+        return saving::what_if(context, choice, arguments.below.as_deref().unwrap_or("/"));
+    }
     let added = targets::added(&arguments.add)?;
     let mut link = context.link()?;
     let (stat, health) = super::health::ask_with_stat(&mut link)?;

@@ -8,14 +8,13 @@
 //! - while [`HUNGRY`] servers are being filled, and from a stand-in for a vacant seat, it goes only to hungry servers.
 
 use super::World;
-use crate::master::chunks::placement::{Claim, CsView, Deviation, HUNGRY};
+use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, HUNGRY};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::state::config;
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::CsId;
-use wire::attribute::Policy;
 
 /// A finished move still counts for this long, until the reports of both servers include it.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -127,23 +126,24 @@ impl Balance {
     pub fn next_move(
         &mut self,
         set: &[CsId],
-        policy: &Policy,
+        base: &BasePolicy,
         bytes: u64,
         world: &World<'_>,
         scheduler: &Scheduler,
     ) -> Option<(CsId, CsId)> {
         let pool = world.pool;
+        let policy = &base.data;
         if !self.is_on() {
             return None;
         }
-        if pool.is_outside_copysets(policy, set) {
+        if base.uses_copysets() && pool.is_outside_copysets(policy, set) {
             let has_room = |to: &CsView| to.room_for(Claim::Rebalance) > bytes && self.above_mean(to) <= 1.0;
             if let Some(target) = pool.nearest_copyset(policy, set, &has_room, &|view| self.excess(view)) {
                 self.converges_until = world.servers.now.after(AFTER_CONVERGENCE);
                 return pool.steps(policy, set, &target).first().copied();
             }
         }
-        let (views, copysets) = (pool.views(set), pool.copysets(policy, set.len()));
+        let (views, copysets) = (pool.views(set), pool.copysets(policy, base.copyset_width()));
         let mut moves = Vec::new();
         let is_hungry = |view: &CsView| self.excess(view) < -HUNGRY;
         let receivers = SortedSet::from_iter(self.moves.iter().map(|m| m.to));

@@ -1,4 +1,4 @@
-//! Makes chunks follow their `encoding`: seals those that are idle, and thaws those that writes have taken over.
+//! Makes chunks follow their `encoding`: seals those that are old enough, and rebases or thaws those that writes have made dear.
 //!
 //! A slow scan asks the primaries for the last sequences of the chunks that are coded or are to be. A chunk is idle while
 //! its sequence stays the same, and an overlay is measured when it has changed.
@@ -6,30 +6,37 @@
 //! Invariant: only the master that has proposed a base orders its fragments to be written, and only once. A second try
 //! could mix other contents into them.
 
+use super::allowance::Allowances;
+use super::cost::{self, Verdict, min_blocks};
 use super::jobs::{Jobs, Task};
-use super::{World, lack_of_domains, placed, places};
-use crate::master::chunks::placement::{CsView, Deviation};
+use super::spread::place;
+use super::{World, is_whole, lack_of_domains, placed, places};
+use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::{
-    BaseRecord, ChunkStep, ChunkView, CodingOp, Link, NO_SERVER, Refusal, Stage, State, Usage, Wish, config,
-    queries,
+    BaseRecord, ChunkStep, ChunkView, CodingOp, Link, Liveness, NO_SERVER, Rebase, Refusal, Stage, State,
+    Usage, Wish, config, queries,
 };
 use shards::numbers::ByNumber;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::time::Duration;
 use wire::coding::{
-    CodingCommand, Conversion, EXTENT_BLOCKS, Encoding, JobEnd, MAX_CODED_CHUNK_BYTES, Progress,
+    Base, BaseChange, BlockSet, CodingCommand, Conversion, EXTENT_BLOCKS, JobEnd, MAX_CODED_CHUNK_BYTES,
+    Measurement, Progress,
 };
 use wire::cs_api::CsCommand;
+use wire::extents::EXTENT_BYTES;
 use wire::mds_api::Severity;
 use wire::property::ENCODING;
-use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
 
 const SCAN_PER_TICK: usize = 500;
+/// While many chunks wait, the scan finds new ones no faster than the jobs end. It can't stop, as they may all wait for one shard.
+const SLOW_SCAN_PER_TICK: usize = SCAN_PER_TICK / 8;
 const LOOKS_PER_TICK: usize = 128;
 /// The scan adds no chunks to a longer list: it meets them again.
 const MAX_TODO: usize = 10_000;
@@ -40,22 +47,82 @@ const MAX_SCAN_PAUSE: Duration = Duration::from_secs(10);
 const MEASURES_PER_SHARD: usize = 16;
 /// Relatives on each side of a chunk whose base it may share.
 const REACH: usize = 16;
-/// The idle time of a chunk doubles at most this often.
+/// The ages of chunks are known to this part of `mds.encode.after`, or to a second.
+const BIRTHS_PER_AGE: u64 = 16;
+/// Those of a new base that are looked at: its line, and the forks that were made since.
+const MAX_USERS: usize = 1024;
+/// The most chunks that one question of a client is answered for.
+const MAX_AT_REST: u32 = 1024;
+/// The wait for a chunk's next seal doubles at most this often.
 const MAX_DOUBLINGS: u8 = 6;
 /// The event log tells of a chunk when so many of its jobs have failed in a row.
 const TELL_AT_FAILURES: u32 = 6;
 
+const OTHER_BASE: &str = "its header names another base than the master";
+
 /// `encode --wait` gives up on a chunk after so many. They take 16 s, which is enough for a chunk server to restart.
 const GIVE_UP_AT_FAILURES: u32 = 7;
 
+/// What a primary is to do next for a chunk with a base.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Order {
+    /// The first base, or that of a rebase.
+    Seal(ChunkId),
+    Attach,
+    Measure,
+    Rebase(ChunkId),
+    /// A measurement that tells which base the header names, after a rebase to this one was given up.
+    EndRebase(ChunkId),
+    Thaw,
+    Confirm,
+}
+
+impl Order {
+    fn of(chunk: ChunkId, link: Link, state: &State) -> Order {
+        let coded = state.chunks().coded();
+        match (link.stage, coded.rebase_of(chunk)) {
+            (_, Some(Rebase { to, .. })) if coded.next_base(chunk).is_none() => Order::Seal(to),
+            (_, Some(Rebase { to, is_given_up: false })) => Order::Rebase(to),
+            (_, Some(Rebase { to, is_given_up: true })) => Order::EndRebase(to),
+            (Stage::Sealing, None) => Order::Seal(link.base),
+            (Stage::Attaching, None) => Order::Attach,
+            (Stage::Coded, None) => Order::Measure,
+            (Stage::Thawing, None) => Order::Thaw,
+            (Stage::Unconfirmed, None) => Order::Confirm,
+        }
+    }
+
+    fn only_measures(self) -> bool {
+        matches!(self, Order::Measure | Order::EndRebase(_) | Order::Confirm)
+    }
+}
+
 pub(super) struct ConvertTask {
+    order: Order,
     link: Link,
     epoch: Epoch,
 }
 
 impl ConvertTask {
     pub fn only_measures(&self) -> bool {
-        matches!(self.link.stage, Stage::Coded | Stage::Unconfirmed)
+        self.order.only_measures()
+    }
+}
+
+/// Chunks that are looked at in turn.
+#[derive(Default)]
+struct Turns {
+    chunks: SortedSet<ChunkId>,
+    last: ChunkId,
+}
+
+impl Turns {
+    fn next(&mut self, state: &State) -> Vec<ChunkId> {
+        let later = self.chunks.range(self.last..).filter(|chunk| **chunk != self.last);
+        let earlier = self.chunks.iter().take_while(|chunk| **chunk <= self.last);
+        let next = state.chunks().within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK);
+        self.last = next.last().copied().unwrap_or_default();
+        next
     }
 }
 
@@ -79,13 +146,20 @@ enum Outlook {
 #[derive(Default)]
 pub(super) struct Converter {
     seen: ByNumber<ChunkId, Seen>,
-    todo: SortedSet<ChunkId>,
+    todo: Turns,
+    /// Chunks whose conversion has begun, or that of a relative. They go first: they hold two copies of their data, and
+    /// comparisons wait for them.
+    begun: Turns,
+    /// For the new base of each rebase: the blocks that a job has found equal in the old one.
+    equal: SortedMap<ChunkId, BlockSet>,
+    allowances: Allowances,
+    /// The bytes of jobs that have ended, which the next tick charges to the allowances.
+    written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
     hurried: SortedSet<ChunkId>,
     /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
     proposed: SortedMap<ChunkId, ConnId>,
-    /// The last chunk that was looked at, and that the scan has read.
-    looked_at: ChunkId,
+    /// The last chunk that the scan has read.
     scanned: ChunkId,
     scan_at: Timestamp,
     round: u64,
@@ -93,8 +167,39 @@ pub(super) struct Converter {
     newest_inherited: Option<ChunkId>,
 }
 
-fn min_blocks(state: &State) -> u32 {
-    (state.cluster().config_number(config::ENCODE_MIN_SIZE_MB) << 20).div_ceil(BLOCK_BYTES as u64) as u32
+fn encode_after(state: &State) -> Duration {
+    Duration::from_secs(state.cluster().config_number(config::ENCODE_AFTER_S))
+}
+
+fn uses_coding(state: &State) -> bool {
+    state.chunks().coded().has_links() || state.namespace().properties().files_with(ENCODING).next().is_some()
+}
+
+/// Has the time logged by which the newest chunks and bases were made, so that the next master knows their age too.
+pub(super) fn note_births(jobs: &mut Jobs, cx: &mut Context<'_>) {
+    const NO_CHUNK: ChunkId = ChunkId(0);
+    let (state, after_ms) = (cx.state, encode_after(cx.state).as_millis() as u64);
+    let (last, last_ms) = state.chunks().coded().last_birth().unwrap_or_default();
+    let is_due = state.chunks().newest() > last
+        && cx.wall_ms().abs_diff(last_ms) >= (after_ms / BIRTHS_PER_AGE).max(1000);
+    if is_due
+        && after_ms > 0
+        && state.level().has(Feature::Rebases)
+        && uses_coding(state)
+        && !jobs.is_busy(NO_CHUNK)
+    {
+        jobs.propose(NO_CHUNK, CodingOp::Birth, cx);
+    }
+}
+
+/// Of something that is known to have existed at this Unix time.
+fn age(born_by_ms: Option<u64>, cx: &Context<'_>) -> Duration {
+    Duration::from_millis(born_by_ms.map_or(0, |at_ms| cx.wall_ms().saturating_sub(at_ms)))
+}
+
+fn daily_bytes(server: &CsView, state: &State) -> u64 {
+    let percent = state.cluster().config_number(config::ENCODE_DAILY_WRITES_PERCENT);
+    if state.level().has(Feature::Rebases) { server.total_bytes / 100 * percent } else { 0 }
 }
 
 /// Whether the size of its file rules a base out. The chunk may hold still less.
@@ -107,22 +212,6 @@ fn is_unfit(view: &ChunkView, state: &State) -> bool {
     })
 }
 
-/// Whether a chunk is to leave its base, and if so whether writes are the reason.
-fn reason_to_thaw(chunk: ChunkId, link: Link, state: &State) -> Option<bool> {
-    let is_complete = matches!(link.stage, Stage::Attaching | Stage::Coded);
-    let record = state.chunks().coded().base(link.base).filter(|_| is_complete)?;
-    if ![Wish::Unset, Wish::Coded(record.encoding())].contains(&queries::wish_of_chunk(state, chunk)) {
-        return Some(false);
-    }
-    let (sealed, Usage { extents, base_blocks }) = (record.sealed.as_ref()?, link.usage);
-    // A base that others keep costs this chunk nothing, so leaving it pays much later.
-    let is_outgrown = match state.chunks().coded().users_of(link.base).nth(1) {
-        None => 4 * extents >= sealed.data_extents || 2 * base_blocks < sealed.data_blocks,
-        Some(_) => 4 * extents >= 3 * sealed.data_extents || base_blocks == 0,
-    };
-    (link.stage == Stage::Coded && is_outgrown).then_some(true)
-}
-
 impl Converter {
     pub fn occupy(&self, scheduler: &mut Scheduler, registry: &CsRegistry) {
         self.proposed
@@ -131,9 +220,21 @@ impl Converter {
     }
 
     fn add(&mut self, chunk: ChunkId) {
-        if self.todo.len() < MAX_TODO + self.hurried.len() {
-            self.todo.insert(chunk);
+        if self.todo.chunks.len() < MAX_TODO + self.hurried.len() {
+            self.todo.chunks.insert(chunk);
         }
+    }
+
+    fn add_begun(&mut self, chunk: ChunkId) {
+        match self.begun.chunks.len() < MAX_TODO {
+            true => _ = self.begun.chunks.insert(chunk),
+            false => self.add(chunk),
+        }
+    }
+
+    fn verdict(&self, view: &ChunkView, link: Link, cx: &Context<'_>) -> Verdict {
+        let is_young = age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state);
+        cost::verdict(view, link, is_young && !self.hurried.contains(&view.chunk), cx.state)
     }
 
     pub fn scan(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
@@ -142,22 +243,25 @@ impl Converter {
             return;
         }
         self.newest_inherited.get_or_insert(state.chunks().newest());
-        let is_used = self.scanned > ChunkId(0)
-            || state.chunks().coded().has_links()
-            || state.namespace().properties().files_with(ENCODING).next().is_some();
-        let chunks = state
-            .chunks()
-            .within_budget(state.chunks().ids_after(self.scanned), if is_used { SCAN_PER_TICK } else { 0 });
+        let is_used = self.scanned > ChunkId(0) || uses_coding(state);
+        let budget = match is_used {
+            true if self.todo.chunks.len() > MAX_TODO / 2 + self.hurried.len() => SLOW_SCAN_PER_TICK,
+            true => SCAN_PER_TICK,
+            false => 0,
+        };
+        let chunks = state.chunks().within_budget(state.chunks().ids_after(self.scanned), budget);
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
         for &chunk in &chunks {
             let link = state.chunks().coded().base_link(chunk);
-            if link.is_some_and(|link| {
-                link.stage != Stage::Coded || reason_to_thaw(chunk, link, state).is_some()
-            }) {
+            if link.is_some_and(|link| Order::of(chunk, link, state) != Order::Measure) {
                 self.add(chunk);
-            } else if link.is_some() || matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_)) {
-                let view = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state));
-                let conn = view.and_then(|view| registry.conn_for(view.primary()?, chunk));
+            } else if (link.is_some() || matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_)))
+                && let Some(view) = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state))
+            {
+                if link.is_some_and(|link| self.verdict(&view, link, cx) != Verdict::Keep) {
+                    self.add(chunk);
+                }
+                let conn = view.primary().and_then(|cs| registry.conn_for(cs, chunk));
                 conn.into_iter().for_each(|conn| surveys.entry(conn).or_default().push(chunk));
             }
         }
@@ -167,13 +271,13 @@ impl Converter {
         let has_next = |last: &ChunkId| state.chunks().ids_after(*last).next().is_some();
         self.scanned = chunks.last().copied().filter(has_next).unwrap_or_default();
         if self.scanned == ChunkId(0) {
-            let idle = Duration::from_secs(state.cluster().config_number(config::ENCODE_AFTER_S));
             self.scan_at = now.after(if is_used {
-                (idle / 4).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)
+                (encode_after(state) / 4).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)
             } else {
                 MIN_SCAN_PAUSE
             });
             self.round += 1;
+            self.equal.retain(|base, _| waiting_for(*base, state).next().is_some());
             self.seen.retain(|chunk, seen| {
                 seen.round + 2 >= self.round || state.chunks().coded().base_link(*chunk).is_some()
             });
@@ -198,10 +302,13 @@ impl Converter {
     }
 
     pub fn hurry(&mut self, file: FileId, jobs: &mut Jobs, state: &State) {
-        let chunks = state.chunks_of(file, 0).map(|view| view.chunk);
-        for chunk in chunks {
-            self.todo.insert(chunk);
+        let own = state.chunks_of(file, 0).map(|view| view.chunk);
+        for chunk in own.flat_map(|chunk| oldest_on_base(chunk, state).into_iter().chain([chunk])) {
+            self.todo.chunks.insert(chunk);
             self.hurried.insert(chunk);
+            if state.level().has(Feature::Rebases) && state.chunks().coded().base_link(chunk).is_some() {
+                self.seen.entry(chunk).or_default().is_settled = false;
+            }
             // The administrator may have removed the cause.
             if jobs.failures(chunk) >= GIVE_UP_AT_FAILURES {
                 jobs.forget_failures(chunk);
@@ -230,18 +337,17 @@ impl Converter {
 
     pub fn progress(&self, file: FileId, servers: Servers<'_>) -> Result<Progress, Refusal> {
         let (state, mut progress) = (servers.state, Progress::default());
-        let domain = state.namespace().policy(file)?.domain;
+        let policy = state.namespace().policy(file)?;
         if let Wish::Coded(encoding) = queries::wish_of_file(state, file) {
             progress.encoding = Some(encoding);
-            progress.obstacle = lack_of_domains(encoding, domain, &servers.candidates());
+            progress.obstacle = lack_of_domains(encoding, &policy, &servers.candidates());
         }
         if state.recovery().is_some() {
             progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
         }
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
-            let changes =
-                |link: Link| link.stage != Stage::Coded || reason_to_thaw(chunk, link, state) == Some(false);
+            let changes = |link: Link| link.stage != Stage::Coded || cost::is_unwanted(chunk, link, state);
             let is_small =
                 || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled);
             progress.chunks += 1;
@@ -256,7 +362,29 @@ impl Converter {
         Ok(progress)
     }
 
-    /// Looks at the next chunks of the list, which take turns.
+    /// See [`wire::coding::CodingReply::AtRest`]. Nobody is made to wait for a base that lacks a fragment.
+    pub fn at_rest(&mut self, file: FileId, first: u32, count: u32, servers: Servers<'_>) -> Option<u64> {
+        let (state, end) = (servers.state, first.saturating_add(count.min(MAX_AT_REST)));
+        let coded = state.chunks().coded();
+        let (mut epochs, mut moves) = (0, false);
+        for view in state.chunks_of(file, first).take_while(|view| view.index < end) {
+            let chunk = view.chunk;
+            let goal = match coded.base_link(chunk) {
+                Some(link) if link.stage == Stage::Attaching => Some(link.base),
+                Some(_) => coded.next_base(chunk),
+                None if self.begun.chunks.contains(&chunk) => base_of_relatives(chunk, servers),
+                None => None,
+            };
+            if goal.and_then(|base| coded.base(base)).is_some_and(|record| is_whole(record, servers)) {
+                moves = true;
+                self.add_begun(chunk);
+            }
+            epochs += u64::from(view.epoch.0);
+        }
+        (!moves).then_some(epochs)
+    }
+
+    /// Looks at the next chunks of both lists.
     pub fn work(
         &mut self,
         world: &World<'_>,
@@ -264,12 +392,15 @@ impl Converter {
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) {
-        let later = self.todo.range(self.looked_at..).filter(|chunk| **chunk != self.looked_at);
-        let earlier = self.todo.iter().take_while(|chunk| **chunk <= self.looked_at);
-        for chunk in cx.state.chunks().within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK) {
-            self.looked_at = chunk;
+        for (cs, bytes) in self.written.drain(..) {
+            if let Some(server) = world.view(cs) {
+                self.allowances.charge(cs, daily_bytes(server, cx.state), bytes, cx.now());
+            }
+        }
+        for chunk in [self.begun.next(cx.state), self.todo.next(cx.state)].concat() {
             if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done {
-                self.todo.remove(&chunk);
+                self.todo.chunks.remove(&chunk);
+                self.begun.chunks.remove(&chunk);
                 self.hurried.remove(&chunk);
             }
         }
@@ -287,67 +418,166 @@ impl Converter {
         let writer = self.proposed.remove(&chunk);
         let Some(view) = state.chunk(chunk) else { return Outlook::Done };
         let shard = view.primary().and_then(|cs| Some((cs, registry.conn_for(cs, chunk)?)));
-        let link = state.chunks().coded().base_link(chunk);
-        if let Some(link) =
-            link.filter(|link| link.stage == Stage::Sealing && (writer.is_none() || shard.is_none()))
+        let task = state.chunks().coded().base_link(chunk).map(|link| ConvertTask {
+            order: Order::of(chunk, link, state),
+            link,
+            epoch: view.epoch,
+        });
+        if let Some(ConvertTask { order: Order::Seal(base), .. }) = task
+            && (writer.is_none() || shard.is_none())
         {
-            jobs.propose(chunk, CodingOp::Sealed { chunk, base: link.base, sealed: None }, cx);
+            jobs.propose(chunk, CodingOp::Sealed { chunk, base, sealed: None }, cx);
             return Outlook::Again;
         }
         let Some(shard) = shard.filter(|_| !jobs.is_paused(chunk, cx.now())) else {
             return self.later(chunk);
         };
-        let Some(link) = link else {
+        let Some(task) = task else {
             return self.look_at_replicated(&view, shard.1, world, jobs, scheduler, cx);
         };
-        if let Some(is_outgrown) = reason_to_thaw(chunk, link, state) {
-            if !has_room_to_thaw(&view, link, world) {
-                return self.later(chunk);
+        let ConvertTask { order, link, .. } = task;
+        let is_measured = self.seen.get(&chunk).is_none_or(|seen| seen.is_settled);
+        let verdict = match order {
+            Order::Attach | Order::Measure => self.verdict(&view, link, cx),
+            _ => Verdict::Keep,
+        };
+        let step = match (order, verdict) {
+            (_, Verdict::Thaw { .. }) if !has_room_to_thaw(&view, link, world) => return self.later(chunk),
+            (_, Verdict::Thaw { is_outgrown }) => ChunkStep::Thaw { is_outgrown },
+            (_, Verdict::Rebase { .. }) if is_measured && !may_convert(shard.1, world, scheduler) => {
+                return Outlook::Again;
             }
-            jobs.propose(
-                chunk,
-                CodingOp::Chunk { chunk, epoch: view.epoch, step: ChunkStep::Thaw { is_outgrown } },
-                cx,
-            );
-            return Outlook::Again;
+            (_, Verdict::Rebase { gain_percent }) if is_measured => {
+                match self.reseal(&view, link, gain_percent, world, cx) {
+                    Some(step) => step,
+                    None => return Outlook::Done,
+                }
+            }
+            (Order::Measure, _) if is_measured => return Outlook::Done,
+            (Order::Rebase(to), _) if cost::is_unwanted(chunk, link, state) || is_lost(to, world) => {
+                ChunkStep::GiveUpRebase
+            }
+            _ => return self.start(&view, task, shard, world, jobs, scheduler, cx),
+        };
+        self.propose(&view, step, shard.1, world, jobs, scheduler, cx);
+        Outlook::Again
+    }
+
+    /// A seal takes its slot at once.
+    fn propose(
+        &mut self,
+        view: &ChunkView,
+        step: ChunkStep,
+        conn: ConnId,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        cx: &mut Context<'_>,
+    ) {
+        let (chunk, seals) = (view.chunk, matches!(step, ChunkStep::Seal { .. } | ChunkStep::Reseal { .. }));
+        if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && seals {
+            self.proposed.insert(chunk, conn);
+            self.add_begun(chunk);
+            scheduler.take(Priority::Coding, world.servers.registry.shard_at(conn), &[]);
         }
-        let task = ConvertTask { link, epoch: view.epoch };
-        let placed = || placed(link.base, state, registry).expect("only a complete base is attached");
-        let conversion = match link.stage {
-            Stage::Sealing => {
-                let record = state.chunks().coded().base(link.base).expect("a link keeps its base");
-                let (encoding, places) = (record.encoding(), places(link.base, record, registry));
-                Conversion::Seal { base: link.base, encoding, places, min_blocks: min_blocks(state) }
+    }
+
+    /// Gives the primary its job, if it has a slot for it.
+    fn start(
+        &mut self,
+        view: &ChunkView,
+        task: ConvertTask,
+        shard: (CsId, ConnId),
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        cx: &mut Context<'_>,
+    ) -> Outlook {
+        let (state, registry, chunk) = (cx.state, world.servers.registry, view.chunk);
+        let (coded, ConvertTask { order, link, .. }) = (state.chunks().coded(), task);
+        let placed = |base| placed(base, state, registry).expect("only a complete base is attached");
+        let is_whole = |base| coded.base(base).is_some_and(|record| world.is_whole(record));
+        let conversion = match order {
+            Order::Seal(base) => {
+                let record = coded.base(base).expect("a link keeps its base");
+                let (encoding, places) = (record.encoding(), places(base, record, registry));
+                // The cost has decided about a rebase.
+                let min_blocks = if base == link.base { min_blocks(state) } else { 0 };
+                Conversion::Seal { base, encoding, places, min_blocks }
+                    .with_compression(queries::compression_of_chunk(state, chunk))
             }
-            Stage::Coded if self.seen.get(&chunk).is_none_or(|seen| seen.is_settled) => return Outlook::Done,
-            _ if task.only_measures() && !may_measure(shard.1, jobs) => return Outlook::Again,
-            _ if !task.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
-            Stage::Coded | Stage::Unconfirmed => Conversion::Measure,
+            _ if order.only_measures() && !may_measure(shard.1, jobs) => return Outlook::Again,
+            _ if !order.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
+            Order::Measure | Order::EndRebase(_) | Order::Confirm => Conversion::Measure,
             // The replicas give their blocks up only to a base that has all its redundancy.
-            Stage::Attaching
-                if state.chunks().coded().base(link.base).is_some_and(|record| world.is_whole(record)) =>
-            {
-                Conversion::Attach(placed())
+            Order::Attach if !is_whole(link.base) => return self.later(chunk),
+            Order::Rebase(to) if !is_whole(to) => return self.later(chunk),
+            Order::Attach => {
+                let unlinked = relatives(chunk, state).filter(|other| coded.base_link(*other).is_none());
+                unlinked.for_each(|relative| self.add_begun(relative));
+                Conversion::Attach(placed(link.base))
             }
-            Stage::Attaching => return self.later(chunk),
-            Stage::Thawing => Conversion::Thaw(placed()),
+            Order::Rebase(to) => {
+                let line = || waiting_for(to, state);
+                // One member reads both bases, and the others rely on its comparison.
+                let equal = match self.equal.get(&to) {
+                    Some(equal) => equal.clone(),
+                    None if line().any(|member| jobs.is_running(member)) => return Outlook::Again,
+                    None => {
+                        line().for_each(|member| self.add_begun(member));
+                        BlockSet::default()
+                    }
+                };
+                Conversion::Rebase(Box::new(BaseChange { from: placed(link.base), to: placed(to), equal }))
+            }
+            Order::Thaw => Conversion::Thaw(placed(link.base)),
         };
         if let Some(seen) = self.seen.get_mut(&chunk) {
-            seen.is_settled = link.stage == Stage::Coded;
+            seen.is_settled = matches!(order, Order::Measure | Order::Rebase(_));
         }
         // A seal has had its slot since it was proposed.
-        if !task.only_measures() && link.stage != Stage::Sealing {
+        if !order.only_measures() && !matches!(order, Order::Seal(_)) {
             scheduler.take(Priority::Coding, registry.shard_at(shard.1), &[]);
         }
-        let set = registry.chunk_set(&view, state);
-        jobs.start(
-            chunk,
-            shard,
-            Task::Convert(task),
-            |job| CodingCommand::Convert { job, set, conversion },
-            cx,
-        );
+        let set = registry.chunk_set(view, state);
+        let task = Task::Convert(ConvertTask { order, link, epoch: view.epoch });
+        jobs.start(chunk, shard, task, |job| CodingCommand::Convert { job, set, conversion }, cx);
         Outlook::Again
+    }
+
+    /// Whether a server has a job's writes left for today. `pstorage encode` asks no one.
+    fn may_write(&self, chunk: ChunkId, server: &CsView, gain_percent: u64, servers: Servers<'_>) -> bool {
+        let daily_bytes = daily_bytes(server, servers.state);
+        self.hurried.contains(&chunk)
+            || self.allowances.admits(server.cs, daily_bytes, gain_percent, servers.now)
+    }
+
+    /// The entry that begins a rebase. `None` if it can't begin now.
+    fn reseal(
+        &self,
+        view: &ChunkView,
+        link: Link,
+        gain_percent: u64,
+        world: &World<'_>,
+        cx: &mut Context<'_>,
+    ) -> Option<ChunkStep> {
+        let state = cx.state;
+        let old = state.chunks().coded().base(link.base)?;
+        if !is_healthy(view, world) || has_lost_blocks(view.chunk, state) || !is_readable(old, world.servers)
+        {
+            return None;
+        }
+        let may_write = |server: &CsView| self.may_write(view.chunk, server, gain_percent, world.servers);
+        let is_open = |server: &CsView| world.pool.is_open(server) && may_write(server);
+        // A cluster that takes no new data needs the rebase most. The servers of the old base get their space back.
+        let in_margin = || {
+            let takes = |server: &&CsView| {
+                world.pool.is_well(server) && server.room_for(Claim::Rebase) > 0 && may_write(server)
+            };
+            old.fragments.iter().map(|fragment| Some(world.view(fragment.cs).filter(takes)?.cs)).collect()
+        };
+        let servers = place(view, old.encoding(), world, &is_open, cx).or_else(in_margin)?;
+        Some(ChunkStep::Reseal { parity: old.parity, servers })
     }
 
     /// The chunk can't go on now. The scan does not know that somebody waits for it.
@@ -372,55 +602,52 @@ impl Converter {
         let (Wish::Coded(encoding), false) = (queries::wish_of_chunk(state, chunk), is_small()) else {
             return Outlook::Done;
         };
-        if state.chunks().losses().of(chunk).next().is_some() {
+        if has_lost_blocks(chunk, state) {
             return Outlook::Done; // Each try would write fragments up to the lost block.
         }
-        let is_healthy = view.replicas.len() >= view.policy.minimum.into()
-            && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves());
-        if !is_healthy || state.recovery().is_some() {
+        if !is_healthy(view, world) {
             return self.later(chunk);
         }
-        let relatives =
-            || state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(REACH));
-        let shared = relatives().filter_map(|relative| base_to_share(chunk, relative, encoding, state));
-        let mut shared = shared.filter_map(|base| Some((base, state.chunks().coded().base(base)?)));
-        let step = match shared
-            .find(|(_, record)| record.spare(|f| world.fitness(f.cs).serves() && !f.is_damaged) >= 0)
-        {
+        let shared = base_of_relatives(chunk, world.servers);
+        let step = match shared.and_then(|base| Some((base, state.chunks().coded().base(base)?))) {
             Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
             Some(_) => return self.later(chunk),
-            None if !self.is_idle(view, cx) => return Outlook::Done,
+            None if !self.is_due(view, cx) => return Outlook::Done,
             // A base of its own would store again what the two have in common.
-            None if relatives()
+            None if relatives(chunk, state)
                 .any(|relative| jobs.is_busy(relative) || self.proposed.contains_key(&relative)) =>
             {
                 return Outlook::Again;
             }
             None if !may_convert(conn, world, scheduler) => return Outlook::Again,
-            None => match place(view, encoding, world, cx) {
-                Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
-                None => return self.later(chunk),
-            },
+            None => {
+                // A first seal frees about as much as it writes.
+                let is_open = |server: &CsView| {
+                    world.pool.is_open(server) && self.may_write(chunk, server, 100, world.servers)
+                };
+                match place(view, encoding, world, &is_open, cx) {
+                    Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
+                    None => return self.later(chunk),
+                }
+            }
         };
-        let seals = matches!(step, ChunkStep::Seal { .. });
-        if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && seals {
-            self.proposed.insert(chunk, conn);
-            scheduler.take(Priority::Coding, world.servers.registry.shard_at(conn), &[]);
-        }
+        self.propose(view, step, conn, world, jobs, scheduler, cx);
         Outlook::Again
     }
 
-    fn is_idle(&self, view: &ChunkView, cx: &Context<'_>) -> bool {
-        let (state, thaws) = (cx.state, cx.state.chunks().coded().outgrown(view.chunk).times);
-        let needed = Duration::from_secs(
-            state.cluster().config_number(config::ENCODE_AFTER_S) << thaws.min(MAX_DOUBLINGS),
-        );
+    /// Whether a replicated chunk is old enough for a seal. Below feature level 9, its age counts from its last write.
+    fn is_due(&self, view: &ChunkView, cx: &Context<'_>) -> bool {
+        let (state, coded) = (cx.state, cx.state.chunks().coded());
+        let thaws = coded.outgrown(view.chunk).times;
+        let needed = encode_after(state) * (1 << thaws.min(MAX_DOUBLINGS));
+        let since_ms = coded.thawed_ms(view.chunk).or_else(|| coded.born_by_ms(view.chunk));
         let is_unchanged = |attr: wire::mds_api::FileAttr| {
             let changed_ms = attr.mtime_ns.max(attr.ctime_ns).max(0) as u64 / 1_000_000;
             !queries::is_written(state.namespace(), view.file)
                 && Duration::from_millis(cx.wall_ms().saturating_sub(changed_ms)) >= needed
         };
         self.hurried.contains(&view.chunk)
+            || state.level().has(Feature::Rebases) && age(since_ms, cx) >= needed
             || thaws == 0 && (view.is_shared || state.snapshots().is_frozen(view.file))
             || self.seen.get(&view.chunk).is_some_and(|seen| cx.now().since(seen.since) >= needed)
             || state.attr(view.file).is_ok_and(is_unchanged)
@@ -429,67 +656,113 @@ impl Converter {
     pub fn ended(
         &mut self,
         chunk: ChunkId,
-        ConvertTask { link, epoch }: ConvertTask,
+        task: ConvertTask,
         end: JobEnd,
         jobs: &mut Jobs,
         found: &SortedMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) {
-        let (state, now) = (cx.state, cx.now());
-        let sealed = |sealed| Some(CodingOp::Sealed { chunk, base: link.base, sealed });
-        let step = |step| Some(CodingOp::Chunk { chunk, epoch, step });
-        let is_linked = |base: &wire::coding::Base| base.id == link.base && base.is_valid();
-        let op = match (link.stage, end) {
-            (Stage::Sealing, JobEnd::Sealed(base)) if is_linked(&base) => sealed(Some((&base).into())),
-            (Stage::Sealing, JobEnd::TooSmall) => {
+        let outcome = match (task.order, end) {
+            (Order::Seal(id), JobEnd::Sealed(base)) if base.id == id && base.is_valid() => {
+                let fragments =
+                    cx.state.chunks().coded().base(id).map_or(&[][..], |record| &record.fragments);
+                let bytes = u64::from(base.stored_extents) * EXTENT_BYTES / base.digests.len() as u64;
+                self.written.extend(fragments.iter().map(|fragment| (fragment.cs, bytes)));
+                Ok(Some(CodingOp::Sealed { chunk, base: id, sealed: Some((&base).into()) }))
+            }
+            (Order::Seal(base), JobEnd::TooSmall) => {
                 self.hurried.remove(&chunk);
                 // The last survey has come before the job, so any write since shows in the next one.
                 let sequence = self.seen.get(&chunk).and_then(|seen| seen.sequence);
-                self.seen.insert(chunk, Seen { sequence, since: now, is_settled: true, round: self.round });
-                sealed(None)
+                let is_settled = base == task.link.base;
+                self.seen.insert(chunk, Seen { sequence, since: cx.now(), is_settled, round: self.round });
+                Ok(Some(CodingOp::Sealed { chunk, base, sealed: None }))
             }
-            (Stage::Attaching, JobEnd::Measured { base: Some(base), usage }) if is_linked(&base) => {
-                self.hurried.remove(&chunk);
-                self.seen.insert(chunk, Seen::default());
-                step(ChunkStep::Measured(usage.into()))
+            (_, JobEnd::Measured { base, usage }) => {
+                let measurement = Measurement { base, usage, data_extents: 0, equal: BlockSet::default() };
+                self.measured(chunk, &task, measurement, false, found, cx.state)
             }
-            (Stage::Coded, JobEnd::Measured { base: Some(base), usage }) if is_linked(&base) => {
-                let measured = Link { usage: usage.into(), ..link };
-                // Small changes are not worth an entry in the log.
-                let is_news = usage.extents.abs_diff(link.usage.extents) > base.data_extents / 32
-                    || usage.base_blocks.abs_diff(link.usage.base_blocks) > base.data_blocks / 32
-                    || reason_to_thaw(chunk, measured, state) != reason_to_thaw(chunk, link, state);
-                step(ChunkStep::Measured(measured.usage)).filter(|_| is_news)
+            (_, JobEnd::Counted(measurement)) => {
+                let is_counted = cx.state.level().has(Feature::Rebases);
+                self.measured(chunk, &task, *measurement, is_counted, found, cx.state)
             }
-            (Stage::Thawing, JobEnd::Measured { base: None, .. }) => {
-                self.seen.remove(&chunk);
-                step(ChunkStep::Thawed)
-            }
-            (Stage::Unconfirmed, JobEnd::Measured { base, usage })
-                if base.iter().all(|base| base.is_valid()) =>
-            {
-                step(ChunkStep::Confirm(base.map(|base| {
-                    let server = |nth| found.get(&base.fragment(nth)).copied().unwrap_or(NO_SERVER);
-                    let servers: Vec<CsId> = (0..base.digests.len()).map(server).collect();
-                    let record =
-                        BaseRecord::new(base.geometry.encoding.parity, &servers, Some((&base).into()));
-                    (base.id, record, usage.into())
-                })))
-            }
-            (stage, end) => return self.failed(chunk, stage, &end, jobs, cx),
+            (_, JobEnd::Failed(why)) => Err(why),
+            (_, _) => Err(OTHER_BASE.into()),
         };
-        jobs.forget_failures(chunk);
-        op.into_iter().for_each(|op| _ = jobs.propose(chunk, op, cx));
+        match outcome {
+            Ok(op) => {
+                // A measurement comes between two tries of a rebase, whose pauses must grow.
+                if task.order != Order::Measure {
+                    jobs.forget_failures(chunk);
+                }
+                op.into_iter().for_each(|op| _ = jobs.propose(chunk, op, cx));
+            }
+            Err(why) => self.failed(chunk, task.order, &why, jobs, cx),
+        }
     }
 
-    fn failed(&mut self, chunk: ChunkId, stage: Stage, end: &JobEnd, jobs: &mut Jobs, cx: &mut Context<'_>) {
-        let why =
-            if let JobEnd::Failed(why) = end { why } else { "its header names another base than the master" };
-        tracing::info!(chunk = chunk.0, ?stage, why, "conversion_failed");
+    /// The entry for the result of a job, if it needs one. `is_counted`: the extents of data are known, and can be stored.
+    fn measured(
+        &mut self,
+        chunk: ChunkId,
+        &ConvertTask { order, link, epoch }: &ConvertTask,
+        Measurement { base, usage, data_extents, equal }: Measurement,
+        is_counted: bool,
+        found: &SortedMap<ChunkId, CsId>,
+        state: &State,
+    ) -> Result<Option<CodingOp>, String> {
+        if base.as_ref().is_some_and(|base| !base.is_valid()) || !equal.is_valid() {
+            return Err(OTHER_BASE.into());
+        }
+        let usage = usage.into();
+        let measured =
+            if is_counted { ChunkStep::Counted { usage, data_extents } } else { ChunkStep::Measured(usage) };
+        let step = match (order, base) {
+            (Order::Attach, Some(base)) if base.id == link.base => {
+                self.hurried.remove(&chunk);
+                self.seen.insert(chunk, Seen::default());
+                measured
+            }
+            (Order::Measure, Some(base)) if base.id == link.base => {
+                if !is_news(chunk, link, usage, is_counted.then_some(data_extents), &base, state) {
+                    return Ok(None);
+                }
+                measured
+            }
+            (Order::Rebase(to), Some(base)) if base.id == to && is_counted => {
+                self.hurried.remove(&chunk);
+                match waiting_for(to, state).any(|member| member != chunk) {
+                    true => self.equal.entry(to).or_default().add(&equal),
+                    false => _ = self.equal.remove(&to),
+                }
+                ChunkStep::Rebased { base: to, usage, data_extents }
+            }
+            (Order::EndRebase(to), Some(base)) if [link.base, to].contains(&base.id) && is_counted => {
+                ChunkStep::Rebased { base: base.id, usage, data_extents }
+            }
+            (Order::Thaw, None) => {
+                let bytes = u64::from(link.usage.base_blocks) * BLOCK_BYTES as u64;
+                self.written.extend(state.chunks().in_sync(chunk).map(|cs| (cs, bytes)));
+                self.seen.remove(&chunk);
+                ChunkStep::Thawed
+            }
+            (Order::Confirm, base) => ChunkStep::Confirm(base.map(|base| {
+                let server = |nth| found.get(&base.fragment(nth)).copied().unwrap_or(NO_SERVER);
+                let servers: Vec<CsId> = (0..base.digests.len()).map(server).collect();
+                let record = BaseRecord::new(base.geometry.encoding.parity, &servers, Some((&base).into()));
+                (base.id, record, usage)
+            })),
+            _ => return Err(OTHER_BASE.into()),
+        };
+        Ok(Some(CodingOp::Chunk { chunk, epoch, step }))
+    }
+
+    fn failed(&mut self, chunk: ChunkId, order: Order, why: &str, jobs: &mut Jobs, cx: &mut Context<'_>) {
+        tracing::info!(chunk = chunk.0, ?order, why, "conversion_failed");
         self.seen.get_mut(&chunk).into_iter().for_each(|seen| seen.is_settled = false);
         if let (TELL_AT_FAILURES, Some(view)) = (jobs.has_failed(chunk, cx.now()), cx.state.chunk(chunk)) {
             let (path, verb) =
-                (cx.state.path_of(view.file), if stage == Stage::Thawing { "thawed" } else { "coded" });
+                (cx.state.path_of(view.file), if order == Order::Thaw { "thawed" } else { "coded" });
             let message = format!("Chunk {chunk} of {path} can't be {verb}, and is tried again: {why:.200}");
             cx.log_event("MDS", Severity::Warn, message);
         }
@@ -505,28 +778,87 @@ fn may_convert(conn: ConnId, world: &World<'_>, scheduler: &Scheduler) -> bool {
     world.servers.registry.shard_at(conn).is_some_and(|source| scheduler.may_send(source, Priority::Coding))
 }
 
-/// The base of a relative, if the chunk has not outgrown it or a later one.
-fn base_to_share(chunk: ChunkId, relative: ChunkId, encoding: Encoding, state: &State) -> Option<ChunkId> {
+/// Whether a measurement is worth an entry in the log. Small changes are not, unless they are the last ones.
+fn is_news(
+    chunk: ChunkId,
+    link: Link,
+    usage: Usage,
+    data_extents: Option<u32>,
+    base: &Base,
+    state: &State,
+) -> bool {
+    let Some(view) = state.chunk(chunk) else { return false };
+    let is_final = view.is_shared || state.snapshots().is_frozen(view.file);
+    let differs =
+        |new: u32, old: u32, tolerated: u32| new.abs_diff(old) > if is_final { 0 } else { tolerated };
+    let known = state.chunks().coded().data_extents_of(chunk);
+    let verdict = |usage| cost::verdict(&view, Link { usage, ..link }, false, state) == Verdict::Keep;
+    differs(usage.extents, link.usage.extents, base.data_extents / 64)
+        || differs(usage.base_blocks, link.usage.base_blocks, base.data_blocks / 32)
+        || data_extents.is_some_and(|new| known.is_none_or(|old| differs(new, old, base.data_extents / 256)))
+        || verdict(usage) != verdict(link.usage)
+}
+
+fn has_lost_blocks(chunk: ChunkId, state: &State) -> bool {
+    state.chunks().losses().of(chunk).next().is_some()
+}
+
+/// Whether a chunk may get a new base.
+fn is_healthy(view: &ChunkView, world: &World<'_>) -> bool {
+    view.replicas.len() >= view.policy.minimum.into()
+        && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.fitness(*cs).serves())
+        && world.servers.state.recovery().is_none()
+}
+
+fn is_readable(record: &BaseRecord, servers: Servers<'_>) -> bool {
+    record.spare(|fragment| servers.fitness(fragment.cs).serves() && !fragment.is_damaged) >= 0
+}
+
+/// Whether too few fragments are on servers that are still waited for.
+fn is_lost(base: ChunkId, world: &World<'_>) -> bool {
+    let is_awaited = |cs| cs != NO_SERVER && world.fitness(cs).of_data() != Liveness::Offline;
+    let record = world.servers.state.chunks().coded().base(base);
+    record.is_none_or(|record| record.spare(|fragment| is_awaited(fragment.cs) && !fragment.is_damaged) < 0)
+}
+
+/// The chunks that are being rebased to a complete base.
+fn waiting_for(base: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
     let coded = state.chunks().coded();
-    let link =
-        coded.base_link(relative).filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
-    (state.chunks().coded().base(link.base)?.encoding() == encoding
-        && link.base > state.chunks().coded().outgrown(chunk).base)
-        .then_some(link.base)
+    coded.users_of(base).take(MAX_USERS).filter(move |user| coded.next_base(*user) == Some(base))
+}
+
+/// The oldest snapshot of a chunk that has the same base. A rebase begins there.
+fn oldest_on_base(chunk: ChunkId, state: &State) -> Option<ChunkId> {
+    let chunks = state.chunks();
+    let base_of = |chunk| chunks.coded().base_link(chunk).map(|link| link.base);
+    let base = base_of(chunk).filter(|_| state.level().has(Feature::Rebases))?;
+    let is_frozen =
+        |chunk| chunks.each_file_of(chunk).next().is_some_and(|file| state.snapshots().is_frozen(file));
+    let original = |chunk: &ChunkId| chunks.ancestry().original_of(*chunk);
+    let originals = std::iter::successors(original(&chunk), original).take(REACH);
+    originals.take_while(|older| base_of(*older) == Some(base) && is_frozen(*older)).last()
+}
+
+fn relatives(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
+    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(REACH))
+}
+
+/// The nearest base of a relative that a replicated chunk wants and can read, if it has not outgrown that or a later one.
+fn base_of_relatives(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkId> {
+    let (state, coded) = (servers.state, servers.state.chunks().coded());
+    let Wish::Coded(encoding) = queries::wish_of_chunk(state, chunk) else { return None };
+    let base_of = |relative| {
+        let link =
+            coded.base_link(relative).filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+        Some(coded.next_base(relative).unwrap_or(link.base))
+    };
+    let suits = |record: &BaseRecord| record.encoding() == encoding && is_readable(record, servers);
+    relatives(chunk, state)
+        .filter_map(base_of)
+        .find(|base| *base > coded.outgrown(chunk).base && coded.base(*base).is_some_and(suits))
 }
 
 fn has_room_to_thaw(view: &ChunkView, link: Link, world: &World<'_>) -> bool {
     let bytes = u64::from(link.usage.base_blocks.next_multiple_of(EXTENT_BLOCKS)) * BLOCK_BYTES as u64;
     view.in_sync().all(|cs| world.view(cs).is_some_and(|server| server.room_bytes() >= bytes))
-}
-
-/// A server for each fragment, each in a failure domain of its own.
-fn place(view: &ChunkView, encoding: Encoding, world: &World<'_>, cx: &mut Context<'_>) -> Option<Vec<CsId>> {
-    let (pool, count) = (world.pool, encoding.fragments());
-    let is_open = |view: &CsView| pool.is_open(view);
-    let mut chosen = pool.place(&view.policy, (count, count), &[], &is_open, &mut || cx.io.random())?;
-    let set = pool.views(&chosen);
-    // The emptiest servers are chosen first, and would get all the reads.
-    chosen.rotate_left(cx.io.random() as usize % count);
-    (Deviation::of(&set, &view.policy).shared == 0).then_some(chosen)
 }

@@ -9,17 +9,18 @@
 use super::balance::Balance;
 use super::jobs::{Jobs, Task};
 use super::{World, placed};
-use crate::master::chunks::placement::{self, CsView, Deviation, Missing};
+use crate::master::chunks::placement::{self, BasePolicy, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::Servers;
 use crate::server::Context;
-use crate::state::{BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config};
+use crate::state::{
+    BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config, queries,
+};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Timestamp, plural};
 use std::time::Duration;
-use wire::attribute::Policy;
 use wire::coding::{CodingCommand, JobEnd};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId};
@@ -31,7 +32,7 @@ const LOOKS_PER_TICK: usize = 128;
 const MAX_TODO: usize = 10_000;
 /// A move is given up after so many failures in a row, so that another server is tried.
 const MAX_TRIES: u32 = 2;
-/// A base follows the widest failure domain among so many of its chunks.
+/// A base follows the widest failure domain, and there the lowest `per-domain`, among so many of its chunks.
 const MAX_USERS: usize = 32;
 
 pub(super) struct RebuildTask {
@@ -61,23 +62,27 @@ enum Outlook {
 struct Subject<'a> {
     id: ChunkId,
     record: &'a BaseRecord,
-    policy: Policy,
+    policy: BasePolicy,
     /// How many more fragments it can lose.
     spare: i32,
 }
 
 impl<'a> Subject<'a> {
     /// `None` unless the base is complete.
-    fn of(id: ChunkId, servers: Servers<'a>) -> Option<Subject<'a>> {
+    fn of(id: ChunkId, world: &World<'a>) -> Option<Subject<'a>> {
+        let servers = world.servers;
         let state = servers.state;
         let record = state.chunks().coded().base(id).filter(|record| record.sealed.is_some())?;
         let users =
             state.chunks().coded().users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
-        let policy = users.map(|view| view.policy).min_by_key(|policy| std::cmp::Reverse(policy.domain))?;
+        let policy = users
+            .map(|view| view.policy)
+            .min_by_key(|policy| (std::cmp::Reverse(policy.domain), policy.most_per_domain()))?;
+        let parity_tier = queries::parity_tier_of_base(state, id);
         Some(Subject {
             id,
             record,
-            policy,
+            policy: BasePolicy::new(&policy, record.encoding(), parity_tier, &world.pool.tiers()),
             spare: record.spare(|f| servers.fitness(f.cs).serves() && !f.is_damaged),
         })
     }
@@ -86,13 +91,8 @@ impl<'a> Subject<'a> {
         self.spare == i32::from(self.record.parity)
     }
 
-    fn servers(&self) -> Vec<CsId> {
-        self.record.fragments.iter().map(|fragment| fragment.cs).collect()
-    }
-
     fn priority(&self, world: &World<'_>) -> Priority {
-        let set = world.pool.views(&self.servers());
-        let deviation = Deviation::of(&set, &self.policy).within(&world.pool.tiers(), &self.policy);
+        let deviation = self.policy.deviation(&self.record.holders(), world.pool.servers());
         match () {
             () if !self.is_whole() => Priority::Repair,
             () if deviation != Deviation::default() => Priority::Drain,
@@ -202,14 +202,21 @@ impl Rebuilder {
             return;
         }
         self.balance.measure(world, is_calm);
-        for subject in bases.into_iter().filter_map(|id| Subject::of(id, servers)) {
+        let mut hosts_of_tiers = SortedMap::new();
+        for subject in bases.into_iter().filter_map(|id| Subject::of(id, world)) {
+            let policy = &subject.policy;
+            let holders = subject.record.holders();
+            let count_hosts = || world.pool.hosts_with_room(&policy.data);
+            let hosts = || *hosts_of_tiers.entry(policy.data.tier).or_insert_with(count_hosts);
             let key = (subject.priority(world), subject.spare);
             let moves =
                 |fragment: &Fragment| fragment.next.is_some() || self.balance.is_too_full(fragment.cs);
             let needs_work = key.0 < Priority::Rebalance
                 || subject.record.fragments.iter().any(moves)
+                || policy.stacked(&world.pool.views(&holders), hosts) > 0
                 || self.balance.is_on()
-                    && world.pool.is_outside_copysets(&subject.policy, &subject.servers());
+                    && policy.uses_copysets()
+                    && world.pool.is_outside_copysets(&policy.data, &holders);
             if needs_work && self.todo.get(&key).is_none_or(|todo| todo.len() < MAX_TODO) {
                 self.todo.entry(key).or_default().insert(subject.id);
             }
@@ -249,7 +256,7 @@ impl Rebuilder {
     ) {
         let all = self.todo.iter().flat_map(|(key, bases)| bases.iter().map(|base| (*key, *base)));
         for (key, base) in all.take(LOOKS_PER_TICK).collect::<Vec<_>>() {
-            let subject = Subject::of(base, world.servers);
+            let subject = Subject::of(base, world);
             if subject
                 .is_none_or(|subject| self.look(&subject, world, jobs, scheduler, found, cx) == Outlook::Done)
             {
@@ -260,9 +267,10 @@ impl Rebuilder {
         for (id, is_deep) in
             self.doubted.iter().map(|(id, is_deep)| (*id, *is_deep)).take(LOOKS_PER_TICK).collect::<Vec<_>>()
         {
-            let place = cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
-                Some((Subject::of(base, world.servers)?, record.fragments[nth].cs))
-            });
+            let place =
+                cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
+                    Some((Subject::of(base, world)?, record.fragments[nth].cs))
+                });
             let place = place.filter(|(_, cs)| world.fitness(*cs).serves());
             if place.is_none_or(|(subject, cs)| {
                 !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, scheduler, cx)
@@ -342,9 +350,9 @@ impl Rebuilder {
         scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
-        let (set, policy, priority) = (subject.servers(), &subject.policy, subject.priority(world));
+        let (set, policy, priority) = (subject.record.holders(), &subject.policy, subject.priority(world));
         let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
-        let better = world.pool.improve(&world.pool.views(&set), policy, &|_| true, random);
+        let better = policy.improve(&set, world.pool, random);
         let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler));
         if let Some((from, to)) = step {
             let priority = if better.is_some() { priority } else { Priority::Rebalance };
@@ -456,11 +464,12 @@ fn new_place(
     let servers = others.map(|(_, fragment)| fragment.next.unwrap_or(fragment.cs));
     let beside: Vec<&CsView> =
         servers.filter(|cs| !is_lost(subject, *cs, world)).filter_map(|cs| world.view(cs)).collect();
-    let (state, policy, random) = (cx.state, &subject.policy, &mut || cx.io.random());
+    let policy = &subject.policy.of_fragment((id.0 - subject.id.0) as usize);
+    let (state, random) = (cx.state, &mut || cx.io.random());
     let is_free = |view: &CsView| !subject.uses(view.cs) && !state.chunks().deletions().contains(view.cs, id);
     let missing = Missing {
         policy,
-        width: subject.record.fragments.len(),
+        width: subject.policy.copyset_width(),
         beside: &beside,
         is_below_minimum: subject.spare <= 0,
         bytes: 2 * subject.bytes_of_fragment(),
@@ -490,7 +499,7 @@ fn start(
 ) -> bool {
     let registry = world.servers.registry;
     // A fragment that a reader suspects may be damaged, so it does not wait for the rebalancer.
-    let is_suspect = is_deep && subject.servers().contains(&on);
+    let is_suspect = is_deep && subject.record.holders().contains(&on);
     let priority =
         subject.priority(world).min(if is_suspect { Priority::Drain } else { Priority::Rebalance });
     let Some(conn) = registry.conn_for(on, id).filter(|_| scheduler.may_receive(on, priority)) else {
@@ -500,7 +509,7 @@ fn start(
     let placed = placed(subject.id, cx.state, registry).expect("the base is complete");
     let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
     let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
-    let moves_since = (!subject.servers().contains(&on)).then(|| cx.now());
+    let moves_since = (!subject.record.holders().contains(&on)).then(|| cx.now());
     jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority, moves_since }), command, cx);
     if priority == Priority::Repair && !is_urgent {
         // The receiver runs all rebuilds to its disk, so it divides their share itself.

@@ -4,20 +4,27 @@
 //! | part | owns |
 //! |---|---|
 //! | `jobs` | the jobs in progress, the proposals in flight, and the pauses after failures |
-//! | `chunks` | which chunks are idle, and which are sealed, attached, measured or thawed next |
+//! | `chunks` | which chunks are sealed, attached, measured, rebased or thawed next |
+//! | `cost`, `allowance` | whether that pays; the bytes that it may write |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `balance` | the space that moves of fragments will free and take |
+//! | `spread` | nothing: it finds the servers of a new base, or says why there are too few |
 //! | `needs`, `requests` | nothing: they answer administrators |
 
+mod allowance;
 mod balance;
 mod chunks;
+mod cost;
 mod fragments;
 mod jobs;
 pub mod needs;
 pub mod requests;
+mod spread;
+
+pub use spread::check_encoding;
 
 use super::dependence::Dependence;
-use super::placement::{self, CsView, Pool};
+use super::placement::{CsView, Pool};
 use super::scheduler::Scheduler;
 use crate::master::cluster::copy_rates::Copied;
 use crate::master::servers::registry::CsRegistry;
@@ -29,10 +36,10 @@ use fragments::Rebuilder;
 use jobs::{Jobs, Task};
 use shards::plural;
 use shards::sorted::SortedMap;
-use wire::coding::{CodingReport, Encoding, MAX_CODED_CHUNK_BYTES, Place, PlacedBase};
+use spread::{lack_of_domains, lack_of_places};
+use wire::coding::{CodingReport, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
-use wire::mds_api::FailureDomain;
-use wire::{ChunkId, CsId, Epoch, Feature, FileId, Status};
+use wire::{ChunkId, CsId, Epoch, Feature, Status};
 
 /// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
 const VERIFIED_AT_RESTART: usize = 1024;
@@ -56,8 +63,12 @@ impl World<'_> {
     }
 
     fn is_whole(&self, record: &BaseRecord) -> bool {
-        record.fragments.iter().all(|fragment| self.fitness(fragment.cs).serves() && !fragment.is_damaged)
+        is_whole(record, self.servers)
     }
+}
+
+fn is_whole(record: &BaseRecord, servers: Servers<'_>) -> bool {
+    record.fragments.iter().all(|fragment| servers.fitness(fragment.cs).serves() && !fragment.is_damaged)
 }
 
 pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Place> {
@@ -71,39 +82,6 @@ pub fn places(id: ChunkId, record: &BaseRecord, registry: &CsRegistry) -> Vec<Pl
 pub fn placed(id: ChunkId, state: &State, registry: &CsRegistry) -> Option<PlacedBase> {
     let record = state.chunks().coded().base(id)?;
     Some(PlacedBase { base: record.base(id)?, places: places(id, record, registry) })
-}
-
-/// Why these servers can't take a base, each fragment in a failure domain of its own.
-fn lack_of_domains(encoding: Encoding, domain: FailureDomain, servers: &[CsView]) -> Option<String> {
-    let (needed, found) = (encoding.fragments(), placement::domains(servers, domain));
-    (found < needed).then(|| {
-        format!(
-            "encoding={encoding} needs {needed} failure domains ({domain}) with a chunk server that is up and has free \
-             space, and the cluster has {found}"
-        )
-    })
-}
-
-/// Refuses an `encoding` that the cluster can't give a file.
-pub fn check_encoding(file: FileId, value: &str, servers: Servers<'_>) -> Result<(), Refusal> {
-    let (state, refuse) = (servers.state, |status, detail| Err(Refusal { status, detail }));
-    if let Err(missing) = state.level().require(Feature::ErasureCoding) {
-        return refuse(Status::NotSupported, missing.to_string());
-    }
-    let (attr, Ok(encoding)) = (state.attr(file)?, Encoding::parse(value)) else { return Ok(()) };
-    if attr.chunk_bytes > MAX_CODED_CHUNK_BYTES {
-        let detail = format!("encoding needs a chunk-size of at most {}M", MAX_CODED_CHUNK_BYTES >> 20);
-        return refuse(Status::InvalidArgument, detail);
-    }
-    match lack_of_domains(encoding, attr.replicas.domain, &servers.candidates()) {
-        Some(why) => {
-            let detail = format!(
-                "{why}: add chunk servers, or choose a narrower encoding or a smaller failure-domain"
-            );
-            refuse(Status::TooFewServers, detail)
-        }
-        None => Ok(()),
-    }
 }
 
 /// Refuses the removal of a server whose fragments are needed, or have nowhere to go.
@@ -125,7 +103,7 @@ pub fn check_removal(
     }
     let others: Vec<CsView> = servers.candidates().into_iter().filter(|view| view.cs != cs).collect();
     let mut needs = dependence.encodings.iter().filter(|_| !force);
-    match needs.find_map(|(encoding, domain)| lack_of_domains(*encoding, *domain, &others)) {
+    match needs.find_map(|&(encoding, domain, most)| lack_of_places(encoding, domain, most, &others)) {
         Some(why) => {
             let detail = format!(
                 "CS#{cs} holds fragments of coded chunks, {why} without it: add a chunk server, or set encoding=none \
@@ -170,6 +148,7 @@ impl Coding {
             self.found.clear();
         }
         let world = World { servers: registry.servers(cx), pool, may_place };
+        chunks::note_births(&mut self.jobs, cx);
         self.converter.scan(registry, cx);
         self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), cx);
         self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
@@ -219,7 +198,14 @@ impl Coding {
             CodingReport::Surveyed(sequences) => {
                 return self.converter.surveyed(&sequences, cx.state, cx.now());
             }
-            CodingReport::Locate { chunk } => return locate(asker, chunk, registry, cx),
+            CodingReport::Locate { chunk } => {
+                let base = cx.state.chunks().coded().base_of(chunk).map(|(base, _)| base);
+                return locate(asker, base, registry, cx);
+            }
+            CodingReport::LocateBase { chunk, base } => {
+                let base = cx.state.chunks().coded().may_read(chunk, base).then_some(base);
+                return locate(asker, base, registry, cx);
+            }
             CodingReport::Suspect { fragment } => self.rebuilder.suspect(fragment, &self.jobs, cx.state),
             CodingReport::Ended { job, end } => match self.jobs.end(job, asker.conn) {
                 Some((chunk, Task::Convert(task))) => {
@@ -236,9 +222,8 @@ impl Coding {
 }
 
 /// It needs no word of the quorum: a base never changes, and its places are hints.
-fn locate(asker: Asker, chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    let placed =
-        cx.state.chunks().coded().base_of(chunk).and_then(|(base, _)| placed(base, cx.state, registry));
+fn locate(asker: Asker, base: Option<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
+    let placed = base.and_then(|base| placed(base, cx.state, registry));
     let lacks_address = placed.iter().flat_map(|placed| &placed.places).any(|place| place.addr.port() == 0);
     match lacks_address && registry.in_grace(cx.now()) {
         // The shard keeps the places that it has.

@@ -1,5 +1,6 @@
 //! What the fragments on a server mean for its maintenance and its removal. Nothing here changes anything.
 
+use crate::master::chunks::placement::{CsView, is_forbidden};
 use crate::master::servers::Servers;
 use crate::state::{Fragment, NO_SERVER, State};
 use shards::sorted::SortedSet;
@@ -50,14 +51,22 @@ impl<'a> Needs<'a> {
     }
 }
 
-/// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
+/// The fragments on a server that no other one can take, because each has a fragment of the same base, is unfit, or is
+/// in a failure domain that has as many as `per-domain` allows.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
     let candidates = servers.candidates();
     let coded = servers.state.chunks().coded();
     let held = coded.fragments_on(cs).take(SAMPLE).filter_map(|fragment| coded.base_with(fragment));
-    let stuck = held.filter(|(_, record, nth)| {
+    let views = servers.views();
+    let stuck = held.filter(|(base, record, nth)| {
         let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);
-        record.fragments[*nth].next.is_none() && candidates.iter().all(|view| is_used(view.cs))
+        let user = coded.users_of(*base).next().and_then(|chunk| servers.state.chunk(chunk));
+        let policy = user.map(|view| view.policy.for_fragments(record.parity));
+        let others = record.fragments.iter().filter(|fragment| fragment.cs != cs);
+        let beside: Vec<&CsView> = others.filter_map(|fragment| views.get(&fragment.cs)).collect();
+        let is_full = |view: &CsView| policy.is_some_and(|policy| is_forbidden(view, &beside, &policy));
+        record.fragments[*nth].next.is_none()
+            && candidates.iter().all(|view| is_used(view.cs) || is_full(view))
     });
     let count = coded.fragment_count(cs);
     stuck.count() as u64 * count / count.clamp(1, SAMPLE as u64)

@@ -4,6 +4,7 @@ use crate::master::Master;
 use crate::server::Context;
 use crate::state::Refusal;
 use wire::Status;
+use wire::attribute::Policy;
 use wire::coding::{CodingReply, CodingRequest, DESCRIBED_CHUNKS, EncodingInUse, Progress};
 use wire::mds_api::MdsReply;
 
@@ -26,10 +27,18 @@ pub fn answer(
             CodingReply::Failures(master.coding.converter.failures(file, &master.coding.jobs, cx.state))
         }
         CodingRequest::Encodings => {
-            let all = master.report(cx).encodings(shows_paths).into_iter();
-            CodingReply::Encodings(
-                all.map(|(encoding, domain, path)| EncodingInUse { encoding, domain, path }).collect(),
-            )
+            let mut all: Vec<EncodingInUse> = Vec::new();
+            for (encoding, Policy { domain, .. }, path) in master.report(cx).encodings(shows_paths) {
+                if all.iter().all(|known| (known.encoding, known.domain) != (encoding, domain)) {
+                    all.push(EncodingInUse { encoding, domain, path });
+                }
+            }
+            CodingReply::Encodings(all)
+        }
+        CodingRequest::Cost => CodingReply::Cost(master.report(cx).space_cost()),
+        CodingRequest::AtRest { file, first, count } => {
+            let servers = master.registry.servers(cx);
+            CodingReply::AtRest(master.coding.converter.at_rest(file, first, count, servers))
         }
         CodingRequest::Stat => CodingReply::Stat(master.report(cx).coding_stat()),
         CodingRequest::Chunks(ref chunks) => {

@@ -15,6 +15,8 @@ use wire::attribute::Policy;
 pub enum Claim {
     /// A copy that writes wait for, or a fragment of a base that can lose no other.
     BelowMinimum,
+    /// The new base of a rebase, which frees more than it takes.
+    Rebase,
     NewData,
     /// Any other missing replica or fragment, and one that has to leave its server.
     Repair,
@@ -30,6 +32,7 @@ impl CsView {
         let step = self.margin_bytes.min(self.total_bytes / 20);
         match claim {
             Claim::BelowMinimum => 0,
+            Claim::Rebase => self.margin_bytes / 2,
             _ if on(Sabotage::RepairFillsCluster) => self.margin_bytes,
             Claim::NewData => self.margin_bytes,
             Claim::Repair => self.margin_bytes + step / 2,

@@ -214,6 +214,12 @@ impl Pool {
         self.tiers.values().flat_map(|tier| &tier.candidates).map(|cs| &self.servers[cs])
     }
 
+    /// The hosts of a tier's candidates, or of all if it has none. It reads them all.
+    pub fn hosts_with_room(&self, policy: &Policy) -> usize {
+        let candidates = self.preferred(policy).flat_map(|tier| &tier.candidates);
+        candidates.map(|cs| self.servers[cs].host_id).collect::<SortedSet<_>>().len()
+    }
+
     pub fn candidate_count(&self) -> usize {
         self.tiers.values().map(|tier| tier.candidates.len()).sum()
     }
@@ -336,7 +342,7 @@ impl Pool {
     }
 
     /// As [`choose`] among all candidates, without regard to copysets.
-    fn choose(
+    pub(super) fn choose(
         &self,
         policy: &Policy,
         (count, least): (usize, usize),

@@ -235,8 +235,9 @@ fn change_for(
 ) -> Option<SetChange> {
     let state = world.state;
     // Nobody writes to a shared chunk, and a new epoch would end a seal or a thaw.
-    let is_converting =
-        state.chunks().coded().base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
+    let coded = state.chunks().coded();
+    let is_converting = coded.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded)
+        || coded.rebase_of(chunk).is_some();
     if is_converting || state.chunks().is_shared(chunk) && !on(Sabotage::LeadOfSharedMoves) {
         return None;
     }

@@ -242,6 +242,8 @@ function space(s) {
       ['stored data', bytes(s.fs.used_bytes)],
       ...(s.coding ? [['erasure-coded', `${bytes(s.coding.data_bytes)} in ${bytes(s.coding.stored_bytes)}`],
         [s.coding.saved_bytes < 0 ? 'more than replicas' : 'saved by coding', bytes(Math.abs(s.coding.saved_bytes))]] : []),
+      ...(s.cost ? [['raw bytes for each byte', (s.cost.raw_bytes / s.cost.data_bytes).toFixed(2)],
+        ['room at that cost', bytes(s.cost.available_bytes)]] : []),
       ['license', s.license]));
 }
 

@@ -4,6 +4,8 @@ use super::*;
 use crate::master::chunks::placement::{Availability, Pool, Seat};
 use crate::master::chunks::repair::tests::Bench;
 use crate::master::chunks::scheduler::Limits;
+use wire::attribute::Policy;
+use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
 
 const POLICY: Policy = Policy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host, per_domain: 0 };
@@ -88,6 +90,7 @@ impl Model {
     fn settle(&mut self) {
         let mut balance = Balance::default();
         let scheduler = Scheduler::new(Limits { from_shard: 8, to_server: 16, moves: 4 });
+        let policy = BasePolicy::new(&POLICY, Encoding { data: 4, parity: 2 }, None, &self.pool.tiers());
         let mut quiet = 0;
         for _ in 0..1000 {
             self.report();
@@ -96,7 +99,7 @@ impl Model {
             balance.moves.clear();
             balance.measure(&world, true);
             let plan = |(base, set): (usize, &Vec<CsId>)| {
-                let (from, to) = balance.next_move(set, &POLICY, FRAGMENT_BYTES, &world, &scheduler)?;
+                let (from, to) = balance.next_move(set, &policy, FRAGMENT_BYTES, &world, &scheduler)?;
                 balance.move_begins(from, to, FRAGMENT_BYTES, world.servers.now);
                 Some((base, from, to))
             };

@@ -1,0 +1,260 @@
+//! Decides by cost whether a coded chunk keeps its base, gets a new one, or is thawed (docs/internals/erasure-coding.md,
+//! "When"). Nothing here changes anything.
+
+use crate::state::{ChunkView, Link, Sealed, Stage, State, Usage, Wish, config, queries};
+use shards::BLOCK_BYTES;
+use wire::coding::{EXTENT_BLOCKS, Encoding};
+use wire::{ChunkId, Feature};
+
+/// A rebase must free at least one extent for so many that it writes. With 4+2 that is a twelfth of the chunk in its overlay.
+const WRITTEN_PER_FREED: u64 = 6;
+
+/// What decides the cost of a [line](queries::Line), in extents.
+#[derive(Clone, Copy, Debug)]
+struct Sizes {
+    encoding: Encoding,
+    /// Of an overlay.
+    replicas: u64,
+    members: u64,
+    /// The data of the present base, and all its fragments.
+    base_data: u64,
+    base_stored: u64,
+    /// No chunk outside the line uses that base.
+    owns_base: bool,
+    /// What the head reads as.
+    data: u64,
+    /// The part of the head's overlay that all members have, and no other chunk.
+    overlay: u64,
+}
+
+/// The extents of a line on all disks. What its later members have written is left out, as it costs the same in each case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Costs {
+    now: u64,
+    rebased: u64,
+    replicated: u64,
+}
+
+impl Sizes {
+    /// Compression, holes and tables are expected to weigh as in the present base. Further data counts as incompressible.
+    fn new_base(&self) -> u64 {
+        let added = self.data.saturating_sub(self.base_data);
+        let of_added = added * self.encoding.fragments() as u64 / u64::from(self.encoding.data);
+        (self.base_stored * (self.data - added)).div_ceil(self.base_data.max(1)) + of_added
+    }
+
+    fn costs(&self) -> Costs {
+        let overlay = self.replicas * self.overlay;
+        // Each member writes a header, whose extent it then no longer shares.
+        let rebased = self.new_base() + self.replicas * (self.members - 1);
+        match self.owns_base {
+            true => Costs { now: self.base_stored + overlay, rebased, replicated: self.replicas * self.data },
+            // Replicas would share what the others keep, too.
+            false => Costs { now: overlay, rebased, replicated: overlay },
+        }
+    }
+
+    /// The extents that a rebase frees for each hundred that it writes. `None` if that is not worth it.
+    fn gain_percent(&self) -> Option<u64> {
+        let Costs { now, rebased, .. } = self.costs();
+        let (freed, written) = (now.saturating_sub(rebased), self.new_base().max(1));
+        // Chunks on different bases can't be compared, so leaving others behind must at most double an incremental backup.
+        let may_leave = self.owns_base || 2 * self.overlay >= self.data;
+        (may_leave && WRITTEN_PER_FREED * freed >= written).then(|| 100 * freed / written)
+    }
+
+    /// `is_young`: the base is not as old as `mds.encode.after`.
+    fn verdict(&self, is_young: bool, min_extents: u64) -> Verdict {
+        let Some(gain_percent) = self.gain_percent() else { return Verdict::Keep };
+        let Costs { now, replicated, .. } = self.costs();
+        match (is_young, now > replicated) {
+            _ if self.data < min_extents.max(1) => Verdict::Thaw { is_outgrown: true },
+            (true, false) => Verdict::Keep,
+            // Each member of a longer line would get a copy of the base for itself.
+            (true, true) if self.members == 1 => Verdict::Thaw { is_outgrown: true },
+            _ => Verdict::Rebase { gain_percent },
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Keep,
+    Rebase {
+        gain_percent: u64,
+    },
+    /// `is_outgrown`: because of writes or discards, and not of the attributes.
+    Thaw {
+        is_outgrown: bool,
+    },
+}
+
+pub(super) fn min_blocks(state: &State) -> u32 {
+    (state.cluster().config_number(config::ENCODE_MIN_SIZE_MB) << 20).div_ceil(BLOCK_BYTES as u64) as u32
+}
+
+/// Whether the files of a chunk ask for something that its base does not give.
+pub(super) fn is_unwanted(chunk: ChunkId, link: Link, state: &State) -> bool {
+    let is_complete = matches!(link.stage, Stage::Attaching | Stage::Coded);
+    state.chunks().coded().base(link.base).filter(|_| is_complete).is_some_and(|record| {
+        ![Wish::Unset, Wish::Coded(record.encoding())].contains(&queries::wish_of_chunk(state, chunk))
+    })
+}
+
+/// For a chunk that is not being rebased.
+pub(super) fn verdict(view: &ChunkView, link: Link, is_young: bool, state: &State) -> Verdict {
+    if is_unwanted(view.chunk, link, state) {
+        return Verdict::Thaw { is_outgrown: false };
+    }
+    let record = state.chunks().coded().base(link.base).filter(|_| link.stage == Stage::Coded);
+    let Some((record, sealed)) = record.and_then(|record| Some((record, record.sealed.as_ref()?))) else {
+        return Verdict::Keep;
+    };
+    if !state.level().has(Feature::Rebases) {
+        return verdict_without_rebases(link, sealed, state);
+    }
+    let min_extents = u64::from(min_blocks(state) / EXTENT_BLOCKS);
+    let sizes = sizes_of(view, link, record.encoding(), sealed, state);
+    sizes.map_or(Verdict::Keep, |sizes| sizes.verdict(is_young, min_extents))
+}
+
+/// `None` if a rebase can't pay, or its line can't move now.
+fn sizes_of(
+    view: &ChunkView,
+    link: Link,
+    encoding: Encoding,
+    sealed: &Sealed,
+    state: &State,
+) -> Option<Sizes> {
+    let (chunks, head) = (state.chunks(), view.chunk);
+    let coded = chunks.coded();
+    let overlay_of = |chunk| {
+        let usage = coded.base_link(chunk).filter(|other| other.base == link.base)?.usage;
+        Some(u64::from(usage.extents))
+    };
+    let inherited = chunks.ancestry().original_of(head).and_then(overlay_of);
+    let data = coded.data_extents_of(head).map_or_else(|| estimated_data(link.usage, sealed), u64::from);
+    let at_best = Sizes {
+        encoding,
+        replicas: view.policy.normal.into(),
+        members: 1,
+        base_data: sealed.data_extents.into(),
+        base_stored: sealed.stored_extents.into(),
+        owns_base: inherited.is_none(),
+        data,
+        overlay: u64::from(link.usage.extents).saturating_sub(inherited.unwrap_or(0)),
+    };
+    // Most chunks end here, without a look at their relatives.
+    at_best.gain_percent()?;
+    let line = queries::line_of(state.namespace(), chunks, head);
+    let members = line.members.len();
+    let owns_base = coded.users_of(link.base).nth(members).is_none();
+    let smallest = line.members.iter().filter_map(|member| overlay_of(*member)).min()?;
+    // Such a chunk shares its overlay with forks that don't follow it.
+    let is_tied = !owns_base && coded.precedes_base(head, link.base);
+    (line.is_complete && !is_tied).then_some(Sizes {
+        members: members as u64,
+        owns_base,
+        overlay: smallest.saturating_sub(inherited.unwrap_or(0)),
+        ..at_best
+    })
+}
+
+/// For a chunk that was last measured below feature level 9. In doubt, the overlay has replaced data and added none.
+fn estimated_data(usage: Usage, sealed: &Sealed) -> u64 {
+    let (data, overlay) = (u64::from(sealed.data_extents), u64::from(usage.extents));
+    let visible = (data * u64::from(usage.base_blocks)).div_ceil(sealed.data_blocks.max(1).into());
+    data.min(visible + overlay).max(overlay)
+}
+
+/// Below feature level 9, a thaw is the only way out of a base.
+fn verdict_without_rebases(link: Link, sealed: &Sealed, state: &State) -> Verdict {
+    let Usage { extents, base_blocks } = link.usage;
+    // A base that others keep costs this chunk nothing, so leaving it pays much later.
+    let is_outgrown = match state.chunks().coded().users_of(link.base).nth(1) {
+        None => 4 * extents >= sealed.data_extents || 2 * base_blocks < sealed.data_blocks,
+        Some(_) => 4 * extents >= 3 * sealed.data_extents || base_blocks == 0,
+    };
+    if is_outgrown { Verdict::Thaw { is_outgrown } } else { Verdict::Keep }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A full chunk that is alone on its base.
+    const ALONE: Sizes = Sizes {
+        encoding: Encoding { data: 4, parity: 2 },
+        replicas: 3,
+        members: 1,
+        base_data: 1024,
+        base_stored: 1536,
+        owns_base: true,
+        data: 1024,
+        overlay: 0,
+    };
+    const THAW: Verdict = Verdict::Thaw { is_outgrown: true };
+
+    /// The smallest overlay that is not kept, and what happens to it.
+    fn limit(sizes: Sizes, is_young: bool) -> Option<(u64, Verdict)> {
+        let mut verdicts =
+            (0..=sizes.data).map(|overlay| (overlay, Sizes { overlay, ..sizes }.verdict(is_young, 16)));
+        verdicts.find(|(_, verdict)| *verdict != Verdict::Keep)
+    }
+
+    #[test]
+    fn a_chunk_is_rebased_from_a_twelfth_on_and_thawed_only_if_half_is_rewritten_at_once() {
+        assert_eq!(limit(ALONE, false), Some((86, Verdict::Rebase { gain_percent: 16 })));
+        assert_eq!(limit(ALONE, true), Some((513, THAW)));
+        assert_eq!(
+            Sizes { overlay: 1024, ..ALONE }.verdict(false, 16),
+            Verdict::Rebase { gain_percent: 200 }
+        );
+    }
+
+    #[test]
+    fn a_compressed_base_is_cheaper_to_replace_and_later_to_give_up() {
+        let compressed = Sizes { base_stored: 768, ..ALONE };
+        assert_eq!(limit(compressed, false).map(|(overlay, _)| overlay), Some(43));
+        assert_eq!(limit(compressed, true), Some((769, THAW)));
+    }
+
+    #[test]
+    fn snapshots_are_never_thawed_for_their_writes() {
+        assert_eq!(
+            limit(Sizes { members: 8, ..ALONE }, true),
+            Some((513, Verdict::Rebase { gain_percent: 98 }))
+        );
+    }
+
+    #[test]
+    fn a_clone_leaves_its_template_only_for_a_base_that_costs_less_than_its_overlay() {
+        let clone = Sizes { owns_base: false, ..ALONE };
+        assert_eq!(limit(clone, false).map(|(overlay, _)| overlay), Some(598));
+        assert_eq!(limit(Sizes { base_stored: 200, ..clone }, false).map(|(overlay, _)| overlay), Some(512));
+        assert_eq!(limit(clone, true), None);
+    }
+
+    #[test]
+    fn discards_and_growth_count_too() {
+        let discarded = |data| Sizes { data, ..ALONE }.verdict(false, 16);
+        assert_eq!(
+            [900, 512, 15].map(discarded),
+            [Verdict::Keep, Verdict::Rebase { gain_percent: 100 }, THAW]
+        );
+        let grown = Sizes { base_data: 16, base_stored: 30, overlay: 1008, ..ALONE };
+        assert_eq!(grown.costs(), Costs { now: 3054, rebased: 1542, replicated: 3072 });
+    }
+
+    #[test]
+    fn whatever_is_kept_costs_no_more_than_replicas() {
+        let steps = || (64..=1024).step_by(32);
+        for (members, is_young) in [(1, false), (1, true), (8, false), (8, true)] {
+            for (data, overlay) in steps().flat_map(|data| (0..=data).map(move |overlay| (data, overlay))) {
+                let sizes = Sizes { members, data, overlay, ..ALONE };
+                let Costs { now, replicated, .. } = sizes.costs();
+                assert!(sizes.verdict(is_young, 16) != Verdict::Keep || now <= replicated, "{sizes:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! A disk and its snapshots go to a new base, and lose M servers at one step of that. The seed chooses the step.
+//!
+//! The disk has set a block back to what the old base holds. So it must copy that block before it names the new base.
+
+use super::plan::STEPS;
+use crate::simulator::Options;
+use crate::simulator::cluster::Cluster;
+use crate::simulator::hosts::create;
+use crate::simulator::plan::{Place, Plan, Shape};
+use crate::simulator::snapshots::{created, creation, snapshot};
+use client::{Call, WriteHow};
+use engine::JobStep;
+use shards::Buf;
+use shards::sim::CrashKind;
+use std::time::Duration;
+use wire::coding::Encoding;
+use wire::extents::EXTENT_BYTES;
+use wire::mds_api::{LeaseMode, SnapshotInfo, SnapshotRequest};
+use wire::property::COMPRESSION;
+use wire::{BLOCK_BYTES, ChunkId, ClientId, FileId, ROOT};
+
+const ENCODING: Encoding = Encoding { data: 2, parity: 2 };
+const EXTENTS: usize = 16;
+const WITHIN: Duration = Duration::from_secs(30);
+/// So many seeds from 1 on strike at each step twice: before any chunk has left the old base, and after the first has.
+pub const REBASE_SEEDS: u64 = 34;
+
+/// The byte that fills the first block of each extent.
+type Contents = [u8; EXTENTS];
+
+struct Disk {
+    cluster: Cluster,
+    file: FileId,
+    contents: Contents,
+    snapshots: Vec<(SnapshotInfo, Contents)>,
+}
+
+impl Disk {
+    fn new(seed: u64) -> Result<Disk, String> {
+        let shape = Shape { cs: 6, bad_disk: None, encoding: Some(ENCODING), ..Plan::of_coding(seed).shape };
+        let mut cluster = Cluster::new(seed, &shape, &Options { coding: true, ..Options::default() });
+        cluster.set_up_servers()?;
+        cluster.configure("mds.wd.max_offline_cs_hosts", 3)?;
+        let file = cluster.admin("create", |done| create(ROOT, "disk".into(), false, done))?.attr.file;
+        cluster.admin("close", |done| Call::Close { file, mode: LeaseMode::Write, done })?;
+        Ok(Disk { cluster, file, contents: [0; EXTENTS], snapshots: Vec::new() })
+    }
+
+    fn write(&mut self, extents: impl IntoIterator<Item = usize>, byte: u8) -> Result<(), String> {
+        let (file, mode) = (self.file, LeaseMode::Write);
+        self.cluster.admin("open", |done| Call::Open { file, mode, done })?;
+        for nth in extents {
+            let (offset, data) = (nth as u64 * EXTENT_BYTES, Buf::from_slice(&[byte; BLOCK_BYTES]));
+            let how = WriteHow::default();
+            self.cluster.admin("write", |done| Call::Write { file, offset, data, how, done })?;
+            self.contents[nth] = byte;
+        }
+        self.cluster.admin("close", |done| Call::Close { file, mode, done })
+    }
+
+    fn snapshot(&mut self) -> Result<(), String> {
+        let info = created(self.cluster.ask(creation(self.file, self.snapshots.len() as u64 + 1))?)?;
+        self.snapshots.push((info, self.contents));
+        Ok(())
+    }
+
+    fn verify(&mut self) -> Result<(), String> {
+        let snapshots = self.snapshots.iter().map(|(info, contents)| (info.root, *contents));
+        for (file, contents) in snapshots.chain([(self.file, self.contents)]) {
+            let mode = LeaseMode::Read;
+            self.cluster.admin("open", |done| Call::Open { file, mode, done })?;
+            for (nth, byte) in contents.into_iter().enumerate() {
+                let offset = nth as u64 * EXTENT_BYTES;
+                let read =
+                    self.cluster.admin("read", |done| Call::Read { file, offset, len: BLOCK_BYTES, done })?;
+                if read[..] != [byte; BLOCK_BYTES] {
+                    return Err(format!(
+                        "extent {nth} of file {file} reads as {:?}, not {byte}",
+                        read.first()
+                    ));
+                }
+            }
+            self.cluster.admin("close", |done| Call::Close { file, mode, done })?;
+        }
+        Ok(())
+    }
+
+    fn only_base(&self) -> Result<ChunkId, String> {
+        let state = self.cluster.newest_state().ok_or("no state")?;
+        match state.chunks().coded().bases(ChunkId(0)).map(|(base, _)| base).collect::<Vec<_>>()[..] {
+            [base] => Ok(base),
+            _ => Err(format!("the chunks do not share one base{}", self.cluster.explain_coding())),
+        }
+    }
+
+    /// Returns the server whose job has begun the step.
+    fn await_step(&mut self, wanted: JobStep) -> Result<usize, String> {
+        let until = self.cluster.world.now().after(WITHIN);
+        while self.cluster.world.now() < until {
+            self.cluster.step()?;
+            if let Some((worker, _)) = self.cluster.coded.step.filter(|(_, step)| *step == wanted) {
+                return Ok(worker);
+            }
+        }
+        Err(format!("no job takes the step {wanted:?}{}", self.cluster.explain_coding()))
+    }
+}
+
+pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
+    let mut disk = Disk::new(seed)?;
+    disk.write(0..EXTENTS, 1)?;
+    disk.snapshot()?;
+    disk.write(0..EXTENTS / 2 - 1, 2)?;
+    disk.snapshot()?;
+    disk.write([EXTENTS - 1], 3)?;
+    disk.snapshot()?;
+    disk.write([0], 1)?;
+    let (oldest, _) = disk.snapshots.remove(0);
+    if seed.is_multiple_of(3) {
+        disk.cluster.set_property(ROOT, COMPRESSION, "lz4")?;
+    }
+    disk.cluster.set_up_encoding(0)?;
+    disk.cluster.coding_comes_to_rest()?;
+    let old_base = disk.only_base()?;
+
+    let deletion = SnapshotRequest::Delete { client: ClientId(0), file: disk.file, id: oldest.id };
+    disk.cluster.order("the deletion of a snapshot", snapshot(deletion));
+    let steps: Vec<JobStep> =
+        STEPS.iter().copied().filter(|(job, _)| ["seal", "rebase"].contains(job)).collect();
+    assert_eq!(2 * steps.len() as u64, REBASE_SEEDS);
+    let (step, round) = (steps[seed as usize % steps.len()], seed as usize / steps.len());
+    if round % 2 == 1 && step.0 == "rebase" && step.1 != "copy" {
+        disk.await_step(("rebase", "end"))?;
+    }
+    let worker = disk.await_step(step)?;
+    let cluster = &mut disk.cluster;
+    let delay = Duration::from_micros(cluster.world.rng().below(12).pow(3));
+    cluster.run_for(delay)?;
+    cluster.lose_servers(worker, ENCODING.parity.into());
+    if cluster.world.rng().one_in(2) {
+        for place in cluster.places().into_iter().filter(|place| !matches!(place, Place::Client(_))) {
+            cluster.crash(place, CrashKind::Power);
+        }
+        cluster.end_faults();
+    }
+
+    disk.verify()?;
+    disk.cluster.make_whole()?;
+    disk.verify()?;
+    if disk.only_base()? == old_base {
+        return Err(format!("the chunks keep their base{}", disk.cluster.explain_coding()));
+    }
+    disk.cluster.fragments_are_whole()?;
+    disk.cluster.no_orphans()?;
+    disk.cluster.nothing_left_over()
+}
