@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# What a Debian disk with seven nightly snapshots takes over 30 short days, replicated, coded and compressed (perf/space.py).
+# What a Debian disk with seven nightly snapshots takes over 30 short days, replicated, coded and compressed (perf/space.py),
+# and the rates of small requests to a coded disk.
 #
 #   perf/space.sh [DIR] [OPTION...]
 #
-# As root; it takes 3 GB in DIR, and leaves nothing there. The clusters run in a network namespace of their own.
+# As root, with fio; it takes 5 GB in DIR, and leaves nothing there. The clusters run in a network namespace of their own.
 # IMAGE is a raw disk image. Without it, mmdebstrap makes a minimal Debian 12 on ext4. --help lists the options.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set).
 set -euo pipefail
@@ -19,4 +20,4 @@ if [ -z "${IMAGE:-}" ]; then
     mkfs.ext4 -q -d "$work/debian" "$image" 1G >&2
 fi
 unshare --net --mount sh -c 'ip link set lo up && exec "$@"' sh \
-    python3 perf/space.py "${BIN:-target/release}" "$image" "$work" "$@"
+    python3 -B perf/space.py "${BIN:-target/release}" "$image" "$work" "$@"

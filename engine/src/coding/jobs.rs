@@ -324,6 +324,13 @@ impl Jobs {
         }
     }
 
+    /// A backfill of the same chunk has a share of its own.
+    pub fn set_conversion_share(&mut self, chunk: ChunkId, share: Share) {
+        if let Some(job) = self.by_subject.get_mut(&chunk).filter(|job| job.pace.share.is_none()) {
+            job.pace.share = Some(share);
+        }
+    }
+
     pub fn told_by_source(&mut self, subject: ChunkId, turn: CopyTurn, now: Timestamp) {
         if let Some(job) = self.by_subject.get_mut(&subject) {
             job.pace.told_there(turn, now);

@@ -83,6 +83,10 @@ impl Coding {
         self.jobs.set_share(fragment, share);
     }
 
+    pub fn set_conversion_share(&mut self, chunk: ChunkId, share: Share) {
+        self.jobs.set_conversion_share(chunk, share);
+    }
+
     /// Limits the rate of jobs; 0: no limit.
     pub fn set_copy_rate(&mut self, bytes_per_s: u64) {
         self.jobs.pace.bytes_per_s = bytes_per_s;

@@ -1,6 +1,6 @@
 //! How much of a shard's time its jobs get. While clients are active, here or at a server that a job uses, jobs do one
 //! piece at a time, with pauses so long that fewer than one request in a hundred meets a piece. The rebuild of a
-//! lost fragment follows the [`Turns`] of its disks instead, as that of a replica does.
+//! lost fragment follows the [`Turns`] of its disks instead, as that of a replica does, and so does an overdue rebase.
 
 use crate::disk_time::{Alarm, NEVER, Share, Turns, untold_turn};
 use shards::Timestamp;
@@ -17,7 +17,7 @@ const CLIENTS_REST: Duration = Duration::from_millis(500);
 /// The pace of one job.
 #[derive(Default)]
 pub(super) struct JobPace {
-    /// `None`: no data is at risk, so it only trickles beside clients.
+    /// `None`: nothing presses, so it only trickles beside clients.
     pub share: Option<Share>,
     pub turns: Turns,
     /// The latest turn that a disk has told during this piece.

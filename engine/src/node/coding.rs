@@ -1,5 +1,6 @@
 //! The wiring of [`Coding`](crate::coding::Coding): which requests pass through it, its actions, and the master's orders.
 
+use crate::disk_time::Share;
 use super::CsShard;
 use crate::coding::{Action, CodingStats};
 use shards::{ConnId, Io};
@@ -59,7 +60,7 @@ impl CsShard {
         match &command {
             CsCommand::Fork { set, .. } => self.coding.yield_to_fork(set.chunk, io.now()),
             &CsCommand::CopyShare { chunk, percent, copies } => {
-                self.coding.set_share(chunk, crate::disk_time::Share { percent, copies })
+                self.coding.set_share(chunk, Share { percent, copies })
             }
             CsCommand::Delete { chunks } => self.coding.forget(chunks),
             _ => {}
@@ -81,6 +82,10 @@ impl CsShard {
             }
             CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent } => {
                 self.coding.rebuild(job, placed, fragment, is_deep, is_urgent);
+                None
+            }
+            CodingCommand::Share { chunk, percent, conversions } => {
+                self.coding.set_conversion_share(chunk, Share { percent, copies: conversions });
                 None
             }
         }

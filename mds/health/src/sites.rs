@@ -96,7 +96,8 @@ pub(crate) fn conditions(stat: &ClusterStat, facts: &Facts) -> Vec<HealthConditi
     let mut raise = |code: Code, cause: String| raised.push(code.raised(one_line(&cause).into()));
     let [first, second] = &sites.both;
     let pairs = [(first, second), (second, first)];
-    for (site, other) in pairs.iter().filter(|(site, other)| site.is_out(stat) && !other.is_out(stat)) {
+    let one_out = pairs.iter().find(|(site, other)| site.is_out(stat) && !other.is_out(stat));
+    if let Some((site, other)) = one_out {
         if site.has_lost_split {
             raise(
                 Code::SiteDown,
@@ -127,8 +128,7 @@ pub(crate) fn conditions(stat: &ClusterStat, facts: &Facts) -> Vec<HealthConditi
     // A site that is out still has the only copy of what the other one lacks.
     let lacking =
         pairs.iter().filter(|(site, _)| site.missing_chunks > 0).max_by_key(|(site, _)| site.missing_chunks);
-    let needy =
-        lacking.or_else(|| pairs.iter().find(|(site, other)| site.is_out(stat) && !other.is_out(stat)));
+    let needy = lacking.or(one_out);
     if let Some((_, other)) = needy.filter(|_| (root.normal, root.minimum) == (2, 1) && stat.chunks.total > 0)
     {
         raise(

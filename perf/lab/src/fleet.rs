@@ -73,8 +73,9 @@ impl Counts {
 }
 
 impl Shard {
-    fn answer(&mut self, command: CodingCommand) -> CodingReport {
-        match command {
+    fn answer(&mut self, command: CodingCommand) -> Option<CodingReport> {
+        Some(match command {
+            CodingCommand::Share { .. } => return None,
             CodingCommand::Survey(chunks) => {
                 CodingReport::Surveyed(chunks.into_iter().map(|chunk| (chunk, Sequence(0))).collect())
             }
@@ -84,7 +85,7 @@ impl Shard {
             CodingCommand::Rebuild { job, .. } => {
                 CodingReport::Ended { job, end: JobEnd::Rebuilt { blocks: 0 } }
             }
-        }
+        })
     }
 
     fn convert(&mut self, conversion: Conversion) -> JobEnd {
@@ -122,8 +123,8 @@ impl Shard {
                 return tell(io, self.dialer.conn(), &CsRequest::Deleted { chunks });
             }
             CsCommand::Coding(command) => {
-                let report = CsRequest::Coding(Box::new(self.answer(*command)));
-                return tell(io, self.dialer.conn(), &report);
+                let Some(report) = self.answer(*command) else { return };
+                return tell(io, self.dialer.conn(), &CsRequest::Coding(Box::new(report)));
             }
             CsCommand::ReportCounts => return self.counts.is_wanted = true,
             _ => return,

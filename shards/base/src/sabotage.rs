@@ -251,6 +251,8 @@ pub enum Sabotage {
     NameBaseBeforeCopy,
     /// The old base is freed when the first chunk has left it, although its snapshots have not.
     FreeOldBaseEarly,
+    /// An overdue rebase gets no share of the disks' time.
+    RebasesOnlyTrickle,
     /// Blocks of a fragment are not compared with the table of the base.
     TrustAnyFragment,
     /// The blocks of a compressed group that can't be unpacked are returned as zeros.

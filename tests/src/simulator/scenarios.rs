@@ -41,6 +41,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("rollback-meets-a-reader", super::snapshots::rollback_meets_a_reader),
     ("compressed-base-is-read", super::coding::compression::compressed_base_is_read),
     ("clone-meets-an-encoding", super::redundancy::clone_meets_an_encoding),
+    ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),
     ("snapshots-are-rebased", super::coding::snapshots_are_rebased),
     ("quota-meets-the-trash", super::housekeeping::quota_meets_the_trash),
     ("trash-expires", super::housekeeping::trash_expires),

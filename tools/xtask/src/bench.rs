@@ -100,6 +100,16 @@ const MEASUREMENTS: &[Measurement] = &[
         script: "FAULTS='rebuild rebuild_on_hard_disks' perf/failures.sh DIR",
     },
     Measurement {
+        name: "space",
+        title: "The space of a disk in use",
+        about: "A minimal Debian 12 on ext4 lives through 30 short days with [erasure coding](admin-guide/erasure-coding.md). Each day begins with a snapshot, and seven are kept. The guest\n\
+                then rewrites 3 % of the extents of 64 KiB, all over the disk, with other data of the image. Four fifths of them are the same each day. A day ends when the chunk servers\n\
+                have come to rest. The first column is their used space for each byte of the disk and its snapshots. Racks stand for hosts, and `mds.encode.daily_writes` is off.\n\n\
+                In the second table, fio keeps 32 requests in flight on the mount of six servers, in five rounds of 4 s. It reads all over a disk of 256 MiB, or writes to one in 32 of its\n\
+                extents. The coded disk is measured while each server seals a chunk of another file, and the replicated one without any job.",
+        script: "perf/space.sh DIR --together",
+    },
+    Measurement {
         name: "counts",
         title: "Disk requests, at ten times the size",
         about: "Requests at depth 32 are scattered over an image on one chunk server. The counters of its loop device are read once write-back has ended. The journal is on the same device,\n\

@@ -59,6 +59,8 @@ pub enum CodingCommand {
     /// Make this shard's copy of a fragment complete. Unless `is_deep`, blocks with the right checksums are not read.
     /// `is_urgent`: the base can lose no further fragment, so the job does not yield to clients.
     Rebuild { job: u64, placed: PlacedBase, fragment: u8, is_deep: bool, is_urgent: bool },
+    /// Level 9. Follows a `Convert` that must not trickle. So many conversions divide this share of the shard's time.
+    Share { chunk: ChunkId, percent: u8, conversions: u16 },
 }
 
 /// What a primary does with its chunk. None of it changes what clients read.

@@ -134,7 +134,7 @@ crate::variant_levels! {
     ArchiveCommand { L7: List, ListWithRoster, Write, Clear, Read; }
     ArchiveReply { L7: Slots, Data, Failed { status }; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
-    CodingCommand { L5: Survey, Convert { conversion }, Rebuild; }
+    CodingCommand { L5: Survey, Convert { conversion }, Rebuild; L9: Share; }
     CodingReply { L5: Progress, Stat, Chunks, Unshared; L8: Failures, Encodings; L9: Cost, AtRest; }
     CodingReport { L5: Surveyed, Ended { end }, Suspect, Locate; L9: LocateBase; }
     CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; L8: Failures, Encodings; L9: Cost, AtRest; }

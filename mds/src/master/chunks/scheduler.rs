@@ -10,7 +10,7 @@ use shards::sorted::SortedMap;
 use wire::{CsId, ShardIndex};
 
 /// Chunks that one shard seals, attaches or thaws at a time.
-const MAX_CONVERSIONS: usize = 2;
+pub(super) const MAX_CONVERSIONS: usize = 2;
 
 /// The shard that leads a chunk, and therefore copies it.
 pub type Source = (CsId, ShardIndex);

@@ -58,13 +58,16 @@ impl UsageWatch {
         }
         self.record_volumes(cx);
         self.follow_renames(cx);
+        // A new master has yet to compare its clock with those of the other hosts.
+        if !cx.clocks.is_compared(registry.age(cx.now())) {
+            return;
+        }
         let (usages, passed_ms) = (cx.state.usages(), cx.earliest_ms());
         let keep_hours = cx.state.cluster().config_number(config::USAGE_KEEP_DAYS) * 24;
         let before_hour = (passed_ms / HOUR_MS).saturating_sub(keep_hours) as u32;
         let is_past = |hour: &u32| u64::from(*hour + 1) * HOUR_MS + CLOSE_AFTER_MS <= passed_ms;
         let close = usages.first_open_hour().filter(is_past).map(|hour| SpaceOp::Close { hour });
-        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour)
-            && cx.clocks.is_compared(registry.age(cx.now()));
+        let has_expired = usages.first_part().is_some_and(|part| part.hour < before_hour);
         let op = close.or(has_expired.then_some(SpaceOp::Expire { before_hour }));
         if let Some(op) = op.filter(|_| self.proposed <= cx.state.applied()) {
             cx.propose_own(Internal::Space(Box::new(op)));

@@ -1,6 +1,4 @@
-//! A disk and its snapshots go to a new base, and lose M servers at one step of that. The seed chooses the step.
-//!
-//! The disk has set a block back to what the old base holds. So it must copy that block before it names the new base.
+//! A disk and its snapshots go to a new base.
 
 use super::plan::STEPS;
 use crate::simulator::Options;
@@ -11,7 +9,7 @@ use crate::simulator::snapshots::{created, creation, snapshot};
 use client::{Call, WriteHow};
 use engine::JobStep;
 use shards::Buf;
-use shards::sim::CrashKind;
+use shards::sim::{CrashKind, HardDisk};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::extents::EXTENT_BYTES;
@@ -44,6 +42,31 @@ impl Disk {
         let file = cluster.admin("create", |done| create(ROOT, "disk".into(), false, done))?.attr.file;
         cluster.admin("close", |done| Call::Close { file, mode: LeaseMode::Write, done })?;
         Ok(Disk { cluster, file, contents: [0; EXTENTS], snapshots: Vec::new() })
+    }
+
+    /// Coded, and due for a rebase once its oldest snapshot is gone. The disk has set a block back to what the old base holds,
+    /// so it must copy that block before it names the new base.
+    fn with_snapshots(seed: u64) -> Result<Disk, String> {
+        let mut disk = Disk::new(seed)?;
+        disk.write(0..EXTENTS, 1)?;
+        disk.snapshot()?;
+        disk.write(0..EXTENTS / 2 - 1, 2)?;
+        disk.snapshot()?;
+        disk.write([EXTENTS - 1], 3)?;
+        disk.snapshot()?;
+        disk.write([0], 1)?;
+        if seed.is_multiple_of(3) {
+            disk.cluster.set_property(ROOT, COMPRESSION, "lz4")?;
+        }
+        disk.cluster.set_up_encoding(0)?;
+        disk.cluster.coding_comes_to_rest()?;
+        Ok(disk)
+    }
+
+    fn delete_oldest_snapshot(&mut self) {
+        let (oldest, _) = self.snapshots.remove(0);
+        let deletion = SnapshotRequest::Delete { client: ClientId(0), file: self.file, id: oldest.id };
+        self.cluster.order("the deletion of a snapshot", snapshot(deletion));
     }
 
     fn write(&mut self, extents: impl IntoIterator<Item = usize>, byte: u8) -> Result<(), String> {
@@ -106,25 +129,44 @@ impl Disk {
     }
 }
 
-pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
-    let mut disk = Disk::new(seed)?;
-    disk.write(0..EXTENTS, 1)?;
-    disk.snapshot()?;
-    disk.write(0..EXTENTS / 2 - 1, 2)?;
-    disk.snapshot()?;
-    disk.write([EXTENTS - 1], 3)?;
-    disk.snapshot()?;
-    disk.write([0], 1)?;
-    let (oldest, _) = disk.snapshots.remove(0);
-    if seed.is_multiple_of(3) {
-        disk.cluster.set_property(ROOT, COMPRESSION, "lz4")?;
+/// How long the rebase takes on hard disks, from its first step, beside a guest that keeps writing.
+fn rebase_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
+    let mut disk = Disk::with_snapshots(seed)?;
+    disk.cluster.configure("mds.repl.share", share_percent)?;
+    for host in disk.cluster.cs.iter().flat_map(|cs| &cs.hosts) {
+        let is_on_ssd = |path: &str| path.starts_with("ssd/") || path.ends_with("journal");
+        disk.cluster.world.set_hard_disk(*host, HardDisk::new(Duration::from_millis(8), 150, is_on_ssd));
     }
-    disk.cluster.set_up_encoding(0)?;
-    disk.cluster.coding_comes_to_rest()?;
     let old_base = disk.only_base()?;
+    disk.delete_oldest_snapshot();
+    disk.await_step(("seal", "list"))?;
+    let began = disk.cluster.world.now();
+    while !disk.only_base().is_ok_and(|base| base != old_base) {
+        if disk.cluster.world.now().since(began) > WITHIN {
+            return Err(format!("the rebase does not end{}", disk.cluster.explain_coding()));
+        }
+        disk.write([EXTENTS - 1], 4)?;
+        disk.cluster.run_for(Duration::from_millis(50))?;
+    }
+    let time = disk.cluster.world.now().since(began);
+    disk.verify().map(|()| time)
+}
 
-    let deletion = SnapshotRequest::Delete { client: ClientId(0), file: disk.file, id: oldest.id };
-    disk.cluster.order("the deletion of a snapshot", snapshot(deletion));
+/// With the least share, a rebase trickles like any conversion.
+pub fn overdue_rebase_gets_a_share(seed: u64) -> Result<(), String> {
+    let trickling = rebase_time(seed, 1)?;
+    let with_share = rebase_time(seed, 50)?;
+    if 4 * with_share > 3 * trickling {
+        return Err(format!("an overdue rebase takes {with_share:?} with a share, and {trickling:?} without"));
+    }
+    Ok(())
+}
+
+/// M servers are lost at one step of the rebase. The seed chooses the step.
+pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
+    let mut disk = Disk::with_snapshots(seed)?;
+    let old_base = disk.only_base()?;
+    disk.delete_oldest_snapshot();
     let steps: Vec<JobStep> =
         STEPS.iter().copied().filter(|(job, _)| ["seal", "rebase"].contains(job)).collect();
     assert_eq!(2 * steps.len() as u64, REBASE_SEEDS);

@@ -7,12 +7,13 @@
 //! could mix other contents into them.
 
 use super::allowance::Allowances;
+use super::backlog::Backlog;
 use super::cost::{self, Verdict, min_blocks};
 use super::jobs::{Jobs, Task};
 use super::spread::place;
 use super::{World, is_whole, lack_of_domains, placed, places};
 use crate::master::chunks::placement::{Claim, CsView};
-use crate::master::chunks::scheduler::{Priority, Scheduler};
+use crate::master::chunks::scheduler::{MAX_CONVERSIONS, Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
@@ -153,6 +154,7 @@ pub(super) struct Converter {
     /// For the new base of each rebase: the blocks that a job has found equal in the old one.
     equal: SortedMap<ChunkId, BlockSet>,
     allowances: Allowances,
+    backlog: Backlog,
     /// The bytes of jobs that have ended, which the next tick charges to the allowances.
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
@@ -278,6 +280,7 @@ impl Converter {
             });
             self.round += 1;
             self.equal.retain(|base, _| waiting_for(*base, state).next().is_some());
+            self.backlog.retain(|chunk| self.todo.chunks.contains(&chunk), |base| is_goal(base, state));
             self.seen.retain(|chunk, seen| {
                 seen.round + 2 >= self.round || state.chunks().coded().base_link(*chunk).is_some()
             });
@@ -375,8 +378,11 @@ impl Converter {
                 None if self.begun.chunks.contains(&chunk) => base_of_relatives(chunk, servers),
                 None => None,
             };
-            if goal.and_then(|base| coded.base(base)).is_some_and(|record| is_whole(record, servers)) {
+            if let Some(base) = goal
+                && coded.base(base).is_some_and(|record| is_whole(record, servers))
+            {
                 moves = true;
+                self.backlog.note_awaited(base);
                 self.add_begun(chunk);
             }
             epochs += u64::from(view.epoch.0);
@@ -444,10 +450,16 @@ impl Converter {
         let step = match (order, verdict) {
             (_, Verdict::Thaw { .. }) if !has_room_to_thaw(&view, link, world) => return self.later(chunk),
             (_, Verdict::Thaw { is_outgrown }) => ChunkStep::Thaw { is_outgrown },
-            (_, Verdict::Rebase { .. }) if is_measured && !may_convert(shard.1, world, scheduler) => {
-                return Outlook::Again;
-            }
             (_, Verdict::Rebase { gain_percent }) if is_measured => {
+                let waits = |chunk| self.todo.chunks.contains(&chunk);
+                if !self.hurried.contains(&chunk) && self.backlog.is_outranked(shard.1, gain_percent, waits) {
+                    return Outlook::Done;
+                }
+                if !may_convert(shard.1, world, scheduler) {
+                    self.backlog.note_waiting(shard.1, chunk, gain_percent, waits);
+                    return Outlook::Again;
+                }
+                self.backlog.end_wait(shard.1, chunk);
                 match self.reseal(&view, link, gain_percent, world, cx) {
                     Some(step) => step,
                     None => return Outlook::Done,
@@ -501,6 +513,9 @@ impl Converter {
             Order::Seal(base) => {
                 let record = coded.base(base).expect("a link keeps its base");
                 let (encoding, places) = (record.encoding(), places(base, record, registry));
+                if let Verdict::Rebase { gain_percent } = cost::verdict(view, link, false, state) {
+                    self.backlog.note_gain(base, gain_percent);
+                }
                 // The cost has decided about a rebase.
                 let min_blocks = if base == link.base { min_blocks(state) } else { 0 };
                 Conversion::Seal { base, encoding, places, min_blocks }
@@ -542,7 +557,20 @@ impl Converter {
         let set = registry.chunk_set(view, state);
         let task = Task::Convert(ConvertTask { order, link, epoch: view.epoch });
         jobs.start(chunk, shard, task, |job| CodingCommand::Convert { job, set, conversion }, cx);
+        match order {
+            Order::Seal(base) | Order::Rebase(base) => self.tell_share(chunk, base, shard.1, cx),
+            Order::Attach => self.tell_share(chunk, link.base, shard.1, cx),
+            _ => {}
+        }
         Outlook::Again
+    }
+
+    fn tell_share(&self, chunk: ChunkId, base: ChunkId, conn: ConnId, cx: &mut Context<'_>) {
+        let most_percent = cx.state.cluster().config_number(config::COPY_SHARE_PERCENT);
+        if let Some(percent) = self.backlog.share_percent(base, most_percent) {
+            let command = CodingCommand::Share { chunk, percent, conversions: MAX_CONVERSIONS as u16 };
+            cx.command_cs(conn, &CsCommand::Coding(Box::new(command)));
+        }
     }
 
     /// Whether a server has a job's writes left for today. `pstorage encode` asks no one.
@@ -733,7 +761,10 @@ impl Converter {
                 self.hurried.remove(&chunk);
                 match waiting_for(to, state).any(|member| member != chunk) {
                     true => self.equal.entry(to).or_default().add(&equal),
-                    false => _ = self.equal.remove(&to),
+                    false => {
+                        self.equal.remove(&to);
+                        self.backlog.end_rebase(to);
+                    }
                 }
                 ChunkStep::Rebased { base: to, usage, data_extents }
             }
@@ -825,6 +856,16 @@ fn is_lost(base: ChunkId, world: &World<'_>) -> bool {
 fn waiting_for(base: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
     let coded = state.chunks().coded();
     coded.users_of(base).take(MAX_USERS).filter(move |user| coded.next_base(*user) == Some(base))
+}
+
+/// Whether a base is being sealed, or chunks are on their way to it.
+fn is_goal(base: ChunkId, state: &State) -> bool {
+    let coded = state.chunks().coded();
+    let is_on_way = |user| {
+        coded.rebase_of(user).is_some_and(|rebase| rebase.to == base)
+            || coded.base_link(user).is_some_and(|link| link.stage == Stage::Attaching)
+    };
+    coded.users_of(base).take(MAX_USERS).any(is_on_way)
 }
 
 /// The oldest snapshot of a chunk that has the same base. A rebase begins there.

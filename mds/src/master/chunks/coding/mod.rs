@@ -6,12 +6,14 @@
 //! | `jobs` | the jobs in progress, the proposals in flight, and the pauses after failures |
 //! | `chunks` | which chunks are sealed, attached, measured, rebased or thawed next |
 //! | `cost`, `allowance` | whether that pays; the bytes that it may write |
+//! | `backlog` | which rebases go first and faster when they fall behind |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `balance` | the space that moves of fragments will free and take |
 //! | `spread` | nothing: it finds the servers of a new base, or says why there are too few |
 //! | `needs`, `requests` | nothing: they answer administrators |
 
 mod allowance;
+mod backlog;
 mod balance;
 mod chunks;
 mod cost;

@@ -39,13 +39,13 @@ pub(super) fn new_place(
     let is_reachable = |cs| world.is_reachable(view, cs);
     let best = place_among(view, world, &|_| true, random)?;
     let place = if is_reachable(best) { best } else { place_among(view, world, &is_reachable, random)? };
-    let shared = |cs| {
-        Deviation::of(&[remaining(view, world), world.views([cs].into_iter())].concat(), &view.policy).shared
-    };
+    let beside = remaining(view, world);
+    let shared =
+        |cs| Deviation::of(&[&beside[..], &world.views([cs].into_iter())].concat(), &view.policy).shared;
     let is_behind_link =
         |cs: &CsId| !is_reachable(*cs) && world.fitness(*cs).serves_repair() && !world.is_leaving(*cs);
-    let mut behind_links = view.with_role(Role::Stale).chain([best]).filter(is_behind_link);
-    (lacks_minimum(view) || behind_links.all(|cs| shared(place) <= shared(cs))).then_some(place)
+    let behind_links = view.with_role(Role::Stale).chain([best]).filter(is_behind_link).map(shared).min();
+    (lacks_minimum(view) || behind_links.is_none_or(|least| shared(place) <= least)).then_some(place)
 }
 
 fn place_among(
