@@ -21,7 +21,7 @@ const ENCODING: Encoding = Encoding { data: 2, parity: 2 };
 const EXTENTS: usize = 16;
 const WITHIN: Duration = Duration::from_secs(30);
 /// So many seeds from 1 on strike at each step twice: before any chunk has left the old base, and after the first has.
-pub const REBASE_SEEDS: u64 = 34;
+pub const REBASE_SEEDS: u64 = 28;
 
 /// The byte that fills the first block of each extent.
 type Contents = [u8; EXTENTS];
@@ -129,7 +129,7 @@ impl Disk {
     }
 }
 
-/// How long the rebase takes on hard disks, from its first step, beside a guest that keeps writing.
+/// How long the rebase takes on hard disks, from its first write, beside a guest that keeps writing.
 fn rebase_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
     let mut disk = Disk::with_snapshots(seed)?;
     disk.cluster.configure("mds.repl.share", share_percent)?;
@@ -139,7 +139,7 @@ fn rebase_time(seed: u64, share_percent: u64) -> Result<Duration, String> {
     }
     let old_base = disk.only_base()?;
     disk.delete_oldest_snapshot();
-    disk.await_step(("seal", "list"))?;
+    disk.await_step(("seal", "write"))?;
     let began = disk.cluster.world.now();
     while !disk.only_base().is_ok_and(|base| base != old_base) {
         if disk.cluster.world.now().since(began) > WITHIN {
@@ -167,8 +167,9 @@ pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
     let mut disk = Disk::with_snapshots(seed)?;
     let old_base = disk.only_base()?;
     disk.delete_oldest_snapshot();
-    let steps: Vec<JobStep> =
-        STEPS.iter().copied().filter(|(job, _)| ["seal", "rebase"].contains(job)).collect();
+    // A shard answers a listing or a request for checksums within the same event.
+    let can_be_hit = |(job, step): &JobStep| ["seal", "rebase"].contains(job) && !["list", "sums"].contains(step);
+    let steps: Vec<JobStep> = STEPS.iter().copied().filter(can_be_hit).collect();
     assert_eq!(2 * steps.len() as u64, REBASE_SEEDS);
     let (step, round) = (steps[seed as usize % steps.len()], seed as usize / steps.len());
     if round % 2 == 1 && step.0 == "rebase" && step.1 != "copy" {
