@@ -1,8 +1,8 @@
 //! The wiring of [`Coding`](crate::coding::Coding): which requests pass through it, its actions, and the master's orders.
 
-use crate::disk_time::Share;
 use super::CsShard;
 use crate::coding::{Action, CodingStats};
+use crate::disk_time::Share;
 use shards::{ConnId, Io};
 use wire::coding::{CodingCommand, CodingReport};
 use wire::cs_api::{CsCommand, CsRequest};

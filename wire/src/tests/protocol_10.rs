@@ -51,7 +51,10 @@ fn rebase_samples() -> Vec<Sample> {
         sample("CodingReport::LocateBase", CodingReport::LocateBase { chunk: ChunkId(1), base: ChunkId(2) }),
         sample("CodingRequest::AtRest", CodingRequest::AtRest { file: FileId(1), first: 2, count: 3 }),
         sample("CodingReply::AtRest", CodingReply::AtRest(Some(1))),
-        sample("CodingCommand::Share", CodingCommand::Share { chunk: ChunkId(1), percent: 2, conversions: 3 }),
+        sample(
+            "CodingCommand::Share",
+            CodingCommand::Share { chunk: ChunkId(1), percent: 2, conversions: 3 },
+        ),
         sample("CodingStage::Rebasing", CodingStage::Rebasing),
     ]
 }

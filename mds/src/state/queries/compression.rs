@@ -1,5 +1,6 @@
 //! Whether the bases of a chunk are to be compressed.
 
+use super::inherited::Inherited;
 use crate::state::State;
 use wire::coding::Compression;
 use wire::property::COMPRESSION;
@@ -10,7 +11,9 @@ use wire::{ChunkId, FileId};
 pub fn compression_of_chunk(state: &State, chunk: ChunkId) -> Option<Compression> {
     let namespace = state.namespace();
     namespace.properties().files_from(COMPRESSION, FileId(0)).next()?;
-    let value = |file| namespace.inherited(state.snapshots().placed_like(namespace, file), COMPRESSION);
+    let values = Inherited::of(namespace, COMPRESSION);
+    let value =
+        |file| values.nearest(namespace.counted_upwards(state.snapshots().placed_like(namespace, file)));
     state
         .chunks()
         .each_file_of(chunk)

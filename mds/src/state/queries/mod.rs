@@ -10,6 +10,7 @@ mod compression;
 mod exports;
 mod families;
 mod files;
+mod inherited;
 mod keys;
 mod leases;
 mod lines;

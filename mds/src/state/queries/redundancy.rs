@@ -3,6 +3,7 @@
 //! Invariant: a chunk survives as many failures, in as large a failure domain, as the most demanding of them asks for.
 //! [`Redundancy::with`] alone decides that. `health` checks the result by other means (`report/protection.rs`).
 
+use super::inherited::Inherited;
 use super::mirrors::is_staging;
 use crate::state::State;
 use crate::state::chunks::Chunks;
@@ -14,6 +15,9 @@ use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
 use wire::property::{ENCODING, PARITY_TIER};
 use wire::{ChunkId, FileId, ROOT};
+
+/// With no more files, each of them is asked.
+const FEW_FILES: usize = 16;
 
 /// What the `encoding` of a file asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,15 +131,11 @@ pub(in crate::state) fn chunk_policy(
 
 pub fn wish_of_file(state: &State, file: FileId) -> Wish {
     let value = state.namespace().property(state.snapshots().placed_like(state.namespace(), file), ENCODING);
-    value.map_or(Wish::Unset, |(_, value)| Encoding::parse(value).map_or(Wish::Replicated, Wish::Coded))
+    wish_of(value.map(|(_, value)| value))
 }
 
 /// Whether a chunk is to be coded, and how.
 pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
-    let of_file = |file| {
-        let policy = placement_policy(state.namespace(), state.snapshots(), file);
-        Redundancy::of_file(policy, wish_of_file(state, file), min_parity_of(state, file))
-    };
     let base = state
         .chunks()
         .coded()
@@ -145,8 +145,68 @@ pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
     if base.is_none() && state.namespace().properties().files_from(ENCODING, FileId(0)).next().is_none() {
         return Wish::Unset;
     }
-    let all = state.chunks().each_file_of(chunk).map(of_file).reduce(Redundancy::with);
+    if state.chunks().file_count(chunk) > FEW_FILES {
+        return wish_of_crowd(state, chunk, base);
+    }
+    let all = redundancy_of_files(state, state.chunks().each_file_of(chunk));
     all.map_or(Wish::Unset, |all| all.wish(base))
+}
+
+fn redundancy_of_files(state: &State, files: impl Iterator<Item = FileId>) -> Option<Redundancy> {
+    let of_file = |file| {
+        let policy = placement_policy(state.namespace(), state.snapshots(), file);
+        Redundancy::of_file(policy, wish_of_file(state, file), min_parity_of(state, file))
+    };
+    files.map(of_file).reduce(Redundancy::with)
+}
+
+/// For a chunk of a template, whose thousands of clones ask for a few things only.
+fn wish_of_crowd(state: &State, chunk: ChunkId, base: Option<Encoding>) -> Wish {
+    let (namespace, encodings) = (state.namespace(), Inherited::of(state.namespace(), ENCODING));
+    let sample = Vec::from_iter(state.chunks().sample_of_files(chunk));
+    let least = redundancy_of_files(state, sample.iter().copied()).expect("a chunk has a file");
+    // The files need no visit if no value that the cluster has could change the result, with any of their policies.
+    if let Some(values) = encodings.values() {
+        let policies = sample.iter().map(|file| placement_policy(namespace, state.snapshots(), *file));
+        let with_each_value = |policy| {
+            let values = values.iter().map(|value| Some(*value)).chain([None]);
+            values.map(move |value| Redundancy::of_file(policy, wish_of(value), parity_for(value, policy)))
+        };
+        let most = policies.flat_map(with_each_value).fold(least, Redundancy::with);
+        let outcome = |of: Redundancy| (of.encoding, of.domains_of_encoding, of.wish(base));
+        if outcome(most) == outcome(least) {
+            return least.wish(base);
+        }
+    }
+    let mut kinds = Vec::new();
+    let is_of_new_kind = |file: &FileId| {
+        let file = state.snapshots().placed_like(namespace, *file);
+        let policy = namespace.get(file).map(|inode| inode.policy);
+        let kind = (
+            policy,
+            encodings.nearest(namespace.upwards(file)),
+            encodings.nearest(namespace.counted_upwards(file)),
+        );
+        let is_new = !kinds.contains(&kind);
+        // A file that is about to go asks for less than the others of its kind.
+        if is_new && is_lasting(state, file) {
+            kinds.push(kind);
+        }
+        is_new
+    };
+    let all = redundancy_of_files(state, state.chunks().each_file_of(chunk).filter(is_of_new_kind));
+    all.expect("a chunk has a file").wish(base)
+}
+
+fn wish_of(encoding: Option<&str>) -> Wish {
+    encoding.map_or(Wish::Unset, |value| Encoding::parse(value).map_or(Wish::Replicated, Wish::Coded))
+}
+
+fn parity_for(encoding: Option<&str>, policy: Policy) -> u8 {
+    match wish_of(encoding) {
+        Wish::Coded(encoding) => encoding.parity,
+        Wish::Unset | Wish::Replicated => policy.normal.saturating_sub(1),
+    }
 }
 
 /// How many failures a file's coded data has to survive: as many as its encoding, or without one as its replicas.
@@ -158,11 +218,8 @@ pub fn min_parity_of(state: &State, file: FileId) -> u8 {
     else {
         return 0;
     };
-    let encoding = state.namespace().inherited(file, ENCODING);
-    match encoding.map(Encoding::parse) {
-        Some(Ok(encoding)) => encoding.parity,
-        _ => placement_policy(state.namespace(), state.snapshots(), file).normal.saturating_sub(1),
-    }
+    let policy = placement_policy(state.namespace(), state.snapshots(), file);
+    parity_for(state.namespace().inherited(file, ENCODING), policy)
 }
 
 /// The `parity-tier` that holds for a file's data.

@@ -131,3 +131,26 @@ fn a_shared_chunk_has_the_largest_failure_domain_of_its_files() {
     assert_eq!((policy.normal, policy.domain), (3, FailureDomain::Rack));
     assert_eq!(underprotected(&b, "/archive/disk").as_deref(), Some("/archive/clone"), "all are in one rack");
 }
+
+#[test]
+fn one_among_a_hundred_clones_decides_as_it_would_alone() {
+    for (replicas, has_own_values) in [("2:1", false), ("3:1", false), ("3:1", true)] {
+        let mut b = with_archive();
+        b.set_policy("/archive", "replicas", replicas);
+        b.set_policy("/archive/disk", "replicas", replicas);
+        for nth in 0..100 {
+            b.clone_path("/archive/disk", &format!("/archive/{nth}"));
+            if has_own_values {
+                b.set_at(&format!("/archive/{nth}"), ENCODING, "2+1");
+            }
+        }
+        b.clone_path("/archive/disk", "/prod/last");
+        b.set_policy("/prod/last", "replicas", replicas);
+        let without_encoding = if replicas == "2:1" { coded("2+1") } else { Wish::Replicated };
+        assert_eq!(b.wish_at("/archive/disk"), without_encoding);
+        b.set_at("/prod", ENCODING, "2+2");
+        assert_eq!(b.wish_at("/archive/disk"), coded("2+2"));
+        b.remove_path("/prod/last");
+        assert_eq!(b.wish_at("/archive/disk"), coded("2+1"));
+    }
+}

@@ -45,11 +45,12 @@ impl Row {
 /// It runs between the two rounds of [`ROWS`].
 pub const LOSS: Row = sliced("the loss of a server", |rig| rig.count(Rig::lose_server));
 
-/// They run before [`LOSS`], because a new base needs all servers. The work of a job is done in ticks, and the median leaves out
-/// a run that meets the scan.
+/// They run before [`LOSS`], because a new base needs all servers. The flat rows leave the ticks out, in which a small cluster
+/// counts all its chunks after any change.
 pub static CODING: &[Row] = &[
-    Row { events: Events::RequestsAndTicks, ..flat("coding: a seal", seal) },
-    Row { events: Events::RequestsAndTicks, ..flat("coding: a rebase with seven snapshots", rebase) },
+    flat("coding: a seal", seal),
+    flat("coding: a rebase with seven snapshots", rebase),
+    sliced("coding: a rebase, with the ticks", rebase),
     flat("coding: whether chunks are at rest", |rig| {
         let disk = rig.disk_to_encode();
         rig.encode(disk.disk);

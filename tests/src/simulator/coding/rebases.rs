@@ -157,7 +157,9 @@ pub fn overdue_rebase_gets_a_share(seed: u64) -> Result<(), String> {
     let trickling = rebase_time(seed, 1)?;
     let with_share = rebase_time(seed, 50)?;
     if 4 * with_share > 3 * trickling {
-        return Err(format!("an overdue rebase takes {with_share:?} with a share, and {trickling:?} without"));
+        return Err(format!(
+            "an overdue rebase takes {with_share:?} with a share, and {trickling:?} without"
+        ));
     }
     Ok(())
 }
@@ -168,7 +170,8 @@ pub fn snapshots_are_rebased(seed: u64) -> Result<(), String> {
     let old_base = disk.only_base()?;
     disk.delete_oldest_snapshot();
     // A shard answers a listing or a request for checksums within the same event.
-    let can_be_hit = |(job, step): &JobStep| ["seal", "rebase"].contains(job) && !["list", "sums"].contains(step);
+    let can_be_hit =
+        |(job, step): &JobStep| ["seal", "rebase"].contains(job) && !["list", "sums"].contains(step);
     let steps: Vec<JobStep> = STEPS.iter().copied().filter(can_be_hit).collect();
     assert_eq!(2 * steps.len() as u64, REBASE_SEEDS);
     let (step, round) = (steps[seed as usize % steps.len()], seed as usize / steps.len());

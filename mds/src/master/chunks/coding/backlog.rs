@@ -32,7 +32,8 @@ impl Backlog {
         gain_percent: u64,
         waits: impl Fn(ChunkId) -> bool,
     ) {
-        let is_greater = |&(other, gain): &(ChunkId, u64)| other != chunk && gain > gain_percent && waits(other);
+        let is_greater =
+            |&(other, gain): &(ChunkId, u64)| other != chunk && gain > gain_percent && waits(other);
         if !self.greatest.get(&shard).is_some_and(is_greater) {
             self.greatest.insert(shard, (chunk, gain_percent));
         }
