@@ -114,7 +114,7 @@ fn auto_takes_3_3_which_survives_a_rack_and_a_disk() {
     assert!(c.admin(&["set-attr", "-n", "/", "encoding=auto"]).contains("per-domain=none -> per-domain=2"));
     let told = c.admin(&["set-attr", "-R", "/", "encoding=auto"]);
     assert!(
-        told.contains("encoding=auto is 3+3 with per-domain=2") && told.contains("replicas=4 protects both"),
+        told.contains("encoding=auto is 3+3 with per-domain=2") && !told.contains("protects both"),
         "{told}"
     );
     let attributes = c.json(&["get-attr", "/image"]);

@@ -84,6 +84,9 @@ impl Subject {
 
     fn obstacle(&self) -> Option<String> {
         let Progress { encoding, chunks, coded, small, ref obstacle, .. } = self.progress;
+        if let Some(why) = obstacle.as_ref().filter(|why| why.contains("to thaw")) {
+            return Some(format!("{}: {why}. Free some space, or set the former encoding again", self.path));
+        }
         let why = obstacle.as_ref().filter(|_| encoding.is_some() && coded + small < chunks)?;
         let remedy = match why.contains("recovery") {
             true => "See 'pstorage recovery'",

@@ -61,10 +61,9 @@ pub(super) fn check_encoding(
 /// An overlay gets as many replicas as its base needs. A chunk without a base does not.
 pub(super) fn note_hot_data(encoding: Option<Encoding>, policy: &Policy) {
     let Some(encoding) = encoding else { return };
-    // The fragments on a host are lost in one failure, and replicas keep to different hosts. They may share a rack.
+    // The fragments in a failure domain are lost in one failure, and replicas keep to different domains.
     let most = policy.for_fragments(encoding.parity).most_per_domain() as u8;
-    let failures =
-        if policy.domain == FailureDomain::Host { encoding.parity.div_ceil(most) } else { encoding.parity };
+    let failures = encoding.parity.div_ceil(most);
     if policy.normal <= failures {
         eprintln!(
             "pstorage: note: encoding={encoding} survives {}, but new and hot data has {} and survives {}. \

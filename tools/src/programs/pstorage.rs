@@ -653,6 +653,7 @@ impl Command {
                 None => return Vec::new(),
             },
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
+            Command::WhatIf(arguments) => (&mut arguments.paths, arguments.below.iter_mut().collect()),
             _ => return Vec::new(),
         };
         if paths.inside { Vec::new() } else { names }

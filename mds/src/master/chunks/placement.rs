@@ -64,7 +64,8 @@ pub struct Deviation {
     pub leaving: usize,
     /// Replicas on servers of another tier.
     pub other_tier: usize,
-    /// With `per-domain`: replicas beyond the first one on each host. That is allowed, and mended if there is another host.
+    /// With `per-domain`: replicas beyond the first one on each host, and those that [`is_crowded`] finds. That is allowed, and
+    /// mended if there is another place.
     pub stacked: usize,
 }
 
@@ -77,7 +78,8 @@ impl Deviation {
             shared: (0..set.len()).filter(|&at| repeats(at)).count(),
             leaving: set.iter().filter(|v| v.leaving).count(),
             other_tier: set.iter().filter(|v| v.tier != policy.tier).count(),
-            stacked: (0..set.len()).filter(|&at| is_stacked(at)).count(),
+            stacked: (0..set.len()).filter(|&at| is_stacked(at)).count()
+                + (0..set.len()).filter(|&at| is_crowded(set[at], &set[..at], policy)).count(),
         }
     }
 
@@ -123,6 +125,13 @@ pub fn is_domain_full(place: &CsView, others: &[&CsView], policy: &Policy) -> bo
     let neighbours =
         others.iter().filter(|other| other.cs != place.cs && are_together(other, place, policy.domain));
     neighbours.count() >= policy.most_per_domain()
+}
+
+/// Whether `per-domain` allows a replica beside `others`, although writes would then stop with the loss of its failure domain.
+fn is_crowded(place: &CsView, others: &[&CsView], policy: &Policy) -> bool {
+    let spare = policy.normal.saturating_sub(policy.minimum).max(1);
+    let neighbours = others.iter().filter(|other| are_together(other, place, policy.domain));
+    policy.per_domain > spare && neighbours.count() >= spare.into()
 }
 
 /// Whether `per-domain` forbids a place beside `others`.
@@ -339,6 +348,24 @@ mod tests {
         let one_host: Vec<CsView> = (0..3).map(|i| view(i, 1, 0, 50)).collect();
         let chosen = pick_some(&one_host, &POLICY, 3, 3, &mut r).unwrap();
         assert_eq!(deviation(&one_host, &chosen, &POLICY), Deviation { shared: 2, ..Deviation::default() });
+    }
+
+    #[test]
+    fn three_replicas_take_three_racks_although_fragments_may_share_one() {
+        let policy = Policy { domain: FailureDomain::Rack, per_domain: 2, ..POLICY };
+        let all: Vec<CsView> =
+            (0..60).map(|i| at(&format!("a.1.r{}", i % 3), view(i, i as u8, 0, 50))).collect();
+        let pool = Pool::new(all.iter().map(|view| (view.clone(), Availability::Open)), 4);
+        let racks = |set: &[CsId]| SortedSet::from_iter(set.iter().map(|cs| cs.0 % 3)).len();
+        let mut r = random();
+        for _ in 0..100 {
+            assert_eq!(racks(&pool.place(&policy, (3, 3), &[], &|_| true, &mut r).unwrap()), 3);
+        }
+        let mut set = [0, 3, 1].map(CsId);
+        assert!(pool.can_unstack(&pool.views(&set), &policy));
+        let (from, to) = pool.improve(&pool.views(&set), &policy, &|_| true, &mut r).unwrap();
+        set.iter_mut().filter(|cs| **cs == from).for_each(|cs| *cs = to);
+        assert_eq!((racks(&set), pool.can_unstack(&pool.views(&set), &policy)), (3, false));
     }
 
     #[test]

@@ -138,3 +138,29 @@ fn a_chunk_that_is_rewritten_at_once_is_thawed_and_a_clone_keeps_its_template() 
     assert_eq!(base_at_rest(&client, "/clone"), base_at_rest(&client, "/template"));
     [&hot, &template, &clone].into_iter().for_each(Image::verify);
 }
+
+#[test]
+fn a_thaw_of_many_clones_leaves_room_for_guests_and_can_be_taken_back() {
+    const CLONES: usize = 40;
+    let c = cluster("coding-thaws", 3, "128M");
+    c.admin(&["set-attr", "/", "encoding=2+1"]);
+    let client = connect(&c);
+    let template = Image::create(&client, "/template", 8);
+    assert_eq!(encode(&c, &client, "/template", "2+1"), 1);
+    let mut clones = Vec::from_iter((0..CLONES).map(|nth| {
+        let path = format!("/clone{nth}");
+        c.admin(&["clone", "-p", "/template", &path]);
+        let file = client.open(&path, LeaseMode::Write).expect("opened");
+        let mut clone = Image { file, model: template.model.clone() };
+        clone.write(0, 700 + nth as u64, 1);
+        clone
+    }));
+
+    c.admin(&["set-attr", "/", "encoding=none"]);
+    c.try_admin(&["encode", "--wait", "/"]).refused(&["has no room to thaw"]);
+    clones.iter_mut().for_each(|clone| clone.write(EXTENT, 800, 1));
+    c.admin(&["set-attr", "/", "encoding=2+1"]);
+    let coded = (0..CLONES).filter(|nth| base_at_rest(&client, &format!("/clone{nth}")).is_some());
+    assert!(coded.count() >= CLONES / 2, "the others have kept their base");
+    clones.iter().for_each(Image::verify);
+}

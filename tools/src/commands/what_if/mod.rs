@@ -35,7 +35,9 @@ pub struct Arguments {
     encoding: Option<saving::Choice>,
     /// The file or directory that would get the encoding. [default: /]
     #[arg(long, value_name = "PATH", conflicts_with_all = ["lose", "add"])]
-    below: Option<String>,
+    pub below: Option<String>,
+    #[command(flatten)]
+    pub paths: crate::Paths,
     /// What one chunk server copies in a second, for the estimate of the time. [default: as measured in the cluster]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<u64>,

@@ -135,7 +135,9 @@ pub(super) fn what_if(context: &Context, choice: Choice, path: &str) -> Outcome 
     for (count, why) in [(sum.coded_chunks, "coded already"), (sum.uncounted_chunks, "not counted yet")] {
         lines.extend((count > 0).then(|| format!("Left out: {}, {why}", plural(count, "chunk"))));
     }
-    lines.extend(obstacle.iter().map(|why| format!("NOT POSSIBLE at present: {why}")));
+    lines.extend(
+        obstacle.iter().map(|why| format!("NOT POSSIBLE at present: {why}: {}", health::FOR_MORE_PLACES)),
+    );
     lines.push("Nothing was changed.".into());
     let facts = json!({
         "path": path, "encoding": encoding, "per_domain": per_domain, "obstacle": obstacle,

@@ -11,6 +11,7 @@ use super::backlog::Backlog;
 use super::cost::{self, Verdict, min_blocks};
 use super::jobs::{Jobs, Task};
 use super::spread::place;
+use super::thaws::{self, Thaws};
 use super::{World, is_whole, lack_of_domains, placed, places};
 use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::chunks::scheduler::{MAX_CONVERSIONS, Priority, Scheduler};
@@ -26,8 +27,8 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::time::Duration;
 use wire::coding::{
-    Base, BaseChange, BlockSet, CodingCommand, Conversion, EXTENT_BLOCKS, JobEnd, MAX_CODED_CHUNK_BYTES,
-    Measurement, Progress,
+    Base, BaseChange, BlockSet, CodingCommand, Conversion, JobEnd, MAX_CODED_CHUNK_BYTES, Measurement,
+    Progress,
 };
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
@@ -155,6 +156,7 @@ pub(super) struct Converter {
     equal: SortedMap<ChunkId, BlockSet>,
     allowances: Allowances,
     backlog: Backlog,
+    thaws: Thaws,
     /// The bytes of jobs that have ended, which the next tick charges to the allowances.
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
@@ -348,8 +350,17 @@ impl Converter {
         if state.recovery().is_some() {
             progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
         }
+        let views = std::cell::LazyCell::new(|| servers.views());
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
+            if let Some(link) =
+                link.filter(|link| cost::is_unwanted(chunk, *link, state) || link.stage == Stage::Thawing)
+                && let Some(full) = view.in_sync().find(|cs| {
+                    views.get(cs).is_some_and(|server| server.total_bytes > 0 && !thaws::fits(link, server))
+                })
+            {
+                progress.obstacle = Some(format!("CS#{full} has no room to thaw a chunk"));
+            }
             let changes = |link: Link| link.stage != Stage::Coded || cost::is_unwanted(chunk, link, state);
             let is_small =
                 || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled);
@@ -448,7 +459,11 @@ impl Converter {
             _ => Verdict::Keep,
         };
         let step = match (order, verdict) {
-            (_, Verdict::Thaw { .. }) if !has_room_to_thaw(&view, link, world) => return self.later(chunk),
+            (Order::Thaw, _) | (_, Verdict::Thaw { .. }) if !self.has_room_to_thaw(&view, link, world) => {
+                return self.later(chunk);
+            }
+            // Until a thaw has begun, the administrator can take it back.
+            (_, Verdict::Thaw { .. }) if !may_convert(shard.1, world, scheduler) => return Outlook::Again,
             (_, Verdict::Thaw { is_outgrown }) => ChunkStep::Thaw { is_outgrown },
             (_, Verdict::Rebase { gain_percent }) if is_measured => {
                 let waits = |chunk| self.todo.chunks.contains(&chunk);
@@ -475,7 +490,12 @@ impl Converter {
         Outlook::Again
     }
 
-    /// A seal takes its slot at once.
+    fn has_room_to_thaw(&self, view: &ChunkView, link: Link, world: &World<'_>) -> bool {
+        let has_room = |server| self.thaws.has_room(link, server, world.servers.now);
+        view.in_sync().all(|cs| world.view(cs).is_some_and(has_room))
+    }
+
+    /// A seal takes its slot at once, and a thaw takes one for this tick.
     fn propose(
         &mut self,
         view: &ChunkView,
@@ -487,8 +507,9 @@ impl Converter {
         cx: &mut Context<'_>,
     ) {
         let (chunk, seals) = (view.chunk, matches!(step, ChunkStep::Seal { .. } | ChunkStep::Reseal { .. }));
-        if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && seals {
-            self.proposed.insert(chunk, conn);
+        let needs_slot = seals || matches!(step, ChunkStep::Thaw { .. });
+        if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && needs_slot {
+            self.proposed.extend(seals.then_some((chunk, conn)));
             self.add_begun(chunk);
             scheduler.take(Priority::Coding, world.servers.registry.shard_at(conn), &[]);
         }
@@ -545,7 +566,10 @@ impl Converter {
                 };
                 Conversion::Rebase(Box::new(BaseChange { from: placed(link.base), to: placed(to), equal }))
             }
-            Order::Thaw => Conversion::Thaw(placed(link.base)),
+            Order::Thaw => {
+                self.thaws.begin(view, link, cx.now());
+                Conversion::Thaw(placed(link.base))
+            }
         };
         if let Some(seen) = self.seen.get_mut(&chunk) {
             seen.is_settled = matches!(order, Order::Measure | Order::Rebase(_));
@@ -897,9 +921,4 @@ fn base_of_relatives(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkId> {
     relatives(chunk, state)
         .filter_map(base_of)
         .find(|base| *base > coded.outgrown(chunk).base && coded.base(*base).is_some_and(suits))
-}
-
-fn has_room_to_thaw(view: &ChunkView, link: Link, world: &World<'_>) -> bool {
-    let bytes = u64::from(link.usage.base_blocks.next_multiple_of(EXTENT_BLOCKS)) * BLOCK_BYTES as u64;
-    view.in_sync().all(|cs| world.view(cs).is_some_and(|server| server.room_bytes() >= bytes))
 }

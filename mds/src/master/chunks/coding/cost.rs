@@ -15,6 +15,8 @@ struct Sizes {
     encoding: Encoding,
     /// Of an overlay.
     replicas: u64,
+    /// Of the chunk without a base, which are fewer if the base has three fragments of parity.
+    plain_replicas: u64,
     members: u64,
     /// The data of the present base, and all its fragments.
     base_data: u64,
@@ -48,7 +50,11 @@ impl Sizes {
         // Each member writes a header, whose extent it then no longer shares.
         let rebased = self.new_base() + self.replicas * (self.members - 1);
         match self.owns_base {
-            true => Costs { now: self.base_stored + overlay, rebased, replicated: self.replicas * self.data },
+            true => Costs {
+                now: self.base_stored + overlay,
+                rebased,
+                replicated: self.plain_replicas * self.data,
+            },
             // Replicas would share what the others keep, too.
             false => Costs { now: overlay, rebased, replicated: overlay },
         }
@@ -137,6 +143,9 @@ fn sizes_of(
     let at_best = Sizes {
         encoding,
         replicas: view.policy.normal.into(),
+        plain_replicas: queries::placement_policy(state.namespace(), state.snapshots(), view.file)
+            .normal
+            .into(),
         members: 1,
         base_data: sealed.data_extents.into(),
         base_stored: sealed.stored_extents.into(),
@@ -186,6 +195,7 @@ mod tests {
     const ALONE: Sizes = Sizes {
         encoding: Encoding { data: 4, parity: 2 },
         replicas: 3,
+        plain_replicas: 3,
         members: 1,
         base_data: 1024,
         base_stored: 1536,
@@ -217,6 +227,13 @@ mod tests {
         let compressed = Sizes { base_stored: 768, ..ALONE };
         assert_eq!(limit(compressed, false).map(|(overlay, _)| overlay), Some(43));
         assert_eq!(limit(compressed, true), Some((769, THAW)));
+    }
+
+    #[test]
+    fn the_fourth_replica_of_an_overlay_counts_against_three_of_a_plain_chunk() {
+        let wide =
+            Sizes { encoding: Encoding { data: 3, parity: 3 }, replicas: 4, base_stored: 2048, ..ALONE };
+        assert_eq!(limit(wide, true), Some((257, THAW)));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! | `chunks` | which chunks are sealed, attached, measured, rebased or thawed next |
 //! | `cost`, `allowance` | whether that pays; the bytes that it may write |
 //! | `backlog` | which rebases go first and faster when they fall behind |
+//! | `thaws` | the space that thaws have taken since the last reports |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `balance` | the space that moves of fragments will free and take |
 //! | `spread` | nothing: it finds the servers of a new base, or says why there are too few |
@@ -22,6 +23,7 @@ mod jobs;
 pub mod needs;
 pub mod requests;
 mod spread;
+mod thaws;
 
 pub use spread::check_encoding;
 

@@ -78,7 +78,9 @@ pub fn check_encoding(file: FileId, value: &mut String, servers: Servers<'_>) ->
         let detail = format!("encoding needs a chunk-size of at most {}M", MAX_CODED_CHUNK_BYTES >> 20);
         return refuse(Status::InvalidArgument, detail);
     }
-    match lack_of_domains(encoding, &policy, &servers.candidates()) {
+    // A full cluster needs an encoding most, and setting it again ends a thaw.
+    let views = servers.views().into_values().filter(|view| servers.fitness(view.cs).takes_copies());
+    match lack_of_domains(encoding, &policy, &Vec::from_iter(views)) {
         Some(why) => refuse(Status::TooFewServers, format!("{why}: {}", health::FOR_MORE_PLACES)),
         None => Ok(()),
     }

@@ -33,6 +33,8 @@ impl BasePolicy {
         parity_tier: Option<u8>,
         tiers: &SortedSet<u8>,
     ) -> BasePolicy {
+        // No write waits for a fragment.
+        let policy = &Policy { minimum: 0, ..*policy };
         BasePolicy {
             data: if on(Sabotage::FragmentsBeyondParity) {
                 *policy

@@ -8,7 +8,7 @@
 //! A vacant seat stays on the rings. What remains of each of its copysets is an *orphan*, which *stand-ins* complete.
 //!
 //! Invariants:
-//! - the members of a copyset are in different failure domains, or within `per-domain` and on as many hosts as possible;
+//! - the members of a copyset are in different failure domains, or within `per-domain` and in as many domains and hosts as possible;
 //! - no server has more partners than [`partner_limit`];
 //! - a seat that becomes vacant ends only copysets of its own server and of stand-ins.
 
@@ -55,6 +55,7 @@ pub struct Place<'a> {
 pub struct Copysets {
     sets: Index,
     orphans: Index,
+    per_domain: usize,
     per_host: usize,
 }
 
@@ -77,12 +78,9 @@ impl<'a> Separation<'a> {
         };
         let hosts = || places.iter().map(|place| place.view.host_id).collect::<SortedSet<_>>().len();
         let per_host = if policy.is_capped() { width.div_ceil(hosts()) } else { usize::MAX };
-        Separation {
-            places,
-            domains: places.iter().map(number).collect(),
-            per_domain: policy.most_per_domain(),
-            per_host,
-        }
+        let domains = places.iter().map(number).collect();
+        let per_domain = policy.most_per_domain().min(width.div_ceil(numbers.len()));
+        Separation { places, domains, per_domain, per_host }
     }
 
     fn admits(&self, set: &[usize], next: usize) -> bool {
@@ -161,8 +159,14 @@ impl Copysets {
         (!sets.is_empty()).then(|| Copysets {
             sets: index(&sets),
             orphans: index(&orphans),
+            per_domain: separation.per_domain,
             per_host: separation.per_host,
         })
+    }
+
+    /// The most members of a copyset in one failure domain.
+    pub fn per_domain(&self) -> usize {
+        self.per_domain
     }
 
     /// The most members of a copyset on one host.

@@ -6,7 +6,9 @@
 //! - failure domains, the tier and free space matter more than copysets: no choice fails for want of a copyset.
 
 use super::copysets::{Copysets, Place, Seat, overlap};
-use super::{Claim, CsView, Deviation, HUNGRY, are_together, choose, is_domain_full, pick, weight, without};
+use super::{
+    Claim, CsView, Deviation, HUNGRY, are_together, choose, is_crowded, is_domain_full, pick, weight, without,
+};
 use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -462,7 +464,8 @@ impl Pool {
         let mut partners = SortedMap::<usize, SortedSet<CsId>>::new();
         if let Some(copysets) = self.copysets(policy, width) {
             let is_apart = |view: &CsView| {
-                !is_domain_full(view, beside, policy)
+                beside.iter().filter(|other| are_together(other, view, policy.domain)).count()
+                    < copysets.per_domain()
                     && beside.iter().filter(|other| other.host_id == view.host_id).count()
                         < copysets.per_host()
             };
@@ -479,7 +482,7 @@ impl Pool {
         chosen?.pop()
     }
 
-    /// Whether two replicas share a host although one of them could go to a host that has none.
+    /// Whether two replicas share a host, or too many a failure domain, although one of them could go where it does not.
     pub fn can_unstack(&self, set: &[&CsView], policy: &Policy) -> bool {
         let has_host = |set: &[&CsView], view: &CsView| set.iter().any(|other| other.host_id == view.host_id);
         let can_move = |at: usize| {
@@ -488,7 +491,17 @@ impl Pool {
                 |view: &CsView| view.tier == set[at].tier && self.is_open(view) && !has_host(set, view);
             self.candidates().any(|view| suits(view) && !is_domain_full(view, &rest, policy))
         };
-        policy.is_capped() && (0..set.len()).any(|at| has_host(&set[..at], set[at]) && can_move(at))
+        let can_spread = |at: usize| {
+            let rest = without(set, at);
+            let suits =
+                |view: &CsView| view.tier == set[at].tier && self.is_open(view) && !has_host(&rest, view);
+            self.candidates().any(|view| !is_crowded(view, &rest, policy) && suits(view))
+        };
+        let is_mendable = |at: usize| {
+            has_host(&set[..at], set[at]) && can_move(at)
+                || is_crowded(set[at], &set[..at], policy) && can_spread(at)
+        };
+        policy.is_capped() && (0..set.len()).any(is_mendable)
     }
 
     /// The move that brings a set closest to its policy, as (from, to). None if no move helps.
