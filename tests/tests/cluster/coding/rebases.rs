@@ -141,8 +141,8 @@ fn a_chunk_that_is_rewritten_at_once_is_thawed_and_a_clone_keeps_its_template() 
 
 #[test]
 fn a_thaw_of_many_clones_leaves_room_for_guests_and_can_be_taken_back() {
-    const CLONES: usize = 40;
-    let c = cluster("coding-thaws", 3, "128M");
+    const CLONES: usize = 70;
+    let c = cluster("coding-thaws", 3, "256M");
     c.admin(&["set-attr", "/", "encoding=2+1"]);
     let client = connect(&c);
     let template = Image::create(&client, "/template", 8);
