@@ -149,7 +149,7 @@ pstorage_is_whole() {
 }
 pstorage_master() { stat_of 'next(n for n, m in enumerate(stat["mds"], 1) if m["master"])'; }
 pstorage_replace() {
-    await "$bin/pstorage" rm-cs -f 3
+    await "$bin/pstorage" rm-cs -f 3 </dev/null
     start_cs "$bin" 3
 }
 pstorage_is_rebuilt() { pstorage_is_whole; }

@@ -75,7 +75,7 @@ mkdir "$work/disk" "$work/ssd"
 mount "$device" "$work/disk"
 
 "$bin/pstorage" local up "$work/c" --mds 1 --cs 1 --shards 1 --replicas 1 --capacity 256M --journal-size 4M >&2
-pstorage rm-cs -f 1 >&2
+pstorage rm-cs -f 1 </dev/null >&2
 pstorage set-config cs.scrub.period=0 >&2
 pstorage make-cs -r "$cs" -a 127.0.0.1 --shards 1 >&2
 start

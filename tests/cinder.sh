@@ -46,7 +46,7 @@ for cs in cs1 cs2; do
     pstorage-csd -r "$dir/$cs" --etc "$dir/admin" 2> "$dir/$cs.log" &
 done
 until admin health > /dev/null; do sleep 0.2; done
-admin set-attr / replicas=1 failure-domain=disk > /dev/null
+admin set-attr / replicas=1 failure-domain=disk --yes > /dev/null
 admin volume create /other-tenant 1G > /dev/null
 pstorage-mount -c pcs1 --etc "$dir/admin" "$dir/mnt"
 mkdir mnt/openstack

@@ -315,7 +315,7 @@ removal() {
 leaving() {
     must 1 'pstorage -c pcs1 rm-cs --wait 4'
     soon 30 2 "[ \$(systemctl show -P ActiveState '$cs2') = inactive ]"
-    must 1 'pstorage -c pcs1 rm-mds 3'
+    must 1 'pstorage -c pcs1 rm-mds 3 --yes'
     soon 30 3 "[ \$(systemctl show -P ActiveState '$mds') = inactive ]"
     # After the next boot they end again at once.
     must 2 "systemctl start '$cs2'"

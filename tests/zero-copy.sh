@@ -93,7 +93,7 @@ make_cluster() {
     start_cs cs1 cs2
     await active 2
     pstorage set-config mds.alloc.free_space_margin=64
-    pstorage set-attr / replicas=2:1 failure-domain=disk chunk-size=4M
+    pstorage set-attr / replicas=2:1 failure-domain=disk chunk-size=4M --yes
     start mount pstorage-mount -c test -f "$work/mnt" -l "$work/mount.log"
     await test -e mnt/.pstorage.info/pid
 } > setup.log
@@ -235,7 +235,7 @@ as_server() {
     dd if=mnt/two bs=8M iflag=direct status=none | cmp - guest/a || fail "two is not a"
     judge "the same with lost packets"
     start_cs cs1 cs2
-    pstorage set-attr /two replicas=3:1 >> setup.log
+    pstorage set-attr /two replicas=3:1 --yes >> setup.log
     await healthy 3
     judge "a rebuild with lost packets"
     [ "$(await metric 'net_zero_copy.*over_limit')" = 0 ] || fail "a busy connection gets its notifications late"

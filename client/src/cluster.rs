@@ -176,6 +176,12 @@ impl Cluster {
         self.call(|done| Call::Mds { request, done })
     }
 
+    /// Names the user of this process in the audit log, for the changes that this client makes from now on.
+    pub fn declare_user(&self) {
+        let request = wire::mds_api::AuditRequest::Declare(wire::mds_api::AuditCaller::of_process()).into();
+        self.submit(Call::Mds { request, done: Box::new(drop) });
+    }
+
     /// The cluster's feature level and identity, as last heard.
     pub fn stamp(&self) -> Result<wire::ClusterStamp> {
         self.call(|done| Call::Stamp { done })

@@ -35,6 +35,7 @@ use wire::hello::{
 };
 use wire::join::{Gate, GateStep};
 use wire::master_route::{PeerHeard, RelayToMaster, RelayedFrom};
+use wire::mds_api::AuditCaller;
 use wire::mds_api::MdsLoad;
 use wire::rights::{Rights, RightsRoster};
 use wire::token::{TokenDigest, TokenId};
@@ -90,6 +91,8 @@ struct Conn {
     rights_since: Timestamp,
     /// The peer acts for the holder of this token, and has its rights instead.
     token: Option<(TokenId, Rights)>,
+    /// What the peer has said of itself, for the audit log.
+    caller: Option<Box<AuditCaller>>,
     addr: Option<SocketAddr>,
     since: Timestamp,
     heard: Timestamp,
@@ -113,6 +116,7 @@ impl Conn {
             rights: Rights::NONE,
             rights_since: now,
             token: None,
+            caller: None,
             addr: Some(addr),
             since: now,
             heard: now,
@@ -933,6 +937,30 @@ impl Net {
     pub fn use_token(&mut self, conn: ConnId, id: TokenId, rights: Rights) {
         if let Some(entry) = self.conns.get_mut(&conn) {
             entry.token = Some((id, rights));
+        }
+    }
+
+    pub fn token_of(&self, conn: ConnId) -> Option<TokenId> {
+        self.conns.get(&conn)?.token.map(|(id, _)| id)
+    }
+
+    pub fn session_of(&self, conn: ConnId) -> Option<ClientId> {
+        match self.conns.get(&conn)?.role {
+            Role::Peer(Peer::Client { client, .. }) => Some(client),
+            _ => None,
+        }
+    }
+
+    pub fn caller_of(&self, conn: ConnId) -> Option<&AuditCaller> {
+        self.conns.get(&conn)?.caller.as_deref()
+    }
+
+    pub fn set_caller(&mut self, conn: ConnId, mut caller: AuditCaller) {
+        for text in [&mut caller.host, &mut caller.user, &mut caller.program] {
+            *text = text[..text.floor_char_boundary(wire::mds_api::MAX_HOST_NAME_BYTES)].into();
+        }
+        if let Some(entry) = self.conns.get_mut(&conn) {
+            entry.caller = Some(Box::new(caller));
         }
     }
 

@@ -292,6 +292,20 @@ fn page_of(lines: &[String]) -> String {
     lines.iter().map(|line| shards::output::one_line(line)).collect::<Vec<_>>().join("\n")
 }
 
+/// The flag of a command that asks before it lowers redundancy, or does what can't be undone.
+#[derive(clap::Args, Clone, Copy)]
+pub struct Consent {
+    /// Do not ask. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    yes: bool,
+}
+
+impl Consent {
+    pub fn ask(self, question: &str) -> Outcome {
+        confirm(self.yes, question)
+    }
+}
+
 fn is_asking(yes: bool) -> bool {
     !yes && std::io::stdin().is_terminal()
 }

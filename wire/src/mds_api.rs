@@ -5,6 +5,7 @@
 //! fail-over gets its first answer again.
 
 mod attachments;
+mod audit;
 mod explain;
 mod fences;
 mod file;
@@ -29,6 +30,7 @@ mod volumes;
 mod what_if;
 
 pub use attachments::*;
+pub use audit::*;
 pub use explain::*;
 pub use fences::*;
 pub use file::*;
@@ -498,6 +500,7 @@ pub enum MdsRequest {
         client: ClientId,
         room: String,
     },
+    Audit(Box<AuditRequest>),
 }
 
 pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
@@ -731,6 +734,9 @@ pub enum MdsReply {
     Ancestors(Vec<(Ancestor, Option<crate::coding::PlacedBase>)>),
     KnownHosts(Vec<KnownHost>),
     Overview(Box<Overview>),
+
+    // Protocol 10.
+    Audit(Box<AuditPage>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -12,6 +12,7 @@ use crate::data::request::ToControl;
 use crate::error::ClientError;
 use crate::posix::PosixCall;
 use wire::Feature;
+use wire::mds_api::{AuditRequest, MdsReply, MdsRequest};
 
 pub fn route(cx: &mut Context, call: Call) {
     if cx.is_stopping && !matches!(call, Call::Close { .. } | Call::Lane(_) | Call::Pending { .. }) {
@@ -30,6 +31,13 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Ready { done } => serve(cx, metadata::AwaitSession, done),
         Call::Stats { done } => serve(cx, survey::Statistics::default(), done),
         Call::Pending { done } => serve(cx, survey::ListRequests::default(), done),
+        Call::Mds { request: MdsRequest::Audit(request), done } => match *request {
+            AuditRequest::Declare(caller) => {
+                cx.session.set_caller(caller);
+                done(Ok(MdsReply::Done));
+            }
+            list => serve(cx, names::RawCall::new(list.into()), done),
+        },
         Call::Mds { request, done } => serve(cx, names::RawCall::new(request), done),
         Call::Posix(call) => route_posix(cx, call),
         Call::Lookup { parent, name, done } => serve(cx, names::Lookup::new(parent, name), done),

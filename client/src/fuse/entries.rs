@@ -56,6 +56,9 @@ impl Change {
     pub fn start(self, fs: &Fs, reply: Reply, name: String) {
         let (parent, client, Head { uid, gid, .. }) = (reply.node(), ClientId(0), reply.head());
         let key: Key = (parent, name.as_str().into());
+        if matches!(self, Change::Remove { .. } | Change::Rename { .. }) {
+            fs.removers.note(uid, reply.head().pid, |call| fs.send(call));
+        }
         fs.send(match self {
             Change::Make { kind, mode, target } => {
                 let done = wait(fs, reply, Step::Make { key, epoch: fs.names.epoch() });

@@ -49,6 +49,7 @@ pub struct PstorageFs {
     pub pages: KernelPages,
     pub locks: Locks,
     pub pending: PendingRequests,
+    pub removers: super::removers::Removers,
 }
 
 pub fn lease_mode(flags: i32) -> LeaseMode {
@@ -148,6 +149,7 @@ impl PstorageFs {
             pages,
             locks: Locks::default(),
             pending: PendingRequests::default(),
+            removers: Default::default(),
         }
     }
 

@@ -66,6 +66,7 @@ mod privileges;
 mod probe;
 mod ranges;
 mod reconnect;
+mod removers;
 mod requests;
 mod retries;
 mod root;

@@ -160,6 +160,9 @@ impl Master {
                     .unwrap_or_else(MdsReply::from)
             }
             MdsRequest::Fences(_) => MdsReply::KnownHosts(super::clients::hosts::known_hosts(cx.state)),
+            MdsRequest::Audit(request) => {
+                super::cluster::audit::search(request, cx.net.sender(read.asker.conn), cx.state)
+            }
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
             MdsRequest::UseToken { id, proof } => access::use_token(read.asker, *id, *proof, cx),

@@ -17,8 +17,8 @@ use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
+use wire::mds_api::{AuditRequest, MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::mds_api::{FenceRequest, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, VolumeRequest};
-use wire::mds_api::{MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
@@ -133,6 +133,13 @@ impl Master {
                 }
                 cx.reply(asker, &MdsReply::Done);
             }
+            MdsRequest::Audit(audit) => match *audit {
+                AuditRequest::Declare(caller) => {
+                    cx.net.set_caller(asker.conn, caller);
+                    cx.reply(asker, &MdsReply::Done);
+                }
+                list @ AuditRequest::List(_) => self.read(asker, Request::Mds(list.into()), deadline, cx),
+            },
             MdsRequest::Writing { client, mut files } => {
                 let host = cx.state.leases().host_of(client);
                 let room = self.topology.room_of(self.sessions.named_room(client), host);

@@ -42,6 +42,9 @@ pub struct MdsConfig {
     /// The name of this host, and its location (room.row.rack, or empty).
     pub host: String,
     pub location: String,
+    /// Whether the master names the authors of changes, which fills the audit log. Only simulated worlds do without: their
+    /// time depends on the length of each message.
+    pub names_authors: bool,
 }
 
 impl MdsConfig {
@@ -60,6 +63,7 @@ impl MdsConfig {
             mds_list: Default::default(),
             host: String::new(),
             location: String::new(),
+            names_authors: true,
         }
     }
 }

@@ -97,11 +97,11 @@ impl MetadataCopy {
         if entry.is_empty() {
             return Ok(0);
         }
-        let commands =
+        let (author, commands) =
             crate::entry::decode(entry).map_err(|why| format!("log entry {}: {why}", self.index))?;
         let mut latest_ms = 0;
         for command in commands {
-            for effect in self.state.apply(self.index, &command).effects {
+            for effect in self.state.apply_by(self.index, &command, author.as_ref()).effects {
                 if let Effect::MdsChanged { id, removed: true } = effect {
                     self.removed.push(id);
                 }

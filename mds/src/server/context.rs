@@ -1,5 +1,6 @@
 //! What a server lends to its master for one call: the state to read, raft to propose to, the network to answer on.
 
+use super::authors;
 use super::batch::{self, Due};
 use super::clocks::Clocks;
 use super::members;
@@ -9,14 +10,14 @@ use super::times::Times;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::state::{Command, Internal, Op, Refusal, State, config, queries};
+use crate::state::{Author, Command, Internal, Op, Refusal, State, config, may_be_recorded, queries};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::frame::MAX_META_BYTES;
 use wire::mds_api::{MdsLoad, MdsReply, Severity};
-use wire::{ClientId, Frame, Head, Kind, MdsId, Status};
+use wire::{ClientId, Feature, FileId, Frame, Head, Kind, MdsId, Status};
 
 /// Where the answer to a request goes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -95,8 +96,40 @@ impl Context<'_> {
             || self.consensus.hand_over(may_lead)
     }
 
-    /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
+    /// Who has asked, if the cluster keeps an audit log.
+    pub fn author_of(&self, asker: Asker) -> Option<Author> {
+        let keeps_log = self.config.names_authors && self.state.level().has(Feature::Audit);
+        keeps_log.then(|| authors::author_of(asker.conn, self.net, self.state))
+    }
+
+    /// Makes the asker the author of a resize that the holder of the file's lease is about to ask for.
+    pub fn expect_resize(&mut self, asker: Asker, file: FileId, size_bytes: u64) {
+        if let Some(author) = self.author_of(asker) {
+            self.proposals.resizes.note(file, size_bytes, author, self.io.now());
+        }
+    }
+
+    /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal. A client
+    /// that waits is the command's author in the audit log.
     pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
+        let author = match waiter {
+            Waiter::Client(asker) if may_be_recorded(command) => self
+                .proposals
+                .resizes
+                .take(command, self.state, self.io.now())
+                .or_else(|| self.author_of(asker)),
+            _ => None,
+        };
+        self.propose_by(author.as_ref(), command, waiter)
+    }
+
+    /// As [`Context::propose`], for a step of a request that its author does not wait for.
+    pub fn propose_by(
+        &mut self,
+        author: Option<&Author>,
+        command: &Command,
+        waiter: Waiter,
+    ) -> Result<(), Waiter> {
         assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
         if batch::takes(command, self.state) {
             self.proposals.open.add(command, waiter);
@@ -107,7 +140,11 @@ impl Context<'_> {
         }
         self.propose_batch();
         let corrected = crate::master::files::trash::with_safe_time(command, self);
-        match self.consensus.propose(corrected.as_ref().unwrap_or(command).encode()) {
+        let mut entry = corrected.as_ref().unwrap_or(command).encode();
+        if let Some(author) = author {
+            entry = crate::entry::with_author(author, &entry);
+        }
+        match self.consensus.propose(entry) {
             Some(at) => {
                 self.proposals.insert(at, waiter);
                 Ok(())

@@ -3,6 +3,7 @@
 //! After every event [`Server::pump`] runs until raft has nothing more to do. A mutation is answered when its entry is
 //! applied; by then the entry is durable on a majority.
 
+mod authors;
 mod batch;
 mod clocks;
 mod context;
@@ -38,7 +39,7 @@ use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
-use crate::state::{Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
+use crate::state::{Author, Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
 use health::ClockOwner;
 use shards::sabotage::{Sabotage, on};
 use shards::service::REMOVED;
@@ -613,19 +614,19 @@ impl Server {
         if entry.get_data().is_empty() {
             return Ok(()); // raft's own: the first entry of a term
         }
-        let mut commands = crate::entry::decode(entry.get_data())
+        let (author, mut commands) = crate::entry::decode(entry.get_data())
             .map_err(|why| format!("log entry {}: {why}", entry.index))?;
         if on(Sabotage::FollowersCutBatches) && self.master.is_none() {
             commands.truncate(1);
         }
         for command in &commands {
-            self.apply_command(&entry, command, io);
+            self.apply_command(&entry, command, author.as_ref(), io);
         }
         Ok(())
     }
 
-    fn apply_command(&mut self, entry: &Entry, command: &Command, io: &mut dyn Io) {
-        let outcome = self.state.apply(entry.index, command);
+    fn apply_command(&mut self, entry: &Entry, command: &Command, author: Option<&Author>, io: &mut dyn Io) {
+        let outcome = self.state.apply_by(entry.index, command, author);
         self.note_members(command, &outcome, io);
         if command.is_for_recovered_quorum() && command.level() > self.state.level() {
             self.last_above_level = entry.index;

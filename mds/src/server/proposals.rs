@@ -1,6 +1,7 @@
 //! Proposals in flight, and who waits for each. There are some only while this server is the master.
 
 use super::Asker;
+use super::authors::Resizes;
 use super::batch::OpenBatch;
 use crate::master::servers::registry::Registration;
 use crate::raft::consensus::LogPosition;
@@ -25,6 +26,7 @@ pub struct Proposals {
     /// By log index: the term in which the entry was proposed, and who waits for each command that is not applied yet.
     entries: SortedMap<u64, (u64, VecDeque<Waiter>)>,
     pub(super) open: OpenBatch,
+    pub(super) resizes: Resizes,
     /// The log index of the newest batch.
     last_batch: u64,
 }

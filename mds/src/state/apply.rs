@@ -4,12 +4,13 @@
 
 use super::State;
 use super::answer::{Effect, Outcome, Refusal, Reply};
+use super::audit::{Author, changes_of};
 use super::command::{Command, Internal, Op};
 use crate::state::cluster::{MdsRecord, site_op};
 use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
 use crate::state::ops::{Committed, NewFile, Rebirth, Tables, nanoseconds, parse_attribute};
-use crate::state::{ops, queries};
+use crate::state::{config, ops, queries};
 use wire::FileId;
 use wire::mds_api::MdsReply;
 use wire::{ClientId, ClusterId, FeatureLevel, MdsId};
@@ -21,6 +22,28 @@ const SHARERS_PER_TICK: u64 = 16_384;
 const EXTRA_ROUNDS: usize = 9;
 
 impl State {
+    /// Applies a command, and records its changes in the audit log if its entry has an author.
+    pub fn apply_by(&mut self, index: u64, command: &Command, author: Option<&Author>) -> Outcome {
+        let Some(author) = author.filter(|_| !self.is_repeated(command)) else {
+            return self.apply(index, command);
+        };
+        let changes = changes_of(self, command, author);
+        let outcome = self.apply(index, command);
+        let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = *command;
+        for change in changes {
+            if let Some(change) = change.confirmed(&outcome.reply, self) {
+                let max_bytes = self.cluster.config_number(config::AUDIT_SIZE_MB) << 20;
+                self.audit.push(time_ms, author, change, max_bytes);
+            }
+        }
+        outcome
+    }
+
+    fn is_repeated(&self, command: &Command) -> bool {
+        let &Command::Client { client, request, ref op, .. } = command else { return false };
+        request != 0 && self.earlier_answer(client, request, op).is_some()
+    }
+
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         self.applied = index;
         let mut effects = Vec::new();

@@ -3,6 +3,7 @@
 use wire::FeatureLevel;
 use wire::mds_api::Setting;
 
+pub const AUDIT_SIZE_MB: &str = "mds.audit.size";
 pub const USAGE_KEEP_DAYS: &str = "mds.usage.keep_days";
 pub const LEASE_TIMEOUT_MS: &str = "mds.lease.timeout";
 pub const OFFLINE_TIMEOUT_MS: &str = "mds.wd.offline_tout";
@@ -226,6 +227,15 @@ pub(super) const KEYS: &[Key] = &[
         most: 3650,
         unit: "days",
         meaning: "Usage records are kept for this long.",
+    },
+    Key {
+        name: AUDIT_SIZE_MB,
+        level: FeatureLevel::L9,
+        default: 64,
+        least: 1,
+        most: 1024,
+        unit: "MB",
+        meaning: "The size of the audit log. A megabyte holds about 1,500 entries.",
     },
     Key {
         name: TRASH_YIELDS,

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - nothing here reads a clock or draws a random number; both come inside commands;
 //! - everything that is iterated has the same order on every server;
-//! - a table is private to one of seven parts, and no part knows [`State`];
+//! - a table is private to one of eight parts, and no part knows [`State`];
 //! - a copy of a part costs next to nothing, whatever its size: snapshots are written from a copy while the state goes on.
 //!
 //! | part | owns |
@@ -16,6 +16,7 @@
 //! | `cluster` | servers, settings, nodes and the event log |
 //! | `recovery` | backups of the metadata, and an open recovery |
 //! | `usage` | the usage records of the last hours, and the list of older ones |
+//! | `audit` | the audit log |
 //!
 //! | around them | job |
 //! |---|---|
@@ -28,6 +29,7 @@
 
 mod answer;
 mod apply;
+mod audit;
 mod chunks;
 mod cluster;
 mod command;
@@ -48,6 +50,7 @@ mod verify;
 pub mod tests;
 
 pub use answer::{Changes, ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
+pub use audit::{AuditLog, Author, Reader as AuditReader, may_be_recorded};
 pub use chunks::{
     ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Rebase,
     Sealed, Stage, StoredCount, Totals, Usage, chunks_behind,
@@ -88,6 +91,7 @@ pub struct State {
     cluster: Cluster,
     recoveries: Recoveries,
     usages: usage::Usages,
+    audit: AuditLog,
     quotas: Quotas,
 }
 
@@ -156,6 +160,10 @@ impl State {
 
     pub fn usages(&self) -> &usage::Usages {
         &self.usages
+    }
+
+    pub fn audit(&self) -> &AuditLog {
+        &self.audit
     }
 
     pub fn quotas(&self) -> &Quotas {

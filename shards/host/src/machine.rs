@@ -88,6 +88,22 @@ pub fn host_name() -> String {
     nix::unistd::gethostname().ok().and_then(|n| n.into_string().ok()).unwrap_or_else(|| "localhost".into())
 }
 
+/// The user who has logged in and started a process, also if that has become root since. `process`: its id, or `self`.
+pub fn login_uid(process: impl std::fmt::Display) -> Option<u32> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/loginuid")).ok()?;
+    text.trim().parse().ok().filter(|uid| *uid != u32::MAX)
+}
+
+/// The user of this process. For root it is the one who has run `sudo` or has logged in, if there is one.
+pub fn user_name() -> String {
+    let own = nix::unistd::getuid();
+    if let Some(name) = std::env::var("SUDO_USER").ok().filter(|name| own.is_root() && !name.is_empty()) {
+        return name;
+    }
+    let uid = own.is_root().then(|| login_uid("self")).flatten().map_or(own, Into::into);
+    nix::unistd::User::from_uid(uid).ok().flatten().map_or_else(|| format!("uid {uid}"), |user| user.name)
+}
+
 /// Removes a socket that nobody listens on any more, so that its path can be bound. Other files stay.
 pub fn remove_stale_socket(path: &Path) -> Result<(), String> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());

@@ -114,7 +114,8 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
     let client = &d.api("/api/clients")["clients"][0];
     assert_eq!(client["mount_point"], c.json(&["stat"])["clients"][0]["mount_point"]);
     wait_until("the newest event", TIMEOUT, || {
-        let newest = c.admin(&["get-event"]).lines().last().expect("there are events").to_string();
+        let events = c.admin(&["get-event"]);
+        let newest = events.lines().rfind(|line| !line.contains(" AUD ")).expect("there are events");
         let told = d.api("/api/events?limit=1")["events"][0]["message"].clone();
         told.as_str().is_some_and(|message| newest.ends_with(message))
     });

@@ -78,6 +78,8 @@ fn a_change_is_made_once_whichever_answer_is_lost() {
             assert_eq!(code, 0, "{command:?} without message {lost}: {text}");
             has_lost_one |= relay.passing.load(SeqCst) < 0;
         }
+        let audit = c.admin(&["get-event", "--path", &clone]).text;
+        assert_eq!(audit.lines().count(), commands.len(), "each is recorded once:\n{audit}");
         if !has_lost_one {
             assert!(lost > 3, "the commands have not used the relay");
             break;

@@ -8,6 +8,7 @@ mod acknowledged;
 mod all_features;
 mod appends;
 mod archive;
+mod audit;
 mod backups;
 mod balance;
 mod capacity;

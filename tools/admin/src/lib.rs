@@ -5,6 +5,7 @@
 //! | [`Access`], [`mds_link`] | how this host finds a cluster, and the connection to its master |
 //! | [`operations`], [`attached`], [`properties`] | volumes, clones, snapshots, limits, quotas and usage records |
 //! | [`mod@health`], [`drives`], [`coding`], [`poll`] | the state of the cluster |
+//! | [`audit`] | who has changed what |
 //! | [`checks`], [`finding`] | the risks that follow from that state |
 //! | [`display`] | the words and colours that terminals and browsers have in common |
 //!
@@ -12,6 +13,7 @@
 
 mod access;
 pub mod attached;
+pub mod audit;
 pub mod checks;
 pub mod coding;
 pub mod display;

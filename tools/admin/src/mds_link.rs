@@ -13,10 +13,10 @@ use wire::auth::{Credentials, Member};
 use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
 use wire::master_route::RelayToMaster;
 use wire::mds_api::{
-    ChunkMap, ClusterStat, Event, ExplainTarget, Explanation, FileAttr, MdsReply, MdsRequest, Release,
-    mds_to_try,
+    AuditCaller, AuditRequest, ChunkMap, ClusterStat, Event, ExplainTarget, Explanation, FileAttr, MdsReply,
+    MdsRequest, Release, mds_to_try,
 };
-use wire::rights::Rights;
+use wire::rights::{Rights, Roles};
 use wire::token::Token;
 use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, encode};
 
@@ -96,6 +96,8 @@ struct Line {
     agreed: Agreed,
     /// The master knows from which host it comes.
     is_declared: bool,
+    /// The master knows for whom the link acts.
+    has_caller: bool,
 }
 
 pub struct MdsLink {
@@ -115,6 +117,8 @@ pub struct MdsLink {
     token: Option<MdsRequest>,
     /// The directory of settings whose mds.list this link keeps current.
     etc: Option<PathBuf>,
+    /// For the audit log. `None`: the user of this process.
+    caller: Option<AuditCaller>,
 }
 
 impl MdsLink {
@@ -134,6 +138,7 @@ impl MdsLink {
             seals: false,
             token: None,
             etc: None,
+            caller: None,
         }
     }
 
@@ -144,6 +149,11 @@ impl MdsLink {
 
     pub(crate) fn with_mds_list(self, etc: &Path) -> MdsLink {
         MdsLink { etc: Some(etc.into()), ..self }
+    }
+
+    /// The audit log names this caller in place of the user of this process.
+    pub fn acting_for(self, caller: AuditCaller) -> MdsLink {
+        MdsLink { caller: Some(caller), ..self }
     }
 
     /// Always uses TLS, to send secrets.
@@ -165,7 +175,13 @@ impl MdsLink {
     pub fn another(&self) -> MdsLink {
         let taken_out = self.rules.taken_out.clone();
         let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
-        MdsLink { token: self.token.clone(), etc: self.etc.clone(), relay: self.relay, ..link }
+        MdsLink {
+            token: self.token.clone(),
+            etc: self.etc.clone(),
+            relay: self.relay,
+            caller: self.caller.clone(),
+            ..link
+        }
     }
 
     /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
@@ -530,7 +546,8 @@ impl MdsLink {
             None => {
                 let (conn, member, agreed) = self.connect(addr, Server::Mds)?;
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
-                let mut line = Line { addr, conn, since: Instant::now(), agreed, is_declared: false };
+                let mut line =
+                    Line { addr, conn, since: Instant::now(), agreed, is_declared: false, has_caller: false };
                 if let Some(token) = self.token.clone().filter(|token| token != request) {
                     match self.exchange(&mut line, &token, request_number())? {
                         MdsReply::Rights(_) => {}
@@ -557,6 +574,12 @@ impl MdsLink {
                 MdsReply::Done => line.is_declared = true,
                 refused => return Ok(refused),
             }
+        }
+        if !line.has_caller && line.agreed.stamp.level.has(wire::Feature::Audit) && may_change(request) {
+            let caller = self.caller.get_or_insert_with(AuditCaller::of_process).clone();
+            // If it is refused, so is the request, which gets the better explanation.
+            let reply = self.exchange(&mut line, &AuditRequest::Declare(caller).into(), request_number())?;
+            line.has_caller = reply == MdsReply::Done;
         }
         let reply = self.exchange(&mut line, request, number)?;
         self.master = Some(line);
@@ -612,6 +635,16 @@ impl MdsLink {
         self.shards.insert(addr, conn);
         Ok(answer)
     }
+}
+
+/// False for the reads that programs repeat all the time. They spare the message that names the user.
+fn may_change(request: &MdsRequest) -> bool {
+    if matches!(request, MdsRequest::Events { .. } | MdsRequest::UseToken { .. } | MdsRequest::Renew) {
+        return false;
+    }
+    let mut request = request.clone();
+    let demand = request.demand();
+    demand.writes || ![Roles::CLIENT, Roles::SERVER].contains(&demand.roles)
 }
 
 fn request_number() -> u64 {

@@ -499,6 +499,8 @@ pub struct RotateKey {
     /// Cancel the rotation, and drop the new key.
     #[arg(long)]
     cancel: bool,
+    #[command(flatten)]
+    consent: crate::Consent,
 }
 
 /// One step of changing the key that certificates are signed with.
@@ -511,6 +513,12 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
         (.., Some(file)) => MdsRequest::ChangeKey(KeyStep::Begin(Box::new(read_authority(file)?))),
         _ => MdsRequest::NewAuthority,
     };
+    // Without --force the master refuses while a node needs the old key.
+    if arguments.force {
+        arguments
+            .consent
+            .ask("Drop the old key? Nodes without a new certificate must be authenticated again.")?;
+    }
     link.ask(&request)?;
     // A new connection sees the new keys and fetches this node's certificate.
     context.link()?.ask(&MdsRequest::ListNodes).ok();
@@ -537,7 +545,7 @@ pub(super) fn revoke_node(context: &Context, node: NodeId) -> Outcome {
     Ok(context.link()?.ask(&request).map(drop)?)
 }
 
-pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
+pub fn deauth_node(context: &Context, node: u32, dry_run: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
     let NodeInfo { name, connections, .. } =
@@ -550,6 +558,7 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
         ));
         return context.tell_json(facts);
     }
+    consent.ask(&format!("Revoke node {node} ({name}) for good? Its servers and mounts are cut off."))?;
     revoke_node(context, NodeId(node))?;
     context.say(&format!(
         "Node {node} ({name}) was revoked from cluster '{}': its connections are closed.",

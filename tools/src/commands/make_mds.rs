@@ -210,7 +210,7 @@ fn add_member(
     }
 }
 
-pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
+pub fn rm_mds(context: &Context, id: u32, dry_run: bool, consent: crate::Consent) -> Outcome {
     let mds = MdsId(id.into());
     if dry_run {
         context.link()?.ask(&MdsRequest::MayRemoveMds { id: mds })?;
@@ -219,6 +219,10 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
         return context.tell(serde_json::json!({ "mds": id, "dry_run": true }), &sentence);
     }
     let stat = super::stat::ask(context)?;
+    if stat.mds.len() > 1 && stat.mds.iter().any(|server| server.mds == mds) {
+        let left = shards::plural(stat.mds.len() - 1, "metadata server");
+        consent.ask(&format!("Remove MDS#{id} for good? That leaves {left}."))?;
+    }
     context.link()?.ask(&MdsRequest::RemoveMds { id: mds })?;
     let (gone, others): (Vec<_>, Vec<_>) = stat.mds.iter().partition(|server| server.mds == mds);
     let ended = gone.first().is_some_and(|m| {

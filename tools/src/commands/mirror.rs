@@ -58,11 +58,18 @@ pub enum Action {
         /// Let the other side replace this one although this one was promoted later, as after a drill.
         #[arg(long)]
         discard: bool,
+        #[command(flatten)]
+        consent: crate::Consent,
     },
     /// Ends the mirror on this side: the directory is an ordinary one again, and the mirror's snapshots are deleted.
     ///
     /// Example: pstorage -c pcs1 mirror forget /vms
-    Forget(Directory),
+    Forget {
+        #[command(flatten)]
+        of: Directory,
+        #[command(flatten)]
+        consent: crate::Consent,
+    },
 }
 
 #[derive(Args)]
@@ -146,7 +153,7 @@ impl Action {
             | Action::Verify(Verify { of, .. })
             | Action::Promote(of)
             | Action::Demote { of, .. }
-            | Action::Forget(of) => (&mut of.paths, vec![&mut of.path]),
+            | Action::Forget { of, .. } => (&mut of.paths, vec![&mut of.path]),
         }
     }
 }
@@ -157,11 +164,18 @@ pub fn mirror(context: &Context, action: Action) -> Outcome {
         Action::Verify(arguments) => verify(context, &arguments),
         Action::Status { path, .. } => status(context, &plain_path(&path)?),
         Action::Promote(of) => show_role(context, &of.path, mirror::promote(&connect(context)?, &of.path)?),
-        Action::Demote { of, discard } => {
+        Action::Demote { of, discard, consent } => {
+            if discard {
+                consent.ask(&format!(
+                    "Let the other side replace {}? What was written here is lost then.",
+                    of.path
+                ))?;
+            }
             show_role(context, &of.path, mirror::demote(&connect(context)?, &of.path, discard)?)
         }
-        Action::Forget(of) => {
+        Action::Forget { of, consent } => {
             let path = plain_path(&of.path)?;
+            consent.ask(&format!("End the mirror of {path}, and delete its snapshots?"))?;
             mirror::forget(&connect(context)?, &path)?;
             context.tell(
                 json!({ "path": path, "role": null }),

@@ -20,6 +20,7 @@ pub mod doctor;
 pub mod drives;
 pub mod encode;
 mod encodings;
+pub mod events;
 pub mod explain;
 mod explain_volume;
 pub mod health;

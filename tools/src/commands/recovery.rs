@@ -65,7 +65,7 @@ fn ask_when_listed(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
     }
 }
 
-pub fn recovery(context: &Context, finish: bool) -> Outcome {
+pub fn recovery(context: &Context, finish: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let stat = if finish { ask_when_listed(&mut link) } else { ask(&mut link) };
     let Some(stat) = stat? else {
@@ -76,6 +76,7 @@ pub fn recovery(context: &Context, finish: bool) -> Outcome {
         !link.master_is_older_than(&MdsRequest::Marks(Box::new(MarkRequest::Accept { files: Vec::new() })));
     let fate = if keeps_doubts { "are kept in /lost+found" } else { "the end of the recovery deletes" };
     if finish {
+        consent.ask("End the recovery? Its list of files that may have changed is forgotten.")?;
         link.ask(&MdsRequest::FinishRecovery)?;
     }
     let marked = if keeps_doubts { marks::list(&mut link, "/")? } else { Vec::new() };

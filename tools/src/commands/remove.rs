@@ -24,6 +24,8 @@ pub struct Arguments {
     /// Only check whether the server can be removed, and show what would be done.
     #[arg(short = 'n', long, conflicts_with = "wait")]
     dry_run: bool,
+    #[command(flatten)]
+    consent: crate::Consent,
     /// Number of the chunk server (CSID in stat).
     #[arg(value_parser = |s: &str| parse_id("CS", s), allow_negative_numbers = true)]
     id: u32,
@@ -55,6 +57,11 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
         };
         println!("CS#{cs} {then}. Nothing was changed.");
         return Ok(());
+    }
+    if force {
+        let question =
+            format!("Drop CS#{cs} at once? Its data has less redundancy until it is rebuilt elsewhere.");
+        arguments.consent.ask(&question)?;
     }
     link.ask(&MdsRequest::RemoveCs { cs, force })?;
     if arguments.wait {

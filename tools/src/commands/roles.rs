@@ -208,11 +208,12 @@ pub fn list_tokens(context: &Context) -> Outcome {
     context.tell_page(objects.into(), &text)
 }
 
-pub fn revoke_token(context: &Context, token: &str) -> Outcome {
+pub fn revoke_token(context: &Context, token: &str, consent: crate::Consent) -> Outcome {
     let id = JoinToken::parse(token).map(|join| join.token.id).or_else(|_| TokenId::parse(token))?;
     let (mut link, list) = link_for(context, "revoke-token")?;
     let found = list.tokens.iter().find(|token| token.id == id);
     let found = found.ok_or_else(|| format!("there is no token {id}: list-tokens lists the tokens"))?;
+    consent.ask(&format!("Revoke the token {id} for good?"))?;
     change(&mut link, RightsChange::RevokeToken { id })?;
     let nodes: Vec<String> = found.nodes.iter().map(NodeId::to_string).collect();
     let stay = match nodes.is_empty() {

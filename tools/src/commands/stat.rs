@@ -1,4 +1,4 @@
-//! `stat`, `get-event`: what the cluster says of itself.
+//! `stat`: what the cluster says of itself.
 
 use crate::conf::Conf;
 use crate::tables::{self, ChunksInState, Grid, Mood, Table, human, table, time};
@@ -6,13 +6,8 @@ use crate::{Context, Outcome, page_of, print_page};
 use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
-use std::time::Duration;
 use wire::coding::{CodingStat, SpaceCost};
 use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest, TrashTotals};
-
-/// How often `get-event -f` looks for new events, and how long it waits after an error.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let mut link = context.link()?;
@@ -193,38 +188,6 @@ fn caches(all: &[CsInfo]) -> Option<Table> {
         ]);
     }
     (t.row_count() > 0).then_some(t)
-}
-
-pub fn get_event(context: &Context, follow: bool) -> Outcome {
-    let mut link = context.link()?;
-    let (mut after, mut answered) = (0, false);
-    loop {
-        let (events, last) = match link.events_after(after) {
-            // The log is needed most when the cluster is in trouble.
-            Err(why) if follow && answered => {
-                eprintln!("pstorage: {why}");
-                std::thread::sleep(TRY_AGAIN);
-                continue;
-            }
-            asked => asked?,
-        };
-        answered = true;
-        for e in &events {
-            if context.json {
-                println!("{}", serde_json::to_string(e).map_err(|e| e.to_string())?);
-            } else {
-                println!("{}", event_line(e));
-            }
-            after = after.max(e.number);
-        }
-        if events.is_empty() {
-            if !follow {
-                return Ok(());
-            }
-            after = after.max(last);
-            std::thread::sleep(LOOK_EVERY);
-        }
-    }
 }
 
 pub fn event_line(e: &Event) -> String {

@@ -6,7 +6,7 @@ use serde_json::json;
 use wire::mds_api::{CsStatus, MdsReply, MdsRequest, Program, ProgramRole, Versions};
 use wire::{ClusterStamp, FeatureLevel};
 
-pub fn upgrade(context: &Context, finalize: bool) -> Outcome {
+pub fn upgrade(context: &Context, finalize: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let mut versions = ask_versions(&mut link)?;
     if finalize && versions.stamp.level < FeatureLevel::NEWEST {
@@ -14,6 +14,11 @@ pub fn upgrade(context: &Context, finalize: bool) -> Outcome {
         let obstacles = versions.obstacles(FeatureLevel::NEWEST);
         if let Some(why) = obstacles.filter(|_| link.master_is_older_than(&MdsRequest::Versions)) {
             return Err(why);
+        }
+        if can_finalize(&versions) {
+            consent.ask(
+                "Raise the feature level? Afterwards no server or client can go back to an older release.",
+            )?;
         }
         link.ask(&MdsRequest::Finalize { level: FeatureLevel::NEWEST })?;
         versions = ask_versions(&mut link)?;

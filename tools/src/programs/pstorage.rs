@@ -3,12 +3,12 @@
 use crate::commands::setup::{add_disk, init, join, remove_disk, replace_disk, replace_ssd};
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, check_metadata, clone, config, configure,
-    dashboard, discover, doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks,
-    nbd, recover, recovery, remove, report, revoke, roles, roll_forward, salvage, services, stat, top, trace,
-    upgrade, what_if,
+    dashboard, discover, doctor, encode, events, explain, health, license, local, maintenance, make,
+    make_mds, marks, nbd, recover, recovery, remove, report, revoke, roles, roll_forward, salvage, services,
+    stat, top, trace, upgrade, what_if,
 };
 use crate::conf::Conf;
-use crate::{Context, Outcome, Paths, on_mount, parse_id};
+use crate::{Consent, Context, Outcome, Paths, on_mount, parse_id};
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use serde_json::json;
@@ -175,6 +175,8 @@ enum Command {
         /// Number of the server, as stat shows it.
         #[arg(value_parser = |s: &str| parse_id("MDS", s), allow_negative_numbers = true)]
         id: u32,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Makes a stopped metadata server the only one, after the others were lost or to move the cluster to another
     /// network. Without --force it only says how current its metadata is.
@@ -234,6 +236,8 @@ enum Command {
         /// End the recovery, and forget the list. Marks, and the files in /lost+found, stay.
         #[arg(long)]
         finish: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Makes files usable again whose chunks are offline or have lost blocks (on a mount, or a path inside the cluster).
     /// It takes each block from the best replica that is up, or else makes a hole, and prints the bytes that may be old
@@ -257,6 +261,8 @@ enum Command {
         /// Raise the feature level to the newest. Afterwards no server or client can go back to an older release.
         #[arg(long)]
         finalize: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Takes a host out of service for a reboot or repairs, without a rebuild.
     ///
@@ -328,6 +334,8 @@ enum Command {
     RevokeToken {
         /// The token's id (list-tokens shows it).
         id: String,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Changes the role of a node while it runs, or the role that the password grants.
     ///
@@ -362,6 +370,8 @@ enum Command {
         /// Number of the node (list-nodes shows it).
         #[arg(value_parser = |s: &str| s.parse::<u32>().map_err(|_| "expected a number, as list-nodes shows it"), allow_negative_numbers = true)]
         id: u32,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Manages volumes, the disks of virtual machines.
     ///
@@ -449,14 +459,10 @@ enum Command {
     ///
     /// Example: pstorage -c pcs1 api --listen 10.30.100.101:9531 --tls-cert FILE --tls-key FILE
     Api(crate::commands::api::Arguments),
-    /// Shows the event log.
+    /// Shows the event log, or the audit log of who has changed what.
     ///
-    /// Example: pstorage -c pcs1 get-event -f
-    GetEvent {
-        /// Keep running and show new events.
-        #[arg(short, long)]
-        follow: bool,
-    },
+    /// Examples: pstorage -c pcs1 get-event -f; pstorage -c pcs1 get-event --path /vms/vm1.raw
+    GetEvent(events::Arguments),
     /// Compares all replicas of all chunks, and verifies the fragments of coded ones, reading the data.
     ///
     /// Example: pstorage -c pcs1 check --repair
@@ -629,6 +635,7 @@ impl Command {
         let (paths, names) = match self {
             Command::GetAttr { paths, path } | Command::Revoke { paths, path, .. } => (paths, vec![path]),
             Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::GetEvent(arguments) => (&mut arguments.paths, arguments.path.iter_mut().collect()),
             Command::Encode(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Salvage(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Marks(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
@@ -789,12 +796,12 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::RestoreMetadata { file, dir, address, archive, from_chunk_servers: _ } => {
             recover::restore_metadata(context, file.as_deref(), &dir, address, &archive)
         }
-        Command::Recovery { finish } => recovery::recovery(context, finish),
+        Command::Recovery { finish, consent } => recovery::recovery(context, finish, consent),
         Command::Salvage(arguments) => salvage::salvage(context, &arguments),
         Command::Marks(arguments) => marks::marks(context, &arguments),
         Command::Accept(arguments) => marks::accept(context, &arguments),
-        Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
-        Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
+        Command::RmMds { id, dry_run, consent } => make_mds::rm_mds(context, id, dry_run, consent),
+        Command::Upgrade { finalize, consent } => upgrade::upgrade(context, finalize, consent),
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MayStop(arguments) => crate::commands::may_stop::may_stop(context, &arguments),
@@ -806,13 +813,13 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::AuthNode(arguments) => auth::auth_node(context, &arguments),
         Command::MakeToken(arguments) => roles::make_token(context, &arguments),
         Command::ListTokens => roles::list_tokens(context),
-        Command::RevokeToken { id } => roles::revoke_token(context, &id),
+        Command::RevokeToken { id, consent } => roles::revoke_token(context, &id, consent),
         Command::SetRole(arguments) => roles::set_role(context, &arguments),
         Command::ShowRole => roles::show_role(context),
         Command::Passwd { password_file } => auth::passwd(context, password_file.as_deref()),
         Command::RotateKey(arguments) => auth::rotate_key(context, &arguments),
         Command::ListNodes => auth::list_nodes(context),
-        Command::DeauthNode { dry_run, id } => auth::deauth_node(context, id, dry_run),
+        Command::DeauthNode { dry_run, id, consent } => auth::deauth_node(context, id, dry_run, consent),
         Command::Volume(action) => return crate::commands::volume::volume(context, action),
         Command::Nbd(arguments) => nbd::nbd(context, &arguments),
         Command::VhostUserBlk(arguments) => crate::commands::vhost::vhost_user_blk(context, &arguments),
@@ -829,7 +836,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         }
         Command::Dashboard(arguments) => dashboard::dashboard(context, &arguments),
         Command::Api(arguments) => crate::commands::api::api(context, &arguments),
-        Command::GetEvent { follow } => stat::get_event(context, follow),
+        Command::GetEvent(arguments) => events::get_event(context, &arguments),
         Command::Report { out } => report::report(context, out.as_deref()),
         Command::Check { repair } => check::check(context, repair),
         Command::Trace(arguments) => trace::trace(context, &arguments),

@@ -112,6 +112,7 @@ impl Site {
         };
         let etc = access.etc.clone();
         let cluster = Cluster::connect_with(config, move |core| prepare(core).with_mds_list(&etc))?;
+        cluster.declare_user();
         Ok(Site {
             cluster,
             name: access.cluster.clone(),

@@ -104,6 +104,7 @@ features! {
     L8 RecordedOwners "recording attachments and announcing a migration";
     L8 SnapshotAttributes "keeping the attributes of a removed file in its snapshots";
     L8 SpareChunks "giving back chunks that were allocated ahead";
+    L9 Audit "the audit log";
     L9 BootingSources "migrating a guest that has not started its disk";
     L9 Compression "compressing coded data";
     L9 CopyRates "telling the measured rates of copies";

@@ -69,7 +69,7 @@ crate::variant_levels! {
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
         L8: Writing, ReturnChunks, Fences(inner), Overdue, Overview;
-        L9: InRoom;
+        L9: InRoom, Audit(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -82,6 +82,7 @@ crate::variant_levels! {
         L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
             VolumePage, KeyUsers;
         L8: Ancestors, KnownHosts, Overview;
+        L9: Audit;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -133,6 +134,7 @@ crate::variant_levels! {
     // Parts of messages.
     ArchiveCommand { L7: List, ListWithRoster, Write, Clear, Read; }
     ArchiveReply { L7: Slots, Data, Failed { status }; }
+    AuditRequest { L9: Declare, List; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
     CodingCommand { L5: Survey, Convert { conversion }, Rebuild; L9: Share; }
     CodingReply { L5: Progress, Stat, Chunks, Unshared; L8: Failures, Encodings; L9: Cost, AtRest; }

@@ -8,6 +8,7 @@
 
 use super::Roles;
 use crate::coding::CodingRequest;
+use crate::mds_api::AuditRequest;
 use crate::mds_api::FenceRequest;
 use crate::mds_api::HostRequest;
 use crate::mds_api::KeyRequest;
@@ -225,6 +226,12 @@ impl MdsRequest {
                 FenceRequest::Fence { .. } | FenceRequest::Unfence { .. } | FenceRequest::UnfenceUnlessGuests { .. } => Roles::FENCE,
                 FenceRequest::List => STATUS.with(Roles::FENCE),
                 FenceRequest::Declare { .. } => Roles::EVERY,
+            }),
+
+            R::Audit(request) => Demand::of(match **request {
+                AuditRequest::Declare(_) => Roles::EVERY,
+                // The master leaves out what the sender does not see.
+                AuditRequest::List(_) => CLIENT,
             }),
 
             R::Marks(request) => match &mut **request {

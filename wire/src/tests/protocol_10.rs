@@ -59,6 +59,30 @@ fn rebase_samples() -> Vec<Sample> {
     ]
 }
 
+fn audit_samples() -> Vec<Sample> {
+    use crate::mds_api::*;
+    let caller = AuditCaller { host: "a".into(), user: "b".into(), program: "c".into(), is_mount: true };
+    let list = AuditRequest::List(AuditQuery { path: "/d".into(), first: 1, is_backwards: true, limit: 2 });
+    let author = AuditAuthor {
+        node: Some(NodeId(3)),
+        token: Some(token::TokenId(4)),
+        address: Some([10, 0, 0, 5].into()),
+        host: "e".into(),
+        user: "f".into(),
+        program: "g".into(),
+    };
+    let [path, target, name, old, new] = ["/h", "/i", "j", "k", "l"].map(|text| Some(text.into()));
+    let entry =
+        AuditEntry { number: 6, time_ms: 7, author, action: "m".into(), path, target, name, old, new };
+    let page = AuditPage { entries: vec![entry], next: Some(8), last: 9 };
+    vec![
+        sample("AuditRequest::Declare", AuditRequest::Declare(caller)),
+        sample("AuditRequest::List", list.clone()),
+        sample("MdsRequest::Audit", MdsRequest::from(list)),
+        sample("MdsReply::Audit", MdsReply::Audit(Box::new(page))),
+    ]
+}
+
 pub(super) fn samples() -> Vec<Sample> {
     let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
     let query = CountQuery { chunk: ChunkId(3), original: Some(ChunkId(2)), shared: Some(ChunkId(1)) };
@@ -182,5 +206,6 @@ pub(super) fn samples() -> Vec<Sample> {
     ]
     .into_iter()
     .chain(rebase_samples())
+    .chain(audit_samples())
     .collect()
 }

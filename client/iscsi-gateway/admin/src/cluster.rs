@@ -63,6 +63,7 @@ impl Options {
         let keyring = client::keys::Keyring::on_host(&self.etc, &self.cluster);
         let etc = self.etc.clone();
         Cluster::connect_with(config, move |core| core.with_keys(keyring).with_mds_list(&etc))
+            .inspect(Cluster::declare_user)
             .map_err(Error::cluster(&self.name()))
     }
 

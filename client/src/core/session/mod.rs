@@ -46,7 +46,7 @@ use std::time::Duration;
 use wire::dialer::{Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
 use wire::master_route::MasterRoute;
-use wire::mds_api::{ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
+use wire::mds_api::{AuditCaller, AuditRequest, ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
 use wire::rights::Subtree;
 use wire::{ClientId, ClusterStamp, FeatureLevel, FileId, Frame, Head, Kind, LeaseId, Status, encode};
 
@@ -130,6 +130,9 @@ pub struct Session {
     /// Of this host, or empty; and the connection and session in which the master was last told it.
     room: String,
     room_told_in: Option<(ConnId, ClientId)>,
+    /// Who makes the requests, for the audit log; and the connection on which the master was last told it.
+    caller: Option<AuditCaller>,
+    caller_told_on: Option<ConnId>,
 }
 
 /// The connection to a metadata server.
@@ -203,6 +206,8 @@ impl Session {
             events: VecDeque::new(),
             room: String::new(),
             room_told_in: None,
+            caller: None,
+            caller_told_on: None,
         }
     }
 
@@ -224,6 +229,22 @@ impl Session {
         {
             self.room_told_in = present;
             self.tell(io, &MdsRequest::InRoom { client, room: self.room.clone() });
+        }
+    }
+
+    /// The master is told before the next request, and again on each new connection.
+    pub fn set_caller(&mut self, caller: AuditCaller) {
+        self.caller = Some(caller);
+        self.caller_told_on = None;
+    }
+
+    fn tell_caller(&mut self, io: &mut dyn Io) {
+        let Some(caller) = &self.caller else { return };
+        let conn = self.ready_link().map(|link| link.dialer.conn());
+        if conn != self.caller_told_on && self.level().has(wire::Feature::Audit) {
+            let request = AuditRequest::Declare(caller.clone()).into();
+            self.caller_told_on = conn;
+            self.tell(io, &request);
         }
     }
 
@@ -376,6 +397,7 @@ impl Session {
     }
 
     fn send(&mut self, io: &mut dyn Io, number: u64) {
+        self.tell_caller(io);
         let Some(link) = self.link.as_ref().filter(|link| link.phase == Phase::Ready) else { return };
         let client = self.state.client().expect("a link is ready only in a session");
         let Some(call) = self.calls.get_mut(number) else { return };

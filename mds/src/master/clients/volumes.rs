@@ -69,6 +69,7 @@ impl Volumes {
             }
             VolumeRequest::List { top, after } => self.list(top, after, cx.state),
             VolumeRequest::Grow { file, size_bytes, id } => {
+                cx.expect_resize(asker, file, size_bytes);
                 self.grow(VolumeResize { file, size_bytes, id }, cx.state)
             }
         };

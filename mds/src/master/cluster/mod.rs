@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod archive;
+pub mod audit;
 pub mod copy_rates;
 pub mod events;
 pub mod health;

@@ -14,8 +14,8 @@ use crate::master::clients::sessions::Sessions;
 use crate::master::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{
-    Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, Refusal, State,
-    changed_by, queries,
+    Author, Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, Refusal,
+    State, changed_by, queries,
 };
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
@@ -74,6 +74,8 @@ struct Attempt {
     is_by_tenant: bool,
     /// `None` for a schedule, and after the asker has disconnected.
     asker: Option<(Asker, MdsRequest)>,
+    /// It stays when the asker disconnects, because the snapshot may still be taken.
+    author: Option<Author>,
     began: Timestamp,
     until: Timestamp,
     phase: Phase,
@@ -110,9 +112,13 @@ pub enum Occasion {
 
 /// Proposes an entry that no client waits for. Returns its index.
 pub fn propose(op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
+    propose_by(None, op, cx)
+}
+
+fn propose_by(author: Option<&Author>, op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
     let op = Op::Frozen(Box::new(op));
     let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
-    cx.propose(&command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
+    cx.propose_by(author, &command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
 }
 
 /// Refuses a snapshot or clone so that the asker repeats it: the writer either returns, or loses its lease.
@@ -178,6 +184,7 @@ impl Attempt {
             goal,
             is_by_tenant,
             asker,
+            author: None,
             began: now,
             until,
             phase,
@@ -323,6 +330,7 @@ impl Attempt {
 
     /// Returns whether the entry was proposed.
     fn commit(&mut self, cx: &mut Context<'_>) -> bool {
+        let propose = |op, cx: &mut Context<'_>| propose_by(self.author.as_ref(), op, cx);
         let index = match &self.goal {
             Goal::Snapshot(new) if self.is_by_tenant => {
                 propose(FrozenOp::BeginForTenant(Box::new(new.clone())), cx)
@@ -537,11 +545,8 @@ impl Master {
             return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
         }
         let is_by_tenant = cx.net.sender(asker.conn).is_tenant(cx.state);
-        self.advance_attempt(
-            Attempt::new(goal, is_by_tenant, Some((asker, request)), cx.now()),
-            Occasion::Tick,
-            cx,
-        );
+        let attempt = Attempt::new(goal, is_by_tenant, Some((asker, request)), cx.now());
+        self.advance_attempt(Attempt { author: cx.author_of(asker), ..attempt }, Occasion::Tick, cx);
     }
 
     pub fn begin_scheduled(&mut self, new: NewSnapshot, is_by_tenant: bool, cx: &mut Context<'_>) {

@@ -36,7 +36,7 @@ pub fn accept(asker: Asker, files: &[FileId], cx: &mut Context<'_>) {
     for &file in &marked {
         let op = Op::RemoveXattr { file, name: MARK_XATTR.into() };
         let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
-        if cx.propose(&command, Waiter::Nobody).is_err() {
+        if cx.propose_by(cx.author_of(asker).as_ref(), &command, Waiter::Nobody).is_err() {
             return cx.refuse_waiter(Waiter::Client(asker));
         }
     }

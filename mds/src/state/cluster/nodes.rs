@@ -61,6 +61,10 @@ impl Nodes {
         self.membership.iter().flat_map(|m| m.nodes.iter().map(|(node, record)| (*node, record)))
     }
 
+    pub fn name_of(&self, node: NodeId) -> Option<&str> {
+        Some(&self.membership.as_ref()?.nodes.get(&node)?.name)
+    }
+
     /// Generation of the cluster's keys; 0 without a password.
     pub fn key_generation(&self) -> u32 {
         self.membership.as_ref().map_or(0, |m| m.generation)

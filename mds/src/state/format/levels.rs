@@ -88,7 +88,7 @@ wire::variant_levels! {
         L5: Coded(inner);
         L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
         L8: Ancestry(inner), Fences, Attachments, Migrations, Suspensions, Successors;
-        L9: Counts, Spaces, Usage(inner), Seats, Sites;
+        L9: Counts, Spaces, Usage(inner), Seats, Sites, Audit;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

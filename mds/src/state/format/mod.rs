@@ -96,6 +96,7 @@ pub(in crate::state) enum Block {
     Usage(Box<super::usage::UsageRows>),
     Seats(Vec<(CsId, super::Seat)>),
     Sites(Box<super::cluster::SiteRows>),
+    Audit(Vec<super::audit::Record>),
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

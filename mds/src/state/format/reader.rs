@@ -69,13 +69,15 @@ pub(in crate::state) fn state_from_head(counters: &Counters, small: Small) -> St
         recoveries: Recoveries::default(),
         quotas: Quotas::default(),
         usages: Default::default(),
+        audit: Default::default(),
     }
 }
 
 /// Hands a block to the part whose rows it has.
 pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<(), ReadError> {
     use Block as B;
-    let State { namespace, chunks, leases, snapshots, cluster, recoveries, quotas, usages, .. } = state;
+    let State { namespace, chunks, leases, snapshots, cluster, recoveries, quotas, usages, audit, .. } =
+        state;
     match block {
         B::Head(_) => return Err(ReadError::SecondHead),
         B::Inodes(_)
@@ -123,6 +125,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
         | B::Events(_) => cluster::load(cluster, block),
         B::Recoveries(_) | B::ChangedFiles(_) => recovery::load(recoveries, block),
         B::Usage(rows) => usages.load(*rows),
+        B::Audit(records) => audit.load(records),
         B::End { inodes, chunks: records } => {
             let found = (namespace.file_count(), chunks.count());
             if found != (inodes, records) {

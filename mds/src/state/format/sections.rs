@@ -62,6 +62,7 @@ pub(in crate::state) enum Order {
     Usage,
     Seats,
     Sites,
+    Audit,
     End,
 }
 

@@ -21,6 +21,7 @@ impl StateWriter {
         cluster::write(state.cluster(), &mut counters, &mut small, &mut sections);
         recovery::write(state.recoveries(), &mut sections);
         state.usages().write(&mut sections);
+        state.audit().write(&mut sections);
         sections.add(Order::Head, once(Block::Head(Box::new((counters, small)))));
         sections.add(
             Order::End,

@@ -201,6 +201,11 @@ impl Leases {
         self.sessions.get(&client).map(|session| &*session.host).filter(|host| !host.is_empty())
     }
 
+    /// A session's mount point, or the name of its program.
+    pub fn program_of(&self, client: ClientId) -> Option<&str> {
+        self.sessions.get(&client).map(|session| &*session.mount_point)
+    }
+
     /// Whether the session is that of a daemon which has the file attached for writing.
     pub(in crate::state) fn has_attached(&self, client: ClientId, file: FileId) -> bool {
         self.sessions.get(&client).is_some_and(|session| {

@@ -734,7 +734,42 @@ fn state_at_level_9() -> State {
     covers!(&rows, UsageRows: Head | Open | Parts | Bytes);
     load(&mut state, rows.map(|rows| Block::Usage(Box::new(rows))));
     load(&mut state, rebase_rows().map(|rows| Block::Coded(Box::new(rows))));
+    let [path, target, name, old, new] = ["/a", "/b", "c", "d", "e"].map(|text| Some(text.into()));
+    let author = audit_author().shown;
+    let entry = wire::mds_api::AuditEntry {
+        number: 1,
+        time_ms: 2,
+        author,
+        action: "f".into(),
+        path,
+        target,
+        name,
+        old,
+        new,
+    };
+    let lineages = [vec![FileId(3)], vec![FileId(4)]];
+    let record =
+        crate::state::audit::Record { entry, authors_root: Some(FileId(5)), lineages, is_recursive: true };
+    load(&mut state, [Block::Audit(vec![record])]);
     state
+}
+
+fn audit_author() -> crate::state::Author {
+    let shown = wire::mds_api::AuditAuthor {
+        node: Some(NodeId(1)),
+        token: Some(TokenId(2)),
+        address: Some([10, 0, 0, 3].into()),
+        host: "h".into(),
+        user: "u".into(),
+        program: "p".into(),
+    };
+    crate::state::Author { shown, root: Some(FileId(4)), is_mount: true }
+}
+
+#[test]
+fn the_author_of_an_entry_has_its_golden_bytes() {
+    let entry = crate::entry::with_author(&audit_author(), &Command::internal(3, Internal::Noop).encode());
+    check("author", vec![(FeatureLevel::L9, "Noop", entry)]);
 }
 
 #[test]
@@ -761,7 +796,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         | Ancestry | Fences
         | Attachments | Migrations | Suspensions | Successors
-        | Counts | Spaces | Usage | Seats | Sites
+        | Counts | Spaces | Usage | Seats | Sites | Audit
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -15,8 +15,18 @@ use std::collections::BTreeSet;
 use wire::FileId;
 
 pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
-    let State { applied: _, namespace, chunks, leases, snapshots, cluster, recoveries, usages, quotas } =
-        state;
+    let State {
+        applied: _,
+        namespace,
+        chunks,
+        leases,
+        snapshots,
+        cluster,
+        recoveries,
+        usages,
+        audit,
+        quotas,
+    } = state;
     let in_progress: BTreeSet<FileId> = snapshots.unnamed_in_progress().collect();
     let is_kept = |file, inode: &Inode| {
         let is_open = !inode.leases().is_empty() || !leases.holdings().holders(file).is_empty();
@@ -39,6 +49,7 @@ pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
         super::recovery::verify(recoveries, namespace, chunks, leases, report)
     }));
     found.extend(Report::of(Part::Usage, |report| usages.verify(report)));
+    found.extend(Report::of(Part::Cluster, |report| audit.verify(report)));
     // The accounts are derived by walks up the tree, which must be sound for that.
     if found.is_empty() {
         found = Report::of(Part::Quotas, |report| quotas.verify(namespace, chunks, snapshots, report));

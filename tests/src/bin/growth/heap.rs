@@ -18,8 +18,11 @@ fn live_bytes() -> usize {
 }
 
 pub fn after_cycles(cycles: usize) -> Cost {
-    let mut rig =
-        Rig::new(|config| (config.snapshot_entries, config.keep_entries) = (LOG_ENTRIES, LOG_ENTRIES));
+    let mut rig = Rig::new(|config| {
+        (config.snapshot_entries, config.keep_entries) = (LOG_ENTRIES, LOG_ENTRIES);
+        // The audit log is meant to remember the guests, up to a bound that neither run reaches.
+        config.names_authors = false;
+    });
     (0..cycles).for_each(|_| rig.cycle());
     // Usage records stay in memory until their hour is closed.
     rig.skip_day();

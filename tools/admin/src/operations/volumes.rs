@@ -4,7 +4,9 @@ use super::{Created, Metadata, listing, resolve_file, set_xattr, split};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result};
 use std::time::Instant;
-use wire::mds_api::{Export, HostReply, HostRequest, MdsReply, RecordedVolume, recorded_volumes};
+use wire::mds_api::{
+    Export, HostReply, HostRequest, MdsReply, RecordedVolume, VolumeRequest, recorded_volumes,
+};
 use wire::mds_api::{
     FileKind, LeaseMode, MIN_VOLUME_BYTES, MdsRequest, VOLUME_SECTOR_BYTES, VOLUME_XATTR, is_volume,
     is_volume_size,
@@ -55,7 +57,11 @@ impl VolumeSize {
 pub fn create(mds: &mut impl Metadata, path: &str, size_bytes: u64) -> Result<Created<FileId>> {
     let attr = super::create(mds, path, FileKind::File, 0o600)?.value;
     let former = match attr.size_bytes {
-        0 => set_size(mds, attr.file, size_bytes, |now| now == 0).map_err(|error| error.about(path))?,
+        0 => {
+            // No daemon serves an empty file. The request only makes this link the author of the size in the audit log.
+            let _ = mds.request(VolumeRequest::Grow { file: attr.file, size_bytes, id: 0 }.into());
+            set_size(mds, attr.file, size_bytes, |now| now == 0).map_err(|error| error.about(path))?
+        }
         former => former,
     };
     if former != 0 && former != size_bytes {

@@ -19,12 +19,12 @@ use call::Call;
 use problem::Problem;
 use route::Route;
 use routes::ROUTES;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use web::{Answer, Limits, Request};
 use wire::Status;
-use wire::mds_api::mds_to_try;
+use wire::mds_api::{AuditCaller, mds_to_try};
 use wire::token::Token;
 use workers::Workers;
 
@@ -72,7 +72,7 @@ impl Service {
         };
         let token = input::bearer_token(request)?;
         let _worker = self.workers.enter(MAX_WAIT).ok_or(Problem::Overloaded)?;
-        let mut call = self.connect(&token)?;
+        let mut call = self.connect(&token, request.peer)?;
         let answer = route.run(&mut call, request).unwrap_or_else(Problem::into_answer);
         if route.method != "GET" {
             let Request { peer, method, path, query, body, .. } = request;
@@ -83,10 +83,11 @@ impl Service {
         Ok(answer)
     }
 
-    fn connect(&self, token: &Token) -> Result<Call, Problem> {
+    fn connect(&self, token: &Token, peer: IpAddr) -> Result<Call, Problem> {
         let reported = || self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let known = mds_to_try(&reported(), &self.configured);
-        match self.access.link_to(&known)?.for_token(token) {
+        let caller = AuditCaller { host: peer.to_string(), program: "api".into(), ..AuditCaller::default() };
+        match self.access.link_to(&known)?.acting_for(caller).for_token(token) {
             Ok((link, rights)) => {
                 *reported() = link.known().to_vec();
                 Ok(Call { link, rights, token: token.id })

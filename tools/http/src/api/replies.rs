@@ -24,6 +24,14 @@ pub struct UsageRecordPage {
 }
 
 #[derive(Serialize, JsonSchema)]
+pub struct AuditPage {
+    /// The newest first.
+    pub entries: Vec<admin::audit::Entry>,
+    /// The parameter after for the next page; null on the last, which can be empty.
+    pub next: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
 pub struct Snapshots {
     /// The oldest first.
     pub snapshots: Vec<Snapshot>,

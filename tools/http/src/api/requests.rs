@@ -76,6 +76,28 @@ impl Parameters for PageQuery {
 }
 
 #[derive(JsonSchema)]
+pub struct AuditQuery {
+    /// The root by default. It need not exist any more.
+    #[schemars(default = "root")]
+    pub path: ClusterPath,
+    /// The value of next on the page before.
+    #[schemars(default = "String::new", with = "String")]
+    pub after: Option<u64>,
+    #[schemars(default, range(min = 1, max = MAX_PAGE), extend("default" = DEFAULT_PAGE))]
+    pub limit: u32,
+}
+
+impl Parameters for AuditQuery {
+    const NAMES: &[&str] = &["path", "after", "limit"];
+
+    fn read(query: &Query) -> Result<Self, InputError> {
+        let PageQuery { path, after, limit } = PageQuery::read(query)?;
+        let after = (!after.is_empty()).then(|| after.parse().map_err(|_| InputError::Position));
+        Ok(AuditQuery { path, after: after.transpose()?, limit })
+    }
+}
+
+#[derive(JsonSchema)]
 pub struct RecordsQuery {
     /// The root by default. It need not exist any more.
     #[schemars(default = "root")]

@@ -3,10 +3,12 @@
 use super::call::Call;
 use super::input::ClusterPath;
 use super::problem::Problem;
-use super::replies::{Entry, Health, Limits, Quota, Snapshots, Token, Usage, UsageRecordPage, VolumePage};
+use super::replies::{
+    AuditPage, Entry, Health, Limits, Quota, Snapshots, Token, Usage, UsageRecordPage, VolumePage,
+};
 use super::requests::{
-    LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize, NewVolume, PageQuery,
-    PathQuery, RecordsQuery, SubtreeQuery,
+    AuditQuery, LIMITS, NamedSnapshot, NewClone, NewDirectory, NewLimits, NewQuota, NewSize, NewVolume,
+    PageQuery, PathQuery, RecordsQuery, SubtreeQuery,
 };
 use super::route::{JsonOrCsv, NoBody, Route};
 use admin::operations::listing::{self, Volume};
@@ -90,6 +92,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             .named("status", "listUsageRecords")
             .summary("Lists the space, requests and stalls of each volume in each hour")
             .note("JSON comes in pages. CSV has the whole period, and is refused above 16 MiB. Needs feature level 9."),
+        Route::new("GET", "/audit", list_audit_entries)
+            .named("status", "listAuditEntries")
+            .summary("Lists who has changed what at and below a path")
+            .note("A confined token sees the changes in its directory, and no authors but its own. Needs feature level 9."),
         Route::new("GET", "/health", get_health)
             .named("status", "getHealth")
             .summary("Shows the health of the cluster")
@@ -281,6 +287,12 @@ fn list_usage_records(call: &mut Call, query: RecordsQuery, _: NoBody) -> Reply<
         }
     }
     Ok(JsonOrCsv::Csv(text))
+}
+
+fn list_audit_entries(call: &mut Call, query: AuditQuery, _: NoBody) -> Reply<AuditPage> {
+    let first = query.after.unwrap_or(u64::MAX);
+    let (entries, next) = admin::audit::backwards(&mut call.link, &query.path, first, query.limit as usize)?;
+    Ok(AuditPage { entries, next: next.map(|next| next.to_string()) })
 }
 
 fn get_health(call: &mut Call, _: (), _: NoBody) -> Reply<Health> {

@@ -200,6 +200,7 @@ pub(crate) fn with_cluster<T>(
     config.mount_point = "snapshot".into();
     let cluster =
         Cluster::connect_with(config, client::ClientCore::without_keys).map_err(|error| error.to_string())?;
+    cluster.declare_user();
     work(&cluster).map_err(|error| format!("{path}: {error}"))
 }
 

@@ -327,7 +327,7 @@ impl Bench {
 /// The requests of each role besides the administrator. All others are denied to them.
 const OF_READER: &str = "properties usage open_session keep_alive close_session lookup get_attr read_dir read_link get_xattr list_xattr \
     release map refresh make_room stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable waiting writing overdue \
-    in_room locks trash mirror snapshot adopt list_volumes volumes hosts";
+    in_room audit locks trash mirror snapshot adopt list_volumes volumes hosts";
 const OF_WRITER: &str = "keys set_attr create unlink rename set_xattr remove_xattr open extend allocate return_chunks set_policy revoke \
     clone settle end_away delegate enter set_policy_below posix coding owner marks";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \

@@ -1,0 +1,206 @@
+//! The audit log: the newest changes that somebody has asked for (docs/admin-guide/audit.md).
+//!
+//! The master puts an [`Author`] into the log entry of a request (`server/authors.rs`). Each server describes the entry's
+//! [`changes`] before it applies it, and records those that have taken effect. So a change and its record are durable
+//! together, and the old values are exact.
+//!
+//! The event log can't serve: its messages are released without an author or a path, and it drops the oldest whoever floods it.
+//!
+//! Invariants:
+//! - what an entry records is part of its meaning, so the texts and the constants here never change after their release;
+//! - the newest record is never dropped, so no number is given twice.
+
+mod changes;
+mod search;
+#[cfg(test)]
+mod tests;
+
+pub use changes::may_be_recorded;
+pub(super) use changes::{Change, changes_of};
+pub use search::Reader;
+
+use super::format::{Block, FEW_ROWS, Order, Sections, of_map};
+use super::verify::{Report, require};
+use base::cow::{CowMap, CowSet};
+use rkyv::{Archive, Deserialize, Serialize};
+use smol_str::{SmolStr, format_smolstr};
+use std::sync::Arc;
+use wire::mds_api::{AuditAuthor, AuditEntry};
+use wire::{FileId, ROOT};
+
+/// About the memory that a record and its rows in the indexes take without their texts.
+const RECORD_BYTES: u64 = 512;
+/// A share that holds more than this part of the log loses its records first.
+const FAIR_PARTS: u64 = 8;
+/// The most records that a new one drops, so that a smaller `mds.audit.size` takes effect gradually.
+const MAX_DROPPED: usize = 128;
+/// The shares of a record: its author's in its second directory from the root, in its first one, and in all.
+const SHARE_DEPTHS: [u8; 3] = [2, 1, 0];
+
+/// Who has asked for a log entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct Author {
+    pub shown: AuditAuthor,
+    /// The directory that it sees as the root. `None` for an administrator.
+    pub root: Option<FileId>,
+    /// As in [`wire::mds_api::AuditCaller`].
+    pub is_mount: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub(in crate::state) struct Record {
+    pub entry: AuditEntry,
+    /// As in [`Author`].
+    pub authors_root: Option<FileId>,
+    /// The files that the entry's path and target have led through. A later directory of the same name is not among them.
+    pub lineages: [Vec<FileId>; 2],
+    /// The change affects what lies below its paths too.
+    pub is_recursive: bool,
+}
+
+impl Record {
+    /// The root is the empty path.
+    fn paths(&self) -> [Option<&str>; 2] {
+        [&self.entry.path, &self.entry.target].map(|path| Some(path.as_ref()?.trim_end_matches('/')))
+    }
+
+    fn bytes(&self) -> u64 {
+        let AuditEntry { author, name, old, new, .. } = &self.entry;
+        let texts =
+            [name, old, new].into_iter().flatten().chain([&author.host, &author.user, &author.program]);
+        // The index has each path once more.
+        let paths: usize = self.paths().into_iter().flatten().map(|path| 2 * path.len()).sum();
+        let ids = self.lineages.iter().map(Vec::len).sum::<usize>() * size_of::<FileId>();
+        RECORD_BYTES + (texts.map(String::len).sum::<usize>() + paths + ids) as u64
+    }
+
+    /// All that a tenant does is one share. That of others is divided by directory, because a panel, a driver or a mount
+    /// acts for many tenants.
+    fn shares(&self) -> [Share; 3] {
+        if let Some(root) = self.authors_root.filter(|root| *root != ROOT) {
+            return SHARE_DEPTHS.map(|depth| (depth, format_smolstr!("tenant {root}")));
+        }
+        let who = match self.entry.author {
+            AuditAuthor { token: Some(token), .. } => format!("token {token}"),
+            AuditAuthor { node: Some(node), .. } => format!("node {node}"),
+            AuditAuthor { address, .. } => address.map(|address| address.to_string()).unwrap_or_default(),
+        };
+        let [path, target] = self.paths();
+        let directory = target.or(path).map_or("cluster", |path| path.rsplit_once('/').unwrap_or_default().0);
+        SHARE_DEPTHS.map(|depth| {
+            let end = directory.match_indices('/').nth(depth.into()).map_or(directory.len(), |(at, _)| at);
+            (depth, format_smolstr!("{who} {}", if depth == 0 { "" } else { &directory[..end] }))
+        })
+    }
+}
+
+/// Its depth and its name.
+type Share = (u8, SmolStr);
+
+#[derive(Clone, Default)]
+pub struct AuditLog {
+    records: CowMap<u64, Arc<Record>>,
+    // The rest is derived.
+    bytes: u64,
+    by_path: CowSet<(SmolStr, u64)>,
+    by_share: CowSet<(Share, u64)>,
+    bytes_of_share: CowMap<Share, u64>,
+    /// The depth, bytes and name of each share.
+    shares_by_bytes: CowSet<(u8, u64, SmolStr)>,
+}
+
+impl AuditLog {
+    /// The number of the newest record; 0 without any.
+    fn last(&self) -> u64 {
+        self.records.get_max().map_or(0, |(number, _)| *number)
+    }
+
+    pub(super) fn push(&mut self, time_ms: u64, author: &Author, change: Change, max_bytes: u64) {
+        let number = self.last() + 1;
+        self.insert(change.into_record(number, time_ms, author));
+        for _ in 0..MAX_DROPPED {
+            if self.bytes <= max_bytes {
+                break;
+            }
+            let dropped = self.next_to_drop(max_bytes);
+            assert!(dropped != number, "one record is larger than a share of {max_bytes} bytes");
+            self.remove(dropped);
+        }
+    }
+
+    /// The oldest record of the largest share, if that is more than fair; otherwise the oldest of all. Narrow shares come
+    /// first, so that a flood in one directory spares what the same author has done elsewhere.
+    fn next_to_drop(&self, max_bytes: u64) -> u64 {
+        let of_flood = SHARE_DEPTHS.into_iter().find_map(|depth| {
+            let (_, bytes, name) = self.shares_by_bytes.get_prev(&(depth, u64::MAX, SmolStr::default()))?;
+            let (_, oldest) = self.by_share.get_next(&((depth, name.clone()), 0))?;
+            (*bytes > max_bytes / FAIR_PARTS).then_some(*oldest)
+        });
+        of_flood.unwrap_or_else(|| self.records.get_min().expect("a log that is too large has records").0)
+    }
+
+    fn insert(&mut self, record: Record) {
+        let number = record.entry.number;
+        let bytes = record.bytes();
+        for path in record.paths().into_iter().flatten() {
+            self.by_path.insert((path.into(), number));
+        }
+        for share in record.shares() {
+            self.resize_share(&share, |held| held + bytes);
+            self.by_share.insert((share, number));
+        }
+        self.bytes += bytes;
+        self.records.insert(number, Arc::new(record));
+    }
+
+    fn remove(&mut self, number: u64) {
+        let record = self.records.remove(&number).expect("the indexes name only records that exist");
+        let bytes = record.bytes();
+        for path in record.paths().into_iter().flatten() {
+            self.by_path.remove(&(SmolStr::new(path), number));
+        }
+        for share in record.shares() {
+            self.resize_share(&share, |held| held - bytes);
+            self.by_share.remove(&(share, number));
+        }
+        self.bytes -= bytes;
+    }
+
+    fn resize_share(&mut self, share: &Share, resize: impl Fn(u64) -> u64) {
+        let (depth, name) = share;
+        let held = self.bytes_of_share.remove(share).unwrap_or(0);
+        self.shares_by_bytes.remove(&(*depth, held, name.clone()));
+        let bytes = resize(held);
+        if bytes > 0 {
+            self.bytes_of_share.insert(share.clone(), bytes);
+            self.shares_by_bytes.insert((*depth, bytes, name.clone()));
+        }
+    }
+
+    pub(super) fn load(&mut self, records: Vec<Record>) {
+        records.into_iter().for_each(|record| self.insert(record));
+    }
+
+    pub(super) fn write(&self, sections: &mut Sections) {
+        let records = self.records.clone();
+        sections
+            .add(Order::Audit, of_map(records, FEW_ROWS, |_, record| Record::clone(record), Block::Audit));
+    }
+
+    pub(super) fn verify(&self, report: &mut Report) {
+        let mut rebuilt = AuditLog::default();
+        self.records.values().for_each(|record| rebuilt.insert(Record::clone(record)));
+        let is_same = self.bytes == rebuilt.bytes
+            && self.by_path == rebuilt.by_path
+            && self.by_share == rebuilt.by_share
+            && self.bytes_of_share == rebuilt.bytes_of_share
+            && self.shares_by_bytes == rebuilt.shares_by_bytes;
+        require!(
+            report,
+            is_same,
+            "the indexes of the audit log follow from its records",
+            "{} bytes",
+            self.bytes
+        );
+    }
+}

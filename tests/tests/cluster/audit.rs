@@ -1,0 +1,268 @@
+//! The audit log of a real cluster, and the questions on a terminal.
+
+use crate::common::{Bare, Cluster, programs, run_command, wait_until};
+use crate::http_api::Api;
+use nix::pty::openpty;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MIB: u64 = 1 << 20;
+
+fn cluster(name: &str, mds: &str) -> Cluster {
+    let c = Cluster::new(name);
+    c.up_with(&["--mds", mds, "--cs", "1", "--shards", "1", "--capacity", "512M"]);
+    c
+}
+
+fn admin(c: &Cluster, line: &str) -> String {
+    c.admin(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn entries(c: &Cluster, path: &str) -> Vec<Value> {
+    let lines = c.admin(&["--json", "get-event", "--path", path]);
+    lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// The fields of each entry that say what was changed.
+fn changes(entries: &[Value]) -> Vec<String> {
+    let words = |entry: &Value| {
+        let fields = ["action", "path", "target", "name", "old", "new"];
+        fields.iter().filter_map(|field| entry[field].as_str()).collect::<Vec<_>>().join(" ")
+    };
+    entries.iter().map(words).collect()
+}
+
+#[test]
+fn commands_are_recorded_with_their_user_and_survive_the_master() {
+    let c = cluster("audit-commands", "3");
+    let as_alice = |line: &str| {
+        let mut command = Command::new(programs().join("pstorage"));
+        command.args(["-c", "local", "--etc", &c.dir.path("etc")]).args(line.split(' '));
+        run_command(command.env("SUDO_USER", "alice")).ok();
+    };
+    for line in [
+        "volume create /vms/a.raw 2M --parents",
+        "set-attr /vms/a.raw iops-limit=100",
+        "set-attr /vms/a.raw iops-limit=200 replicas=2:1",
+        "snapshot create /vms/a.raw s1",
+        "snapshot rollback /vms/a.raw s1",
+        "clone /vms/a.raw /vms2.raw",
+        "snapshot delete /vms/a.raw s1",
+        "set-attr -R /vms replicas=1",
+        "volume delete /vms/a.raw",
+        "set-config mds.usage.keep_days=5",
+    ] {
+        as_alice(line);
+    }
+    assert_ne!(c.try_admin(&["clone", "/vms2.raw", "/vms"]).code, 0);
+    let found = entries(&c, "/vms/a.raw");
+    let expected = [
+        "create /vms/a.raw",
+        "resize /vms/a.raw 0 2097152",
+        "set-attr /vms/a.raw iops-limit none 100",
+        "set-attr /vms/a.raw iops-limit 100 200",
+        "set-attr /vms/a.raw replicas 1:1 2:1",
+        "create-snapshot /vms/a.raw s1",
+        "rollback /vms/a.raw s1",
+        "clone /vms/a.raw /vms2.raw",
+        "delete-snapshot /vms/a.raw s1",
+        "set-attr-below /vms replicas 1:1",
+        "delete /vms/a.raw 2097152",
+    ];
+    assert_eq!(changes(&found), expected);
+    let node = &c.json(&["show-role"])["node"];
+    let is_hers =
+        |entry: &Value| entry["user"] == "alice" && entry["node"] == *node && entry["address"] == "127.0.0.1";
+    assert!(node.is_u64() && found.iter().all(is_hers), "{found:#?}");
+    assert_eq!(changes(&entries(&c, "/vms")), [&["create-directory /vms"], &expected[..]].concat());
+    let all = admin(&c, "get-event --audit");
+    assert!(all.contains("Z set-config mds.usage.keep_days: 100 -> 5, by alice on "), "{all}");
+    let events = admin(&c, "get-event");
+    assert!(events.contains(" AUD  INF delete /vms/a.raw: was 2097152, by alice on "), "{events}");
+
+    c.kill(&format!("mds{}", c.master()));
+    assert_eq!(admin(&c, "get-event --audit"), all);
+    c.down();
+    c.up_with(&[]);
+    assert_eq!(entries(&c, c.mnt("vms/a.raw").to_str().unwrap()), found);
+    admin(&c, "check-metadata");
+}
+
+#[test]
+fn a_mount_records_what_happens_to_disks_and_who_removes_them() {
+    let c = cluster("audit-mount", "1");
+    let disk = |path: &str| File::create(c.mnt(path)).unwrap().set_len(2 * MIB).unwrap();
+    let all = |path: &str| changes(&entries(&c, path));
+    for directory in ["vms", "csi", "csi/pvc", "src"] {
+        fs::create_dir(c.mnt(directory)).unwrap();
+    }
+    fs::set_permissions(c.mnt("vms"), fs::Permissions::from_mode(0o777)).unwrap();
+    disk("vms/a.raw");
+    let mut rm = Command::new("setpriv");
+    run_command(rm.args(["--reuid=1234", "rm", "-f", "a.raw"]).current_dir(c.mnt("vms"))).ok();
+    wait_until("the removal", TIMEOUT, || {
+        all("/vms").last().is_some_and(|last| last == "delete /vms/a.raw 2097152")
+    });
+    let found = entries(&c, "/vms/a.raw");
+    let [made, removed] = &found[..] else { panic!("{found:#?}") };
+    assert!(made["new"] == "2097152" && made["user"].is_null(), "{made}");
+    assert!(removed["user"] == "uid 1234" && removed["node"].is_u64(), "{removed}");
+    assert_eq!(removed["program"], c.dir.path("mnt"));
+
+    // So many names make the mount take a delegation, and send its changes together.
+    let names = || (0..200).map(|nth| c.mnt(&format!("src/{nth}")));
+    names().for_each(|name| fs::write(name, "text").unwrap());
+    disk("src/z.raw");
+    names().chain([c.mnt("src/z.raw")]).for_each(|name| fs::remove_file(name).unwrap());
+    fs::rename(c.mnt("src"), c.mnt("src2")).unwrap();
+    let found = all("/src");
+    assert!(found.len() == 2 && found[1] == "delete /src/z.raw 2097152", "{found:#?}");
+
+    // The CSI driver renames the directory of a disk before it removes that.
+    admin(&c, "set-attr /csi trash=1d");
+    disk("csi/pvc/data");
+    disk("csi/pvc/new");
+    fs::rename(c.mnt("csi/pvc/new"), c.mnt("csi/pvc/data")).unwrap();
+    fs::rename(c.mnt("csi/pvc"), c.mnt("csi/tmp")).unwrap();
+    fs::remove_dir_all(c.mnt("csi/tmp")).unwrap();
+    admin(&c, "trash empty /csi");
+    let expected = [
+        "delete /csi/pvc/data 2097152 trash",
+        "rename /csi/pvc/new /csi/pvc/data",
+        "rename /csi/pvc /csi/tmp",
+    ];
+    assert_eq!(all("/csi/pvc/data")[2..], expected);
+    let found = all("/csi/tmp/data");
+    assert_eq!(found[2..], ["delete /csi/tmp/data 2097152 trash", "purge /csi/tmp/data"]);
+}
+
+#[test]
+fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
+    let c = cluster("audit-tenants", "1");
+    let api = Api::start(&c, &[]);
+    admin(&c, "set-config mds.audit.size=1");
+    admin(&c, "volume create /secret/template.raw 1M --parents");
+    let [one, two] = ["one", "two"].map(|name| {
+        fs::create_dir(c.mnt(name)).unwrap();
+        admin(&c, &format!("make-token --role client --path /{name}")).trim().to_string()
+    });
+    admin(&c, "clone /secret/template.raw /one/given.raw");
+    let call = |token: &str, line: &str| {
+        let (status, body) = api.call(token, line);
+        assert!(status < 300, "{line}: {body}");
+        body
+    };
+    let seen = |token: &str, query: &str| {
+        call(token, &format!("GET /audit{query}"))["entries"].as_array().unwrap().clone()
+    };
+    call(&one, r#"POST /volumes {"path": "/a.raw", "size_bytes": 1048576}"#);
+    call(&one, r#"PATCH /volume?path=/a.raw {"size_bytes": 2097152}"#);
+    call(&one, "DELETE /volume?path=/a.raw");
+    let expected = [
+        "delete /a.raw 2097152",
+        "resize /a.raw 1048576 2097152",
+        "resize /a.raw 0 1048576",
+        "create /a.raw",
+        "clone /given.raw",
+    ];
+    let own = seen(&one, "");
+    assert_eq!(changes(&own), expected);
+    let id = call(&one, "GET /token")["id"].clone();
+    assert!(own[..4].iter().all(|entry| entry["token"] == id), "{own:#?}");
+    assert!(
+        own.iter().all(|entry| ["node", "address", "host", "user"].iter().all(|key| entry[key].is_null()))
+    );
+    assert_eq!(seen(&two, ""), [Value::Null; 0]);
+    let next = call(&one, "GET /audit?limit=3")["next"].as_str().unwrap().to_string();
+    assert_eq!(changes(&seen(&one, &format!("?after={next}"))), expected[3..]);
+    assert_eq!(api.call(&one, "GET /audit?after=x").0, 400);
+    let deletion = entries(&c, "/one/a.raw").pop().unwrap();
+    assert!(
+        deletion["token"] == id && deletion["node"].is_u64() && deletion["host"] == "127.0.0.1",
+        "{deletion}"
+    );
+
+    let before = admin(&c, "get-event --audit");
+    let secrets = [&one, &two].map(|token| token.rsplit('-').next().unwrap());
+    assert!(
+        before.contains("make-token") && !secrets.iter().any(|secret| before.contains(secret)),
+        "{before}"
+    );
+    // Long paths fill the megabyte with few requests.
+    let long = "d".repeat(240);
+    let mut path = String::new();
+    for _ in 0..14 {
+        path = format!("{path}/{long}");
+        call(&two, &format!(r#"POST /directories {{"path": "{path}"}}"#));
+    }
+    for nth in 0..200 {
+        call(&two, &format!(r#"POST /directories {{"path": "{path}/{nth}"}}"#));
+    }
+    let flood = seen(&two, "?limit=1000");
+    assert!((50..200).contains(&flood.len()), "{} entries", flood.len());
+    assert_eq!(flood[0]["path"], format!("{path}/199"));
+    assert!(admin(&c, "get-event --audit").starts_with(&before));
+}
+
+#[test]
+fn the_log_begins_when_an_older_cluster_is_finalized() {
+    let b = Bare::new("audit-level");
+    crate::upgrade::as_in_0_1(&b.dir.path("mds"));
+    let b = b.start();
+    b.admin(&["set-attr", "/", "tier=1"]).ok();
+    b.admin(&["get-event"]).ok();
+    b.admin(&["get-event", "--audit"]).refused(&["the audit log needs feature level 9"]);
+    assert!(!on_terminal(&b, "upgrade --finalize", "no").0);
+    assert!(on_terminal(&b, "upgrade --finalize", "yes").0);
+    b.admin(&["set-attr", "/", "tier=2"]).ok();
+    let log = b.admin(&["get-event", "--audit"]).text;
+    assert!(log.lines().count() == 1 && log.contains("set-attr / tier: 1 -> 2"), "{log}");
+}
+
+/// Whether the command has succeeded, and what it has asked.
+fn on_terminal(b: &Bare, line: &str, answer: &str) -> (bool, String) {
+    let pty = openpty(None, None).unwrap();
+    nix::unistd::write(&pty.master, format!("{answer}\n").as_bytes()).unwrap();
+    let mut command = Command::new(programs().join("pstorage"));
+    command.args(["-c", "bare", "--etc", &b.dir.path("etc")]).args(line.split(' '));
+    let output = command.stdin(pty.slave).output().unwrap();
+    (output.status.success(), String::from_utf8(output.stderr).unwrap())
+}
+
+#[test]
+fn a_terminal_is_asked_before_redundancy_is_lowered_or_something_is_lost() {
+    let b = Bare::new("audit-questions").start();
+    let token = b.admin(&["make-token", "--role", "client"]).ok().trim().to_string();
+    b.admin(&["volume", "create", "/vms/a.raw", "1M", "--parents"]).ok();
+    assert!(on_terminal(&b, "set-attr -R /vms replicas=3:2", "no").0, "more is not asked about");
+    let before = b.admin(&["get-event", "--audit"]).text;
+    for (line, question) in [
+        ("set-attr -R / replicas=1", "Lower the redundancy of / and everything below it"),
+        ("set-attr /vms replicas=2", "(replicas 3:2 -> 2:1)?"),
+        ("set-attr /vms/a.raw replicas=3:1", "(replicas 3:2 -> 3:1)?"),
+        ("set-attr /vms failure-domain=disk", "(failure-domain host -> disk)?"),
+        ("set-attr /vms per-domain=2", "(it survives 1 failure in place of 2)?"),
+        ("rm-cs --force 1", "Drop CS#1 at once?"),
+        ("deauth-node 1", "Revoke node 1"),
+        (&format!("revoke-token {token}"), "Revoke the token"),
+        ("rotate-key --finish --force", "Drop the old key?"),
+        ("mirror forget /vms", "End the mirror of /vms"),
+        ("mirror demote /vms --discard", "Let the other side replace /vms?"),
+    ] {
+        let (is_done, said) = on_terminal(&b, line, "no");
+        assert!(
+            !is_done && said.contains(question) && said.contains("nothing was changed"),
+            "{line}: {said}"
+        );
+    }
+    assert_eq!(b.admin(&["get-event", "--audit"]).text, before);
+    let has = |line: &str| b.admin(&["get-attr", "/vms"]).ok().lines().any(|shown| shown == line);
+    assert!(on_terminal(&b, "set-attr /vms replicas=3:1", "yes").0 && has("replicas=3:1"));
+    assert!(on_terminal(&b, "set-attr /vms replicas=2:1 --yes", "no").0 && has("replicas=2:1"));
+    b.admin(&["set-attr", "/vms", "replicas=1"]).ok();
+    assert!(has("replicas=1:1") && on_terminal(&b, &format!("revoke-token {token} -y"), "no").0);
+}
