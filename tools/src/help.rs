@@ -37,7 +37,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("set-attr", "Sets replicas, encoding, limits, quota, trash and more"),
             ("encode", "Erasure-codes files now"),
             ("clone", "Clones a file or snapshot without copying its data"),
-            ("snapshot", "Takes, rolls back, sends and receives snapshots"),
+            ("snapshot", "Takes, lists, rolls back, deletes and sends snapshots"),
             ("trash", "Lists, restores and deletes removed files"),
             ("revoke", "Takes a file's leases from the hosts that use it"),
         ],
@@ -45,7 +45,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
         "Virtual disk",
         &[
-            ("volume", "Creates, lists, grows and attaches volumes"),
+            ("volume", "Creates, shows, grows, attaches and deletes volumes"),
             ("vhost-user-blk", "Serves a file as a virtio disk"),
             ("nbd", "Serves a file as a network block device"),
             ("api", "Serves the HTTP API for control panels"),
@@ -133,25 +133,60 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
         "Help",
         &[
-            ("help", "Describes a command, as COMMAND --help does"),
+            ("help", "Lists all commands, or describes one"),
             ("man", "Writes the manual pages into a directory"),
             ("completion", "Prints a completion script for a shell"),
         ],
     ),
 ];
 
+/// The commands of `pstorage --help`, which has to fit into 24 lines.
+const EVERYDAY: [&str; 9] =
+    ["health", "top", "volume", "snapshot", "clone", "backup", "set-attr", "replace-disk", "maintenance"];
+
+/// The options in a line each.
+const SHORT_OPTIONS: &str = "  \
+  -c, --cluster <CLUSTER>  Name of the cluster [env: PSTORAGE_NAME]
+      --etc <ETC>          Directory of keys and settings [env: PSTORAGE_ETC]
+      --json               Print JSON
+  -h, --help               Print help, also after a command
+  -V, --version            Print version";
+
+fn commands() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    GROUPS.iter().flat_map(|(_, commands)| *commands)
+}
+
+fn heading(title: &str) -> String {
+    let style = *Styles::default().get_header();
+    format!("\n{style}{title}:{style:#}\n")
+}
+
+fn command_line((name, summary): &(&str, &str)) -> String {
+    let style = *Styles::default().get_literal();
+    format!("  {style}{name:20}{style:#}  {summary}\n")
+}
+
 /// The template of `pstorage --help`.
-pub fn template() -> String {
-    let styles = Styles::default();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+pub fn everyday_commands() -> String {
+    let everyday = EVERYDAY.iter().filter_map(|name| commands().find(|(known, _)| known == name));
+    format!(
+        "{{about}}\n{{usage-heading}} {{usage}}\n{}{}{}{SHORT_OPTIONS}\n\n\
+         Set up with init, join and add-disk. 'pstorage help' lists all {} commands.",
+        heading("Everyday commands"),
+        everyday.map(command_line).collect::<String>(),
+        heading("Options"),
+        commands().count()
+    )
+}
+
+/// The template of `pstorage help`.
+pub fn all_commands() -> String {
     let mut text = String::from("{about}\n\n{usage-heading} {usage}\n");
     for (title, commands) in GROUPS {
-        text += &format!("\n{header}{title} commands:{header:#}\n");
-        for (name, summary) in *commands {
-            text += &format!("  {literal}{name:20}{literal:#}  {summary}\n");
-        }
+        text += &heading(&format!("{title} commands"));
+        text.extend(commands.iter().map(command_line));
     }
-    text + &format!("\n{header}Options:{header:#}\n{{options}}")
+    text + &heading("Options") + "{options}"
 }
 
 fn attribute_names() -> impl Iterator<Item = &'static str> {

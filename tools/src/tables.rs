@@ -212,7 +212,18 @@ pub fn table(heads: &[&str]) -> Table {
     Table(table)
 }
 
-/// `DD-MM-YY hh:mm:ss.mmm`, UTC.
+/// `YYYY-MM-DD hh:mm:ss`, UTC.
+pub fn iso_time(unix_ms: u64) -> String {
+    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(unix_ms / 1000);
+    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
+}
+
+/// [`iso_time`] with milliseconds, to find a request in a log.
+pub fn precise_iso_time(unix_ms: u64) -> String {
+    format!("{}.{:03}", iso_time(unix_ms), unix_ms % 1000)
+}
+
+/// `DD-MM-YY hh:mm:ss.mmm`, UTC. Only for `discover`, `get-event` and `top`, whose form is that of Parallels Cloud Storage.
 pub fn time(unix_ms: u64) -> String {
     let c = Civil::from_unix_s(unix_ms / 1000);
     format!(
@@ -550,6 +561,7 @@ mod tests {
 
     #[test]
     fn times_and_sizes_read_well() {
+        assert_eq!(precise_iso_time(1_349_184_606_033), "2012-10-02 13:30:06.033");
         assert_eq!(time(1_349_184_606_233), "02-10-12 13:30:06.233");
         assert_eq!(human(512), "512B");
         assert_eq!(human(3 << 30), "3.0GB");

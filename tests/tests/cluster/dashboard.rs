@@ -173,7 +173,7 @@ fn others_than_this_host_need_the_password() {
     let dashboard = |options: &[&str]| c.try_admin(&[&["dashboard"], options].concat());
     dashboard(&["--listen", "0.0.0.0:9530"]).refused(&["0.0.0.0:9530", "--password-file"]);
     let file = c.dir.path("password");
-    fs::write(&file, "open sesame\n").unwrap();
+    fs::write(&file, "open s\u{e9}same\n").unwrap();
     dashboard(&["--listen", "0.0.0.0:9530", "--password-file", &file])
         .refused(&["--tls-cert", "--plain-http"]);
     dashboard(&["--password-file", &c.dir.path("none")]).refused(&["none"]);
@@ -183,9 +183,9 @@ fn others_than_this_host_need_the_password() {
     dashboard(&["--listen", &taken.to_string()]).refused(&[&taken.to_string(), "free port"]);
 
     let d = Dashboard::start(&c, &["--password-file", &file]);
-    // echo -n anybody:open sesame | base64
+    // With the accent as a character of its own: printf 'anybody:open se\u0301same' | base64
     let (right, wrong) =
-        ("Authorization: Basic YW55Ym9keTpvcGVuIHNlc2FtZQ==\r\n", "Authorization: Basic YTpi\r\n");
+        ("Authorization: Basic YW55Ym9keTpvcGVuIHNlzIFzYW1l\r\n", "Authorization: Basic YTpi\r\n");
     for path in ["/", "/app.js", "/api/status", "/none"] {
         assert_eq!(d.status_of(path, ""), "401", "{path}");
     }

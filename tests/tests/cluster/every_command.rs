@@ -1,4 +1,4 @@
-//! Runs every command that `--help` lists: with `--json` it prints JSON, and without, it shows no name raw.
+//! Runs every command that the help lists: with `--json` it prints JSON, and without, it shows no name raw.
 
 use crate::common::{Running, programs, run, write_synced};
 use crate::compat::site::{SERVERS, Site, isolated};
@@ -33,9 +33,14 @@ const WHILE_RUNNING: &str = "
     pstorage volume create /NAME.volumes/NAME 1M --parents
     pstorage volume resize /NAME.volumes/NAME 2M
     pstorage volume list
+    pstorage volume info /NAME.volumes/NAME
     pstorage volume usage /NAME.volumes
     pstorage volume announce /NAME.volumes/NAME
     pstorage volume allow-resume /NAME.volumes/NAME
+    pstorage clone /NAME.volumes/NAME /NAME.guest/NAME --parents
+    pstorage snapshot create /NAME.guest/NAME own
+    pstorage volume info /NAME.guest/NAME
+    pstorage volume delete /NAME.guest/NAME --with-snapshots
     pstorage volume delete /NAME.volumes/NAME
     pstorage volume create /plain.raw 1M
     pstorage volume xml /plain.raw
@@ -58,6 +63,8 @@ const WHILE_RUNNING: &str = "
     pstorage clone /NAME@one/NAME /NAME/NAME.clone
     pstorage snapshot create /NAME two
     pstorage snapshot list /NAME
+    pstorage snapshot list
+    pstorage snapshot delete -R / --match * --dry-run
     pstorage snapshot diff /NAME@one /NAME@two
     pstorage snapshot send /NAME@two/NAME --from @one >stream
     pstorage snapshot send /NAME@one >stream
@@ -207,6 +214,11 @@ fn lines(script: &str) -> impl Iterator<Item = &str> {
     script.trim().lines().map(str::trim)
 }
 
+/// `pstorage --help` has only the everyday commands.
+pub fn word_for_all_help(command: &str) -> &'static str {
+    if command == "pstorage" { "help" } else { "--help" }
+}
+
 /// The subcommands that a help text lists, under one heading or several.
 pub fn subcommands(help: &str) -> impl Iterator<Item = &str> {
     let sections = help.split("\n\n").filter_map(|section| section.split_once('\n'));
@@ -220,7 +232,7 @@ fn the_scripts_run_every_command_of_the_help() {
     let mut left = vec!["pstorage".to_string(), "pstorage-iscsi".into(), "pstorage-license".into()];
     while let Some(command) = left.pop() {
         let words: Vec<&str> = command.split(' ').collect();
-        let help = run(words[0], &[&words[1..], &["--help"]].concat());
+        let help = run(words[0], &[&words[1..], &[word_for_all_help(&command)]].concat());
         let below: Vec<String> = subcommands(help.ok()).map(|name| format!("{command} {name}")).collect();
         assert_eq!(help.text.contains("<COMMAND>"), !below.is_empty(), "{}", help.text);
         let mut script = lines(WHILE_RUNNING).chain(lines(WITHOUT_SERVERS)).chain(lines(IN_SETUP));

@@ -98,6 +98,31 @@ fn wait_until_closed(c: &Cluster) {
 }
 
 #[test]
+fn an_error_names_the_key_or_the_parameter() {
+    let c = cluster("api-keys", "1");
+    let api = Api::start(&c, &[]);
+    let admin = token(&c, "--role admin");
+    c.admin(&["volume", "create", "/d/a", "1M", "--parents"]);
+    for (key, request) in [
+        ("size_bytes", r#"POST /volumes {"path": "/b", "size_bytes": "20G"}"#),
+        ("size_bytes", r#"POST /volumes {"path": "/b", "size_bytes": 1048577}"#),
+        ("source", r#"POST /clones {"path": "/b", "source": "d/a"}"#),
+        ("name", r#"POST /snapshots {"path": "/d/a", "name": "a b"}"#),
+        ("bandwidth_limit", r#"PATCH /limits?path=/d/a {"iops_limit": 5, "bandwidth_limit": 5}"#),
+        ("total_iops_limit", r#"PATCH /limits?path=/d/a {"total_iops_limit": 5}"#),
+        ("quota_bytes", r#"PUT /quota?path=/d {"quota_bytes": 18446744073709551615}"#),
+        ("path", "GET /volumes?path=d"),
+        ("name", "DELETE /snapshot?path=/d&name=%ff"),
+        ("to", "GET /usage-records?from=30d&to=soon"),
+    ] {
+        let (status, body) = api.call(&admin, request);
+        let message = body["error"]["message"].as_str().unwrap_or_default();
+        assert!(status == 400 && message.contains(&format!("'{key}'")), "{request}: {status} {body}");
+    }
+    api.expect(&admin, r#"400:invalid_request POST /directories {"path": "/e"} {}"#);
+}
+
+#[test]
 fn a_panel_manages_volumes_and_may_repeat_itself() {
     let c = cluster("api-panel", "1");
     let (api, admin) = (Api::start(&c, &[]), token(&c, "--role admin"));

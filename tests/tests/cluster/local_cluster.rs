@@ -91,7 +91,7 @@ fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
     assert!(shown.contains("40.0MB in 1 chunk of 64.0MB") && !shown.contains("void"), "{shown}");
     assert!(shown.contains("1 metadata server, ") && shown.contains("1 chunk server registered"), "{shown}");
     let stat = c.admin(&["stat"]);
-    assert!(stat.contains(" 1 chunk, 1 replica, 1 client\n"), "{stat}");
+    assert!(stat.contains(" 1 chunk, 1 replica, "), "{stat}");
 
     let (root, file) = (c.dir.path("mnt"), c.dir.path("mnt/demo.img"));
     assert!(c.ok(&["get-attr", &file]).contains("chunks=1 (1 healthy"));
@@ -102,7 +102,7 @@ fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
         .refused(&["demo-source", "auth_digest.key"]);
 
     // The directory itself counts.
-    for (root_differs, changed) in [(false, "2 entries"), (false, "0 entries"), (true, "1 entry")] {
+    for (root_differs, changed) in [(false, "3 entries"), (false, "0 entries"), (true, "1 entry")] {
         if root_differs {
             c.ok(&["set-attr", &root, "tier=2"]);
         }
@@ -112,6 +112,30 @@ fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
         // No server has that tier.
         assert_eq!(warning.contains("of tier 1 are in 0 failure domains"), changed != "0 entries", "{said}");
     }
+}
+
+#[test]
+fn the_demo_attaches_a_volume_that_comes_back_with_the_cluster() {
+    let c = Cluster::new("demo-volume");
+    let source = crate::common::Dir::new("demo-volume-source");
+    let image = source.path("image");
+    fs::write(&image, "an image").unwrap();
+    let demo =
+        ["local", "demo", c.root(), "--image", &image, "--mds", "1", "--cs", "1", "--capacity", "512M"];
+    let shown = c.ok(&demo);
+    let last: Vec<&str> = shown.lines().rev().take(2).collect();
+    assert!(last[1].ends_with("/etc top") && last[0].contains("/etc dashboard"), "{shown}");
+    assert!(shown.contains("nbd+unix:///demo-volume.raw?socket="), "{shown}");
+    let connect = || crate::volumed::Nbd::connect(&c.dir.0.join("run/demo.sock"));
+    connect().unwrap().write(0, &[7; 4096]);
+    assert!(c.admin(&["volume", "info", "/demo-volume.raw"]).contains("by nbd at "));
+
+    c.down();
+    c.assert_gone();
+    c.up_with(&[]);
+    crate::common::wait_until("the volume is served", Duration::from_secs(60), || connect().is_ok());
+    c.ok(&demo);
+    assert_eq!(connect().unwrap().read(0, 4096), [7; 4096]);
 }
 
 #[test]

@@ -28,6 +28,7 @@ mod encode;
 mod encryption;
 mod errors;
 mod every_command;
+mod everyday;
 mod explain;
 mod failure_domains;
 mod fencing;

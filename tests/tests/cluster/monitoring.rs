@@ -119,3 +119,30 @@ fn stat_is_sorted_and_told_as_xml_and_top_follows_the_cluster() {
     assert!(ended.success(), "{ended}: {}", seen());
     reader.join().unwrap();
 }
+
+#[test]
+fn top_fills_a_small_terminal() {
+    let c = Cluster::new("top-small");
+    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "512M"]);
+    c.admin(&["volume", "create", "/disk.raw", "1G"]);
+    let _in_use = std::fs::File::options().write(true).open(c.mnt("disk.raw")).unwrap();
+    let size = nix::pty::Winsize { ws_row: 22, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
+    let pty = nix::pty::openpty(&size, None).unwrap();
+    // In a session of its own it can't ask the terminal of the tests for its size.
+    let mut top = Command::new("setsid");
+    top.arg("--ctty").arg(common::programs().join("pstorage"));
+    top.args(["-c", "local", "--etc", &c.dir.path("etc"), "top", "-T", "200"]).env("TERM", "xterm");
+    let _top = common::Running(top.stdin(pty.slave.try_clone().unwrap()).stdout(pty.slave).spawn().unwrap());
+    drop(top);
+    let mut output = std::fs::File::from(pty.master);
+    let mut screen = vt100::Parser::new(size.ws_row, size.ws_col, 0);
+    wait_until("the servers, the volume and no empty line", TIMEOUT, || {
+        let mut piece = [0; 4096];
+        let length = output.read(&mut piece).expect("top goes on");
+        screen.process(&piece[..length]);
+        let shown = screen.screen().contents();
+        let filled = screen.screen().rows(0, size.ws_col).filter(|row| !row.trim().is_empty()).count();
+        ["CSID", "/disk", "Tab: "].iter().all(|word| shown.contains(word))
+            && filled == usize::from(size.ws_row)
+    });
+}

@@ -71,6 +71,8 @@ pub enum Error {
     InUse { path: String, host: String },
     #[error("{path} has snapshots: delete them first")]
     HasSnapshots { path: String },
+    #[error("{path} was deleted, but snapshots of its directory may be left: {source}")]
+    SnapshotsLeft { path: String, source: Box<Error> },
     #[error("it has no snapshot '{name}'")]
     NoSnapshot { name: String },
     #[error(
@@ -97,7 +99,10 @@ impl Error {
             | GrowTimedOut => None,
             Refused { status, .. } => Some(*status),
             Client(error) => error.status(),
-            At { source, .. } | HostPath { source, .. } | GrowWhileOpen { source, .. } => source.status(),
+            At { source, .. }
+            | HostPath { source, .. }
+            | GrowWhileOpen { source, .. }
+            | SnapshotsLeft { source, .. } => source.status(),
             LevelTooLow { .. } => Some(Status::NotSupported),
             NotRegularFile { kind: FileKind::Directory, .. } => Some(Status::IsDirectory),
             NoFileName { .. } | NotRegularFile { .. } | NotVolume { .. } | WouldShrink { .. } => {

@@ -7,10 +7,12 @@
 //! | [`mod@health`], [`drives`], [`coding`], [`poll`] | the state of the cluster |
 //! | [`audit`] | who has changed what |
 //! | [`checks`], [`finding`] | the risks that follow from that state |
+//! | [`accents`] | the two forms in which systems type an accent in a password |
 //! | [`display`] | the words and colours that terminals and browsers have in common |
 //!
 //! An [`Error`] has the facts and the status of a failure. The caller turns it into a message or an HTTP status.
 
+pub mod accents;
 mod access;
 pub mod attached;
 pub mod audit;

@@ -1,6 +1,7 @@
 //! The key file of a repository. Any bytes are a key, and a text is also tried as it may have been before it was retyped.
 
 use crate::{Error, Result};
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 use shards::input::{Password, TextFile, is_blank, is_quote};
 use std::io::Read;
 use std::path::Path;
@@ -45,7 +46,20 @@ impl Key {
         for ending in ["\n", "\r\n", " ", ""] {
             key = key.with(shards::input::trim(&Zeroizing::new(lines.join(ending))));
         }
-        Some(Password::of(&file).iter().flat_map(Password::readings).fold(key, Key::with))
+        Some(Password::of(&file).iter().flat_map(Password::readings).fold(key, Key::with).with_both_accents())
+    }
+
+    /// Some systems type an accent as a character of its own, and others as part of its letter.
+    fn with_both_accents(self) -> Key {
+        let texts = self.readings().filter_map(|reading| str::from_utf8(reading).ok());
+        let forms = texts.flat_map(|text| {
+            [
+                ComposingNormalizerBorrowed::new_nfc().normalize(text),
+                DecomposingNormalizerBorrowed::new_nfd().normalize(text),
+            ]
+        });
+        let forms: Vec<Zeroizing<String>> = forms.map(|form| Zeroizing::new(form.into_owned())).collect();
+        forms.iter().fold(self, |key, form| key.with(form.as_bytes()))
     }
 
     fn with(mut self, reading: impl AsRef<[u8]>) -> Key {

@@ -2,7 +2,7 @@
 
 use super::roles;
 use crate::mds_link::{connect_encrypted, receive};
-use crate::tables::{table, time};
+use crate::tables::{iso_time, table};
 use crate::{Context, Outcome, unexpected_answer};
 use serde_json::json;
 use shards::blocking::BlockingConn;
@@ -264,7 +264,8 @@ fn join_with_password(
     secret: [u8; 32],
     kept: Option<&Credentials>,
 ) -> Outcome<Option<Credentials>> {
-    let mut readings = password.readings().iter();
+    let readings = admin::accents::with_both_forms(password.readings());
+    let mut readings = readings.iter().take(wire::tries::MOST_TRIES);
     let mut reading = readings.next().expect("a password has a reading");
     let mut digest = PasswordDigest::new(reading, salt)?;
     loop {
@@ -471,7 +472,7 @@ pub fn list_nodes(context: &Context) -> Outcome {
             n.name.clone(),
             state.into(),
             n.connections.to_string(),
-            time(n.added_ms),
+            iso_time(n.added_ms),
             roles::in_words(&rights_of(n)),
         ]);
     }

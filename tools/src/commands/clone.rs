@@ -1,14 +1,22 @@
 //! `clone`: a new file with the data of another one, without copying. Paths are those inside the cluster.
 
-use crate::operations::{clones, snapshots, split};
+use super::volume::with_advice_on_parents;
+use crate::operations::{clones, create_parents, snapshots, split};
 use crate::{Context, Outcome};
 use wire::mds_api::FileKind;
 
-pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
+pub fn clone(context: &Context, from: &str, to: &str, key: Option<&str>, parents: bool) -> Outcome {
     let (directory, _) = split(to).map_err(|why| format!("{why} of the clone"))?;
     let mut link = context.link()?;
+    // First, so that a mistyped original leaves no directories.
     let original = link.resolve(from)?;
-    link.resolve(directory)?;
+    if parents {
+        create_parents(&mut link, to)?;
+    }
+    link.resolve(directory).map_err(with_advice_on_parents)?;
+    if let Some(key) = key {
+        return copy_with_key(context, from, to, key);
+    }
     if original.kind == FileKind::Directory
         && matches!(snapshots::origin(&mut link, original.file), Ok(Some(_)))
     {
@@ -24,7 +32,7 @@ pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
     context.tell(made, &format!("{to} is a clone of {from}."))
 }
 
-pub fn copy_with_key(context: &Context, from: &str, to: &str, key: &str) -> Outcome {
+fn copy_with_key(context: &Context, from: &str, to: &str, key: &str) -> Outcome {
     let size = transfer::reencrypt::copy_with_key(&context.access()?, from, to, key)?;
     let made = serde_json::json!({ "path": to, "size": size, "key": key });
     context.tell(made, &format!("{to} is a copy of {from}, encrypted with the key '{key}'."))

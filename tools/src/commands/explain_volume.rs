@@ -1,6 +1,6 @@
 //! The part of `explain FILE` about an attached disk: where it is served, its load, and its slowest recent requests.
 
-use crate::tables::{human, table, time};
+use crate::tables::{human, precise_iso_time, table};
 use serde_json::{Value, json};
 use wire::mds_api::{AttachedVolume, DelayCause, SlowRequest};
 
@@ -72,7 +72,7 @@ pub fn print(AttachedVolume { host, report, .. }: &AttachedVolume) {
     let mut rows = table(&["ENDED", "REQUEST", "OFFSET", "LENGTH", "TOOK", "HELD BY"]);
     for request in &report.slowest {
         rows.add_row([
-            time(request.ended_ms),
+            precise_iso_time(request.ended_ms),
             request.work.to_string(),
             request.offset_bytes.to_string(),
             human(request.length_bytes),

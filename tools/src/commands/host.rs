@@ -6,10 +6,11 @@ use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, tables, unexpected_answer};
 use serde_json::json;
 use shards::host::host_name;
+use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
 use wire::Feature;
-use wire::mds_api::{FenceRequest, KnownHost, MdsReply};
+use wire::mds_api::{CsStatus, FenceRequest, KnownHost, MdsReply, MdsRequest};
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -66,7 +67,8 @@ pub enum Action {
         #[arg(long)]
         clear: bool,
     },
-    /// Lists the hosts that the cluster knows, and which of them are fenced.
+    /// Lists the hosts that the cluster knows, whether they are up, and which of them are fenced. A host is up if a server, a
+    /// mount or another program on it is connected to the master.
     ///
     /// Example: pstorage -c pcs1 host list
     List,
@@ -110,8 +112,16 @@ pub fn host(context: &Context, action: Action) -> Outcome<ExitCode> {
             context.tell(facts(&known), state(&known))
         }
         Action::List => {
-            let hosts = list(&mut context.link()?)?;
-            context.tell_page(json!({ "hosts": hosts.iter().map(facts).collect::<Vec<_>>() }), &table(&hosts))
+            let mut link = context.link()?;
+            let hosts = list(&mut link)?;
+            let up = are_up(&mut link, &hosts)?;
+            let with_up = |(host, is_up): (&KnownHost, &Option<bool>)| {
+                let mut facts = facts(host);
+                facts["up"] = json!(is_up);
+                facts
+            };
+            let all: Vec<_> = hosts.iter().zip(&up).map(with_up).collect();
+            context.tell_page(json!({ "hosts": all }), &table(&hosts, &up))
         }
     };
     done.map(|()| ExitCode::SUCCESS)
@@ -141,6 +151,30 @@ pub(super) fn list(link: &mut MdsLink) -> Outcome<Vec<KnownHost>> {
         MdsReply::KnownHosts(hosts) => Ok(hosts),
         _ => unexpected_answer(),
     }
+}
+
+/// `None` if this node may not ask, or a new master may yet hear from the host.
+fn are_up(link: &mut MdsLink, hosts: &[KnownHost]) -> Outcome<Vec<Option<bool>>> {
+    let stat = match link.stat(&MdsRequest::ClusterStat) {
+        Err(error) if error.is_denied() => return Ok(vec![None; hosts.len()]),
+        stat => stat?,
+    };
+    // Only an administrator may ask for the nodes. They tell of hosts that have neither a chunk server nor a client.
+    let nodes = match link.ask(&MdsRequest::ListNodes) {
+        Ok(MdsReply::Nodes { nodes }) => nodes,
+        Err(error) if error.status().is_none() => return Err(error.into()),
+        _ => Vec::new(),
+    };
+    let servers = stat.cs.iter().filter(|cs| cs.status == CsStatus::Active).map(|cs| &cs.host);
+    let clients = stat.clients.iter().filter(|client| client.load.is_some()).map(|client| &client.host);
+    let nodes = nodes.iter().filter(|node| node.connections > 0).map(|node| &node.name);
+    let heard: HashSet<String> =
+        servers.chain(clients).chain(nodes).map(|host| host.to_ascii_lowercase()).collect();
+    let is_up = |known: &KnownHost| {
+        let is_heard = heard.contains(&known.host.to_ascii_lowercase());
+        (is_heard || stat.status != "unknown").then_some(is_heard)
+    };
+    Ok(hosts.iter().map(is_up).collect())
 }
 
 /// Refuses a mistyped name. A node that may not list the hosts is believed.
@@ -185,9 +219,9 @@ pub(super) fn facts(host: &KnownHost) -> serde_json::Value {
     })
 }
 
-fn table(hosts: &[KnownHost]) -> String {
-    let mut table = tables::table(&["HOST", "CHUNK_SERVERS", "CLIENTS", "STATE", "FENCED_BY"]);
-    for host in hosts {
+fn table(hosts: &[KnownHost], up: &[Option<bool>]) -> String {
+    let mut table = tables::table(&["HOST", "CHUNK_SERVERS", "CLIENTS", "STATE", "FENCED_BY", "STATUS"]);
+    for (host, is_up) in hosts.iter().zip(up) {
         let by = host.fence.as_ref().map_or("-", |fence| &fence.by);
         table.add_row([
             host.host.clone(),
@@ -195,6 +229,7 @@ fn table(hosts: &[KnownHost]) -> String {
             host.clients.to_string(),
             state(host).into(),
             by.into(),
+            is_up.map_or("unknown", |is_up| if is_up { "up" } else { "down" }).into(),
         ]);
     }
     table.to_string()

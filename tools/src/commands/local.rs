@@ -4,32 +4,36 @@
 //! - nothing is written outside DIR, and no port is fixed: ports are chosen free when the cluster is made;
 //! - a process is only ever signalled after its command line was seen to name its directory below DIR.
 
-use super::{explain, make, services, stat};
+mod demo;
+
+pub use demo::demo;
+
+use super::{make, services, stat};
 use crate::conf::Conf;
 use crate::{Context, Outcome, parse_replicas};
-use indicatif::{ProgressBar, ProgressStyle};
 use mds::control::{MdsControl, MdsPeer};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use shards::host::random_hex;
 use shards::plural;
 use shards::process::Process;
-use shards::text::{hex, parse_size};
+use shards::text::parse_size;
 use std::fs::{self, File};
-use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use volumed::control;
 use wire::auth::{PasswordDigest, PasswordSalt};
-use wire::mds_api::{CsStatus, MdsReply, MdsRequest};
+use wire::mds_api::{CsStatus, MdsRequest};
 use wire::{MdsId, ROOT};
 
 pub const CLUSTER: &str = "local";
+/// The name of its service, and of its directory.
+const DISK_DAEMON: &str = "volumed";
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Size of a metadata server's journal.
 const MDS_BYTES: u64 = 64 << 20;
@@ -193,8 +197,15 @@ impl Cluster {
         Service { name: "mount".into(), binary: "pstorage-mount", args: args.map(String::from).to_vec() }
     }
 
+    /// Only a cluster in which the demo has run has one.
+    fn disk_daemon(&self) -> Option<Service> {
+        let mut daemon = self.daemon("pstorage-volumed", DISK_DAEMON.into());
+        daemon.args.extend(["-c".into(), CLUSTER.into()]);
+        self.dir.join(DISK_DAEMON).exists().then_some(daemon)
+    }
+
     fn services(&self) -> Vec<Service> {
-        self.mds().into_iter().chain(self.cs()).chain([self.mount()]).collect()
+        self.mds().into_iter().chain(self.cs()).chain([self.mount()]).chain(self.disk_daemon()).collect()
     }
 
     /// The running process of a service, if its command line says it is ours.
@@ -557,7 +568,19 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         began.elapsed().as_secs_f64(),
         c.mount_point().display()
     ));
-    Ok(())
+    start_disk_daemon(c)
+}
+
+fn start_disk_daemon(c: &Cluster) -> Outcome {
+    let Some(daemon) = c.disk_daemon() else { return Ok(()) };
+    let daemon = [daemon];
+    let started = c.start_each(&daemon)?;
+    let action = control::Action::GuestStatus { addresses: Vec::new() };
+    let question = control::Command { cluster: CLUSTER.into(), path: String::new(), action };
+    c.wait("the disk daemon was not ready", &started, || {
+        control::ask::<Vec<control::GuestStatus>>(&c.dir.join(DISK_DAEMON), &question)?;
+        Ok(true)
+    })
 }
 
 pub fn down(dir: &Path, json: bool) -> Outcome {
@@ -572,6 +595,7 @@ pub fn down(dir: &Path, json: bool) -> Outcome {
         let _ = nix::mount::umount2(&c.mount_point(), nix::mount::MntFlags::MNT_DETACH);
     }
     ran |= c.stop("mount");
+    ran |= c.stop(DISK_DAEMON);
     for service in c.cs().iter().chain(&c.mds()) {
         ran |= c.stop(&service.name);
     }
@@ -608,148 +632,4 @@ pub fn status(dir: &Path, json: bool) -> Outcome {
         stat::stat(&c.context, &Conf::default(), false)?;
     }
     Ok(())
-}
-
-const DEMO_BYTES: u64 = 256 << 20;
-const PIECE: usize = 1 << 20;
-
-pub fn demo(shape: &Shape, image: Option<&Path>, json: bool) -> Outcome {
-    let c = bring_up(shape, json)?;
-    let source = match image {
-        Some(path) => path.to_path_buf(),
-        None => make_image(&c)?,
-    };
-    let name = "demo.img";
-    let target = c.mount_point().join(name);
-    let p = c.stat()?.default_policy;
-    c.context.say("");
-    c.context.say(&format!(
-        "Storing {} as {} with replicas {}:{}",
-        source.display(),
-        target.display(),
-        p.normal,
-        p.minimum
-    ));
-    let (stored, write_rate) = store(&source, &target)?;
-    c.context.say(&format!("  stored and synced at {write_rate:.0} MB/s, SHA-256 {stored}"));
-    let (read, read_rate) = read_back(&target)?;
-    c.context.say(&format!("  read back at         {read_rate:.0} MB/s, SHA-256 {read}"));
-    if stored != read {
-        return Err("the data read back differs from the data written".into());
-    }
-    if json {
-        let mut facts = c.facts();
-        facts["image"] = json!({
-            "path": target.to_string_lossy(), "sha256": stored,
-            "write_mb_per_s": write_rate, "read_mb_per_s": read_rate,
-        });
-        return crate::print_json(&facts);
-    }
-    crate::print_page("  checksums are equal\n\nPlacement of its chunks:");
-    let path = format!("/{name}");
-    wait_for_close(&c, &path)?;
-    explain::explain(&c.context, &path)?;
-    let (d, program) = (c.dir.display(), program());
-    println!();
-    println!("Next:     store files in {}, and inspect the cluster with", c.mount_point().display());
-    println!("          {program} -c {CLUSTER} --etc {d}/etc stat");
-    println!("          {program} -c {CLUSTER} --etc {d}/etc check");
-    println!("Stop:     {program} local down {d}      (start again: {program} local up {d})");
-    Ok(())
-}
-
-/// Waits briefly until the mount has released a closed file, which deletes the chunk that it allocated ahead.
-fn wait_for_close(c: &Cluster, path: &str) -> Outcome {
-    let mut link = c.context.link()?;
-    let attr = link.resolve(path)?;
-    let needed = attr.size_bytes.div_ceil(attr.chunk_bytes.into());
-    for _ in 0..100 {
-        match link.ask(&MdsRequest::FileChunks { file: attr.file })? {
-            MdsReply::Chunks(chunks) if chunks.total > needed => {
-                std::thread::sleep(Duration::from_millis(20))
-            }
-            _ => break,
-        }
-    }
-    Ok(())
-}
-
-/// A disk image with a real file system if this machine can make one, else with data that doesn't compress.
-fn make_image(c: &Cluster) -> Outcome<PathBuf> {
-    let path = c.dir.join("logs").join("demo-source.img");
-    let fail = shards::text::at(&path);
-    if path.exists() {
-        return Ok(path);
-    }
-    let mut file = File::create(&path).map_err(fail)?;
-    let mut state = 0x9e37_79b9_7f4a_7c15u64;
-    let mut piece = vec![0u8; PIECE];
-    for _ in 0..DEMO_BYTES / PIECE as u64 {
-        for word in piece.chunks_mut(8) {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            word.copy_from_slice(&state.to_le_bytes());
-        }
-        file.write_all(&piece).map_err(fail)?;
-    }
-    drop(file);
-    // mke2fs is in Debian's e2fsprogs. The free blocks of its file system keep the data from above.
-    let made = Command::new("/sbin/mke2fs")
-        .args(["-q", "-F", "-t", "ext4", "-E", "nodiscard"])
-        .arg(&path)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
-    match made {
-        Ok(status) if status.success() => {
-            c.context.say(&format!("Created an ext4 disk image of {} MiB", DEMO_BYTES >> 20))
-        }
-        _ => c
-            .context
-            .say(&format!("Created a raw disk image of {} MiB (mke2fs is not installed)", DEMO_BYTES >> 20)),
-    }
-    Ok(path)
-}
-
-fn bar(total: u64) -> ProgressBar {
-    let bar = ProgressBar::new(total);
-    let style = ProgressStyle::with_template("  {bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
-    bar.set_style(style.expect("a valid template"));
-    bar
-}
-
-/// Reads a file with a progress bar. Each piece goes to `take`, at the end an empty one. Returns checksum and MB/s.
-fn pass_on(mut from: File, path: &Path, mut take: impl FnMut(&[u8]) -> Outcome) -> Outcome<(String, f64)> {
-    let fail = shards::text::at(path);
-    let total = from.metadata().map_err(fail)?.len();
-    let (bar, mut hash, mut piece, began) = (bar(total), Sha256::new(), vec![0u8; PIECE], Instant::now());
-    loop {
-        let got = from.read(&mut piece).map_err(fail)?;
-        take(&piece[..got])?;
-        if got == 0 {
-            break;
-        }
-        hash.update(&piece[..got]);
-        bar.inc(got as u64);
-    }
-    bar.finish_and_clear();
-    Ok((hex(&hash.finalize()), total as f64 / 1e6 / began.elapsed().as_secs_f64()))
-}
-
-/// Copies and syncs.
-fn store(source: &Path, target: &Path) -> Outcome<(String, f64)> {
-    let from = File::open(source).map_err(shards::text::at(source))?;
-    let mut to = File::create(target).map_err(shards::text::at(target))?;
-    pass_on(from, source, |piece| {
-        let done = if piece.is_empty() { to.sync_all() } else { to.write_all(piece) };
-        done.map_err(shards::text::at(target))
-    })
-}
-
-fn read_back(target: &Path) -> Outcome<(String, f64)> {
-    let file = File::open(target).map_err(shards::text::at(target))?;
-    // Drop it from the page cache, so that the chunk servers are asked.
-    let _ = nix::fcntl::posix_fadvise(&file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-    pass_on(file, target, |_| Ok(()))
 }

@@ -25,6 +25,7 @@ pub mod explain;
 mod explain_volume;
 pub mod health;
 pub mod host;
+pub mod host_paths;
 pub mod key;
 pub mod license;
 pub mod local;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use shards::host::{random_bytes, random_hex, unix_ms};
 use shards::plural;
 use shards::ring::{self, RingConfig};
-use shards::text::{Civil, at, none_if_missing};
+use shards::text::{at, none_if_missing};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -32,8 +32,7 @@ const CLOCK_SLACK_MS: u64 = 60_000;
 const LEFTOVERS: [&str; 2] = ["snapshot-0", "snapshot-0.new"];
 
 pub fn time_text(ms: u64) -> String {
-    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(ms / 1000);
-    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    format!("{} UTC", crate::tables::iso_time(ms))
 }
 
 fn age_text(ms: u64) -> String {

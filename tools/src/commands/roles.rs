@@ -2,7 +2,7 @@
 
 use super::setup::token::JoinToken;
 use crate::mds_link::MdsLink;
-use crate::tables::{table, time};
+use crate::tables::{iso_time, table};
 use crate::{Context, Outcome, Paths, parse_id};
 use serde_json::{Value, json};
 use shards::input;
@@ -190,7 +190,7 @@ pub fn list_tokens(context: &Context) -> Outcome {
         rows.add_row([
             token.id.to_string(),
             state.into(),
-            time(token.expires_ms),
+            iso_time(token.expires_ms),
             nodes,
             in_words(&token.grants),
         ]);

@@ -73,7 +73,7 @@ impl<'a> ArchiveReader<'a> {
                 "this host's key does not open the archive, so the password is needed: {why}. {DO_WITHOUT}"
             )
         })?;
-        self.keyring.passwords = password.readings().to_vec();
+        self.keyring.passwords = admin::accents::with_both_forms(password.readings());
         Ok(true)
     }
 

@@ -2,7 +2,7 @@
 
 use super::stat::ask;
 use crate::mds_link::MdsLink;
-use crate::tables::{table, time};
+use crate::tables::{precise_iso_time, table};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::core::PartTrace;
@@ -280,7 +280,7 @@ fn slow(context: &Context) -> Outcome {
         let replicas: Vec<String> =
             t.replicas_us.iter().map(|(cs, us)| format!("CS#{cs} {}", ms(*us))).collect();
         rows.add_row([
-            time(t.ended_ms),
+            precise_iso_time(t.ended_ms),
             cs.to_string(),
             t.trace.to_string(),
             t.work.to_string(),

@@ -187,7 +187,7 @@ fn table(entries: &[TrashEntry]) -> String {
         let left = tables::duration(entry.expires_ms.saturating_sub(now_ms) / 1000);
         table.add_row([
             entry.file.0.to_string(),
-            tables::time(entry.removed_ms),
+            tables::iso_time(entry.removed_ms),
             left,
             size,
             shown(&entry.path) + slash,

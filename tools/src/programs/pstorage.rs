@@ -3,9 +3,9 @@
 use crate::commands::setup::{add_disk, init, join, remove_disk, replace_disk, replace_ssd};
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, check_metadata, clone, config, configure,
-    dashboard, discover, doctor, encode, events, explain, health, license, local, maintenance, make,
-    make_mds, marks, nbd, recover, recovery, remove, report, revoke, roles, roll_forward, salvage, services,
-    stat, top, trace, upgrade, what_if,
+    dashboard, discover, doctor, encode, events, explain, health, host_paths, license, local, maintenance,
+    make, make_mds, marks, nbd, recover, recovery, remove, report, revoke, roles, roll_forward, salvage,
+    services, stat, top, trace, upgrade, what_if,
 };
 use crate::conf::Conf;
 use crate::{Consent, Context, Outcome, Paths, on_mount, parse_id};
@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 /// Sets up, monitors and manages pstorage clusters.
 #[derive(Parser)]
-#[command(name = "pstorage", version, help_template = crate::help::template())]
+#[command(name = "pstorage", version, help_template = crate::help::everyday_commands())]
 struct Cli {
     /// Name of the cluster. Not needed on a host with one cluster, or with a path on a mount.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", global = true, value_parser = wire::parse_cluster_name)]
@@ -43,7 +43,7 @@ enum Local {
     Status { dir: PathBuf },
     /// Unmounts and stops the cluster; the data is kept.
     Down { dir: PathBuf },
-    /// Starts the cluster, stores a disk image, reads it back and compares the checksums.
+    /// Starts the cluster, stores a disk image and reads it back, and has the disk daemon serve a volume.
     ///
     /// Example: pstorage local demo /var/tmp/demo --image debian.raw
     Demo {
@@ -562,6 +562,9 @@ enum Command {
         /// Copy the data of a file, and encrypt it with this key. The copy shares nothing.
         #[arg(long, value_name = "NAME")]
         key: Option<String>,
+        /// Also create the directories above the new file.
+        #[arg(long)]
+        parents: bool,
     },
     /// Backs up files and directories to a bucket or a directory, and restores them.
     ///
@@ -666,6 +669,25 @@ impl Command {
         if paths.inside { Vec::new() } else { names }
     }
 
+    /// The file that it creates with the directories above, unless `-p` says that the path is one inside the cluster.
+    fn new_path(&self) -> Option<&str> {
+        let (paths, path) = match self {
+            Command::Clone { paths, to, .. } => (paths, to),
+            Command::Volume(action) => action.new_path()?,
+            _ => return None,
+        };
+        (!paths.inside).then_some(path.as_str())
+    }
+
+    /// Whether it can write to this host instead of a cluster.
+    fn has_to_file(&self) -> bool {
+        matches!(
+            self,
+            Command::Backup(crate::commands::backups::Action::Restore(_))
+                | Command::Snapshot(crate::commands::snapshot::Snapshot::Receive(_))
+        )
+    }
+
     /// Whether it works on the host's only cluster if none is named.
     fn takes_only_cluster(&self) -> bool {
         match self {
@@ -710,7 +732,11 @@ impl Command {
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
     let matches = shards::output::parse_arguments(std::env::args_os(), |words| {
-        Cli::command().try_get_matches_from(words)
+        // The template is only that of the top, so 'pstorage volume help' keeps its own.
+        match words.last().is_some_and(|word| word == "help") {
+            true => Cli::command().help_template(crate::help::all_commands()).try_get_matches_from(words),
+            false => Cli::command().try_get_matches_from(words),
+        }
     });
     let matches = matches.unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -718,6 +744,7 @@ pub fn main() -> ExitCode {
         Cli::command().error(clap::error::ErrorKind::ValueValidation, shards::output::one_line(&why)).exit();
     }
     let is_default_etc = matches.value_source("etc") == Some(ValueSource::DefaultValue);
+    let unmounted = cli.command.new_path().filter(|path| on_mount(path).is_none()).map(String::from);
     for path in cli.command.paths() {
         // With -c for another cluster the path is one inside that.
         if let Some(found) = on_mount(path)
@@ -734,16 +761,20 @@ pub fn main() -> ExitCode {
             [only] => cli.cluster = Some(only.clone()),
             known if cli.command.is_of_a_cluster() => {
                 let known = if known.is_empty() { "none".into() } else { known.join(", ") };
-                let why = format!(
+                let mut why = format!(
                     "specify the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME). This host knows {known}"
                 );
+                if cli.command.has_to_file() {
+                    why += &format!(". {}", host_paths::TO_FILE);
+                }
                 Cli::command().error(clap::error::ErrorKind::MissingRequiredArgument, why).exit();
             }
             _ => {}
         }
     }
     let context = Context { cluster: cli.cluster, etc: cli.etc, json: cli.json };
-    match run(&context, cli.command) {
+    let checked = unmounted.map_or(Ok(()), |path| host_paths::refuse_unmounted(&context, &path));
+    match checked.and_then(|()| run(&context, cli.command)) {
         Ok(code) => code,
         Err(why) => {
             eprintln!("{}pstorage: {why}", shards::journald::prefix(tracing::Level::ERROR));
@@ -849,8 +880,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::SetConfig { assignments } => config::set_config(context, &assignments),
         Command::Backup(action) => crate::commands::backups::backup(context, action),
         Command::Key(action) => crate::commands::key::key(context, action),
-        Command::Clone { from, to, key: Some(key), .. } => clone::copy_with_key(context, &from, &to, &key),
-        Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
+        Command::Clone { from, to, key, parents, .. } => {
+            clone::clone(context, &from, &to, key.as_deref(), parents)
+        }
         Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
         Command::Mirror(action) => crate::commands::mirror::mirror(context, action),
         Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
@@ -881,7 +913,7 @@ mod tests {
     #[test]
     fn the_help_has_one_short_line_for_each_command() {
         let cli = Cli::command();
-        let help = cli.clone().render_long_help().to_string();
+        let help = cli.clone().help_template(crate::help::all_commands()).render_long_help().to_string();
         let lines = help.lines().take_while(|line| *line != "Options:").filter(|line| line.starts_with("  "));
         let lines = lines.inspect(|line| assert!(line.len() <= 80, "{line}"));
         let mut listed: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();

@@ -119,6 +119,7 @@ features! {
     L9 SharedMapPages "sharing map pages between a fork and its original";
     L9 Sites "a witness, or two sites";
     L9 SmallClusterCodes "an encoding for three to five hosts, or encoding=auto";
+    L9 SnapshotTrees "finding the snapshots below a directory";
     L9 SpaceCosts "telling the cost of a byte, and what an encoding would save";
     L9 SpaceCounts "counting the space of files on the chunk servers";
     L9 UsageRecords "keeping usage records";

@@ -186,8 +186,8 @@ crate::variant_levels! {
     Severity { L1: Info, Warn, Err; }
     SiteState { L9: Up, Won, Lost, Behind, Undecided; }
     SlotContents { L7: Empty, Partial, Complete; }
-    SnapshotReply { L4: List, Origins, Unshared; L7: Lineage; }
-    SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; L7: Lineage; }
+    SnapshotReply { L4: List, Origins, Unshared; L7: Lineage; L9: Page; }
+    SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; L7: Lineage; L9: ListBelow; }
     Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }
     TrashRequest { L4: Totals, List, Restore, Purge; }
     UsageReply { L4: BusiestFiles, Quota; L9: Records, Spaces; }

@@ -43,6 +43,8 @@ pub enum SnapshotRequest {
     Unshared { root: FileId, from: (FileId, u32) },
     /// Level 7. The chunks of a file from an index on, and what they stem from. Answered by Lineage.
     Lineage { file: FileId, first: u32 },
+    /// Level 9. The snapshots of `top` and of all that lies below it. Answered by Page.
+    ListBelow { top: FileId, after: SnapshotPosition },
 }
 
 impl SnapshotRequest {
@@ -69,6 +71,36 @@ pub enum SnapshotReply {
         chunks: Vec<ChunkLineage>,
         next: Option<u32>,
     },
+    /// Level 9.
+    Page(Box<SnapshotPage>),
+}
+
+/// A place in the list of a tree's snapshots. It stays valid after any change of the tree. The default is the beginning.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct SnapshotPosition {
+    /// As [`ListedSnapshot::path`].
+    pub path: String,
+    /// The snapshots of this path have been listed up to the one with this root.
+    pub root: FileId,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct SnapshotPage {
+    /// Depth first in the order of names, and the oldest of each path first. It may be empty although more follow.
+    pub snapshots: Vec<ListedSnapshot>,
+    /// The `after` of the next request; `None` at the end.
+    pub next: Option<SnapshotPosition>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// The file or directory whose snapshot it is.
+    pub owner: FileId,
+    /// Of the owner, below the directory that was asked about and without a leading slash; empty for that itself.
+    pub path: String,
+    pub info: SnapshotInfo,
+    /// The data of its files that no longer exist, as `du` counts it. `None` if it has too many files to look at.
+    pub removed_bytes: Option<u64>,
 }
 
 /// A chunk of a file, and the chunks with which it may share extents. They are hints, and need not exist any more.

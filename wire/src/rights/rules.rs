@@ -165,7 +165,7 @@ impl MdsRequest {
 
             R::Snapshot(request) => match &mut **request {
                 SnapshotRequest::List { file } | SnapshotRequest::Unshared { root: file, .. }
-                | SnapshotRequest::Lineage { file, .. } => Demand::reads(file),
+                | SnapshotRequest::Lineage { file, .. } | SnapshotRequest::ListBelow { top: file, .. } => Demand::reads(file),
                 SnapshotRequest::Origins { files } => Demand { files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
                 SnapshotRequest::Create { file, source, .. } => Demand::writes(file).and(source),
                 SnapshotRequest::Rollback { client, file, to } => Demand::writes(file).and(to).by(client),

@@ -28,6 +28,27 @@ fn sites() -> mds_api::SitesStat {
     }
 }
 
+fn snapshot_samples() -> Vec<Sample> {
+    use crate::mds_api::*;
+    let after = SnapshotPosition { path: "a".into(), root: FileId(1) };
+    let info = SnapshotInfo {
+        name: "b".into(),
+        id: SnapshotId([2; 16]),
+        created_ms: 3,
+        root: FileId(4),
+        is_directory: true,
+        files: 5,
+        size_bytes: 6,
+        every_s: 7,
+    };
+    let listed = ListedSnapshot { owner: FileId(8), path: "c".into(), info, removed_bytes: Some(9) };
+    let page = SnapshotPage { snapshots: vec![listed], next: Some(after.clone()) };
+    vec![
+        sample("SnapshotRequest::ListBelow", SnapshotRequest::ListBelow { top: FileId(10), after }),
+        sample("SnapshotReply::Page", SnapshotReply::Page(Box::new(page))),
+    ]
+}
+
 fn rebase_samples() -> Vec<Sample> {
     use crate::coding::*;
     let geometry = Geometry { encoding: Encoding { data: 2, parity: 1 }, cell_blocks: 3, blocks: 4 };
@@ -207,5 +228,6 @@ pub(super) fn samples() -> Vec<Sample> {
     .into_iter()
     .chain(rebase_samples())
     .chain(audit_samples())
+    .chain(snapshot_samples())
     .collect()
 }

@@ -23,6 +23,7 @@ mod redundancy;
 mod repair;
 mod requests;
 mod rights;
+mod snapshot_list;
 mod snapshots;
 pub mod space;
 mod tenants;

@@ -241,7 +241,7 @@ pub fn check_rollback(
     check_alike(namespace, snapshots, file, to)
 }
 
-fn describe_snapshot(state: &State, taken: &Taken) -> SnapshotInfo {
+pub(super) fn describe_snapshot(state: &State, taken: &Taken) -> SnapshotInfo {
     let &Taken { ref name, id, created_ms, every_s, root, files, size_bytes, .. } = taken;
     let name = name.clone();
     let id = SnapshotId(id);
@@ -259,6 +259,9 @@ pub fn query_snapshots(state: &State, request: &SnapshotRequest) -> Result<MdsRe
             )
         }
         &SnapshotRequest::Lineage { file, first } => lineage(state, file, first)?,
+        SnapshotRequest::ListBelow { top, after } => {
+            SnapshotReply::Page(Box::new(super::snapshot_list::page(state, *top, after)?))
+        }
         SnapshotRequest::Origins { files } => {
             SnapshotReply::Origins(files.iter().map(|file| state.snapshots().origin_of(*file)).collect())
         }

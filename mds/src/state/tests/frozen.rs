@@ -146,6 +146,70 @@ fn with_tree() -> Bench {
     b
 }
 
+impl Bench {
+    /// Each snapshot below a path with its removed bytes, and the number of pages. `between` runs after each page.
+    fn list_below(
+        &mut self,
+        path: &str,
+        mut between: impl FnMut(&mut Bench),
+    ) -> (Vec<(String, Option<u64>)>, usize) {
+        let top = self.at(path);
+        let mut all = Vec::new();
+        let mut pages = 0;
+        let mut next = Some(Default::default());
+        while let Some(after) = next {
+            let reply = queries::query_snapshots(&self.state, &SnapshotRequest::ListBelow { top, after });
+            let Ok(MdsReply::Snapshot(reply)) = reply else { panic!("{reply:?}") };
+            let SnapshotReply::Page(page) = *reply else { panic!("{reply:?}") };
+            all.extend(
+                page.snapshots
+                    .iter()
+                    .map(|its| (format!("{}@{}", its.path, its.info.name), its.removed_bytes)),
+            );
+            next = page.next;
+            pages += 1;
+            between(self);
+        }
+        (all, pages)
+    }
+}
+
+#[test]
+fn the_list_of_a_tree_tells_the_data_of_removed_files_and_not_that_of_renamed_ones() {
+    let mut b = with_tree();
+    for path in ["/d", "/d/sub", "/d/empty"] {
+        b.take(path, "s");
+    }
+    let bytes = b.state.attr(b.at("/d/sub/b")).unwrap().allocated_bytes;
+    assert!(bytes > 0);
+    b.move_path("/d/a", "/moved");
+    b.remove_path("/d/sub/b");
+    let expected =
+        [("@s", bytes), ("empty@s", 0), ("sub@s", bytes)].map(|(name, bytes)| (name.into(), Some(bytes)));
+    assert_eq!(b.list_below("/d", |_| ()), (expected.to_vec(), 1));
+    assert_eq!(b.list_below("/moved", |_| ()), (Vec::new(), 1));
+}
+
+#[test]
+fn pages_have_thousands_of_snapshots_and_miss_none_while_the_tree_changes() {
+    let mut b = Bench::new();
+    let mut expected = Vec::new();
+    for guest in 0..1000 {
+        let path = format!("/{guest:04}");
+        b.make_directory(&path);
+        b.put_file(&format!("{path}/disk"), 10);
+        for night in 0..7 {
+            b.take(&path, &night.to_string());
+            expected.push((format!("{guest:04}@{night}"), Some(0)));
+        }
+    }
+    assert_eq!(b.list_below("/", |_| ()), (expected.clone(), 2));
+    // The first page ends among the snapshots of this guest.
+    let mut oldest = vec!["1", "0"];
+    let delete = |b: &mut Bench| b.drop_snapshot("/0540", oldest.pop().unwrap());
+    assert_eq!(b.list_below("/", delete).0, expected);
+}
+
 #[test]
 fn a_rollback_undoes_every_change_and_deletion_frees_all() {
     let mut b = with_tree();

@@ -129,7 +129,9 @@ fn observe_usage(programs: &Path, command: &str, found: &mut Pins) -> Vec<String
     });
     let mut words = command.split(' ');
     let mut help = Command::new(programs.join(words.next().expect("a program")));
-    let help = run_command(help.args(words).arg("--help").env("COLUMNS", "10000"));
+    let help = run_command(
+        help.args(words).arg(crate::every_command::word_for_all_help(command)).env("COLUMNS", "10000"),
+    );
     if help.code != 0 {
         return Vec::new();
     }

@@ -3,6 +3,8 @@
 
 mod by_files;
 pub mod clones;
+pub mod deletion;
+pub mod details;
 pub mod listing;
 pub mod snapshots;
 pub mod usage;
@@ -120,6 +122,17 @@ fn create(link: &mut impl Metadata, path: &str, kind: FileKind, mode: u32) -> Re
 
 pub fn create_directory(link: &mut MdsLink, path: &str) -> Result<Created<FileAttr>> {
     create(link, path, FileKind::Directory, 0o755)
+}
+
+/// Creates the directories above a path that are missing.
+pub fn create_parents(link: &mut MdsLink, path: &str) -> Result<()> {
+    let (directory, _) = split(path)?;
+    let mut above = String::new();
+    for name in directory.split('/').filter(|name| !matches!(*name, "" | ".")) {
+        above = format!("{above}/{name}");
+        create_directory(link, &above)?;
+    }
+    Ok(())
 }
 
 pub fn set_xattr(mds: &mut impl Metadata, file: FileId, name: &str, value: Vec<u8>) -> Result<()> {

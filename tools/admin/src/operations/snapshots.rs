@@ -2,8 +2,12 @@
 
 use super::Metadata;
 use crate::{Error, Result};
-use wire::mds_api::{MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest};
-use wire::{ClientId, FileId};
+use std::collections::HashSet;
+use wire::mds_api::{
+    ListedSnapshot, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotPosition, SnapshotReply,
+    SnapshotRequest,
+};
+use wire::{ClientId, FileId, Status};
 
 /// A snapshot, as `--json` and the HTTP API show it.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, schemars::JsonSchema)]
@@ -58,6 +62,26 @@ pub fn list(mds: &mut impl Metadata, file: FileId) -> Result<Vec<SnapshotInfo>> 
     }
 }
 
+/// The wanted ones of `top` and of all below it, in the order of their paths. A file with several names counts once.
+pub fn list_below(
+    mds: &mut impl Metadata,
+    top: FileId,
+    is_wanted: impl Fn(&SnapshotInfo) -> bool,
+) -> Result<Vec<ListedSnapshot>> {
+    let mut all = Vec::new();
+    let mut roots = HashSet::new();
+    let mut next = Some(SnapshotPosition::default());
+    while let Some(after) = next {
+        let SnapshotReply::Page(page) = query(mds, SnapshotRequest::ListBelow { top, after })? else {
+            return Err(Error::UnexpectedReply);
+        };
+        next = page.next;
+        let wanted = page.snapshots.into_iter().filter(|listed| is_wanted(&listed.info));
+        all.extend(wanted.filter(|listed| roots.insert(listed.info.root)));
+    }
+    Ok(all)
+}
+
 pub fn find(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
     let found = list(mds, file)?.into_iter().find(|snapshot| snapshot.name == name);
     found.ok_or_else(|| Error::NoSnapshot { name: name.into() })
@@ -81,6 +105,14 @@ pub fn rollback(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<Sna
 pub fn delete(mds: &mut impl Metadata, file: FileId, name: &str) -> Result<SnapshotInfo> {
     let snapshot = find(mds, file, name)?;
     request(mds, SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id }).map(|_| snapshot)
+}
+
+/// Deletes one that was listed before. False if it has gone since, as the oldest of a schedule does.
+pub fn delete_listed(mds: &mut impl Metadata, file: FileId, snapshot: &SnapshotInfo) -> Result<bool> {
+    match request(mds, SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id }) {
+        Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
+        answer => answer.map(|_| true),
+    }
 }
 
 /// For a file in a snapshot, the one that it was taken of.

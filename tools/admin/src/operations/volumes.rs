@@ -1,6 +1,7 @@
 //! Creates, grows and deletes volumes. Creating and growing may be repeated, also after an interruption.
 
-use super::{Created, Metadata, listing, resolve_file, set_xattr, split};
+use super::listing::{self, Volume};
+use super::{Created, Metadata, resolve_file, set_xattr, split};
 use crate::mds_link::{BUSY_PAUSE, BUSY_WAIT, MdsLink};
 use crate::{Error, Result};
 use std::time::Instant;
@@ -143,7 +144,16 @@ fn set_size(
 }
 
 /// Refuses a volume that is attached or open, or has snapshots. Its directory's trash keeps it like any file.
-pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
+pub fn delete(link: &mut MdsLink, path: &str) -> Result<Volume> {
+    let volume = unused(link, path)?;
+    if volume.snapshots > 0 {
+        return Err(Error::HasSnapshots { path: path.into() });
+    }
+    super::remove(link, path, false).map(|()| volume)
+}
+
+/// Refuses what is no volume, or is attached or open.
+pub(super) fn unused(link: &mut MdsLink, path: &str) -> Result<Volume> {
     let mut volume = listing::one(link, path)?;
     // A client that has just closed the file returns its lease a moment later.
     let began = Instant::now();
@@ -156,13 +166,10 @@ pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
     if !may_be_unfinished && !counts_as_volume(link, FileId(volume.id), path, volume.size_bytes)? {
         return Err(Error::NotVolume { path: path.into(), size_bytes: volume.size_bytes });
     }
-    if let Some(host) = volume.host {
-        return Err(Error::InUse { path: path.into(), host });
+    match volume.host {
+        Some(host) => Err(Error::InUse { path: path.into(), host }),
+        None => Ok(volume),
     }
-    if volume.snapshots > 0 {
-        return Err(Error::HasSnapshots { path: path.into() });
-    }
-    super::remove(link, path, false)
 }
 
 /// The programs that have to serve a file, and don't. None below the feature level that records them.

@@ -299,5 +299,10 @@ fn a_key_is_accepted_as_people_retype_it() {
         assert!(fits(typed.as_bytes(), &digits) && fits(&utf16(&typed), &digits), "{typed}");
         assert!(fits(typed.as_bytes(), &typed), "release 0.7 takes the text as it is");
     }
+    let spellings = ["cr\u{e8}me br\u{fb}l\u{e9}e", "cre\u{300}me bru\u{302}le\u{301}e"];
+    for typed in spellings {
+        assert!(spellings.iter().all(|set| fits(typed.as_bytes(), set)), "{typed}");
+        assert_eq!(key(typed).to_set(), typed.as_bytes(), "earlier releases know only the text as it is");
+    }
     assert!(fits(&utf16("\"A passphrase\""), "A passphrase") && !fits(b"a passphrase", "A passphrase"));
 }

@@ -2,7 +2,7 @@
 
 use super::input::InputError;
 use super::problem::Problem;
-use super::requests::MAX_PROPERTY_BYTES;
+use super::requests::{MAX_PROPERTY_BYTES, key_of};
 use admin::mds_link::MdsLink;
 use admin::operations::{listing, resolve, resolve_file};
 use admin::properties::Change;
@@ -60,11 +60,12 @@ impl Call {
     ) -> Result<(), Problem> {
         let mut changes = Vec::new();
         for (name, value) in values {
+            let invalid = |why: String| InputError::Value { key: key_of(name).into(), why };
             if value.is_some_and(|value| value > MAX_PROPERTY_BYTES) {
-                return Err(InputError::TooLarge { name, max: MAX_PROPERTY_BYTES }.into());
+                return Err(invalid(format!("at most {MAX_PROPERTY_BYTES}")).into());
             }
             let typed = value.map_or(NONE.into(), |value| value.to_string());
-            changes.extend(Change::parse(name, &typed, of, false).map_err(InputError::Property)?);
+            changes.extend(Change::parse(name, &typed, of, false).map_err(|why| invalid(why.into()))?);
         }
         for change in changes {
             change.make(&mut self.link, of.file, false)?;

@@ -18,6 +18,10 @@ pub enum InputError {
     NotJson,
     #[error("the body is not valid: {0}")]
     Body(String),
+    #[error("the body is not valid: '{}': {why}", excerpt(.key))]
+    Value { key: String, why: String },
+    #[error("the parameter '{name}' is not valid: {why}")]
+    Parameter { name: String, why: String },
     #[error("the body is not valid: expected a JSON object")]
     NotObject,
     #[error("the body is not valid: '{}' is unknown", excerpt(.key))]
@@ -38,18 +42,20 @@ pub enum InputError {
     SnapshotName(String),
     #[error("{name} is a number from {min} to {max}")]
     OutOfRange { name: &'static str, min: u32, max: u32 },
-    #[error("{name}: at most {max}")]
-    TooLarge { name: &'static str, max: u64 },
-    #[error(transparent)]
-    Property(admin::properties::InvalidChange),
-    #[error(transparent)]
-    Period(#[from] admin::operations::usage::PeriodError),
+    #[error("the parameters 'from' and 'to' are not valid: {0}")]
+    Period(admin::operations::usage::PeriodError),
     #[error("after is the value of next on the page before")]
     Position,
     #[error("format is json or csv")]
     Format,
     #[error("CSV has no pages: leave after and limit out")]
     PagedCsv,
+}
+
+impl InputError {
+    pub fn parameter(name: &str, why: impl ToString) -> InputError {
+        InputError::Parameter { name: name.into(), why: why.to_string() }
+    }
 }
 
 type Result<T> = std::result::Result<T, InputError>;
@@ -74,7 +80,16 @@ pub fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
     if !request.body.trim_ascii_start().starts_with(b"{") {
         return Err(InputError::NotObject);
     }
-    serde_json::from_slice(&request.body).map_err(|error| InputError::Body(error.to_string()))
+    let mut json = serde_json::Deserializer::from_slice(&request.body);
+    let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+        let why = error.inner().to_string();
+        match error.path().iter().next() {
+            Some(serde_path_to_error::Segment::Map { key }) => InputError::Value { key: key.clone(), why },
+            _ => InputError::Body(why),
+        }
+    })?;
+    json.end().map_err(|error| InputError::Body(error.to_string()))?;
+    Ok(value)
 }
 
 /// A path from the root of the token's subtree. A name has at most 255 bytes. Symbolic links are not followed.
@@ -136,7 +151,8 @@ impl Query {
             if !known.contains(&name.as_str()) || query.get(&name).is_some() {
                 return Err(InputError::Unknown(excerpt(&name)));
             }
-            query.0.push((name, decode(value)?));
+            let value = decode(value).map_err(|why| InputError::parameter(&name, why))?;
+            query.0.push((name, value));
         }
         Ok(query)
     }
@@ -146,11 +162,12 @@ impl Query {
     }
 
     pub fn required<T: TryFrom<String, Error = InputError>>(&self, name: &'static str) -> Result<T> {
-        self.get(name).ok_or(InputError::Missing(name))?.to_string().try_into()
+        let text = self.get(name).ok_or(InputError::Missing(name))?;
+        T::try_from(text.into()).map_err(|why| InputError::parameter(name, why))
     }
 
     pub fn path_or_root(&self) -> Result<ClusterPath> {
-        self.get("path").unwrap_or("/").to_string().try_into()
+        self.get("path").map_or_else(|| Ok(ClusterPath("/".into())), |_| self.required("path"))
     }
 
     pub fn number(&self, name: &'static str, range: std::ops::RangeInclusive<u32>) -> Result<Option<u32>> {

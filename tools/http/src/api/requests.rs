@@ -2,7 +2,7 @@
 
 use super::input::{self, ClusterPath, InputError, Query, SnapshotName};
 use super::route::{Body, Parameters};
-use admin::operations::usage::{Period, Position, Reader};
+use admin::operations::usage::{Period, PeriodError, Position, Reader};
 use admin::operations::volumes::VolumeSize;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
@@ -145,7 +145,13 @@ impl RecordsQuery {
         let [from, to, after] = [&self.from, &self.to, &self.after]
             .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
         let after = after.map(|text| Position::parse(text).ok_or(InputError::Position)).transpose()?;
-        Ok(Reader::new(&self.path, Period::parse(from, to)?, after))
+        let period = Period::parse(from, to).map_err(|why| match &why {
+            PeriodError::Time(text) => {
+                InputError::parameter(if to == Some(text.as_str()) { "to" } else { "from" }, &why)
+            }
+            PeriodError::Empty { .. } => InputError::Period(why),
+        })?;
+        Ok(Reader::new(&self.path, period, after))
     }
 }
 
@@ -268,6 +274,15 @@ pub const LIMITS: [Limit; 10] = [
         description: "Bytes per second of all files below a directory together. Either 0, or at least 4096.",
     },
 ];
+
+/// The key by which requests name a property.
+pub fn key_of(property: &'static str) -> &'static str {
+    match LIMITS.iter().find(|limit| limit.property == property) {
+        Some(limit) => limit.key,
+        None if property == property::QUOTA => "quota_bytes",
+        None => property,
+    }
+}
 
 impl Limit {
     fn schema(&self) -> Value {

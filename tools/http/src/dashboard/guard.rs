@@ -16,7 +16,8 @@ pub struct PasswordHash([u8; 32]);
 
 impl PasswordHash {
     pub fn of(password: &[u8]) -> PasswordHash {
-        PasswordHash(Sha256::digest(password).into())
+        let composed = str::from_utf8(password).map(admin::accents::composed);
+        PasswordHash(Sha256::digest(composed.as_ref().map_or(password, String::as_bytes)).into())
     }
 
     fn is(&self, other: &PasswordHash) -> bool {

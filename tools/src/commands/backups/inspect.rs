@@ -28,7 +28,7 @@ pub fn list(context: &Context, repository: &Repository) -> Outcome {
         let state = state_of(backup, &inventory);
         let texts = [
             backup.name.clone(),
-            tables::time(backup.created_ms),
+            tables::iso_time(backup.created_ms),
             backup.cluster.clone(),
             backup.path.clone(),
         ];

@@ -4,6 +4,7 @@
 
 use super::health::{properties, set_property};
 use crate::Outcome;
+use crate::commands::host_paths::TO_FILE;
 use crate::operations::split;
 use backup::Manifest;
 use backup::manifest::{Entry, Node};
@@ -108,8 +109,9 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
     let at = about(path);
     let (above, name) = split(path).map_err(|_| exists())?;
     let directory = if_found(site.resolve(above)).map_err(about(above))?;
-    let directory =
-        directory.ok_or_else(|| format!("{above} does not exist: create or restore it, or use --to"))?;
+    let directory = directory.ok_or_else(|| {
+        format!("{above} does not exist in the cluster: create or restore it, or use --to. {TO_FILE}")
+    })?;
     if if_found(site.lookup(directory.file, name)).map_err(at)?.is_some() {
         return Err(exists());
     }

@@ -1,6 +1,7 @@
 //! `backup restore`: chooses the backup and its part, and tells what has come back and what has not.
 
 use super::{Place, describe_left_out, into_cluster, keyring};
+use crate::commands::host_paths::TO_FILE;
 use crate::tables::human;
 use crate::{Context, Outcome, Paths};
 use backup::restore::{Losses, Restore};
@@ -53,6 +54,13 @@ pub struct Arguments {
 }
 
 pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
+    // One that leads onto a mount is absolute by now.
+    let is_local = |to: &&String| !arguments.paths.inside && (to.starts_with("./") || to.starts_with("../"));
+    if let Some(to) = arguments.to.as_ref().filter(is_local) {
+        return Err(format!(
+            "{to} is on no mount of the cluster. {TO_FILE}; with -p it is a path inside the cluster"
+        ));
+    }
     explain_at_termination();
     let timeout = Duration::from_secs(arguments.timeout_s);
     let repository = arguments.place.open(timeout)?;

@@ -1,12 +1,14 @@
 //! `snapshot receive`: a stream becomes a snapshot of a path, and the path's contents.
 
 use super::export::TIMEOUT;
+use crate::commands::host_paths::TO_FILE;
+use crate::operations::split;
 use crate::{Context, Outcome, Paths, tables};
 use clap::Args;
 use std::io::{BufReader, IsTerminal};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use transfer::site::{Site, plain_path};
+use transfer::site::{Site, about, if_found, plain_path};
 use transfer::stream::Header;
 use transfer::{progress_bar, to_cluster, to_file};
 
@@ -41,6 +43,11 @@ pub fn receive(context: &Context, arguments: &Receive) -> Outcome {
         (None, path) => {
             let path = plain_path(path.as_deref().ok_or("specify a path, or --to-file")?)?;
             let site = Site::connect(&context.access()?, "snapshot receive", TIMEOUT)?;
+            if let Ok((above, _)) = split(&path)
+                && if_found(site.resolve(above)).map_err(about(above))?.is_none()
+            {
+                return Err(format!("{above}: no such file or directory in the cluster. {TO_FILE}"));
+            }
             let header = to_cluster::receive(&site, &path, input, arguments.force)?;
             (path, header)
         }

@@ -1,11 +1,14 @@
 //! `snapshot`: read-only states of files and directories. Paths are those inside the cluster.
 
+mod delete;
 mod export;
 mod import;
+mod list;
 pub(super) mod reference;
+mod selection;
 
-use crate::operations::{listing, snapshots};
-use crate::{Context, Outcome, Paths, confirm, tables};
+use crate::operations::snapshots;
+use crate::{Context, Outcome, Paths, confirm};
 use clap::{Args, Subcommand};
 use client::Cluster;
 use serde_json::{Value, json};
@@ -25,25 +28,20 @@ pub enum Snapshot {
         #[arg(value_name = "SNAPSHOT", value_parser = |s: &str| check_snapshot_name(s).map(|()| s.to_string()))]
         name: Option<String>,
     },
-    /// Lists the snapshots of a file or directory, with the space that each alone holds, and that only snapshots keep.
+    /// Lists the snapshots of a file, a directory, a tree or the whole cluster, with the space that they hold.
     ///
-    /// Example: pstorage -c pcs1 snapshot list /vms/web1
-    List {
-        #[command(flatten)]
-        of: Of,
-        /// Do not ask the chunk servers for the space.
-        #[arg(long)]
-        no_space: bool,
-    },
+    /// Examples: pstorage -c pcs1 snapshot list /vms/web1; pstorage -c pcs1 snapshot list -R /vms --match 'before-*'
+    List(list::List),
     /// Returns a file or directory to a snapshot. What was written since is lost; all snapshots stay. Refused while a
     /// file in it is open for writing.
     ///
     /// Example: pstorage -c pcs1 snapshot rollback /vms/web1 before-upgrade
     Rollback(Existing),
-    /// Deletes a snapshot.
+    /// Deletes a snapshot, or all that match in a file, a directory or a tree. A schedule goes on taking new ones.
     ///
-    /// Example: pstorage -c pcs1 snapshot delete /vms/web1 before-upgrade
-    Delete(Existing),
+    /// Examples: pstorage -c pcs1 snapshot delete /vms/web1 before-upgrade; pstorage -c pcs1 snapshot delete -R /vms --match
+    /// 'auto-1h-*'
+    Delete(delete::Delete),
     /// Lists what has changed between two snapshots, to 64 KiB, without reading data.
     ///
     /// Example: pstorage -c pcs1 snapshot diff /vms/web1/disk.raw monday tuesday
@@ -83,6 +81,12 @@ pub struct Existing {
 }
 
 impl Existing {
+    fn split_names(&mut self) -> Outcome {
+        (self.of.path, self.name) =
+            reference::path_and_name(&self.of.path, self.typed_name.as_deref(), reference::split)?;
+        Ok(())
+    }
+
     /// A file whose own name is PATH@SNAPSHOT may have been meant, with its snapshot forgotten.
     fn check_unambiguous(&self, context: &Context) -> Outcome {
         let whole = at(&self.of.path, &self.name);
@@ -97,15 +101,11 @@ impl Snapshot {
     /// Takes PATH@SNAPSHOT apart where that needs no cluster. An error is one of usage.
     pub fn split_names(&mut self) -> Outcome {
         match self {
-            Snapshot::Rollback(existing) | Snapshot::Delete(existing) => {
-                let Existing { of, typed_name, name, .. } = existing;
-                (of.path, *name) =
-                    reference::path_and_name(&of.path, typed_name.as_deref(), reference::split)?;
-                Ok(())
-            }
+            Snapshot::Rollback(existing) => existing.split_names(),
+            Snapshot::Delete(delete) => delete.split_names(),
             Snapshot::Diff(diff) => diff.split_names(),
             Snapshot::Send(send) => send.split_names(),
-            Snapshot::Create { .. } | Snapshot::List { .. } | Snapshot::Receive(_) => Ok(()),
+            Snapshot::Create { .. } | Snapshot::List(_) | Snapshot::Receive(_) => Ok(()),
         }
     }
 
@@ -117,18 +117,20 @@ impl Snapshot {
     pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
         match self {
             Snapshot::Receive(receive) => (&mut receive.paths, receive.path.iter_mut().collect()),
+            Snapshot::List(list) => (&mut list.paths, list.path.iter_mut().collect()),
             Snapshot::Create { of, .. }
             | Snapshot::Diff(export::Diff { of, .. })
             | Snapshot::Send(export::Send { of, .. })
-            | Snapshot::List { of, .. }
             | Snapshot::Rollback(Existing { of, .. })
-            | Snapshot::Delete(Existing { of, .. }) => (&mut of.paths, vec![&mut of.path]),
+            | Snapshot::Delete(delete::Delete { existing: Existing { of, .. }, .. }) => {
+                (&mut of.paths, vec![&mut of.path])
+            }
         }
     }
 }
 
 pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
-    if let Snapshot::Rollback(existing) | Snapshot::Delete(existing) = &command {
+    if let Snapshot::Rollback(existing) = &command {
         existing.check_unambiguous(context)?;
     }
     match command {
@@ -147,10 +149,7 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
         Snapshot::Diff(arguments) => export::diff(context, &arguments),
         Snapshot::Send(arguments) => export::send(context, &arguments),
         Snapshot::Receive(arguments) => import::receive(context, &arguments),
-        Snapshot::List { of, no_space } => {
-            let (path, name) = reference::resolve(context, of.path)?;
-            list(context, &path, name.as_deref(), no_space)
-        }
+        Snapshot::List(arguments) => list::list(context, arguments),
         Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes, .. }) => {
             let saved =
                 crate::is_asking(yes).then(|| super::volume::saved_guest_below(context, &path)).flatten();
@@ -162,14 +161,7 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
             context
                 .tell(json!({ "path": path, "name": name }), &format!("{path} was rolled back to '{name}'."))
         }
-        Snapshot::Delete(Existing { of: Of { path, .. }, name, yes, .. }) => {
-            confirm(yes, &format!("Delete snapshot {}?", at(&path, &name)))?;
-            change(context, &path, &name, snapshots::delete)?;
-            context.tell(
-                json!({ "path": path, "name": name }),
-                &format!("Snapshot {} was deleted.", at(&path, &name)),
-            )
-        }
+        Snapshot::Delete(arguments) => delete::delete(context, &arguments),
     }
 }
 
@@ -219,44 +211,4 @@ fn name_by_time() -> String {
 
 fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
     json!(snapshots::Snapshot::new(path, snapshot))
-}
-
-fn list(context: &Context, path: &str, only: Option<&str>, no_space: bool) -> Outcome {
-    let all = with_cluster(context, path, |cluster| {
-        let with_space = |snapshot: SnapshotInfo| {
-            let space = (!no_space).then(|| cluster.snapshot_exclusive_bytes(&snapshot)).transpose();
-            let unknown =
-                |error| eprintln!("pstorage: the space of '{}' is not known: {error}", snapshot.name);
-            let space = space.map_err(unknown).ok().flatten();
-            (snapshot, space)
-        };
-        let is_wanted = |snapshot: &SnapshotInfo| only.is_none_or(|name| name == snapshot.name);
-        Ok(cluster.snapshots(path)?.into_iter().filter(is_wanted).map(with_space).collect::<Vec<_>>())
-    })?;
-    if let Some(name) = only.filter(|_| all.is_empty()) {
-        return Err(format!("{path} has no snapshot '{name}'"));
-    }
-    let mut table = tables::table(&["SNAPSHOT", "CREATED", "FILES", "SIZE", "EXCLUSIVE"]);
-    let mut listed = Vec::new();
-    for (snapshot, space) in &all {
-        let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(snapshot.created_ms / 1000);
-        table.add_row([
-            snapshot.name.clone(),
-            format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}"),
-            snapshot.files.to_string(),
-            tables::human(snapshot.size_bytes),
-            space.map_or("-".into(), tables::human),
-        ]);
-        let mut facts = facts(path, snapshot);
-        facts["exclusive_bytes"] = json!(space);
-        listed.push(facts);
-    }
-    let kept = if no_space { None } else { listing::snapshots_bytes(&mut context.link()?, path)? };
-    let facts = json!({ "path": path, "snapshots": listed, "snapshots_bytes": kept });
-    let total =
-        kept.map(|bytes| format!("\nOnly snapshots keep {}.", tables::human(bytes))).unwrap_or_default();
-    match all.is_empty() {
-        true => context.tell(facts, &format!("{path} has no snapshots.")),
-        false => context.tell_page(facts, &format!("{table}{total}")),
-    }
 }

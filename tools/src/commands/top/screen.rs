@@ -11,6 +11,12 @@ use ratatui::widgets::{Cell, Clear, Paragraph, Row, Sparkline, Table, TableState
 use shards::output::one_line;
 use wire::mds_api::ClusterStat;
 
+/// A title, the heads and a row.
+const MIN_TABLE_HEIGHT: u16 = 3;
+const USEFUL_TABLE_HEIGHT: u16 = 5;
+const BY_IMPORTANCE: [Pane; 6] =
+    [Pane::Cs, Pane::Volumes, Pane::Events, Pane::Mds, Pane::Clients, Pane::Files];
+
 const KEYS: &str =
     "h help  q quit  a all  m MDS  c CS  i views  t clients  d disks  f files  x chunks  e events  / filter";
 
@@ -41,18 +47,21 @@ fn style(mood: Mood) -> Style {
 }
 
 pub fn draw(frame: &mut Frame, model: &Model) {
+    let is_tall = frame.area().height >= 36;
     let head = match &model.stat {
+        // These need the room more.
+        _ if !is_tall && (model.help || model.detail) => Vec::new(),
         Some(stat) => header(stat, model),
         None => vec![Line::from("Connecting to the metadata servers …")],
     };
     let width = frame.area().width.max(1);
     let head: Vec<Line> = head.into_iter().flat_map(|line| fit::wrap(line, width.into())).collect();
     let head_rows = head.len() as u16;
-    let curves = if frame.area().height >= 36 && model.stat.is_some() { 3 } else { 0 };
+    let curves = if is_tall && model.stat.is_some() { 3 } else { 0 };
     let [top, curve, body, foot] = Layout::vertical([
         Constraint::Length(head_rows),
         Constraint::Length(curves),
-        Constraint::Min(3),
+        Constraint::Min(MIN_TABLE_HEIGHT),
         Constraint::Length(1),
     ])
     .areas(frame.area());
@@ -60,12 +69,13 @@ pub fn draw(frame: &mut Frame, model: &Model) {
     if curves > 0 {
         draw_curves(frame, curve, model);
     }
+    let mut left_out = Vec::new();
     if model.help {
         frame.render_widget(Paragraph::new(HELP), body);
     } else if model.detail {
         draw_detail(frame, body, model);
     } else {
-        draw_tables(frame, body, model);
+        left_out = draw_tables(frame, body, model);
     }
     let clipped = |text: String| Line::from(clip(&one_line(&text.replace('\n', " ")), width.into()));
     let line = match (&model.trouble, model.typing) {
@@ -74,6 +84,10 @@ pub fn draw(frame: &mut Frame, model: &Model) {
         (Some(why), _) if model.stat.is_some() => clipped(format!("NOT CURRENT: {why}")).red(),
         (Some(why), _) => clipped(why.clone()).red(),
         _ if !model.filter.is_empty() => clipped(format!("only '{}' (Esc: all)  {KEYS}", model.filter)),
+        _ if !left_out.is_empty() => {
+            let titles: Vec<String> = left_out.iter().map(|pane| pane.title().to_lowercase()).collect();
+            clipped(format!("h help  q quit  Tab: {}", titles.join(", "))).dim()
+        }
         _ => Line::from(KEYS).dim(),
     };
     frame.render_widget(Clear, foot);
@@ -156,11 +170,17 @@ fn draw_curves(frame: &mut Frame, area: Rect, model: &Model) {
     }
 }
 
-fn draw_tables(frame: &mut Frame, area: Rect, model: &Model) {
-    let tables: Vec<(Pane, Grid)> = model.panes().into_iter().map(|pane| (pane, model.table(pane))).collect();
-    // Each has a title and heads, and an empty line below if there is room for that.
-    let wanted: Vec<u16> =
-        tables.iter().map(|(_, grid)| (grid.rows.len().max(1) + 2).min(1 << 14) as u16).collect();
+/// Returns the tables for which there is no room.
+fn draw_tables(frame: &mut Frame, area: Rect, model: &Model) -> Vec<Pane> {
+    let mut tables: Vec<(Pane, Grid)> =
+        model.panes().into_iter().map(|pane| (pane, model.table(pane))).collect();
+    let shown = fitting(&tables, model.focus, area.height);
+    let left_out = tables.extract_if(.., |(pane, _)| !shown.contains(pane)).map(|(pane, _)| pane).collect();
+    if tables.is_empty() {
+        return left_out;
+    }
+    // Each has an empty line below if there is room for that.
+    let wanted: Vec<u16> = tables.iter().map(|(_, grid)| wanted_height(grid)).collect();
     let all: u32 = wanted.iter().map(|rows| u32::from(*rows) + 1).sum();
     let gap = u16::from(all <= u32::from(area.height) + 1 || area.height > 30);
     let heights = shares(&wanted, area.height.saturating_sub(gap * (tables.len() as u16 - 1)));
@@ -169,13 +189,33 @@ fn draw_tables(frame: &mut Frame, area: Rect, model: &Model) {
         draw_table(frame, Rect { y, height, ..area }, model, *pane, grid);
         y += height + gap;
     }
+    left_out
+}
+
+fn wanted_height(grid: &Grid) -> u16 {
+    (grid.rows.len().max(1) + 2).min(1 << 14) as u16
+}
+
+/// All tables if each gets a row. Otherwise the one with the focus and the most important others, with a few rows each.
+fn fitting(tables: &[(Pane, Grid)], focus: Pane, mut room: u16) -> Vec<Pane> {
+    let is_tight = usize::from(room) < tables.len() * usize::from(MIN_TABLE_HEIGHT);
+    let mut ranked: Vec<&(Pane, Grid)> = tables.iter().collect();
+    ranked.sort_by_key(|(pane, _)| (*pane != focus, BY_IMPORTANCE.iter().position(|other| other == pane)));
+    let mut shown = Vec::new();
+    for (pane, grid) in ranked {
+        if room >= MIN_TABLE_HEIGHT {
+            shown.push(*pane);
+            room -= if is_tight {
+                wanted_height(grid).min(USEFUL_TABLE_HEIGHT).min(room)
+            } else {
+                MIN_TABLE_HEIGHT
+            };
+        }
+    }
+    shown
 }
 
 fn draw_table(frame: &mut Frame, area: Rect, model: &Model, pane: Pane, grid: &Grid) {
-    // A title, heads and a row, or nothing.
-    if area.height < 3 {
-        return;
-    }
     let [title, body] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(area);
     let chosen = pane == model.focus;
     let at = model.selected(pane, grid.rows.len());

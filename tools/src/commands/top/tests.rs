@@ -61,6 +61,26 @@ fn all_of_a_small_cluster_stands_on_the_smallest_terminal() {
 }
 
 #[test]
+fn a_small_terminal_is_filled_with_the_tables_that_fit_and_tab_reaches_the_others() {
+    use crate::operations::listing::{Listing, Totals, Volume};
+    let mut m = model(30);
+    let volumes = vec![Volume { path: "/vms/a.raw".into(), health: "healthy", ..Volume::default() }];
+    m.on_volumes(Ok(Listing { volumes, totals: Totals { volumes: 1, in_use: 1, ..Totals::default() } }));
+    for height in 16..=30 {
+        let lines = picture(&m, 80, height);
+        assert!(has(&lines, "CSID") && !lines.iter().any(String::is_empty), "{}", lines.join("\n"));
+    }
+    let lines = picture(&m, 80, 24);
+    assert!(has(&lines, "/vms/a") && has(&lines, "Tab: metadata servers"), "{}", lines.join("\n"));
+    for _ in m.panes() {
+        m.on_key(KeyCode::Tab);
+        assert!(has(&picture(&m, 80, 24), m.focus.title()), "{:?}", m.focus);
+    }
+    m.on_key(KeyCode::Char('h'));
+    assert!(has(&picture(&m, 80, 24), "R read cache"));
+}
+
+#[test]
 fn a_thousand_servers_can_be_walked_sorted_and_filtered() {
     let mut m = model(1000);
     m.on_key(KeyCode::Char('c'));

@@ -118,7 +118,7 @@ pub(super) fn normalized(path: &str) -> String {
 }
 
 /// The daemon has another working directory.
-fn socket_path(socket: &Path) -> Outcome<PathBuf> {
+pub(in crate::commands) fn socket_path(socket: &Path) -> Outcome<PathBuf> {
     let socket = std::path::absolute(socket).map_err(shards::text::at(socket))?;
     match socket.to_str() {
         Some(text) if text.len() <= MAX_SOCKET_BYTES => Ok(socket),

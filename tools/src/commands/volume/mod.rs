@@ -1,18 +1,21 @@
 //! `volume`: the disks of virtual machines. Paths are those inside the cluster.
 
 mod attach;
+mod delete;
 mod guest_status;
+mod info;
 mod libvirt;
 mod moves;
 mod usage;
 
+pub(super) use attach::socket_path;
 pub(super) use libvirt::saved_guest_below;
 pub(super) use moves::forget_attachments;
 
 use crate::operations::listing::{self, Listing};
 use crate::operations::volumes::{self, VolumeSize};
 use crate::tables::{self, Mood};
-use crate::{Context, Outcome, Paths, confirm, operations};
+use crate::{Context, Outcome, Paths, operations};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::process::ExitCode;
@@ -35,6 +38,15 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume list /vms --sort iops=inv
     List(List),
+    /// Shows all about one volume: space, health, attachment, load, attributes, snapshots, mirror, backup and last changes.
+    ///
+    /// Example: pstorage -c pcs1 volume info /vms/web1.raw
+    Info {
+        #[command(flatten)]
+        paths: Paths,
+        /// The volume: on a mount, or its path inside the cluster.
+        path: String,
+    },
     /// Prints the usage records as CSV: each volume's space, requests and stalls in each hour.
     ///
     /// Example: pstorage -c pcs1 volume usage /tenants/acme --from 2026-11-01 --to 2026-12-01
@@ -73,18 +85,10 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume resize /vms/web1.raw 40G
     Resize(PathAndSize),
-    /// Deletes a volume. Refused while it is attached or open, or has snapshots.
+    /// Deletes a volume. Refused while it is attached or open.
     ///
-    /// Example: pstorage -c pcs1 volume delete /vms/web1.raw
-    Delete {
-        #[command(flatten)]
-        paths: Paths,
-        /// The volume: on a mount, or its path inside the cluster.
-        path: String,
-        /// Do not ask. Without a terminal nothing is asked either.
-        #[arg(short = 'y', long)]
-        yes: bool,
-    },
+    /// Example: pstorage -c pcs1 volume delete /vms/web1.raw --with-snapshots
+    Delete(delete::Delete),
 }
 
 #[derive(Args)]
@@ -124,12 +128,21 @@ fn parse_size(text: &str) -> Outcome<VolumeSize> {
 }
 
 impl Action {
+    /// The volume that it creates.
+    pub fn new_path(&self) -> Option<(&Paths, &String)> {
+        match self {
+            Action::Create { volume: PathAndSize { paths, path, .. }, .. } => Some((paths, path)),
+            _ => None,
+        }
+    }
+
     /// The names of files that may be paths on a mount, and the option that says they are not.
     pub fn paths(&mut self) -> Option<(&mut Paths, Vec<&mut String>)> {
         Some(match self {
             Action::Create { volume: PathAndSize { paths, path, .. }, .. }
             | Action::Resize(PathAndSize { paths, path, .. })
-            | Action::Delete { paths, path, .. } => (paths, vec![path]),
+            | Action::Info { paths, path }
+            | Action::Delete(delete::Delete { paths, path, .. }) => (paths, vec![path]),
             Action::List(List { paths, path, .. })
             | Action::Usage(usage::Usage { paths, path, .. })
             | Action::Attach(attach::Attach { paths, path, .. }) => (paths, path.iter_mut().collect()),
@@ -159,29 +172,25 @@ pub fn volume(context: &Context, action: Action) -> Outcome<ExitCode> {
             let facts = json!({ "path": path, "size_bytes": size.bytes(), "former_size_bytes": former });
             context.tell(facts, &format!("{path} has {}.", size_text(size.bytes())))
         }
-        Action::Delete { path, yes, .. } => {
-            confirm(yes, &format!("Delete {path} with all its data?"))?;
-            volumes::delete(&mut context.link()?, &path)?;
-            context.tell(json!({ "path": path }), &format!("{path} was deleted."))
-        }
+        Action::Info { path, .. } => info::info(context, &path),
+        Action::Delete(arguments) => delete::delete(context, &arguments),
     };
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, parents: bool) -> Outcome {
-    let mut link = context.link()?;
-    let (directory, _) = operations::split(path)?;
-    if parents {
-        let mut above = String::new();
-        for name in directory.split('/').filter(|name| !matches!(*name, "" | ".")) {
-            above = format!("{above}/{name}");
-            operations::create_directory(&mut link, &above)?;
-        }
-    }
-    let created = volumes::create(&mut link, path, size.bytes()).map_err(|error| match error.status() {
+pub(super) fn with_advice_on_parents(error: admin::Error) -> String {
+    match error.status() {
         Some(wire::Status::NotFound) => format!("{error}. With --parents, missing directories are created"),
         _ => error.to_string(),
-    })?;
+    }
+}
+
+fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, parents: bool) -> Outcome {
+    let mut link = context.link()?;
+    if parents {
+        operations::create_parents(&mut link, path)?;
+    }
+    let created = volumes::create(&mut link, path, size.bytes()).map_err(with_advice_on_parents)?;
     let how = if created.is_new { "was created" } else { "exists already" };
     let facts = json!({ "path": path, "size_bytes": size.bytes(), "created": created.is_new });
     context.tell(facts, &format!("Volume {path} {how}, with {}.", size_text(size.bytes())))

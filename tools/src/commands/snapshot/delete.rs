@@ -1,0 +1,123 @@
+//! `snapshot delete`.
+
+use super::selection::Selection;
+use super::{Existing, at, change};
+use crate::operations::snapshots::{self, Snapshot};
+use crate::{Context, Outcome, confirm, is_asking};
+use indicatif::ProgressBar;
+use serde::Serialize;
+use serde_json::json;
+use shards::{plural, plural_as};
+use wire::mds_api::ListedSnapshot;
+
+/// So many are named before the question.
+const NAMED_IN_QUESTION: usize = 10;
+
+#[derive(clap::Args)]
+pub struct Delete {
+    #[command(flatten)]
+    pub(super) existing: Existing,
+    #[command(flatten)]
+    selection: Selection,
+    /// Only show what would be deleted.
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct Deleted<'a> {
+    path: &'a str,
+    snapshots: Vec<Snapshot>,
+    dry_run: bool,
+}
+
+impl Delete {
+    pub fn split_names(&mut self) -> Outcome {
+        match (&self.selection.pattern, &self.existing.typed_name) {
+            (Some(_), Some(name)) => {
+                Err(format!("'{name}' follows --match: specify one pattern, in quotation marks"))
+            }
+            (Some(_), None) => Ok(()),
+            (None, _) => self.existing.split_names().map_err(|why| format!("{why}, or --match PATTERN")),
+        }
+    }
+}
+
+pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delete) -> Outcome {
+    let path = &existing.of.path;
+    let name = selection.pattern.is_none().then_some(existing.name.as_str());
+    if let Some(name) = name {
+        existing.check_unambiguous(context)?;
+        if name.contains(['*', '?']) {
+            return Err(format!("{path} has no snapshot '{name}': a pattern follows --match"));
+        }
+        if !selection.recursive && !dry_run {
+            confirm(existing.yes, &format!("Delete snapshot {}?", at(path, name)))?;
+            change(context, path, name, snapshots::delete)?;
+            let sentence = format!("Snapshot {} was deleted.", at(path, name));
+            return context.tell(json!({ "path": path, "name": name }), &sentence);
+        }
+    }
+    let found = selection.find(&mut context.link()?, path, name)?;
+    let (done, failure) = match *dry_run || found.is_empty() {
+        true => (found.iter().collect(), None),
+        false => {
+            ask(&found, existing.yes)?;
+            delete_each(context, &found)?
+        }
+    };
+    if context.json {
+        let snapshots = done.iter().map(|listed| Snapshot::new(&listed.path, &listed.info)).collect();
+        crate::print_json(&Deleted { path, snapshots, dry_run: *dry_run })?;
+    } else if found.is_empty() {
+        println!("{}", selection.none_at(path));
+    } else if *dry_run {
+        found.iter().for_each(|listed| println!("{}", at(&listed.path, &listed.info.name)));
+        println!("Dry run: {} would be deleted.", plural(found.len(), "snapshot"));
+    } else {
+        println!("{} deleted.", plural_as(done.len(), "snapshot was", "snapshots were"));
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+fn ask(all: &[ListedSnapshot], yes: bool) -> Outcome {
+    if is_asking(yes) {
+        all.iter()
+            .take(NAMED_IN_QUESTION)
+            .for_each(|listed| eprintln!("{}", at(&listed.path, &listed.info.name)));
+        if all.len() > NAMED_IN_QUESTION {
+            eprintln!("and {} more, which --dry-run lists", all.len() - NAMED_IN_QUESTION);
+        }
+    }
+    confirm(yes, &format!("Delete {}?", plural(all.len(), "snapshot")))
+}
+
+/// Returns those that it has deleted, and why some are left. A refusal of one does not spare the others; an outage does.
+fn delete_each<'a>(
+    context: &Context,
+    all: &'a [ListedSnapshot],
+) -> Outcome<(Vec<&'a ListedSnapshot>, Option<String>)> {
+    let mut link = context.link()?;
+    let bar = ProgressBar::new(all.len() as u64);
+    let mut deleted = Vec::new();
+    let mut refused = 0;
+    let mut outage = None;
+    for listed in all {
+        match snapshots::delete_listed(&mut link, listed.owner, &listed.info) {
+            Ok(is_deleted) => deleted.extend(is_deleted.then_some(listed)),
+            Err(error) if error.status().is_some() => {
+                bar.suspend(|| eprintln!("pstorage: {}: {error}", at(&listed.path, &listed.info.name)));
+                refused += 1;
+            }
+            Err(error) => {
+                outage = Some(format!("repeat the command for the rest: {error}"));
+                break;
+            }
+        }
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    let refusals = (refused > 0)
+        .then(|| format!("{} not deleted", plural_as(refused, "snapshot was", "snapshots were")));
+    Ok((deleted, outage.or(refusals)))
+}

@@ -1,0 +1,68 @@
+//! `volume delete`.
+
+use crate::mds_link::MdsLink;
+use crate::operations::deletion::Deletion;
+use crate::operations::listing::Volume;
+use crate::operations::snapshots::Snapshot;
+use crate::operations::volumes;
+use crate::{Context, Outcome, Paths, confirm, is_asking};
+use serde_json::json;
+use shards::{plural, plural_as};
+
+#[derive(clap::Args)]
+pub struct Delete {
+    #[command(flatten)]
+    pub paths: Paths,
+    /// The volume: on a mount, or its path inside the cluster.
+    pub path: String,
+    /// Also delete its snapshots and its snapshot-schedule, and those snapshots of its directory that hold no other file.
+    #[arg(long)]
+    with_snapshots: bool,
+    /// Do not ask. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    yes: bool,
+}
+
+pub fn delete(context: &Context, Delete { path, with_snapshots, yes, .. }: &Delete) -> Outcome {
+    let mut link = context.link()?;
+    let (volume, deleted) = match with_snapshots {
+        true => delete_with_snapshots(&mut link, path, *yes)?,
+        false => (delete_alone(&mut link, path, *yes)?, Vec::new()),
+    };
+    let mut sentence = match deleted.len() {
+        0 => format!("{path} was deleted."),
+        count => format!("{path} was deleted, with {}.", plural(count, "snapshot")),
+    };
+    let of_directory = deleted.iter().filter(|snapshot| snapshot.path != volume.path).count();
+    let left = (volume.directory_snapshots as usize).saturating_sub(of_directory);
+    if left > 0 {
+        let keep = plural_as(
+            left,
+            "snapshot of a directory above it keeps",
+            "snapshots of directories above it keep",
+        );
+        sentence += &format!(" {keep} its data: see 'pstorage snapshot list'.");
+    }
+    context
+        .tell(json!({ "path": path, "deleted_snapshots": deleted, "directory_snapshots": left }), &sentence)
+}
+
+fn delete_alone(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<Volume> {
+    confirm(yes, &format!("Delete {path} with all its data?"))?;
+    volumes::delete(link, path).map_err(|error| match error {
+        admin::Error::HasSnapshots { .. } => format!("{error}, or add --with-snapshots"),
+        error => error.into(),
+    })
+}
+
+fn delete_with_snapshots(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<(Volume, Vec<Snapshot>)> {
+    let mut deletion = Deletion::check(link, path)?;
+    if is_asking(yes) {
+        let snapshots = plural(deletion.snapshot_count(link)?, "snapshot");
+        confirm(yes, &format!("Delete {path} with all its data, and {snapshots}?"))?;
+        // The answer may have taken long enough for a guest to start.
+        deletion = Deletion::check(link, path)?;
+    }
+    let deleted = deletion.run(link)?;
+    Ok((deletion.volume, deleted))
+}
