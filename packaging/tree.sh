@@ -109,6 +109,7 @@ gzip -9n "$tree/$doc/changelog"
     put 644 "$top/docs/$page" "$doc/$page"
 done
 put 644 "$here/grafana/pstorage.json" "$doc/grafana/pstorage.json"
+put 644 "$here/grafana/pstorage-volume.json" "$doc/grafana/pstorage-volume.json"
 put 644 "$top/docs/openapi.json" "$doc/openapi.json"
 put 644 "$here/prometheus/pstorage.rules.yml" "$doc/prometheus/pstorage.rules.yml"
 for example in "$here"/examples/*; do

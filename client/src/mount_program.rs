@@ -292,7 +292,8 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
             .inspect_err(|_| shards::fuse::detach(&dir))
             .map_err(explained)?
     };
-    serving::serve_metrics(door, &args.cluster, &dir, &client.cluster);
+    serving::export_metrics(&client, &args.cluster, &dir);
+    client.exporter.open(door);
     tracing::info!(dir = %dir.display(), cluster = args.cluster, writeback = extras.writes_back, "mounted");
     if args.daemon {
         supervisor::detach(false);

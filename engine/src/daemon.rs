@@ -122,6 +122,7 @@ fn run(args: &Args) -> Result<(), String> {
     });
     let mut caches = memory.caches_of(&control);
     let mut mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
+    let exporter = metrics::Exporter::start();
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
         let config = CsShardConfig {
@@ -138,9 +139,10 @@ fn run(args: &Args) -> Result<(), String> {
         let disk_time = disk_time.clone();
         // Only the first shard writes the file.
         let mds_list = std::mem::take(&mut mds_list);
+        let exporter = exporter.clone();
         let make = move || {
             core.into_iter().for_each(cores::pin);
-            CsShard::new(config).sharing(disk_time).with_mds_list(mds_list)
+            CsShard::new(config).sharing(disk_time).with_mds_list(mds_list).with_exporter(exporter)
         };
         // The shards compare their timestamps in `DiskTime`.
         let thread = match running.first() {
@@ -154,11 +156,10 @@ fn run(args: &Args) -> Result<(), String> {
     let report = move |drives| first.send(ShardMessage::Drives(Box::new(drives)));
     crate::drives::watch(&args.dir, control.journal_dir.as_deref(), report)
         .map_err(|e| format!("starting a thread: {e}"))?;
-    if let Some(door) = door {
-        let labels = vec![("cluster", control.cluster.clone()), ("cs", control.id.to_string())];
-        let shards = mailboxes.clone();
-        door.open(labels, Box::new(move |timeout| look(&shards, timeout)));
-    }
+    let labels = vec![("cluster", control.cluster.clone()), ("cs", control.id.to_string())];
+    let scraped = mailboxes.clone();
+    exporter.set_source(labels, Box::new(move |timeout| look(&scraped, timeout)));
+    exporter.open(door);
     ServiceManager::at_termination(move || mailboxes.iter().for_each(|m| m.shutdown()));
     // If a shard fails, the whole server stops: the cluster then notices it and uses other replicas.
     let mut manager = ServiceManager::of_this_process();

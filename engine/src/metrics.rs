@@ -11,6 +11,7 @@ use wire::cs_api::{LatencyStat, Load, Space};
 pub struct ShardFigures {
     pub shard: ShardIndex,
     pub load: Load,
+    pub replica_write_bytes: u64,
     pub active_primaries: u64,
     pub space: Space,
     pub maps: MapStat,
@@ -37,6 +38,8 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.counter("cs_writes", "Writes of clients, as primary", of, load.writes);
     f.counter("cs_read_bytes", "Bytes that clients read", of, load.read_bytes);
     f.counter("cs_written_bytes", "Bytes that clients wrote, as primary", of, load.write_bytes);
+    let as_secondary = figures.replica_write_bytes;
+    f.counter("cs_replica_written_bytes", "Bytes that clients wrote, as secondary", of, as_secondary);
     latency(
         ["cs_io_recent", "cs_io_mean_seconds", "cs_io_max_seconds"],
         [

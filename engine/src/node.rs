@@ -220,6 +220,7 @@ pub struct CsShard {
     relays: relay::Relays,
     progress: progress::Progress,
     losses: losses::LossWatch,
+    exporter: ::metrics::Exporter,
     session: Session,
     /// When to try again to save a renewed certificate.
     renew_at: Timestamp,
@@ -265,6 +266,7 @@ impl CsShard {
             ),
             progress: progress::Progress::new(&config),
             losses: losses::LossWatch::default(),
+            exporter: Default::default(),
             config,
             store: None,
             replication,
@@ -299,6 +301,12 @@ impl CsShard {
     /// Keeps this host's list of metadata servers current.
     pub fn with_mds_list(mut self, writer: discovery::mds_list::Writer) -> CsShard {
         self.session.keep_list(writer);
+        self
+    }
+
+    /// Serves the server's metrics when the master says so.
+    pub fn with_exporter(mut self, exporter: ::metrics::Exporter) -> CsShard {
+        self.exporter = exporter;
         self
     }
 
@@ -770,6 +778,7 @@ impl CsShard {
         request(ShardFigures {
             shard: self.config.shard,
             load: load(&self.replication, &self.scrub, store, &mut self.disk_waits, io.now()),
+            replica_write_bytes: self.replication.stats.replica_write_bytes,
             active_primaries: self.replication.active_primaries() as u64,
             space: space(store, io),
             maps: store.map_stat(),

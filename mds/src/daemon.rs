@@ -4,7 +4,7 @@
 //! [`crate::MdsNode`] on one io_uring thread.
 
 use crate::control::{self, MdsControl};
-use crate::{MdsConfig, MdsNode};
+use crate::{MdsConfig, MdsNode, MetricsRequest};
 use clap::Parser;
 use discovery::mdns::{Card, Published};
 use nix::fcntl::Flock;
@@ -99,16 +99,22 @@ fn run(args: &Args) -> Result<(), String> {
     config.cpu_time = shards::host::cpu_time;
     shards::closer::start();
     config.mds_list = discovery::mds_list::Writer::start(&args.etc, &control.cluster);
+    let exporter = metrics::Exporter::start();
+    config.exporter = exporter.clone();
     let shard =
         ring::spawn(ring, move || MdsNode::new(config)).map_err(|e| format!("starting a thread: {e}"))?;
     let mut published = if args.no_mdns { None } else { publish(&control) };
     let mailbox = shard.mailbox();
-    let ask = move |done: SyncSender<_>| mailbox.send(Box::new(move |figures| drop(done.send(figures))));
-    if let Some(door) = door {
-        let labels = vec![("cluster", control.cluster.clone()), ("mds", control.id.to_string())];
-        let ask = ask.clone();
-        door.open(labels, Box::new(move |timeout| metrics::asking(timeout, &ask)));
-    }
+    let ask = move |done: SyncSender<_>| mailbox.send(MetricsRequest::Figures(done));
+    let labels = vec![("cluster", control.cluster.clone()), ("mds", control.id.to_string())];
+    let scrape = ask.clone();
+    exporter.set_source(labels, Box::new(move |timeout| metrics::asking(timeout, &scrape)));
+    let mailbox = shard.mailbox();
+    exporter.set_discovery(move |timeout| {
+        let known = metrics::asking(timeout, |done| mailbox.send(MetricsRequest::Targets(done)));
+        known.unwrap_or(metrics::Discovery::NotKnown)
+    });
+    exporter.open(door);
     let mailbox = shard.mailbox();
     ServiceManager::at_termination(move || mailbox.shutdown());
     let mut manager = ServiceManager::of_this_process();

@@ -22,5 +22,5 @@ pub mod state;
 
 pub use crate::raft::snapshot as snapshot_file;
 pub use master::chunks::placement;
-pub use node::{FiguresRequest, MdsConfig, MdsNode};
+pub use node::{MdsConfig, MdsNode, MetricsRequest};
 pub use report::{copy_time, epoch_text};

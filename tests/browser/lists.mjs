@@ -16,7 +16,7 @@ const complaints = [];
 page.on('pageerror', (error) => complaints.push(String(error)));
 page.on('dialog', (dialog) => complaints.push(`dialog: ${dialog.message()}`));
 page.on('console', (message) => message.type() === 'error' && complaints.push(message.text()));
-page.on('request', (request) => /^(|app\.js|lists\.js|style\.css|api\/.*)$/.test(request.url().replace(url, '')) || complaints.push(request.url()));
+page.on('request', (request) => /^(|app\.js|lists\.js|volume\.js|style\.css|api\/.*)$/.test(request.url().replace(url, '')) || complaints.push(request.url()));
 
 /** @type {(selector: string, text: string) => Promise<void>} */
 const shows = (selector, text) => page.locator(selector, { hasText: text }).first().waitFor();
@@ -25,7 +25,7 @@ const names = () => page.locator('#list-rows tbody td:first-child').allTextConte
 /** @type {(name: string) => Promise<void>} */
 const click = (name) => page.getByRole('button', { name, exact: true }).click();
 /** @type {(name: string) => Promise<void>} */
-const open = (name) => page.getByRole('link', { name }).click();
+const open = (name) => page.getByRole('link', { name, exact: true }).click();
 /** @type {(name: string) => boolean} */
 const kill = (name) => process.kill(Number(readFileSync(`${dir}/run/${name}.pid`, 'utf8')), 'SIGKILL');
 
@@ -40,7 +40,7 @@ try {
   for (let number = 1; number <= 20; number++) {
     await shows('#list-pager', `page ${number} of 20`);
     (await names()).forEach((name) => all.add(name));
-    assert.equal(await page.locator('#list-rows td :not(span, b)').count(), 0, 'a name has become an element');
+    assert.equal(await page.locator('#list-rows td :not(span, b, a[href^="#volume?"])').count(), 0, 'a name has become an element');
     if (number < 20) await click('next');
   }
   assert.equal(all.size, 2000);
@@ -51,6 +51,10 @@ try {
     await page.fill('#list-find', name);
     await page.waitForFunction((wanted) => document.querySelector('#list-rows tbody td')?.textContent === wanted, name);
     await shows('#list-pager', '1 of 2,000');
+    await open(name);
+    await shows('#volume', 'used of 20.0 GB');
+    assert.equal(await page.locator('#volume .path').textContent(), name);
+    await page.goBack();
   }
   await page.reload();
   await shows('#list-pager', '1 of 2,000');

@@ -107,6 +107,11 @@ pub enum CsRequest {
     Counts(Box<crate::space::CountReport>),
     /// Level 9. A sample of what this shard has sent to other hosts in the last seconds. Not answered.
     Losses(Vec<crate::progress::PeerLoss>),
+    /// Level 9. The answer to [`CsCommand::ServeMetrics`], if the server has found a port. Not answered.
+    MetricsPort(u16),
+    /// Level 9. The answer to [`CsCommand::ReportReplicaWrites`]: what clients have written to this shard through the
+    /// primaries on other servers, since its start. Not answered.
+    ReplicaWrites { bytes: u64 },
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
@@ -409,6 +414,10 @@ pub enum CsCommand {
     },
     /// Level 9. The master has queries for this shard, which it gets in the answer to a [`CsRequest::Counts`].
     ReportCounts,
+    /// Level 9. To the first shard: serve metrics at the first free port from this address on, or no longer.
+    ServeMetrics(Option<Box<SocketAddr>>),
+    /// Level 9.
+    ReportReplicaWrites,
 }
 
 /// All that some log entries mean for one shard's forks and new chunks.

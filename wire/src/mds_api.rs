@@ -849,6 +849,9 @@ pub enum ClientNote {
     Neighbours {
         servers: Vec<CsId>,
     },
+    /// Level 9. Serve metrics at the first free port from this address on, or no longer. A client that has found a port
+    /// answers with [`HostRequest::MetricsPort`].
+    ServeMetrics(Option<Box<SocketAddr>>),
 }
 
 /// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has

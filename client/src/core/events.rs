@@ -167,6 +167,7 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::LeadsMoved { file, maps } => maps::leads_moved(cx, file, maps),
         ClientNote::Outdated { cs } => cx.lanes.give_up_overdue(cx.io, cs),
         ClientNote::Neighbours { servers } => cx.lanes.set_neighbours(cx.io, servers),
+        ClientNote::ServeMetrics(first) => cx.session.serve_metrics(cx.io, first.map(|first| *first)),
         ClientNote::RecallLocks { file } => {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);

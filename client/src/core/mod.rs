@@ -193,6 +193,12 @@ impl ClientCore {
         self.in_room(&crate::setup::room_of_host(etc))
     }
 
+    /// Has this exporter serve metrics while the cluster's setting `net.metrics.port` says so.
+    pub fn with_exporter(mut self, exporter: ::metrics::Exporter) -> Self {
+        self.session.set_exporter(exporter);
+        self
+    }
+
     /// Prefers the chunk servers of this room. Without one, it is the room of the chunk servers on this host.
     pub fn in_room(mut self, room: &str) -> Self {
         self.session.set_room(room);

@@ -31,6 +31,7 @@ const END_WRITEBACK_WITHIN: Duration = Duration::from_secs(75);
 pub(super) struct Client {
     pub cluster: Cluster,
     pub ledger: Arc<Ledger>,
+    pub exporter: metrics::Exporter,
     lost_files: Receiver<FileId>,
 }
 
@@ -147,12 +148,13 @@ fn take_over(
     let session = session.inspect_err(|_| {
         std::mem::forget(cluster.clone()); // Closing it would end the session, which the next process needs.
     })?;
-    let name = args.cluster.clone();
+    export_metrics(&client, &args.cluster, &dir);
+    let exporter = client.exporter.clone();
     std::thread::spawn(move || {
         // A predecessor that the kernel has not let go of yet still has the port.
         for _ in 0..60 {
             match metrics.listen() {
-                Ok(door) => return serve_metrics(door, &name, &dir, &cluster),
+                Ok(door) => return exporter.open(door),
                 Err(error) => tracing::warn!(%error, "metrics_not_served"),
             }
             std::thread::sleep(Duration::from_secs(1));
@@ -193,11 +195,14 @@ pub(super) fn connect(
     let keyring = crate::keys::Keyring::on_host(etc, &config.cluster);
     let etc = etc.to_path_buf();
     let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
+    let exporter = metrics::Exporter::start();
+    let of_core = exporter.clone();
     let cluster = Cluster::connect_with(config.clone(), move |core| {
+        let core = core.with_exporter(of_core);
         let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
         core.with_handover(hands_over).with_keys(keyring).with_mds_list(&etc).with_ledger(kept)
     });
-    Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, lost_files })
+    Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, exporter, lost_files })
 }
 
 /// Gives the supervisor what a successor needs. `cache`: the locked file of the read cache.
@@ -230,14 +235,14 @@ pub(super) fn start(
     Ok(session)
 }
 
-pub(super) fn serve_metrics(door: Option<metrics::Door>, name: &str, dir: &Path, cluster: &Cluster) {
-    let Some(door) = door else { return };
+pub(super) fn export_metrics(client: &Client, name: &str, dir: &Path) {
     let labels = vec![("cluster", name.to_string()), ("mount", dir.display().to_string())];
-    let client = cluster.clone();
+    let cluster = client.cluster.clone();
     let ask = move |done: SyncSender<_>| {
-        client.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
+        cluster.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
     };
-    door.open(labels, Box::new(move |timeout| Some(crate::figures(&metrics::asking(timeout, &ask)?.ok()?))));
+    let source = move |timeout| Some(crate::figures(&metrics::asking(timeout, &ask)?.ok()?));
+    client.exporter.set_source(labels, Box::new(source));
 }
 
 /// Serves until the cluster is unmounted, or exits after a handover.

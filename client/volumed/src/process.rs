@@ -119,7 +119,8 @@ fn run(
     termination.defer();
     control::serve(UnixListener::from(OwnedFd::from(commands)), table.clone())?;
     recorder.start(table.clone(), host.clone())?;
-    reporter.start(table.clone(), host.clone(), &arguments, door)?;
+    let exporter = metrics::Exporter::start();
+    reporter.start(table.clone(), host.clone(), &arguments, exporter.clone(), door)?;
     link.say("serving", &name);
     ServiceManager::of_this_process().look(&[]);
     tracing::info!(
@@ -146,7 +147,7 @@ fn run(
     })?;
     let (connecting, disks) = (host.clone(), table.clone());
     spawn("connect", move || {
-        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, &disks, events) {
+        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, &disks, events, exporter) {
             eprintln!("{PROGRAM}: {why}");
             link.say("failed", &why.to_string());
             std::process::exit(if is_first { 1 } else { supervisor::TRY_AGAIN.into() });
@@ -204,6 +205,7 @@ fn connect(
     host: &Host,
     table: &Table,
     events: super::report::Events,
+    exporter: metrics::Exporter,
 ) -> Result {
     let mut config = match adoption::servers(&ledger) {
         // Discovery can take seconds, and the predecessor knew the servers.
@@ -216,7 +218,7 @@ fn connect(
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
     let etc = arguments.etc.clone();
     let prepare = move |core: client::ClientCore| {
-        let core = core.with_keys(keyring).with_mds_list(&etc).awaiting_handovers();
+        let core = core.with_keys(keyring).with_mds_list(&etc).with_exporter(exporter).awaiting_handovers();
         core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare)?;

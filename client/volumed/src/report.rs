@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::program::Arguments;
 use client::core::OnVolumeCounts;
 use client::{Call, ClientError, VolumeCounts};
-use metrics::{Door, Figures, Histogram};
+use metrics::{Door, Exporter, Figures, Histogram};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -116,11 +116,13 @@ impl Reporter {
         table: Arc<Table>,
         host: Arc<Host>,
         arguments: &Arguments,
+        exporter: Exporter,
         door: Option<Door>,
     ) -> Result {
         let (options, labels) = (arguments.metrics, vec![("cluster", arguments.cluster.clone())]);
         let (disks, client, histories) = (table.clone(), host.clone(), self.histories.clone());
         let source = Box::new(move |timeout| figures(&disks, &client, &histories, timeout));
+        exporter.set_source(labels, source);
         spawn("metrics", move || {
             let listen = |attempt: usize| {
                 std::thread::sleep(Duration::from_millis(100) * attempt.min(10) as u32);
@@ -131,9 +133,7 @@ impl Reporter {
                     })
                     .ok()
             };
-            if let Some(door) = door.or_else(|| (0..).find_map(listen).flatten()) {
-                door.open(labels, source);
-            }
+            exporter.open(door.or_else(|| (0..).find_map(listen).flatten()));
         })?;
         let access = admin::Access { cluster: arguments.cluster.clone(), etc: arguments.etc.clone() };
         Watch::start(table.clone(), host.clone(), access)?;

@@ -111,6 +111,16 @@ impl CsShard {
                 Ok(CsCommand::Probe(probe)) => self.probe(io, &probe),
                 Ok(CsCommand::ReportAll) => self.report_anew(),
                 Ok(CsCommand::ReportCounts) => self.count_reports.note_wanted(),
+                Ok(CsCommand::ServeMetrics(first)) => {
+                    let program = ::metrics::Program::Cs(self.config.cs.0);
+                    if let Some(port) = self.exporter.listen(program, first.map(|first| *first)) {
+                        self.session.send(io, 0, &CsRequest::MetricsPort(port));
+                    }
+                }
+                Ok(CsCommand::ReportReplicaWrites) => {
+                    let bytes = self.replication.stats.replica_write_bytes;
+                    self.session.send(io, 0, &CsRequest::ReplicaWrites { bytes });
+                }
                 Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
                 Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),
                 Ok(CsCommand::TakeInventory { first_lease }) => {

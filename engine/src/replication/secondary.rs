@@ -263,6 +263,9 @@ fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forw
     }
     let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
     if head.kind == Kind::Forward {
+        if is_of_client {
+            cx.stats.replica_write_bytes += u64::from(length_bytes);
+        }
         // A backfill must replace an unreadable map page, or it would never end.
         let is_thaw = head.epoch.may_have_base() && !head.has(flags::PARTIAL);
         let is_copy = !is_of_client && !is_backfill && !is_thaw;

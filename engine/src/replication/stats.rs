@@ -45,6 +45,8 @@ pub struct Stats {
     pub writes: u64,
     pub read_bytes: u64,
     pub write_bytes: u64,
+    /// What clients have written here through the primaries on other servers.
+    pub replica_write_bytes: u64,
     /// As primary: learners that were sent only what they lacked, those that were copied whole, and the bytes of each.
     pub catch_ups: u64,
     pub catch_up_bytes: u64,

@@ -382,7 +382,7 @@ fn command(conn: ConnId, command: ArchiveCommand, io: &mut dyn Io) {
 }
 
 impl Node for Fetcher {
-    type Message = crate::FiguresRequest;
+    type Message = crate::MetricsRequest;
 
     fn handle(&mut self, event: Event<Self::Message>, io: &mut dyn Io) {
         match event {

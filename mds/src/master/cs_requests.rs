@@ -128,6 +128,8 @@ impl Master {
                     false => cx.reply_cs(asker, &CsReply::Done),
                 }
             }
+            CsRequest::MetricsPort(port) => self.targets.server_reports(cs, port, &self.registry, cx.state),
+            CsRequest::ReplicaWrites { bytes } => self.replica_writes.report((cs, shard), bytes, cx.now()),
             CsRequest::FenceKnown { fence } => self.fencing.confirm(asker.conn, fence),
             CsRequest::Drives(report) => super::servers::drives::on_report(asker, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
@@ -243,6 +245,7 @@ impl Master {
         let revoked = cx.state.leases().revoked();
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
+        self.targets.tell_server(r.cs, r.shard, &self.registry, cx);
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
         super::chunks::salvage::fence(asker.conn, r.cs, &self.registry, cx);
         self.retry_for_peers(cx);

@@ -30,6 +30,8 @@ impl Master {
         self.topology.tick(self.registry.servers(cx));
         self.seating.tick(self.registry.servers(cx), cx);
         self.keep_silence_timeout(cx);
+        self.targets.tick(&self.registry, cx);
+        self.replica_writes.tick(cx);
         self.progress.tick(&mut self.registry, &self.sessions, cx);
         self.announce_exclusions(cx);
         for (cs, change) in super::servers::links::tick(&mut self.registry, cx) {

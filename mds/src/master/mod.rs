@@ -83,6 +83,8 @@ pub struct Master {
     progress: servers::progress::ProgressWatch,
     topology: servers::topology::Topology,
     seating: servers::seating::Seating,
+    replica_writes: servers::replica_writes::ReplicaWrites,
+    targets: cluster::targets::Targets,
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
@@ -160,6 +162,12 @@ impl Master {
             schedules: &self.schedules,
             archive: &self.archive,
         }
+    }
+
+    /// The programs that serve metrics. `None` while a new master may not have heard from all of them.
+    pub fn targets(&self, cx: &Context<'_>) -> Option<Vec<::metrics::Target>> {
+        let is_complete = self.ready && self.registry.age(cx.now()) >= cluster::targets::ALL_REPORTED_AFTER;
+        is_complete.then(|| self.targets.list(&self.sessions, cx.state))
     }
 
     /// Begins to serve, once the state holds all that earlier masters committed.

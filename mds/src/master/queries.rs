@@ -89,6 +89,7 @@ impl Master {
             MdsRequest::KeepAlive { client, .. } if cx.state.leases().session_exists(*client) => {
                 leases::tell_unheard_timeout(*client, read.asker.conn, &mut self.sessions, cx);
                 self.sessions.tell_neighbours(*client, &self.topology, cx);
+                super::cluster::targets::tell_client(*client, read.asker.conn, &mut self.sessions, cx);
                 MdsReply::Alive {
                     revoked: cx.state.leases().revoked_of(*client),
                     mds: cx.mds_addrs(),

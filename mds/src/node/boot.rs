@@ -104,7 +104,7 @@ impl Boot {
     }
 
     /// True when the server can run.
-    pub fn handle(&mut self, event: Event<super::FiguresRequest>, io: &mut dyn Io) -> Result<bool, String> {
+    pub fn handle(&mut self, event: Event<super::MetricsRequest>, io: &mut dyn Io) -> Result<bool, String> {
         match event {
             Event::Disk { op: STARTS_OP, result } => {
                 result.map_err(|e| format!("writing {STARTS}: {e}"))?;

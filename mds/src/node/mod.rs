@@ -7,12 +7,16 @@ use crate::server::Server;
 pub(crate) use boot::Boot;
 use shards::{Event, Io, Node};
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use wire::LeaseId;
 use wire::auth::{Credentials, Foundation};
 
-/// A request for the server's metrics. It is dropped while the server starts.
-pub type FiguresRequest = Box<dyn FnOnce(::metrics::Figures) + Send>;
+/// What Prometheus asks of the server. It is dropped while the server starts.
+pub enum MetricsRequest {
+    Figures(SyncSender<::metrics::Figures>),
+    Targets(SyncSender<::metrics::Discovery>),
+}
 
 pub type ControlText = Arc<dyn Fn(&MdsControl) -> Result<String, String> + Send + Sync>;
 
@@ -39,6 +43,8 @@ pub struct MdsConfig {
     pub cpu_time: fn() -> Duration,
     /// Keeps this host's list of metadata servers current.
     pub mds_list: discovery::mds_list::Writer,
+    /// Serves the metrics while `net.metrics.port` is set.
+    pub exporter: ::metrics::Exporter,
     /// The name of this host, and its location (room.row.rack, or empty).
     pub host: String,
     pub location: String,
@@ -61,6 +67,7 @@ impl MdsConfig {
             memory_bytes: || 0,
             cpu_time: || Duration::ZERO,
             mds_list: Default::default(),
+            exporter: Default::default(),
             host: String::new(),
             location: String::new(),
             names_authors: true,
@@ -138,14 +145,14 @@ impl MdsNode {
 }
 
 impl Node for MdsNode {
-    type Message = FiguresRequest;
+    type Message = MetricsRequest;
 
     fn doing_since(&self, since: shards::Timestamp) -> Option<&'static str> {
         let Stage::Running(server) = &self.stage else { return Some("start") };
         server.doing_since(since)
     }
 
-    fn handle(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) {
+    fn handle(&mut self, event: Event<MetricsRequest>, io: &mut dyn Io) {
         if let Stage::New(config) = &self.stage {
             assert!(matches!(event, Event::Start), "the first event of a node is Start");
             self.stage = match Boot::start((**config).clone(), io) {

@@ -5,7 +5,7 @@
 //! file is the one step that decides: before it the directory is unchanged, and after it only `control.json` lags.
 
 use crate::control::{MdsControl, MdsPeer};
-use crate::node::{Boot, FiguresRequest, MdsConfig};
+use crate::node::{Boot, MdsConfig, MetricsRequest};
 use crate::raft::EntryType;
 use crate::raft::log::RaftStore;
 use crate::raft::snapshot::{FileWriter, HEAD_BYTES, SnapshotHead, SnapshotMeta};
@@ -203,7 +203,7 @@ impl Reader {
     }
 
     /// True at the end.
-    fn read(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) -> Result<bool, String> {
+    fn read(&mut self, event: Event<MetricsRequest>, io: &mut dyn Io) -> Result<bool, String> {
         if let Event::Start = event {
             self.boot = Some(Boot::read_only(MdsConfig::new(self.control.clone(), Credentials::Open), io)?);
         } else if let Some(boot) = &mut self.boot
@@ -218,9 +218,9 @@ impl Reader {
 }
 
 impl Node for Reader {
-    type Message = FiguresRequest;
+    type Message = MetricsRequest;
 
-    fn handle(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) {
+    fn handle(&mut self, event: Event<MetricsRequest>, io: &mut dyn Io) {
         let outcome = self.read(event, io);
         if outcome != Ok(false) {
             self.boot = None;

@@ -2,11 +2,39 @@
 //! docs/admin-guide/metrics.md explains each.
 
 use super::Server;
-use ::metrics::Figures;
+use crate::MetricsRequest;
+use crate::master::cluster::targets::address_of_mds;
+use ::metrics::{Discovery, Figures, Program};
 use shards::Io;
 
 impl Server {
-    pub(super) fn figures(&mut self, io: &mut dyn Io) -> Figures {
+    pub(super) fn follow_metrics_port(&self) {
+        self.config.exporter.listen(Program::Mds(self.me.0), address_of_mds(self.me, &self.state));
+    }
+
+    /// Whoever has asked may have stopped waiting.
+    pub(super) fn answer_prometheus(&mut self, request: MetricsRequest, io: &mut dyn Io) {
+        match request {
+            MetricsRequest::Figures(done) => drop(done.try_send(self.figures(io))),
+            MetricsRequest::Targets(done) => drop(done.try_send(self.discovery(io))),
+        }
+    }
+
+    fn discovery(&mut self, io: &mut dyn Io) -> Discovery {
+        if address_of_mds(self.me, &self.state).is_none() {
+            return Discovery::Targets(Vec::new());
+        }
+        let known = match self.lend(io) {
+            (Some(master), cx) => master.targets(&cx).map(Discovery::Targets),
+            (None, cx) => {
+                let master = cx.consensus.leader().filter(|id| *id != cx.me);
+                master.and_then(|id| address_of_mds(id, cx.state)).map(Discovery::AskMaster)
+            }
+        };
+        known.unwrap_or(Discovery::NotKnown)
+    }
+
+    fn figures(&mut self, io: &mut dyn Io) -> Figures {
         let now = io.now();
         let mut f = Figures::default();
         let is_master = self.is_ready_master();

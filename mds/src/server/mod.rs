@@ -232,7 +232,7 @@ impl Server {
     }
 
     /// An error means that the server can't go on.
-    pub fn handle(&mut self, event: Event<crate::FiguresRequest>, io: &mut dyn Io) -> Result<(), String> {
+    pub fn handle(&mut self, event: Event<crate::MetricsRequest>, io: &mut dyn Io) -> Result<(), String> {
         match event {
             Event::Accepted { conn, peer } => self.net.accepted(conn, peer, io),
             Event::Frame { conn, frame } => {
@@ -270,7 +270,7 @@ impl Server {
             }
             Event::Shutdown => self.shutdown(io),
             Event::Start | Event::Connected { .. } | Event::Timer { .. } => {}
-            Event::Message(done) => done(self.figures(io)),
+            Event::Message(request) => self.answer_prometheus(request, io),
         }
         self.pump(io)
     }
@@ -324,6 +324,7 @@ impl Server {
         let output = self.usage_file.tick(&self.state, io);
         self.send_usage(output, io);
         self.update_mds_list();
+        self.follow_metrics_port();
         self.report_clock(io);
         self.report_site(io);
     }

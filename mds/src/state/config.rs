@@ -22,6 +22,7 @@ pub const COPY_SHARE_PERCENT: &str = "mds.repl.share";
 pub const TRASH_YIELDS: &str = "mds.trash.expire_when_full";
 pub const BALANCE_MARGIN_PERCENT: &str = "mds.balance.margin";
 pub const ENCRYPT: &str = "net.encrypt";
+pub const METRICS_PORT: &str = "net.metrics.port";
 pub const SILENCE_TIMEOUT_MS: &str = "net.silence.timeout";
 pub const SCRUB_PERIOD_HOURS: &str = "cs.scrub.period";
 pub const ARCHIVE_COPIES: &str = "mds.archive.copies";
@@ -284,6 +285,15 @@ pub(super) const KEYS: &[Key] = &[
         meaning: "All connections of the cluster use TLS 1.3, and unencrypted ones are refused.",
     },
     Key {
+        name: METRICS_PORT,
+        level: FeatureLevel::L9,
+        default: 0,
+        least: 0,
+        most: 65_000,
+        unit: "TCP port, 0 = off",
+        meaning: "Servers, mounts and disk daemons serve metrics without a password, on 100 ports from this one on.",
+    },
+    Key {
         name: SILENCE_TIMEOUT_MS,
         level: FeatureLevel::L1,
         default: wire::SILENCE_TIMEOUT.as_millis() as u64,
@@ -310,7 +320,11 @@ pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
     let Some(key) = find(name) else {
         return Err(format!("there is no setting '{name}'"));
     };
-    key.setting(key.default).check(value)
+    key.setting(key.default).check(value)?;
+    if name == METRICS_PORT && value.parse().is_ok_and(|port: u16| (1..1024).contains(&port)) {
+        return Err(format!("{name}={value}: servers may not use ports below 1024; take one such as 9600"));
+    }
+    Ok(())
 }
 
 impl Key {

@@ -2,11 +2,15 @@
 //!
 //! A daemon fills new [`Figures`] for each request; nothing is kept between requests.
 
+mod discovery;
+mod exporter;
 mod figures;
 mod histogram;
 mod options;
 mod server;
 
+pub use discovery::{Discovery, MDS_PORTS, PORTS, Program, Target};
+pub use exporter::Exporter;
 pub use figures::{Figures, Labels};
 pub use histogram::Histogram;
 pub use options::{MetricsError, Options};

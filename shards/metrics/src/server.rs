@@ -1,10 +1,11 @@
-//! Answers `GET /metrics` and `GET /healthz`.
+//! Answers `GET /metrics`, `GET /healthz` and `GET /targets`.
 
+use crate::discovery::{Discovery, MEANT, Program};
 use crate::figures::{Figures, Labels};
-use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
-use web::{Answer, Limits, Request, Server};
+use web::{Answer, Limits, Request, Server, Site};
 
 /// Time limit for each step: receiving a request, getting the metrics from the daemon, sending the answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -16,14 +17,6 @@ pub type Source = Box<dyn Fn(Duration) -> Option<Figures> + Send + Sync>;
 /// A bound port, not yet answering.
 pub struct Door(pub(crate) Server);
 
-impl Door {
-    /// Answers requests on threads of its own until the process ends. `labels` are added to every metric.
-    pub fn open(self, labels: Labels, source: Source) {
-        let shop = Shop { labels, source, told: Mutex::default() };
-        self.0.open(Box::new(move |request| shop.answer(request)));
-    }
-}
-
 /// Calls `ask` with a channel for the answer, and waits for it. `ask` may drop the sender if there is no answer.
 pub fn asking<T>(timeout: Duration, ask: impl FnOnce(SyncSender<T>)) -> Option<T> {
     let (sender, answer) = sync_channel(1);
@@ -31,9 +24,13 @@ pub fn asking<T>(timeout: Duration, ask: impl FnOnce(SyncSender<T>)) -> Option<T
     answer.recv_timeout(timeout).ok()
 }
 
-struct Shop {
-    labels: Labels,
-    source: Source,
+type AskTargets = Box<dyn Fn(Duration) -> Discovery + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Shop {
+    source: OnceLock<(Labels, Source)>,
+    discovery: OnceLock<AskTargets>,
+    program: Mutex<Option<Program>>,
     /// The last answer. It is reused for requests that follow shortly.
     told: Mutex<Option<(Instant, Told)>>,
 }
@@ -45,10 +42,32 @@ type Told = Option<Result<String, std::fmt::Error>>;
 const KEPT: Duration = Duration::from_millis(200);
 
 impl Shop {
+    pub fn set_source(&self, labels: Labels, source: Source) {
+        assert!(self.source.set((labels, source)).is_ok(), "a program has one source of metrics");
+    }
+
+    pub fn set_discovery(&self, ask: AskTargets) {
+        assert!(self.discovery.set(ask).is_ok(), "a program has one list of targets");
+    }
+
+    pub fn set_program(&self, program: Program) {
+        *self.program.lock().expect("no panic under this lock") = Some(program);
+    }
+
+    pub fn site(self: Arc<Shop>) -> Site {
+        Box::new(move |request| self.answer(request))
+    }
+
+    fn is_meant(&self, request: &Request) -> bool {
+        let program = *self.program.lock().expect("no panic under this lock");
+        request.parameter(MEANT).is_none_or(|meant| program.is_some_and(|own| own.to_string() == meant))
+    }
+
     fn text(&self) -> Told {
+        let (labels, source) = self.source.get()?;
         let mut told = self.told.lock().expect("no panic under this lock");
         if told.as_ref().is_none_or(|(since, _)| since.elapsed() >= KEPT) {
-            let text = (self.source)(TIMEOUT).map(|figures| figures.with_turns().text(&self.labels));
+            let text = source(TIMEOUT).map(|figures| figures.with_turns().text(labels));
             *told = Some((Instant::now(), text));
         }
         told.as_ref().and_then(|(_, text)| text.clone())
@@ -57,6 +76,11 @@ impl Shop {
     fn answer(&self, request: &Request) -> Answer {
         let unwell = || Answer::plain(503, "the server is starting or does not respond\n");
         match request.path.as_str() {
+            _ if !self.is_meant(request) => Answer::plain(404, "another program has this port now\n"),
+            "/targets" => match self.discovery.get() {
+                Some(ask) => ask(TIMEOUT).answer(),
+                None => Answer::plain(404, "only metadata servers have /targets\n"),
+            },
             "/metrics" => match self.text() {
                 Some(Ok(text)) => Answer::new(
                     200,

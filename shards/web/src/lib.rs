@@ -8,5 +8,5 @@ mod target;
 mod tls;
 
 pub use message::{Answer, Request};
-pub use server::{Limits, Server, Site};
+pub use server::{Closer, Limits, Server, Site};
 pub use tls::{TlsError, TlsFiles};

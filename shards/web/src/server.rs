@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -64,27 +65,50 @@ impl Server {
         self.listener.local_addr()
     }
 
+    /// A value that closes the port when it is dropped.
+    pub fn closer(&self) -> io::Result<Closer> {
+        // Only a stream has `shutdown`.
+        Ok(Closer(OwnedFd::from(self.listener.try_clone()?).into()))
+    }
+
     /// Answers requests on threads of its own until the process ends.
     pub fn open(self, site: Site) {
+        std::thread::spawn(move || self.run(site));
+    }
+
+    /// Accepts connections on this thread until a [`Closer`] is dropped.
+    pub fn run(self, site: Site) {
         let shop =
             Arc::new(Shop { limits: self.limits, tls: self.tls, site, max_body_bytes: self.max_body_bytes });
-        std::thread::spawn(move || {
-            let mut served = Served { most: shop.limits.connections, all: VecDeque::new() };
-            for stream in self.listener.incoming() {
-                let Ok(stream) = stream else {
+        let mut served = Served { most: shop.limits.connections, all: VecDeque::new() };
+        for stream in self.listener.incoming() {
+            let stream = match stream {
+                Ok(stream) => stream,
+                // The socket no longer listens.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+                Err(_) => {
                     std::thread::sleep(ACCEPT_RETRY);
                     continue;
-                };
-                let Some(stream) = served.take(stream) else { continue };
-                let shop = shop.clone();
-                // If the thread can't be started, the connection is closed.
-                let _ = std::thread::Builder::new().name("web".into()).spawn(move || {
-                    if let Err(error) = shop.serve(&stream) {
-                        tracing::debug!(%error, "web_connection_failed");
-                    }
-                });
-            }
-        });
+                }
+            };
+            let Some(stream) = served.take(stream) else { continue };
+            let shop = shop.clone();
+            // If the thread can't be started, the connection is closed.
+            let _ = std::thread::Builder::new().name("web".into()).spawn(move || {
+                if let Err(error) = shop.serve(&stream) {
+                    tracing::debug!(%error, "web_connection_failed");
+                }
+            });
+        }
+    }
+}
+
+/// See [`Server::closer`]. Requests that have begun are still answered.
+pub struct Closer(TcpStream);
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both); // It fails only if the socket has stopped listening already.
     }
 }
 

@@ -62,18 +62,17 @@ impl Dashboard {
 
     /// The states of all servers in the tree.
     fn servers(&self) -> Vec<(u64, String)> {
-        fn collect(node: &Value, all: &mut Vec<(u64, String)>) {
-            let list = |name: &str| node[name].as_array().cloned().unwrap_or_default();
-            list("places").iter().for_each(|place| collect(place, all));
-            all.extend(list("cs").iter().map(|cs| {
-                (cs["cs"].as_u64().expect("a number"), cs["state"].as_str().expect("a word").into())
-            }));
-        }
-        let mut all = Vec::new();
-        collect(&self.api("/api/servers?all=1"), &mut all);
+        let state =
+            |cs: &Value| (cs["cs"].as_u64().expect("a number"), cs["state"].as_str().expect("a word").into());
+        let mut all: Vec<_> = servers_in(&self.api("/api/servers?all=1")).iter().map(state).collect();
         all.sort();
         all
     }
+}
+
+fn servers_in(place: &Value) -> Vec<Value> {
+    let list = |name: &str| place[name].as_array().cloned().unwrap_or_default();
+    list("places").iter().flat_map(servers_in).chain(list("cs")).collect()
 }
 
 #[test]
@@ -124,10 +123,34 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
     let first = samples(0)["number"][0].as_u64().expect("a number");
     assert_eq!(samples(first)["number"][0], first + 1);
 
+    // One chunk has one primary, but all three servers write it.
+    wait_until("the writes of all replicas", TIMEOUT, || {
+        let file = fs::File::options().write(true).open(c.mnt("f")).unwrap();
+        (&file).write_all(&[8; 64 << 10]).and_then(|()| file.sync_all()).unwrap();
+        let all = servers_in(&d.api("/api/servers?all=1"));
+        all.iter().filter(|cs| cs["write_bytes_per_s"] != 0).count() == 3
+    });
+
     // The other pages.
     let first_row = |list: &str| d.api(&format!("/api/{list}"))["rows"][0].take();
     wait_until("the volume", TIMEOUT, || first_row("volumes")["size_bytes"] == 3 << 20);
     wait_until("the drive", TIMEOUT, || first_row("drives")["dir"] == c.dir.path("cs1").as_str());
+    c.admin(&["volume", "create", "/a b+c", "1M"]);
+    c.admin(&["snapshot", "create", "/a b+c", "first"]);
+    let page = |query: &str| d.api(&format!("/api/volume?path=%2Fa%20b%2Bc{query}"));
+    wait_until("the volume's page", TIMEOUT, || page("")["volume"]["snapshot_list"][0]["name"] == "first");
+    // A history is kept for a while, so each try asks for another period.
+    let mut days = (1..=30).cycle();
+    wait_until("its history", 2 * TIMEOUT, || {
+        page(&format!("&days={}", days.next().unwrap()))["records"][0]["size_bytes"] == 1 << 20
+    });
+    c.admin(&["snapshot", "delete", "/a b+c", "first"]);
+    c.admin(&["volume", "delete", "/a b+c"]);
+    wait_until("who has deleted it", TIMEOUT, || {
+        let told = page("");
+        told["volume"].is_null()
+            && told["audit"][0]["what"].as_str().is_some_and(|what| what.contains("delete"))
+    });
     for list in ["/api/mirrors", "/api/targets"] {
         wait_until("an empty list", TIMEOUT, || d.api(list)["all"] == 0);
     }

@@ -4,6 +4,7 @@ use crate::common::{
     Cluster, Running, at_most, free_ports, pattern, programs, read, run, wait_until, write_synced,
 };
 use crate::read_cache::Mount;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read, Write};
@@ -135,6 +136,11 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
         let of_both = moved(1, name, "cs=\"1\"") + moved(2, name, "cs=\"2\"");
         assert!(of_both >= size, "{name}: {after:#?}");
     }
+    let of_both = |name| moved(1, name, "") + moved(2, name, "");
+    assert_eq!(
+        of_both("pstorage_cs_replica_written_bytes_total"),
+        of_both("pstorage_cs_written_bytes_total")
+    );
     assert!(moved(0, "pstorage_mds_requests_total", "from=\"client\"") >= 1.0, "{after:#?}");
     // Heartbeats are too slow for this test: these requests are from the start of the four shards.
     assert!(sum(&after[0], "pstorage_mds_requests_total", "from=\"cs\"") >= 4.0, "{after:#?}");
@@ -189,10 +195,13 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     let listed: BTreeSet<String> = rows.iter().map(|row| format!("pstorage_{row}")).collect();
     assert_eq!(rows.len(), listed.len(), "a metric stands in the guide twice");
     assert_eq!(listed, told, "left: the guide, right: the daemons");
-    let dashboard: serde_json::Value =
-        serde_json::from_str(&repository("packaging/grafana/pstorage.json")).unwrap();
-    let shown: BTreeSet<String> = names_in(&dashboard.to_string()).iter().map(|name| name_of(name)).collect();
-    assert!(shown.len() > 20 && shown.is_subset(&told), "{:?}", shown.difference(&told));
+    for (file, least) in [("pstorage.json", 20), ("pstorage-volume.json", 10)] {
+        let dashboard: Value =
+            serde_json::from_str(&repository(&format!("packaging/grafana/{file}"))).unwrap();
+        let shown: BTreeSet<String> =
+            names_in(&dashboard.to_string()).iter().map(|name| name_of(name)).collect();
+        assert!(shown.len() > least && shown.is_subset(&told), "{file}: {:?}", shown.difference(&told));
+    }
     let in_rules = names_in(&repository("packaging/prometheus/pstorage.rules.yml"));
     assert!(in_rules.len() == 5 && in_rules.is_subset(&told), "{in_rules:?}");
     // The labels that the rules select by. The unit tests of the crate `health` check their values.
@@ -208,6 +217,91 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     c.kill("cs2");
     wait_until("the condition is raised", TIMEOUT, || is_down() == 1.0);
     assert_eq!(sum(&scrape(mds), "pstorage_cluster_health", "state=\"degraded\""), 1.0);
+}
+
+/// The targets by the last part of their `instance`, with their addresses and paths. Follows a redirect, as Prometheus does.
+fn discover(mds: SocketAddr) -> Option<BTreeMap<String, (SocketAddr, String)>> {
+    let mut answer = get(mds, "/targets").ok()?;
+    if let Some(master) = answer.lines().find_map(|line| line.strip_prefix("Location: http://")) {
+        assert!(answer.starts_with("HTTP/1.1 307 "), "{answer}");
+        answer = get(master.strip_suffix("/targets").unwrap().parse().unwrap(), "/targets").ok()?;
+    }
+    let (head, body) = answer.split_once("\r\n\r\n").filter(|_| answer.starts_with("HTTP/1.1 200 "))?;
+    assert!(head.contains("Content-Type: application/json"), "{head}");
+    let target = |group: &Value| {
+        let label = |name: &str| group["labels"][name].as_str().unwrap();
+        let name = label("instance").rsplit('/').next().unwrap().to_string();
+        let addr = group["targets"][0].as_str().unwrap().parse().unwrap();
+        (name, (addr, format!("/metrics?of={}", label("__param_of"))))
+    };
+    Some(serde_json::from_str::<Vec<Value>>(body).unwrap().iter().map(target).collect())
+}
+
+fn is_up((addr, path): &(SocketAddr, String)) -> bool {
+    get(*addr, path).is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("# EOF\n"))
+}
+
+#[test]
+fn one_setting_has_all_programs_serve_metrics_and_any_metadata_server_lists_them() {
+    // Below the ports of `free_ports`, which other tests take meanwhile.
+    let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+    let is_closed = |first: u16| (first..first + 100).all(|port| TcpStream::connect(at(port)).is_err());
+    let c = Cluster::new("metrics-setting");
+    c.up_with(&["--mds", "3", "--cs", "2", "--shards", "2", "--replicas", "2:1", "--capacity", "512M"]);
+    let dir = c.dir.path("volumed");
+    let _daemon =
+        Running::start("pstorage-volumed", &["-c", "local", "--etc", &c.dir.path("etc"), "-r", &dir]);
+    assert!(c.admin(&["get-config"]).contains("net.metrics.port=0") && is_closed(8600));
+    c.try_admin(&["set-config", "net.metrics.port=80"]).refused(&["below 1024"]);
+    c.try_admin(&["set-config", "net.metrics.port=65500"]).refused(&["65000"]);
+
+    let all_up = |mds: u16, count: usize| {
+        let mut found = BTreeMap::new();
+        wait_until("all targets to be up", TIMEOUT, || {
+            found = discover(at(mds)).unwrap_or_default();
+            found.len() == count && found.values().all(is_up)
+        });
+        found
+    };
+    let foreign = std::net::TcpListener::bind(at(8610)).unwrap();
+    c.admin(&["set-config", "net.metrics.port=8600"]);
+    let targets = all_up(8600, 7);
+    drop(foreign);
+    let ports: BTreeSet<u16> = targets.values().map(|(addr, _)| addr.port()).collect();
+    assert_eq!(Vec::from_iter(ports), [8600, 8601, 8602, 8611, 8612, 8613, 8614]);
+    assert!([8601, 8602].iter().all(|mds| all_up(*mds, 7) == targets));
+    assert!(sum(&scrape(targets["cs2"].0), "pstorage_cs_space_size_bytes", "cs=\"2\"") > 0.0);
+
+    // A mount that comes later is found, and may take the port of a dead server without passing for it.
+    c.kill("cs2");
+    wait_until("the port to be free", TIMEOUT, || TcpStream::connect(targets["cs2"].0).is_err());
+    let foreign = std::net::TcpListener::bind(at(8610)).unwrap();
+    let late = Mount::new(&c, "late", &[]);
+    wait_until("the mount", TIMEOUT, || {
+        discover(at(8600)).is_some_and(|all| all.get("late").is_some_and(is_up))
+    });
+    drop(foreign);
+    let now = discover(at(8600)).unwrap();
+    assert!(now["late"].0 == now["cs2"].0 && !is_up(&now["cs2"]), "{now:?}");
+    drop(late);
+    wait_until("the mount to go", TIMEOUT, || {
+        discover(at(8600)).is_some_and(|all| !all.contains_key("late"))
+    });
+
+    // A new master gets the list again, and the programs keep their ports.
+    c.up();
+    let before = all_up(8600, 7);
+    let master = crate::common::master_of(&c.json(&["stat"])).unwrap();
+    c.kill(&format!("mds{master}"));
+    let survivor = 8600 + master as u16 % 3;
+    wait_until("the list of a new master", TIMEOUT, || discover(at(survivor)).as_ref() == Some(&before));
+    c.up();
+
+    c.admin(&["set-config", "net.metrics.port=8800"]);
+    wait_until("the old ports to be closed", TIMEOUT, || is_closed(8600));
+    all_up(8800, 7);
+    c.admin(&["set-config", "net.metrics.port=off"]);
+    wait_until("all ports to be closed", TIMEOUT, || is_closed(8800));
 }
 
 /// Sends nonsense and endless requests, and connects silent clients. Others must get answers meanwhile.

@@ -59,8 +59,17 @@ pub fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
     )
 }
 
+/// How a cluster is judged that has as many failure domains as replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NoSpare {
+    /// For a check-up, which is read once.
+    Warn,
+    /// For a display that is always on: three hosts are a sound cluster, and a lasting warning would hide new ones.
+    Accept,
+}
+
 /// Findings from the master's description: the conditions of its health, then risks.
-pub fn judge(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
+pub fn judge(stat: &ClusterStat, health: &Health, no_spare: NoSpare) -> Vec<Finding> {
     let active = there(stat).filter(|cs| cs.status == CsStatus::Active).count();
     let sound = [
         metadata_servers(stat),
@@ -91,7 +100,7 @@ pub fn judge(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
     findings.extend(bad_disks(&stat.cs));
     findings.extend(one_host_of_mds(stat));
     findings.push(replicas(stat));
-    findings.extend(domains(stat, health));
+    findings.extend(domains(stat, health, no_spare));
     findings.extend(room_for_repair(stat, health));
     findings
 }
@@ -249,7 +258,7 @@ fn shares_domains_on_purpose(stat: &ClusterStat, health: &Health) -> bool {
 }
 
 /// Are there as many failure domains as replicas, and one more for repairs?
-fn domains(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
+fn domains(stat: &ClusterStat, health: &Health, no_spare: NoSpare) -> Vec<Finding> {
     let policy = &stat.default_policy;
     let (kind, name) = (policy.domain, "failure domain");
     let mut findings = Vec::new();
@@ -295,7 +304,12 @@ fn domains(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
         }
         n if n == normal && normal > 1 => {
             let found = format!("{found}: if one fails, there is no spare on which to rebuild its replicas");
-            Finding::warning(name, "", found, format!("add chunk servers on one more {kind}"))
+            match no_spare {
+                NoSpare::Warn => {
+                    Finding::warning(name, "", found, format!("add chunk servers on one more {kind}"))
+                }
+                NoSpare::Accept => Finding::ok(name, "", found),
+            }
         }
         _ => Finding::ok(name, "", found),
     });
@@ -376,7 +390,7 @@ mod tests {
     use wire::mds_api::{ChunkCounts, ReplicaPolicy};
 
     fn judge(stat: &ClusterStat) -> Vec<Finding> {
-        super::judge(stat, &crate::sample::health(stat))
+        super::judge(stat, &crate::sample::health(stat), NoSpare::Warn)
     }
 
     /// Three metadata servers, five chunk servers on hosts of their own, replicas 3:2.
@@ -446,6 +460,17 @@ mod tests {
     }
 
     #[test]
+    fn a_display_accepts_three_hosts_for_three_replicas_but_not_two() {
+        let worst = |hosts| {
+            let mut stat = healthy();
+            stat.cs.truncate(hosts);
+            let all = super::judge(&stat, &crate::sample::health(&stat), NoSpare::Accept);
+            all.iter().map(|finding| finding.verdict).max()
+        };
+        assert_eq!([worst(3), worst(2)], [Some(Verdict::Ok), Some(Verdict::Error)]);
+    }
+
+    #[test]
     fn one_replica_is_told_unasked_from_three_hosts_on() {
         let mut stat = healthy();
         assert_eq!(forgotten_replicas(&stat), None);
@@ -479,7 +504,7 @@ mod tests {
         stat.default_policy.domain = FailureDomain::Rack;
         let places = ["a.1.1", "a.1.2", "a.2.1", "b.1.1", "b.1.1"];
         stat.cs.iter_mut().zip(places).for_each(|(cs, place)| cs.location = place.into());
-        let found = domains(&stat, &crate::sample::health(&stat));
+        let found = domains(&stat, &crate::sample::health(&stat), NoSpare::Warn);
         assert_eq!(found[0].verdict, Verdict::Ok, "{}", found[0]);
         assert!(found[0].found.starts_with("4 racks for 3 replicas"), "{}", found[0]);
     }

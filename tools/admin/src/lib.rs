@@ -27,6 +27,7 @@ pub mod mds_link;
 pub mod operations;
 pub mod poll;
 pub mod properties;
+pub mod replica_writes;
 #[doc(hidden)]
 pub mod sample;
 pub mod sites;

@@ -1,6 +1,7 @@
 //! Polls the state of the cluster, for `top` and `dashboard`.
 
 use crate::mds_link::MdsLink;
+use crate::replica_writes::ReplicaWrites;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::Feature;
@@ -87,6 +88,10 @@ impl Watch {
             news.files = files;
         }
         news
+    }
+
+    pub fn replica_writes(&mut self) -> ReplicaWrites {
+        ReplicaWrites::ask(&mut self.link)
     }
 
     fn new_events(&mut self) -> Vec<Event> {

@@ -114,6 +114,7 @@ features! {
     L9 MasterRelays "reaching the master through another metadata server";
     L9 PerDomain "a maximum of replicas for each failure domain";
     L9 Rebases "coding chunks that are being written";
+    L9 ReplicaWrites "telling the writes to secondary replicas";
     L9 RoomsOfClients "keeping reads and the lead in the room of a client";
     L9 Seats "giving a new disk the place of the one that it replaces";
     L9 SharedMapPages "sharing map pages between a fork and its original";

@@ -93,7 +93,7 @@ crate::variant_levels! {
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
         L8: LeadsMoved, HostFenced, Outdated, HandOverToTarget, Suspended;
-        L9: AllLimits, Share, Neighbours;
+        L9: AllLimits, Share, Neighbours, ServeMetrics;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -102,7 +102,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
         L8: ForksMade, FenceKnown, Overdue, Probed;
-        L9: Counts, Losses;
+        L9: Counts, Losses, MetricsPort, ReplicaWrites;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -118,7 +118,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
         L8: Ancestors, NewChunks, RevokeFenced, Probe, CopyShare;
-        L9: ReportCounts;
+        L9: ReportCounts, ServeMetrics, ReportReplicaWrites;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -155,8 +155,12 @@ crate::variant_levels! {
     Freshness { L7: Current, Stale, Partial; }
     HealthSeverity { L3: Warning, Error; }
     Holding { L4: Locks, Delegation(inner); }
-    HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; L9: Sites; }
-    HostRequest { L7: MayStop, Services, SetExport, Unserved; L8: ConnectBack, SetMdsAddress, MdsNodes; L9: Sites, SetWitness; }
+    HostReply { L7: Risks, Services, Unserved; L8: MdsNodes; L9: Sites, ReplicaWrites; }
+    HostRequest {
+        L7: MayStop, Services, SetExport, Unserved;
+        L8: ConnectBack, SetMdsAddress, MdsNodes;
+        L9: Sites, SetWitness, MetricsPort, ReplicaWrites;
+    }
     JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; L9: Counted; }
     KeyStep { L1: Begin, Finish, Cancel; }
     LeaseMode { L1: Read, Write, Look; }

@@ -1,7 +1,7 @@
 //! What a host serves, and whether the cluster can spare its servers (docs/internals/hosts.md). It needs feature level 7.
 
 use super::MdsRequest;
-use crate::{CsId, FileId, MdsId, NodeId};
+use crate::{ClientId, CsId, FileId, MdsId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -30,10 +30,14 @@ pub enum HostRequest {
     SetMdsAddress { mds: MdsId, addr: Box<SocketAddr> },
     /// Answered by MdsNodes.
     MdsNodes,
-    /// Answered by Sites. `probes`: the master also begins to probe the link between the sites. Level 9, as is the next.
+    /// Answered by Sites. `probes`: the master also begins to probe the link between the sites. Level 9, as are the following.
     Sites { probes: bool },
     /// Answered by Done.
     SetWitness { mds: MdsId, is_witness: bool },
+    /// The answer to [`super::ClientNote::ServeMetrics`]. Answered by Done.
+    MetricsPort { client: ClientId, port: u16 },
+    /// Answered by ReplicaWrites. The master measures them only while it is asked, so its first answers are empty.
+    ReplicaWrites,
 }
 
 impl From<HostRequest> for MdsRequest {
@@ -55,6 +59,8 @@ pub enum HostReply {
     /// The node on which each metadata server has last run, where that is known.
     MdsNodes(Vec<(MdsId, NodeId)>),
     Sites(Box<super::SitesStat>),
+    /// The bytes per second that each server stores for the primaries on others.
+    ReplicaWrites(Vec<(CsId, u64)>),
 }
 
 /// A program that is meant to serve a file as a disk, also after a restart.

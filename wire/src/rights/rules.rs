@@ -217,6 +217,8 @@ impl MdsRequest {
                 // A node with such a role can already name any address as that of its server.
                 HostRequest::ConnectBack { .. } => Demand::of(Roles::CS.with(Roles::MDS)),
                 HostRequest::Sites { .. } => Demand::of(STATUS.with(Roles::FENCE)),
+                HostRequest::MetricsPort { client, .. } => Demand::of(CLIENT).by(client),
+                HostRequest::ReplicaWrites => Demand::of(STATUS),
                 HostRequest::SetWitness { .. } => Demand::of(ADMIN),
                 HostRequest::SetExport { file, .. } => Demand::writes(file),
                 HostRequest::Unserved { file } => Demand::reads(file),

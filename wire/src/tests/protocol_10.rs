@@ -129,6 +129,7 @@ pub(super) fn samples() -> Vec<Sample> {
     let space = FileSpace { used_bytes: 1, own_bytes: 2, snapshots_bytes: 3 };
     let guests =
         GuestReport { host: "a".into(), daemon: "b".into(), lost: vec![FileId(1)], waiting: vec![FileId(2)] };
+    let metrics_at = || Some(Box::new(([10, 0, 0, 1], 9610).into()));
     let mut stored = Head::new(Kind::Stored, 0);
     CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
     [
@@ -138,6 +139,17 @@ pub(super) fn samples() -> Vec<Sample> {
             "CsRequest::Losses",
             CsRequest::Losses(vec![progress::PeerLoss { peer: [10, 0, 0, 1].into(), sent: 2, lost: 3 }]),
         ),
+        sample("CsRequest::MetricsPort", CsRequest::MetricsPort(9610)),
+        sample("CsRequest::ReplicaWrites", CsRequest::ReplicaWrites { bytes: 1 }),
+        sample("CsCommand::ServeMetrics", CsCommand::ServeMetrics(metrics_at())),
+        sample("CsCommand::ReportReplicaWrites", CsCommand::ReportReplicaWrites),
+        sample("ClientNote::ServeMetrics", ClientNote::ServeMetrics(metrics_at())),
+        sample(
+            "HostRequest::MetricsPort",
+            mds_api::HostRequest::MetricsPort { client: ClientId(1), port: 9610 },
+        ),
+        sample("HostRequest::ReplicaWrites", mds_api::HostRequest::ReplicaWrites),
+        sample("HostReply::ReplicaWrites", mds_api::HostReply::ReplicaWrites(vec![(CsId(1), 2)])),
         sample("CsReply::Count", CsReply::Count(Box::new(order))),
         sample("CsCommand::ReportCounts", CsCommand::ReportCounts),
         sample("ClientNote::AllLimits", ClientNote::AllLimits(vec![(FileId(9), limits)])),

@@ -101,6 +101,7 @@ pub struct Session {
     /// The end of a pause in a long search.
     rests_until: Option<Timestamp>,
     mds_list: discovery::mds_list::Writer,
+    exporter: ::metrics::Exporter,
     link: Option<Link>,
     calls: MdsCalls,
     record: SessionRecord,
@@ -187,6 +188,7 @@ impl Session {
             route: MasterRoute::default(),
             rests_until: None,
             mds_list: Default::default(),
+            exporter: Default::default(),
             link: None,
             calls: MdsCalls::default(),
             record: SessionRecord::default(),
@@ -213,6 +215,22 @@ impl Session {
 
     pub fn set_mds_list(&mut self, writer: discovery::mds_list::Writer) {
         self.mds_list = writer;
+    }
+
+    pub fn set_exporter(&mut self, exporter: ::metrics::Exporter) {
+        self.exporter = exporter;
+    }
+
+    /// Follows [`ClientNote::ServeMetrics`], and tells the master the port.
+    pub fn serve_metrics(&mut self, io: &mut dyn Io, first: Option<SocketAddr>) {
+        let Some(client) = self.client() else { return };
+        if let Some(port) = self.exporter.listen(::metrics::Program::Client(client.0), first)
+            && let Some(link) = &self.link
+        {
+            // The note precedes the answer to a KeepAlive, so the connection may still be probing.
+            let report = wire::mds_api::HostRequest::MetricsPort { client, port };
+            link.send(io, self.calls.next_number(), &report.into());
+        }
     }
 
     pub fn set_room(&mut self, room: &str) {

@@ -15,6 +15,7 @@ use crate::master::servers::topology::Topology;
 use crate::server::Context;
 use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
+use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::LatencyStat;
 use wire::mds_api::{ClientCounts, ClientLoad, ClientNote};
@@ -44,6 +45,9 @@ struct Alive {
     /// The room that it has named; and on which connection it was last told its neighbours, with their version.
     room: Option<String>,
     neighbours_told: Option<(ConnId, u64)>,
+    /// On which connection it was last told `net.metrics.port`, with the value; and where it serves its metrics since.
+    metrics_told: Option<(ConnId, u16)>,
+    metrics_address: Option<SocketAddr>,
 }
 
 impl Alive {
@@ -109,6 +113,28 @@ impl Sessions {
         if cx.net.understands(conn, &note) {
             self.tell(client, &note, cx);
         }
+    }
+
+    /// True once for each connection and value of the setting.
+    pub fn must_hear_metrics_port(&mut self, client: ClientId, conn: ConnId, port: u16) -> bool {
+        let Some(alive) = self.alive.get_mut(&client).filter(|alive| alive.conn == Some(conn)) else {
+            return false;
+        };
+        let told = alive.metrics_told.replace((conn, port));
+        if told.is_some_and(|(_, told)| told != port) {
+            alive.metrics_address = None;
+        }
+        told != Some((conn, port))
+    }
+
+    pub fn set_metrics_address(&mut self, client: ClientId, addr: SocketAddr) {
+        if let Some(alive) = self.alive.get_mut(&client) {
+            alive.metrics_address = Some(addr);
+        }
+    }
+
+    pub fn metrics_address(&self, client: ClientId) -> Option<SocketAddr> {
+        self.alive.get(&client)?.metrics_address
     }
 
     /// What a client does. `None`: it is away, or has not reported twice yet.

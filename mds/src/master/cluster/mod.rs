@@ -11,4 +11,5 @@ pub mod license;
 pub mod nodes;
 pub mod quorum;
 pub mod recovery;
+pub mod targets;
 pub mod upgrade;

@@ -8,6 +8,7 @@ pub mod heartbeats;
 pub mod links;
 pub mod progress;
 pub mod registry;
+pub mod replica_writes;
 pub mod seating;
 pub mod split;
 pub mod topology;

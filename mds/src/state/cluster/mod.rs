@@ -263,6 +263,12 @@ impl Cluster {
         set.unwrap_or(key.default)
     }
 
+    /// `net.metrics.port`. `None` if it was never set, so that no program has to be told that it is off.
+    pub fn metrics_port(&self) -> Option<u16> {
+        let is_set = self.config.contains_key(config::METRICS_PORT);
+        is_set.then(|| self.config_number(config::METRICS_PORT) as u16)
+    }
+
     /// The longest `mds.lease.timeout` that a client may still use: a client that was cut off when it was lowered only
     /// knows the old value.
     pub fn believed_timeout(&self) -> Duration {

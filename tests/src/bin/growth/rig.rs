@@ -482,8 +482,8 @@ impl Rig {
     }
 
     pub fn scrape(&mut self) {
-        let (sender, scraped) = channel();
-        self.world.message::<Metered<MdsNode>>(self.master, Box::new(move |_| _ = sender.send(())));
+        let (sender, scraped) = std::sync::mpsc::sync_channel(1);
+        self.world.message::<Metered<MdsNode>>(self.master, mds::MetricsRequest::Figures(sender));
         receive(&mut self.world, &scraped);
     }
 

@@ -177,7 +177,9 @@ pub fn clients(model: &Model) -> serde_json::Value {
 }
 
 pub fn servers(model: &Model, wish: &Wish) -> serde_json::Value {
-    json!(model.stat.as_deref().map(|stat| topology(stat, wish)))
+    let Some(mut stat) = model.stat.clone() else { return json!(null) };
+    model.replica_writes.add_to(&mut stat);
+    json!(topology(&stat, wish))
 }
 
 /// `1:17,2:5`. Parts that are malformed are left out.

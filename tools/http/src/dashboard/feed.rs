@@ -39,6 +39,10 @@ impl<T: Send + Sync + 'static> Feed<T> {
         Feed { refresh, shared: Arc::new((Mutex::new(state), Condvar::new())) }
     }
 
+    pub fn is_fetching(&self) -> bool {
+        lock(&self.shared.0).is_fetching
+    }
+
     /// Calls `fetch` on a thread of its own, if that is due.
     pub fn get<E: Display>(&self, fetch: impl FnOnce() -> Result<T, E> + Send + 'static) -> Snapshot<T> {
         let mut state = lock(&self.shared.0);
@@ -80,7 +84,7 @@ mod tests {
         let feed = Feed::new(Duration::from_secs(3600));
         let settled = |fetch: fn() -> Result<u8, &'static str>| loop {
             let snapshot = feed.get(fetch);
-            if !lock(&feed.shared.0).is_fetching {
+            if !feed.is_fetching() {
                 break (snapshot.value.map(|(value, _)| *value), snapshot.trouble);
             }
         };

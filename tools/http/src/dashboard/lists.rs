@@ -7,6 +7,7 @@ use super::topology::natural;
 use admin::display::{Mood, cs_mood, cs_status};
 use admin::mds_link::MdsLink;
 use admin::operations::{self, Metadata, listing};
+use admin::replica_writes::ReplicaWrites;
 use iscsi_records::record::{Target, check_iqn};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
@@ -114,7 +115,8 @@ fn sort_key(value: &Value) -> Vec<(&str, u64)> {
 }
 
 fn hosts(link: &mut MdsLink, _: &Path) -> Outcome<List> {
-    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    let mut stat = link.stat(&MdsRequest::ClusterStat)?;
+    ReplicaWrites::ask(link).add_to(&mut stat);
     let overview = admin::health::ask_overview(link)?;
     let rows = super::hosts::rows(&overview.hosts, &stat, &admin::drives::ask(link)?);
     Ok(List::sorted("host", rows, Value::Null))

@@ -1,7 +1,8 @@
 //! A page of the cluster for browsers, which can change nothing.
 //!
 //! One thread polls the cluster as `top` does and keeps a [`model`]. [`api`] answers requests from it, [`guard`]
-//! decides who may ask. The page (`page/`) requests only what it shows. [`lists`] serves its other pages.
+//! decides who may ask. The page (`page/`) requests only what it shows. [`lists`] and [`volume`] serve its other
+//! pages.
 
 mod api;
 mod feed;
@@ -10,6 +11,7 @@ mod hosts;
 mod lists;
 mod model;
 mod topology;
+mod volume;
 
 pub use guard::PasswordHash;
 
@@ -26,6 +28,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use topology::Wish;
+use volume::VolumePages;
 use web::{Answer, Limits, Request};
 use wire::CsId;
 use wire::mds_api::{ExplainTarget, Severity, mds_to_try};
@@ -49,10 +52,11 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The page: path, kind, contents.
-const FILES: [(&str, &str, &[u8]); 4] = [
+const FILES: [(&str, &str, &[u8]); 5] = [
     ("/", "text/html; charset=utf-8", include_bytes!("page/index.html")),
     ("/app.js", "text/javascript; charset=utf-8", include_bytes!("page/app.js")),
     ("/lists.js", "text/javascript; charset=utf-8", include_bytes!("page/lists.js")),
+    ("/volume.js", "text/javascript; charset=utf-8", include_bytes!("page/volume.js")),
     ("/style.css", "text/css; charset=utf-8", include_bytes!("page/style.css")),
 ];
 
@@ -72,12 +76,16 @@ pub fn start(
         explaining: Mutex::new(link()?),
         listing: Mutex::new(link()?),
         lists: Lists::new(&access.etc, refresh),
+        volumes: VolumePages::new(refresh),
     });
     let watching = site.clone();
     std::thread::spawn(move || {
         loop {
             let news = watch.look();
+            let is_needed = news.stat.is_ok() && watching.model().shows_servers();
             watching.model().on_news(news, Moment::now());
+            let replica_writes = if is_needed { watch.replica_writes() } else { Default::default() };
+            watching.model().replica_writes = replica_writes;
             std::thread::sleep(refresh);
         }
     });
@@ -93,6 +101,7 @@ struct Site {
     /// Never connected: each fetch of a list gets another one like it.
     listing: Mutex<MdsLink>,
     lists: Lists,
+    volumes: VolumePages,
 }
 
 impl Site {
@@ -119,8 +128,16 @@ impl Site {
         let value = match request.path.as_str() {
             "/api/status" => api::status(&self.model(), Moment::now()),
             "/api/samples" => api::samples(&self.model(), number("after").unwrap_or(0)),
-            "/api/servers" => api::servers(&self.model(), &wish(request)),
+            "/api/servers" => {
+                let mut model = self.model();
+                model.servers_shown_at = Some(Instant::now());
+                api::servers(&model, &wish(request))
+            }
             "/api/clients" => api::clients(&self.model()),
+            "/api/volume" => match self.volumes.answer(request, self.new_link()) {
+                Ok(value) => value,
+                Err(refused) => return refused,
+            },
             "/api/events" => {
                 let limit = number("limit").map_or(EVENTS, |n| n as usize);
                 let least = match request.parameter("least") {
@@ -197,6 +214,7 @@ mod tests {
             listing: Mutex::new(nobody.another()),
             explaining: Mutex::new(nobody),
             lists: Lists::new("/nonexistent".as_ref(), Duration::from_secs(1)),
+            volumes: VolumePages::new(Duration::from_secs(1)),
         }
     }
 
@@ -217,6 +235,11 @@ mod tests {
             ("/api/clients", 200),
             ("/lists.js", 200),
             ("/api/volumes", 200),
+            ("/volume.js", 200),
+            ("/api/volume?path=/a", 200),
+            ("/api/volume?path=/a&days=30", 200),
+            ("/api/volume?path=/a&days=31", 400),
+            ("/api/volume", 400),
             ("/api/events?limit=1&least=warn", 200),
             ("/api/explain", 400),
             ("/api/explain?cs=1", 503),

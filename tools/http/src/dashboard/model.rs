@@ -1,8 +1,9 @@
 //! What the dashboard knows about the cluster: the last figures, ten minutes of throughput, the newest events.
 
-use admin::checks::judge;
+use admin::checks::{NoSpare, judge};
 use admin::finding::Finding;
 use admin::poll::News;
+use admin::replica_writes::ReplicaWrites;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use wire::cs_api::LatencyStat;
@@ -61,6 +62,9 @@ pub struct Model {
     pub events: VecDeque<Event>,
     pub samples: VecDeque<Sample>,
     next_sample: u64,
+    pub replica_writes: ReplicaWrites,
+    /// When a browser last asked for the servers.
+    pub servers_shown_at: Option<Instant>,
 }
 
 impl Model {
@@ -80,6 +84,8 @@ impl Model {
             samples: VecDeque::new(),
             // Fewer than a thousand are taken in a second, so those of an earlier run have smaller numbers.
             next_sample: began.unix_ms,
+            replica_writes: ReplicaWrites::default(),
+            servers_shown_at: None,
         }
     }
 
@@ -100,7 +106,7 @@ impl Model {
         self.outage = news.outage;
         self.coding = news.coding;
         self.cost = news.cost;
-        self.findings = judge(&stat, &news.health);
+        self.findings = judge(&stat, &news.health, NoSpare::Accept);
         self.findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         (self.stat, self.heard, self.trouble) = (Some(stat), Some(now), None);
     }
@@ -108,6 +114,11 @@ impl Model {
     /// Age of the figures; `None` if there were never any.
     pub fn age(&self, now: Moment) -> Option<Duration> {
         self.heard.map(|heard| now.at.saturating_duration_since(heard.at))
+    }
+
+    /// The master measures the writes of secondaries only while it is asked, which is not worth doing for nobody.
+    pub fn shows_servers(&self) -> bool {
+        self.servers_shown_at.is_some_and(|at| at.elapsed() < 3 * self.refresh + GRACE)
     }
 
     pub fn is_current(&self, now: Moment) -> bool {

@@ -55,7 +55,7 @@ pub struct Inside<'a> {
     cs: Vec<Server<'a>>,
 }
 
-/// The figures of `stat`, under the same names.
+/// The figures of `stat`, under the same names. Only here do the writes include those of secondaries.
 #[derive(Serialize, Debug)]
 struct Server<'a> {
     cs: CsId,

@@ -21,7 +21,7 @@ pub fn look(context: &Context) -> Vec<Finding> {
     match admin::health::ask_with_stat(&mut link) {
         Ok((stat, health)) => {
             let mut findings = vec![Finding::ok("master", "", "answers"), password(&stat, &credentials)];
-            findings.extend(judge(&stat, &health));
+            findings.extend(judge(&stat, &health, admin::checks::NoSpare::Warn));
             findings
                 .extend(super::smart::of_cluster(&stat, &admin::drives::ask(&mut link).unwrap_or_default()));
             let encodings = admin::coding::encodings(&mut link, &stat).unwrap_or_default();

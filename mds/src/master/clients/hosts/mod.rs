@@ -15,6 +15,7 @@ pub use grants::StopGrants;
 
 use crate::master::Master;
 use crate::master::chunks::maintenance::find_host;
+use crate::master::cluster::targets;
 use crate::master::waiting::Deadline;
 use crate::server::{Asker, Context};
 use crate::state::{Command, Maintenance, Op, Refusal, State, queries, set_export};
@@ -76,6 +77,13 @@ impl Master {
             &HostRequest::SetWitness { mds, is_witness } => {
                 let op = crate::state::SiteOp::SetWitness { mds, is_witness };
                 return cx.propose_for_admin(asker, crate::state::Internal::Sites(Box::new(op)));
+            }
+            &HostRequest::MetricsPort { client, port } => {
+                targets::client_reports(client, asker.conn, port, &mut self.sessions, cx);
+                return cx.reply(asker, &MdsReply::Done);
+            }
+            HostRequest::ReplicaWrites => {
+                Ok(HostReply::ReplicaWrites(self.replica_writes.rates(&self.registry, cx.now())))
             }
             HostRequest::MdsNodes => Ok(HostReply::MdsNodes(mds_nodes(cx))),
             HostRequest::Unserved { file } => {

@@ -68,6 +68,8 @@ function duration(ms) {
   return `${Math.floor(s / 86400)} d ${Math.floor((s / 3600) % 24)} h`;
 }
 const clock = (ms) => new Date(ms).toLocaleTimeString('en-GB');
+/** As in 2027-01-05 14:03:59, in the browser's time zone. */
+const moment = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace('T', ' ');
 const day = (ms) => new Date(ms).toLocaleDateString('en-GB', { weekday: 'long', day: 'numeric', month: 'long', year: 'numeric' });
 
 /** `verdict` and `mood` as the classes of the style sheet. */
@@ -560,7 +562,7 @@ $('least').addEventListener('change', () => ask(askEvents));
 $('clients-card').addEventListener('toggle', () => ask(askClients));
 addEventListener('resize', drawPlots);
 import('./lists.js').then(({ lists }) => {
-  listPages = lists({ el, fill, get, bytes, count, ms, duration, refresh: () => { draw(); ask(listPages.ask); } });
+  listPages = lists({ el, svg, fill, get, bytes, count, ms, duration, moment, ceiling, card, facts, heads, refresh: () => { draw(); ask(listPages.ask); } });
   document.addEventListener('visibilitychange', goOn);
   goOn();
 });

@@ -1,6 +1,8 @@
 // The pages of hosts, volumes, drives, mirrors and targets. The server searches, sorts and cuts the rows; the address of the page
 // holds what is shown. As in app.js, whatever comes from the cluster becomes text nodes, never HTML.
 
+import { volumePage } from './volume.js';
+
 /**
  * @typedef {Record<string, any>} Row
  * @typedef {{ rows?: Row[], page: number, last_page: number, found: number, all: number, totals: Row | null,
@@ -9,12 +11,18 @@
  * @typedef {(value: number) => string} Format
  * @typedef {object} Kit What app.js lends.
  * @property {(tag: string, props: Record<string, unknown>, ...children: unknown[]) => HTMLElement} el
+ * @property {(tag: string, props: Record<string, unknown>, ...children: unknown[]) => SVGElement} svg
+ * @property {(title: string, ...children: unknown[]) => HTMLElement} card
+ * @property {(...pairs: unknown[][]) => HTMLElement} facts
+ * @property {(...names: string[]) => HTMLElement} heads Those with a `<` in front are of texts.
+ * @property {(most: number, base: number, least: number) => number} ceiling A round end of an axis.
  * @property {(parent: HTMLElement, children: unknown[]) => void} fill
  * @property {(path: string) => Promise<any>} get
  * @property {Format} bytes
  * @property {Format} count
  * @property {Format} ms Of microseconds.
  * @property {Format} duration Of milliseconds.
+ * @property {Format} moment Of milliseconds since 1970.
  * @property {() => void} refresh Asks for the list, and draws the page.
  */
 
@@ -25,7 +33,7 @@ const byId = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id
  * @param {Kit} kit
  * @returns {Record<string, { empty: string, columns: Column[] }>}
  */
-function describe({ el, bytes, count, ms, duration }) {
+function describe({ el, bytes, count, ms, duration, moment }) {
   /** @type {(value: string, row: Row) => unknown} */
   const state = (value, row) => (row.mood === 'plain' ? value : el('b', { class: row.mood }, value));
   /** @type {(values: string[]) => string} */
@@ -60,14 +68,14 @@ function describe({ el, bytes, count, ms, duration }) {
     volumes: {
       empty: 'The cluster has no volume: pstorage volume create PATH SIZE',
       columns: [
-        { title: 'volume', key: 'path', isText: true },
+        { title: 'volume', key: 'path', isText: true, show: (path) => el('a', { href: `#volume?${new URLSearchParams({ path })}` }, path) },
+        { title: 'health', key: 'health', isText: true, show: state },
         { title: 'size', key: 'size_bytes', show: bytes },
         { title: 'used', key: 'used_bytes', show: bytes },
         { title: 'own', key: 'own_bytes', show: bytes },
         { title: 'shared', key: 'shared_bytes', show: bytes },
         { title: 'in snapshots', key: 'snapshots_bytes', show: bytes },
         { title: 'host', key: 'host', isText: true, show: (_, row) => list(row.hosts) },
-        { title: 'health', key: 'health', isText: true, show: state },
         { title: 'IOPS', key: 'iops', show: (iops, row) => count(iops) + (row.iops_limit ? ` of ${count(row.iops_limit)}` : '') },
         { title: 'latency', key: 'latency_us', show: ms },
         { title: 'throttled', key: 'throttled_percent', show: (percent) => `${percent} %` },
@@ -80,8 +88,8 @@ function describe({ el, bytes, count, ms, duration }) {
       empty: 'The cluster has no chunk server.',
       columns: [
         { title: 'server', key: 'cs', isText: true, show: (cs, row) => el('button', { 'data-act': 'server', 'data-id': cs }, el('span', { class: 'name' }, row.name)) },
-        { title: 'host', key: 'host', isText: true },
         { title: 'state', key: 'state', isText: true, show: state },
+        { title: 'host', key: 'host', isText: true },
         { title: 'directory', key: 'dir', isText: true },
         { title: 'device', key: 'device', isText: true },
         { title: 'model', key: 'model', isText: true },
@@ -101,7 +109,7 @@ function describe({ el, bytes, count, ms, duration }) {
         { title: 'peer', key: 'peer', isText: true },
         { title: 'lag', key: 'lag_s', show: (lag, row) => state(seconds(lag), row) },
         { title: 'allowed lag', key: 'max_lag_s', show: (most) => (most ? seconds(most) : '-') },
-        { title: 'last snapshot', key: 'synced_ms', show: (at) => new Date(at).toLocaleString('en-GB') },
+        { title: 'last snapshot', key: 'synced_ms', show: moment },
       ],
     },
     targets: {
@@ -123,6 +131,7 @@ function describe({ el, bytes, count, ms, duration }) {
 export function lists(kit) {
   const { el, fill, get, bytes, count, duration, refresh } = kit;
   const pages = describe(kit);
+  const volume = volumePage(kit);
   /** @type {{ name: string, page: Page } | null} */
   let shown = null;
   let asked = 0;
@@ -130,7 +139,7 @@ export function lists(kit) {
   /** The address is `#NAME?QUERY`. The name of the overview is empty. */
   function place() {
     const [name, ...query] = location.hash.slice(1).split('?');
-    return { name: Object.hasOwn(pages, name) ? name : '', query: new URLSearchParams(query.join('?')) };
+    return { name: Object.hasOwn(pages, name) || name === 'volume' ? name : '', query: new URLSearchParams(query.join('?')) };
   }
 
   /** @param {Record<string, string>} changes An empty value removes a parameter. */
@@ -154,6 +163,7 @@ export function lists(kit) {
     const { name, query } = place();
     const turn = ++asked;
     if (!name) return;
+    if (name === 'volume') return volume.ask(query);
     // The server takes a plus sign as it is.
     const page = await get(`api/${name}?${String(query).replaceAll('+', '%20')}`);
     // While somebody types, answers may overtake one another.
@@ -174,12 +184,15 @@ export function lists(kit) {
     ];
   }
 
-  /** Returns whether a list is shown, and not the overview. */
+  /** Returns whether a list or a volume is shown, and not the overview. */
   function draw() {
     const { name, query } = place();
-    fill(byId('pages'), ['', ...Object.keys(pages)].map((page) => el('a', { href: `#${page}`, 'aria-current': page === name && 'page' }, page || 'overview')));
-    byId('list').hidden = !name;
-    if (!name) return false;
+    const current = name === 'volume' ? 'volumes' : name;
+    fill(byId('pages'), ['', ...Object.keys(pages)].map((page) => el('a', { href: `#${page}`, 'aria-current': page === current && 'page' }, page || 'overview')));
+    byId('list').hidden = !Object.hasOwn(pages, name);
+    byId('volume').hidden = name !== 'volume';
+    if (name === 'volume') volume.draw(byId('volume'), query);
+    if (byId('list').hidden) return Boolean(name);
     const { columns, empty } = pages[name];
     const page = shown?.name === name ? shown.page : null;
     const rows = page?.rows;
