@@ -26,7 +26,7 @@ Maintainer: the authors of pstorage <pstorage@localhost>
 Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
 Depends: libc6 (>= $libc), libgcc-s1
 Recommends: fuse3, chrony | time-daemon, xfsprogs, smartmontools, openssl
-Suggests: bash-completion
+Suggests: bash-completion, qemu-utils, qemu-block-extra
 Provides: $originals
 Section: admin
 Priority: optional

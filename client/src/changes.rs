@@ -18,6 +18,9 @@ use wire::{ChunkId, Feature};
 
 /// Chunks that are asked about at once.
 const AT_ONCE: usize = 32;
+/// Chunks whose maps one request asks for.
+const MAPS_AT_ONCE: u64 = 1024;
+const WHOLE: Range<u64> = 0..u64::MAX;
 /// A secondary learns the watermark of a chunk a moment after its last write or activation.
 const LAG: Duration = Duration::from_millis(30);
 const TRIES: u32 = 5;
@@ -83,6 +86,28 @@ impl<'a> Side<'a> {
         Ok(Side { file, map: file.map()? })
     }
 
+    /// With only the chunks in a range of bytes, so that a walk through a large file fetches each map once.
+    fn within(file: &'a File, bytes: &Range<u64>) -> Result<Side<'a>> {
+        if *bytes == WHOLE {
+            return Side::of(file);
+        }
+        file.fsync()?;
+        let mut side = Side { file, map: FileMap { attr: file.attr()?, chunks: Vec::new() } };
+        let end = bytes.end.min(side.map.attr.size_bytes).div_ceil(side.chunk_bytes());
+        for first in (bytes.start / side.chunk_bytes()..end).step_by(MAPS_AT_ONCE as usize) {
+            let count = MAPS_AT_ONCE.min(end - first) as u32;
+            match file.cluster.mds(MdsRequest::Map {
+                file: side.map.attr.file,
+                first: first as u32,
+                count,
+            })? {
+                MdsReply::Maps { chunks } => side.map.chunks.extend(chunks),
+                other => return Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
+            }
+        }
+        Ok(side)
+    }
+
     fn chunk_bytes(&self) -> u64 {
         u64::from(self.map.attr.chunk_bytes).max(EXTENT_BYTES)
     }
@@ -134,12 +159,13 @@ impl File {
     /// It may report too much, never too little: between files that are no clones or snapshots of one another, all data
     /// differs. A write during the call may or may not be reported. It waits up to a minute for chunks that are being coded.
     pub fn changes(&self, old: Option<&File>) -> Result<Vec<Change>> {
-        self.changes_in(old, 0..u64::MAX)
+        self.changes_in(old, WHOLE)
     }
 
     /// [`File::changes`], cut to a range of bytes.
     pub fn changes_in(&self, old: Option<&File>, within: Range<u64>) -> Result<Vec<Change>> {
-        let (new, old) = (Side::of(self)?, old.map(Side::of).transpose()?);
+        let new = Side::within(self, &within)?;
+        let old = old.map(|old| Side::within(old, &within)).transpose()?;
         let end = within.end.min(new.map.attr.size_bytes);
         let span = AT_ONCE as u64 * new.chunk_bytes().max(old.as_ref().map_or(0, Side::chunk_bytes));
         let mut changes: Vec<Change> = Vec::new();

@@ -1,4 +1,5 @@
 //! The ioctls behind `lsattr` and `chattr`. The only flag is `i`, which the MDS enforces for all hosts.
+//! Also the ioctl by which QEMU learns the alignment of direct I/O.
 
 use super::convert;
 use super::device::{Body, Reply, Row};
@@ -14,6 +15,8 @@ const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
 const GET_FSXATTR: u32 = libc::_IOR::<[u8; FSXATTR_BYTES]>(b'X' as u32, 31) as u32;
 const SET_FSXATTR: u32 = libc::_IOW::<[u8; FSXATTR_BYTES]>(b'X' as u32, 32) as u32;
 const FSXATTR_BYTES: usize = 28;
+/// `XFS_IOC_DIOINFO`.
+const GET_DIO_INFO: u32 = libc::_IOR::<[u32; 3]>(b'X' as u32, 30) as u32;
 const IMMUTABLE_FLAG: u32 = 0x10;
 const IMMUTABLE_XFLAG: u32 = 0x08;
 
@@ -36,6 +39,10 @@ pub fn ioctl(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
         GET_FSXATTR => (IMMUTABLE_XFLAG, None),
         SET_FLAGS => (IMMUTABLE_FLAG, Some(body.u32()?)),
         SET_FSXATTR => (IMMUTABLE_XFLAG, Some(body.u32()?)),
+        GET_DIO_INFO => {
+            answer_dio_info(reply);
+            return Some(());
+        }
         // Many programs ask whether a file is a terminal.
         _ => {
             reply.error(libc::ENOTTY);
@@ -80,4 +87,14 @@ fn answer(reply: Reply, flags: u32, bytes: usize) {
     let mut row = Row::default();
     row.u32s(&[0; 4]).u32s(&[flags, 0, 0, 0, 0, 0, 0]);
     reply.data(&row[..16 + bytes.min(FSXATTR_BYTES)]);
+}
+
+/// Direct I/O needs no alignment here. But if its probe finds that, QEMU assumes 4 KiB: it then refuses to write to a raw
+/// image that ends within such a block, or grows it. One byte is no answer, since others take this for the size of a sector.
+fn answer_dio_info(reply: Reply) {
+    let sector = wire::mds_api::VOLUME_SECTOR_BYTES as u32;
+    let mut row = Row::default();
+    // The result 0; the alignment of memory, the shortest request, and the longest.
+    row.u32s(&[0; 4]).u32s(&[sector, sector, i32::MAX as u32 / sector * sector]);
+    reply.data(&row[..16 + 12]);
 }

@@ -17,33 +17,33 @@ const MAX_SKIPPED_BYTES: u32 = 32 << 20;
 /// Longest read or write.
 pub const MAX_PAYLOAD_BYTES: u32 = 32 << 20;
 
-const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+pub(super) const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+pub(super) const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
-const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
-const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
+pub(super) const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+pub(super) const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
 
-const FIXED_NEWSTYLE: u32 = 1;
+pub(super) const FIXED_NEWSTYLE: u32 = 1;
 const NO_ZEROES: u32 = 2;
 
-const REP_ACK: u32 = 1;
+pub(super) const REP_ACK: u32 = 1;
 const REP_SERVER: u32 = 2;
-const REP_INFO: u32 = 3;
-const REP_META_CONTEXT: u32 = 4;
+pub(super) const REP_INFO: u32 = 3;
+pub(super) const REP_META_CONTEXT: u32 = 4;
 const REP_ERR_UNSUPPORTED: u32 = 1 << 31 | 1;
 const REP_ERR_INVALID: u32 = 1 << 31 | 3;
-const REP_ERR_UNKNOWN: u32 = 1 << 31 | 6;
+pub(super) const REP_ERR_UNKNOWN: u32 = 1 << 31 | 6;
 const REP_ERR_TOO_BIG: u32 = 1 << 31 | 9;
 
-const INFO_EXPORT: u16 = 0;
-const INFO_BLOCK_SIZE: u16 = 3;
+pub(super) const INFO_EXPORT: u16 = 0;
+pub(super) const INFO_BLOCK_SIZE: u16 = 3;
 
 const HAS_FLAGS: u16 = 1;
 pub(super) const READ_ONLY: u16 = 2;
-const SEND_FLUSH: u16 = 4;
+pub(super) const SEND_FLUSH: u16 = 4;
 const SEND_FUA: u16 = 8;
 const SEND_TRIM: u16 = 32;
-const SEND_WRITE_ZEROES: u16 = 64;
+pub(super) const SEND_WRITE_ZEROES: u16 = 64;
 const SEND_DF: u16 = 128;
 const CAN_MULTI_CONN: u16 = 256;
 pub(super) const SEND_RESIZE: u16 = 512;
@@ -57,15 +57,15 @@ const REQ_ONE: u16 = 8;
 const FAST_ZERO: u16 = 16;
 
 /// The metadata context that says which parts hold data, and its number. The numbers of dirty bitmaps follow.
-const ALLOCATION: &[u8] = b"base:allocation";
+pub(super) const ALLOCATION: &[u8] = b"base:allocation";
 const ALLOCATION_ID: u32 = 1;
 /// Flags of an extent in [`ALLOCATION`]: it takes no space, and reads as zeros.
 const HOLE_AND_ZERO: u32 = 3;
 
 /// The flag of a structured reply that has only one piece.
-const DONE: u16 = 1;
-const PIECE_DATA: u16 = 1;
-const PIECE_STATUS: u16 = 5;
+pub(super) const DONE: u16 = 1;
+pub(super) const PIECE_DATA: u16 = 1;
+pub(super) const PIECE_STATUS: u16 = 5;
 const PIECE_ERROR: u16 = 1 << 15 | 1;
 
 /// What client and server have agreed on.

@@ -41,6 +41,9 @@ const WHILE_RUNNING: &str = "
     pstorage snapshot create /NAME.guest/NAME own
     pstorage volume info /NAME.guest/NAME
     pstorage volume delete /NAME.guest/NAME --with-snapshots
+    pstorage volume export /NAME.volumes/NAME NAME.exported
+    pstorage volume import NAME.exported /NAME.imported
+    pstorage volume delete /NAME.imported
     pstorage volume delete /NAME.volumes/NAME
     pstorage volume create /plain.raw 1M
     pstorage volume xml /plain.raw

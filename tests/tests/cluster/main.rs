@@ -42,6 +42,7 @@ mod host_defaults;
 mod host_services;
 mod hosts;
 mod http_api;
+mod import;
 mod isal;
 mod iscsi;
 mod iscsi_guest;

@@ -355,11 +355,22 @@ fn is_write_locked(image: &fs::File) -> bool {
     lock.l_type != F_UNLCK as i16
 }
 
-/// Sends the commands of the guide's page.
 #[test]
 fn a_guest_moves_in_from_qcow2_and_back() {
     LOCKING.into_iter().for_each(moves_in_and_back);
 }
+
+/// What `virsh blockcopy --pivot` sends to QEMU: first to the mount, and then back to an image.
+const MIRRORS: &str = r#"
+{"execute": "blockdev-add", "arguments": {"node-name": "new", "driver": "raw", "discard": "unmap", "detect-zeroes": "unmap", "file": {"driver": "file", "filename": "/mnt/pcs1/moved.raw", "cache": {"direct": true}}}}
+{"execute": "blockdev-mirror", "arguments": {"job-id": "move", "device": "old", "target": "new", "sync": "full", "copy-mode": "write-blocking"}}
+{"execute": "job-complete", "arguments": {"id": "move"}}
+{"execute": "blockdev-del", "arguments": {"node-name": "old"}}
+{"execute": "blockdev-add", "arguments": {"node-name": "back", "driver": "qcow2", "discard": "unmap", "file": {"driver": "file", "filename": "/var/lib/images/back.qcow2"}}}
+{"execute": "blockdev-mirror", "arguments": {"job-id": "move", "device": "new", "target": "back", "sync": "full", "copy-mode": "write-blocking"}}
+{"execute": "job-complete", "arguments": {"id": "move"}}
+{"execute": "blockdev-del", "arguments": {"node-name": "new"}}
+"#;
 
 fn moves_in_and_back(locking: &str) {
     let qemu = match Debian::with(&["qemu-system-x86", "qemu-utils"]) {
@@ -375,10 +386,10 @@ fn moves_in_and_back(locking: &str) {
     image("resize old.qcow2 1G");
     image("create -f qcow2 back.qcow2 1G");
     c.admin(&["volume", "create", "/moved.raw", "1G"]);
-    let page = include_str!("../../../docs/admin-guide/migration.md");
-    let page = page.replace("/mnt/pcs1", &c.dir.path("mnt")).replace("/var/lib/images/", &c.dir.path(""));
-    let page = page.replace(r#""filename""#, &format!(r#""locking": "{locking}", "filename""#));
-    let commands = page.lines().filter(|line| line.starts_with(r#"{"execute""#));
+    let script =
+        MIRRORS.replace("/mnt/pcs1", &c.dir.path("mnt")).replace("/var/lib/images/", &c.dir.path(""));
+    let script = script.replace(r#""filename""#, &format!(r#""locking": "{locking}", "filename""#));
+    let commands = script.lines().filter(|line| line.starts_with(r#"{"execute""#));
     let commands: Vec<Value> = commands.map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(commands.len(), 8);
 

@@ -58,3 +58,13 @@ pub mod upgrade;
 pub mod vhost;
 pub mod volume;
 pub mod what_if;
+
+/// A staging directory is hidden, so whoever stops the command must learn of it. Call this before any thread starts.
+fn explain_at_termination(what_stays: &'static str) {
+    shards::host::block_termination_signals();
+    std::thread::spawn(move || {
+        shards::host::wait_for_termination();
+        shards::input::warn(what_stays);
+        std::process::exit(130); // As a shell reports Ctrl-C.
+    });
+}

@@ -5,10 +5,9 @@ use super::policy::Policies;
 use super::site::{OWN, Site, if_found, travels};
 use super::stream::{Attributes, Node, Record};
 use super::tree::join;
-use super::{MAX_BYTES, MAX_REQUESTS};
+use super::writing::Writing;
 use admin::mds_link::BUSY_WAIT;
-use client::{Call, ClientError, Done, File, Result};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use client::{Call, ClientError, Result};
 use std::time::{Duration, Instant};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, MdsRequest, PosixChange};
@@ -17,39 +16,6 @@ use wire::{FileId, Status};
 /// The client gives back the lease of a closed file a moment later. Until then it can't be cloned, and keeps its space.
 /// The pause is short, because a stream can meet it for each file.
 const ASK_AGAIN: Duration = Duration::from_millis(5);
-
-/// A file that data is written to.
-struct Writing {
-    file: File,
-    /// Each request reports its bytes and its result.
-    results: (Sender<(u64, Result<()>)>, Receiver<(u64, Result<()>)>),
-    requests: usize,
-    bytes: u64,
-}
-
-impl Writing {
-    /// Waits until there is room for a request, and returns its completion.
-    fn admit(&mut self, bytes: u64) -> Result<Done<()>> {
-        while self.requests >= MAX_REQUESTS || self.bytes >= MAX_BYTES {
-            self.await_one()?;
-        }
-        (self.requests, self.bytes) = (self.requests + 1, self.bytes + bytes);
-        let tell = self.results.0.clone();
-        // After an error nobody listens any more.
-        Ok(Box::new(move |result| drop(tell.send((bytes, result)))))
-    }
-
-    fn await_one(&mut self) -> Result<()> {
-        let (bytes, result) = self.results.1.recv().expect("this holds a sender");
-        (self.requests, self.bytes) = (self.requests - 1, self.bytes - bytes);
-        result
-    }
-
-    /// Waits for all requests, also after one has failed.
-    fn drain(&mut self) -> Result<()> {
-        (0..self.requests).map(|_| self.await_one()).fold(Ok(()), Result::and)
-    }
-}
 
 /// The regular file that was made last.
 enum Current {
@@ -172,11 +138,7 @@ impl<'a> Applier<'a> {
 
     /// Gives the finished tree a name that is free.
     pub fn rename_to(&self, to_parent: FileId, to_name: &str) -> Result<()> {
-        let (from_parent, from_name, to_name) = (self.staging, self.name.clone(), to_name.into());
-        let (client, no_replace, exchange) = (OWN, true, false);
-        let rename =
-            MdsRequest::Rename { client, from_parent, from_name, to_parent, to_name, no_replace, exchange };
-        self.site.cluster.mds(rename).map(drop)
+        self.site.rename((self.staging, &self.name), (to_parent, to_name))
     }
 
     fn perform(&mut self, record: Record) -> Result<()> {
@@ -184,17 +146,8 @@ impl<'a> Applier<'a> {
         match record {
             Record::Remove { path } => self.clear(&path).map(drop),
             Record::Make { path, node } => self.make(&path, node),
-            Record::Data { offset, data } => {
-                let writing = self.writing()?;
-                let done = writing.admit(data.len() as u64)?;
-                Ok(writing.file.submit_write(offset, data, done))
-            }
-            Record::Hole { range } => {
-                let writing = self.writing()?;
-                let (done, handle) = (writing.admit(0)?, writing.file.handle());
-                let (file, offset, len) = (handle.file, range.start, range.end - range.start);
-                Ok(site.cluster.submit(handle.asks(Call::Zero { file, offset, len, keep_size: true, done })))
-            }
+            Record::Data { offset, data } => self.writing()?.write(offset, data),
+            Record::Hole { range } => self.writing()?.zero(&site.cluster, range),
             Record::Attributes { path, attributes } => {
                 self.find(&path).and_then(|file| set(site, file, attributes))
             }
@@ -283,7 +236,7 @@ impl<'a> Applier<'a> {
     fn writing(&mut self) -> Result<&mut Writing> {
         if let Current::Closed(file) = self.current {
             let file = self.site.cluster.open_id(file, LeaseMode::Write)?;
-            self.current = Current::Open(Writing { file, results: channel(), requests: 0, bytes: 0 });
+            self.current = Current::Open(Writing::new(file));
         }
         match &mut self.current {
             Current::Open(writing) => Ok(writing),

@@ -8,16 +8,19 @@
 //! | [`plan`], `relatives` | what differs between two trees, and which files are clones |
 //! | [`checksums`] | whether files of two clusters have the same data |
 //! | [`send`] | a plan as records |
-//! | [`apply`] | records into a staging directory |
+//! | [`apply`], `writing` | records into a staging directory |
+//! | [`staging`] | a staging directory that outlasts an interruption |
 //! | [`policy`] | the replicas that staged files get |
 //! | [`reencrypt`] | a copy of a file under another key |
 //! | [`to_cluster`], [`to_file`] | a stream into a path of a cluster, or into a plain file |
 //! | [`mirror`] | a directory that is kept copied to another cluster |
+//! | [`disk`] | the import and export of a guest's disk |
 //!
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
 
 pub mod apply;
 pub mod checksums;
+pub mod disk;
 mod error;
 pub mod mirror;
 pub mod plan;
@@ -26,10 +29,12 @@ pub mod reencrypt;
 mod relatives;
 pub mod send;
 pub mod site;
+pub mod staging;
 pub mod stream;
 pub mod to_cluster;
 pub mod to_file;
 pub mod tree;
+mod writing;
 
 pub use error::{Error, Result};
 
@@ -41,7 +46,7 @@ const MAX_BYTES: u64 = 32 << 20;
 
 /// It shows only if standard error is a terminal.
 pub fn progress_bar(total_bytes: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
+    let style = ProgressStyle::with_template("{prefix}{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
     let bar = ProgressBar::new(total_bytes).with_style(style.expect("a valid template"));
     bar.with_finish(indicatif::ProgressFinish::AndClear)
 }

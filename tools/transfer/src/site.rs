@@ -231,6 +231,20 @@ impl Site {
         self.attr(MdsRequest::Clone { client: OWN, file, parent, name: name.into() })
     }
 
+    /// Each side is a directory and a name in it. The new name must be free.
+    pub fn rename(&self, from: (FileId, &str), to: (FileId, &str)) -> Result<()> {
+        let rename = MdsRequest::Rename {
+            client: OWN,
+            from_parent: from.0,
+            from_name: from.1.into(),
+            to_parent: to.0,
+            to_name: to.1.into(),
+            no_replace: true,
+            exchange: false,
+        };
+        self.cluster.mds(rename).map(drop)
+    }
+
     pub fn set_xattr(&self, file: FileId, name: String, value: Vec<u8>) -> Result<()> {
         let (create_only, replace_only) = (false, false);
         self.cluster

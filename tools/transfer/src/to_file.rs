@@ -280,7 +280,7 @@ fn apply(
     file.sync_all().map_err(at(path))
 }
 
-fn punch(file: &File, range: Range<u64>) -> io::Result<()> {
+pub(crate) fn punch(file: &File, range: Range<u64>) -> io::Result<()> {
     let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     match fallocate(file, how, range.start as i64, (range.end - range.start) as i64) {
         Err(nix::Error::EOPNOTSUPP) => {

@@ -1,6 +1,4 @@
 //! Restores into a cluster. The tree grows in a staging directory that outlasts an interruption, and gets its path at the end.
-//!
-//! The write lease of the file `checkpoint` there keeps a second restore out. An extended attribute of it has the checkpoint.
 
 use super::health::{properties, set_property};
 use crate::Outcome;
@@ -12,94 +10,37 @@ use backup::restore::{Checkpoint, Found, Losses, Restore, STAGING_PREFIX, Target
 use shards::Buf;
 use shards::input::warn;
 use std::ops::Range;
-use std::time::{Duration, Instant};
 use transfer::apply::{Applier, Destination};
 use transfer::policy::Policies;
 use transfer::site::{Site, about, if_found};
+use transfer::staging::{Staging, TREE};
 use transfer::stream::{self, Attributes, Record};
 use transfer::tree::join;
 use wire::encryption::KEY_XATTR;
-use wire::mds_api::{FileKind, LeaseMode, MarkRequest, MdsReply, MdsRequest, Special};
+use wire::mds_api::{MarkRequest, MdsRequest, Special};
 use wire::property;
 use wire::{Feature, FileId, Status};
 
-const TREE: &str = "tree";
-const CHECKPOINT: &str = "checkpoint";
-const CHECKPOINT_XATTR: &str = "user.checkpoint";
-/// How long to wait for the leases of a restore that was killed.
-const LEASE_WAIT: Duration = Duration::from_secs(600);
-
-struct Staging<'a> {
-    site: &'a Site,
-    parent: FileId,
-    name: String,
-    directory: FileId,
-    lock: client::File,
-}
-
-impl<'a> Staging<'a> {
-    fn open(site: &'a Site, parent: FileId, target: &str) -> client::Result<Staging<'a>> {
-        let name = staging_name(target.as_bytes());
-        for other in site
-            .entries(parent)?
-            .iter()
-            .filter(|other| other.name.starts_with(STAGING_PREFIX) && other.name != name)
-        {
-            warn(&format!(
-                "{} beside {target} holds another restore, which is running or was interrupted",
-                other.name
-            ));
-        }
-        let directory = site.stage(parent, &name, parent, true)?;
-        let file = match if_found(site.lookup(directory, CHECKPOINT))? {
-            Some(found) => found.file,
-            None => site.create(directory, CHECKPOINT, FileKind::File, "")?.file,
-        };
-        let began = Instant::now();
-        loop {
-            match site.cluster.open_id(file, LeaseMode::Write) {
-                Err(error) if error.status() == Some(Status::HolderAway) && began.elapsed() < LEASE_WAIT => {
-                    warn("waiting until the leases of the interrupted restore have ended");
-                    std::thread::sleep(Duration::from_millis(500));
-                }
-                Err(error) if error.status() == Some(Status::FileBusy) => {
-                    let detail = format!("another restore to it is running ({error})");
-                    return Err(client::ClientError::Refused { status: Status::FileBusy, detail });
-                }
-                lock => return Ok(Staging { site, parent, name, directory, lock: lock? }),
-            }
-        }
+fn open_staging<'a>(site: &'a Site, parent: FileId, target: &str) -> client::Result<Staging<'a>> {
+    let name = staging_name(target.as_bytes());
+    for other in site
+        .entries(parent)?
+        .iter()
+        .filter(|other| other.name.starts_with(STAGING_PREFIX) && other.name != name)
+    {
+        warn(&format!(
+            "{} beside {target} holds another restore, which is running or was interrupted",
+            other.name
+        ));
     }
-
-    /// One of another backup is erased, before its tree is.
-    fn checkpoint(&self, manifest: &Manifest) -> client::Result<Option<Checkpoint>> {
-        let has_tree = if_found(self.site.lookup(self.directory, TREE))?.is_some();
-        let get = MdsRequest::GetXattr { file: self.lock.handle().file, name: CHECKPOINT_XATTR.into() };
-        let found = match self.site.cluster.mds(get) {
-            Ok(MdsReply::Xattr { value }) if has_tree => Checkpoint::decode(&value, manifest),
-            Err(error) if error.status() != Some(Status::NoAttribute) => return Err(error),
-            _ => None,
-        };
-        if found.is_none() {
-            self.save(&[])?;
-        }
-        Ok(found)
-    }
-
-    fn save(&self, checkpoint: &[u8]) -> client::Result<()> {
-        self.site.set_xattr(self.lock.handle().file, CHECKPOINT_XATTR.into(), checkpoint.into())
-    }
-
-    fn remove(&self) -> client::Result<()> {
-        self.site.discard(self.parent, &self.name)
-    }
+    Staging::open(site, parent, name, "restore")
 }
 
 /// Removes what an interrupted restore to the path has left.
 pub fn discard(site: &Site, path: &str) -> Outcome {
     let (above, name) = split(path).map_err(|_| "name the path of the restore with --to")?;
     site.resolve(above)
-        .and_then(|parent| Staging::open(site, parent.file, name)?.remove())
+        .and_then(|parent| open_staging(site, parent.file, name)?.remove())
         .map_err(about(path))?;
     Ok(())
 }
@@ -125,8 +66,8 @@ pub fn restore(site: &Site, restore: &Restore, path: &str, with_placement: bool)
     site.check_takes(directory.file, key_there.is_some() || is_directory && root.key().is_some())
         .map_err(|why| format!("{path}: {why}"))?;
 
-    let staging = Staging::open(site, directory.file, name).map_err(at)?;
-    let checkpoint = staging.checkpoint(manifest).map_err(at)?;
+    let staging = open_staging(site, directory.file, name).map_err(at)?;
+    let checkpoint = staging.checkpoint(|bytes| Checkpoint::decode(bytes, manifest)).map_err(at)?;
     let policies = Policies::of(vec![(String::new(), directory.clone())]);
     let applier =
         Applier::of_tree(Destination { site, policies: &policies, top: "" }, staging.directory, TREE.into());

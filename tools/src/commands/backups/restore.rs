@@ -1,6 +1,7 @@
 //! `backup restore`: chooses the backup and its part, and tells what has come back and what has not.
 
 use super::{Place, describe_left_out, into_cluster, keyring};
+use crate::commands::explain_at_termination;
 use crate::commands::host_paths::TO_FILE;
 use crate::tables::human;
 use crate::{Context, Outcome, Paths};
@@ -61,7 +62,9 @@ pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
             "{to} is on no mount of the cluster. {TO_FILE}; with -p it is a path inside the cluster"
         ));
     }
-    explain_at_termination();
+    explain_at_termination(
+        "what is restored stays in .restore-… beside the target: the same command goes on, and with --discard removes it",
+    );
     let timeout = Duration::from_secs(arguments.timeout_s);
     let repository = arguments.place.open(timeout)?;
     let mut manifest = choose(&repository, arguments.name.as_deref())?;
@@ -111,18 +114,6 @@ pub fn restore(context: &Context, arguments: &Arguments) -> Outcome {
     };
     bar.finish_and_clear();
     tell(context, &manifest, &place, &losses)
-}
-
-/// The staging directory is hidden, so whoever stops a restore must learn of it. Call this before any thread starts.
-fn explain_at_termination() {
-    shards::host::block_termination_signals();
-    std::thread::spawn(|| {
-        shards::host::wait_for_termination();
-        warn(
-            "what is restored stays in .restore-… beside the target: the same command goes on, and with --discard removes it",
-        );
-        std::process::exit(130); // As a shell reports Ctrl-C.
-    });
 }
 
 /// `only` begins at the root of the backup, or at that of its cluster.

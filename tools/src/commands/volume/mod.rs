@@ -3,6 +3,7 @@
 mod attach;
 mod delete;
 mod guest_status;
+mod images;
 mod info;
 mod libvirt;
 mod moves;
@@ -81,6 +82,15 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume announce /vms/web1.raw
     Announce(moves::Announce),
+    /// Copies a disk from other storage into a new thin volume of the same size. That gets its name when it is whole and
+    /// compared. After an interruption, the same command goes on.
+    ///
+    /// Example: pstorage -c pcs1 volume import rbd:vms/web1 /vms/web1.raw
+    Import(images::Import),
+    /// Copies a volume or a snapshot to other storage, and compares the copy. After an interruption, the same command goes on.
+    ///
+    /// Example: pstorage -c pcs1 volume export /vms/web1.raw web1.qcow2 --format qcow2
+    Export(images::Export),
     /// Grows a volume. If it is attached, on whichever host, its guest sees the new size at once.
     ///
     /// Example: pstorage -c pcs1 volume resize /vms/web1.raw 40G
@@ -131,7 +141,8 @@ impl Action {
     /// The volume that it creates.
     pub fn new_path(&self) -> Option<(&Paths, &String)> {
         match self {
-            Action::Create { volume: PathAndSize { paths, path, .. }, .. } => Some((paths, path)),
+            Action::Create { volume: PathAndSize { paths, path, .. }, .. }
+            | Action::Import(images::Import { paths, path, .. }) => Some((paths, path)),
             _ => None,
         }
     }
@@ -149,6 +160,8 @@ impl Action {
             Action::Announce(moves::Announce { paths, path, .. })
             | Action::Xml(libvirt::Xml { paths, path, .. })
             | Action::AllowResume(libvirt::AllowResume { paths, path })
+            | Action::Import(images::Import { paths, path, .. })
+            | Action::Export(images::Export { paths, path, .. })
             | Action::Detach(attach::Detach { paths, path, .. }) => (paths, vec![path]),
             Action::GuestStatus(_) | Action::LibvirtHook(_) => return None,
         })
@@ -165,6 +178,8 @@ pub fn volume(context: &Context, action: Action) -> Outcome<ExitCode> {
         Action::Xml(arguments) => libvirt::xml(context, &arguments),
         Action::AllowResume(arguments) => libvirt::allow_resume(context, &arguments),
         Action::LibvirtHook(arguments) => libvirt::hook(context, arguments),
+        Action::Import(arguments) => images::import(context, &arguments),
+        Action::Export(arguments) => images::export(context, &arguments),
         Action::Announce(arguments) => moves::announce(context, &arguments),
         Action::Detach(arguments) => attach::detach(context, &arguments),
         Action::Resize(PathAndSize { path, size, .. }) => {

@@ -1,0 +1,185 @@
+//! Opens a disk outside the cluster for reading.
+//!
+//! Invariants:
+//! - an image is interpreted only in a format that the user, or the image above it, has stated;
+//! - a file that an image names is opened only if it lies below the directory that the user has allowed. QEMU is told each
+//!   backing file and data file, so it follows no name by itself, and takes none for a URL.
+
+use super::error::at;
+use super::header::{self, Extent, HEAD_BYTES, HeaderError};
+use super::nbd::Nbd;
+use super::raw::{Raw, is_device};
+use super::{Disk, DiskError, Format, Location, Result, qemu};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// VMware allows a disk 32 snapshots.
+const MAX_LAYERS: usize = 64;
+
+/// The regular files of a source, as they were before their first read.
+#[derive(Default)]
+pub struct Stamps(Vec<(PathBuf, Stamp)>);
+
+/// The inode, the size, and the times of the last write and the last change.
+type Stamp = (u64, u64, [i64; 4]);
+
+/// `None` for a device, whose times say nothing about its contents.
+fn stamp(path: &Path) -> Result<Option<Stamp>> {
+    let found = path.metadata().map_err(at(path))?;
+    let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()];
+    Ok(found.is_file().then_some((found.ino(), found.len(), times)))
+}
+
+impl Stamps {
+    fn add(&mut self, path: &Path) -> Result {
+        Ok(self.0.extend(stamp(path)?.map(|stamp| (path.into(), stamp))))
+    }
+
+    pub fn check_unchanged(&self) -> Result {
+        for (path, before) in &self.0 {
+            if stamp(path)? != Some(*before) {
+                return Err(DiskError::SourceChanged { path: path.clone() });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Without a format the disk is raw. `follow`: the directory below which the files that an image names may lie.
+pub fn open(
+    location: &Location,
+    format: Option<Format>,
+    follow: Option<&Path>,
+) -> Result<(Box<dyn Disk>, Stamps)> {
+    let name = location.to_string();
+    let mut stamps = Stamps::default();
+    let disk: Box<dyn Disk> = match (location, format) {
+        (Location::Path(path), None | Some(Format::Raw)) => {
+            stamps.add(path)?;
+            let disk = Raw::open(path, false)?;
+            if format.is_none()
+                && let Some((kind, format)) = header::resemblance(&head_of(path)?)
+            {
+                return Err(DiskError::FormatUnstated { path: path.clone(), kind, format });
+            }
+            Box::new(disk)
+        }
+        (Location::Path(path), Some(format)) => Box::new(open_image(path, format, follow, &mut stamps)?),
+        (_, Some(format @ (Format::Qcow2 | Format::Vmdk))) => {
+            return Err(DiskError::OnlyRaw { name, format });
+        }
+        (Location::Nbd { address, export, .. }, _) => Box::new(Nbd::connect(&name, address, export)?),
+        (Location::Rbd(image), _) => Box::new(Nbd::through_qemu(&name, image, false)?),
+    };
+    Ok((disk, stamps))
+}
+
+fn open_image(path: &Path, format: Format, follow: Option<&Path>, stamps: &mut Stamps) -> Result<Nbd> {
+    let allowed = follow.map(|directory| directory.canonicalize().map_err(at(directory))).transpose()?;
+    let mut chain = Chain { allowed, stamps, layers: Vec::new(), described_bytes: 0 };
+    let top = chain.describe(&std::path::absolute(path).map_err(at(path))?, format, 1)?;
+    let disk = Nbd::through_qemu(&path.display().to_string(), &format!("json:{top}"), false)?;
+    // QEMU must have read the headers that were examined.
+    chain.stamps.check_unchanged()?;
+    if ![0, disk.size()].contains(&chain.described_bytes) {
+        let described_bytes = chain.described_bytes;
+        return Err(DiskError::Misread { path: path.into(), described_bytes, size_bytes: disk.size() });
+    }
+    chain.layers.iter().try_for_each(|(path, node)| qemu::check(path, &format!("json:{node}")))?;
+    Ok(disk)
+}
+
+fn head_of(path: &Path) -> Result<Vec<u8>> {
+    let mut head = Vec::new();
+    File::open(path).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head)).map_err(at(path))?;
+    Ok(head)
+}
+
+/// QEMU's options for a file or a device.
+pub fn file_node(path: &Path) -> Result<Value> {
+    let name = path.to_str().ok_or_else(|| DiskError::NotUtf8 { path: path.into() })?;
+    Ok(json!({ "driver": if is_device(path)? { "host_device" } else { "file" }, "filename": name }))
+}
+
+/// An image, and all that it names.
+struct Chain<'a> {
+    allowed: Option<PathBuf>,
+    stamps: &'a mut Stamps,
+    /// Those that are not raw, with QEMU's options.
+    layers: Vec<(PathBuf, Value)>,
+    /// The size of the top image's extents, or 0 if it has none.
+    described_bytes: u64,
+}
+
+impl Chain<'_> {
+    /// Returns QEMU's options for the image at an absolute path.
+    fn describe(&mut self, path: &Path, format: Format, depth: usize) -> Result<Value> {
+        if depth > MAX_LAYERS {
+            return Err(DiskError::LongChain { path: path.into() });
+        }
+        self.stamps.add(path)?;
+        let mut node = json!({ "driver": format, "file": file_node(path)? });
+        if format == Format::Raw {
+            return Ok(node);
+        }
+        let invalid = |source| DiskError::Header { path: path.into(), source };
+        let named = header::named_in(format, &head_of(path)?).map_err(invalid)?;
+        for extent in &named.extents {
+            self.admit_extent(path, extent)?;
+            if depth == 1 {
+                self.described_bytes = self.described_bytes.saturating_add(extent.size_bytes);
+            }
+        }
+        if let Some(name) = &named.data_file {
+            node["data-file"] = file_node(&self.admit(path, "data file", name)?)?;
+        }
+        node["backing"] = match named.backing {
+            None => Value::Null,
+            Some((name, format)) => {
+                let backing = self.admit(path, "backing file", &name)?;
+                let format =
+                    format.ok_or(HeaderError::NoBackingFormat(name)).and_then(|format| format.parse());
+                self.describe(&backing, format.map_err(invalid)?, depth + 1)?
+            }
+        };
+        self.layers.push((path.into(), node.clone()));
+        Ok(node)
+    }
+
+    fn admit_extent(&mut self, image: &Path, extent: &Extent) -> Result {
+        let path = self.admit(image, "extent", &extent.name)?;
+        let Some(start) = extent.flat_at else {
+            return header::check_sparse(&head_of(&path)?)
+                .map_err(|source| DiskError::Header { path, source });
+        };
+        let size_bytes = path.metadata().map_err(at(&path))?.len();
+        let needed_bytes = start.saturating_add(extent.size_bytes);
+        if size_bytes < needed_bytes {
+            Err(DiskError::ShortExtent { path, size_bytes, needed_bytes })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the path of a file that `image` names, if that is allowed.
+    fn admit(&mut self, image: &Path, role: &'static str, name: &str) -> Result<PathBuf> {
+        let Some(allowed) = &self.allowed else {
+            return Err(DiskError::NotFollowed { image: image.into(), role, named: name.into() });
+        };
+        let path = image.parent().expect("the absolute path of a file").join(name);
+        let real = path.canonicalize().map_err(at(&path))?;
+        if !real.starts_with(allowed) || !real.is_file() {
+            return Err(DiskError::Outside {
+                image: image.into(),
+                role,
+                named: real,
+                allowed: allowed.clone(),
+            });
+        }
+        self.stamps.add(&path)?;
+        Ok(path)
+    }
+}

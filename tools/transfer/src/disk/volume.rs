@@ -1,0 +1,88 @@
+//! A file of the cluster as a [`Disk`].
+
+use super::error::in_cluster;
+use super::{Disk, DiskError, Map, Result};
+use crate::site::Site;
+use crate::writing::Writing;
+use client::{ClientError, Cluster, File};
+use shards::Buf;
+use std::ops::Range;
+use std::sync::mpsc::sync_channel;
+use wire::Status;
+use wire::mds_api::LeaseMode;
+
+/// Such a map has at most half a million ranges, and 16 TB take 256 of them.
+const MAP_BYTES: u64 = 64 << 30;
+
+pub struct Volume {
+    cluster: Cluster,
+    writing: Writing,
+    size: u64,
+    /// For messages.
+    path: String,
+}
+
+impl Volume {
+    pub fn new(site: &Site, file: File, path: &str) -> Result<Volume> {
+        let size = file.attr().map_err(in_cluster(path))?.size_bytes;
+        Ok(Volume { cluster: site.cluster.clone(), writing: Writing::new(file), size, path: path.into() })
+    }
+
+    /// A volume or a snapshot of one. Its lease keeps writers out.
+    pub fn open_to_read(site: &Site, path: &str) -> Result<Volume> {
+        match site.cluster.open(path, LeaseMode::Read) {
+            Err(source) if matches!(source.status(), Some(Status::FileBusy | Status::HolderAway)) => {
+                Err(DiskError::VolumeInUse { path: path.into(), source })
+            }
+            opened => Volume::new(site, opened.map_err(in_cluster(path))?, path),
+        }
+    }
+}
+
+impl Disk for Volume {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn map(&mut self, from: u64) -> Result<Map> {
+        let end = self.size.min(from + MAP_BYTES);
+        let changes = self.writing.file.changes_in(None, from..end).map_err(in_cluster(&self.path))?;
+        Ok(Map { data: changes.into_iter().map(|change| change.range).collect(), end })
+    }
+
+    fn read(&mut self, pieces: &[Range<u64>]) -> Result<Vec<Buf>> {
+        let ask = |piece: &Range<u64>| {
+            let (tell, hear) = sync_channel(1);
+            // After an error nobody listens any more.
+            let done = Box::new(move |read| drop(tell.send(read)));
+            self.writing.file.submit_read(piece.start, (piece.end - piece.start) as usize, done);
+            hear
+        };
+        let asked: Vec<_> = pieces.iter().map(ask).collect();
+        let answers = pieces.iter().zip(asked).map(|(piece, hear)| {
+            let data = hear.recv().unwrap_or(Err(ClientError::Closed("the client has stopped")))?;
+            match data.len() as u64 == piece.end - piece.start {
+                true => Ok(data),
+                false => Err(ClientError::Io { detail: format!("the file ends before byte {}", piece.end) }),
+            }
+        });
+        answers.collect::<client::Result<_>>().map_err(in_cluster(&self.path))
+    }
+
+    fn write(&mut self, offset: u64, data: Buf) -> Result {
+        self.writing.write(offset, data).map_err(in_cluster(&self.path))
+    }
+
+    fn zero(&mut self, piece: Range<u64>) -> Result {
+        self.writing.zero(&self.cluster, piece).map_err(in_cluster(&self.path))
+    }
+
+    fn flush(&mut self) -> Result {
+        self.writing.drain().map_err(in_cluster(&self.path))
+    }
+
+    fn close(mut self: Box<Self>) -> Result {
+        self.flush()?;
+        self.writing.file.close().map_err(in_cluster(&self.path))
+    }
+}
