@@ -221,7 +221,7 @@ fn volume_info_shows_all_about_a_disk_on_one_screen() {
         r"Snapshots: +5 since 20\d\d-\d\d-\d\d .*",
         r" +20\d\d-\d\d-\d\d \S+  /vms/web/disk@own",
         r"Backup: +\d.* old",
-        r"(Changes:)? +20\d\d-\d\d-\d\d \S+  set-attr bandwidth-limit: .*, by \S+ on \S+",
+        r"(Changes:)? +20\d\d-\d\d-\d\d \S+  attach \S+, by .+",
     ] {
         assert!(Regex::new(&format!("(?m)^{line}$")).unwrap().is_match(&shown), "no {line} in\n{shown}");
     }
