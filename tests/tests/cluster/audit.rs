@@ -137,7 +137,11 @@ fn a_mount_records_what_happens_to_disks_and_who_removes_them() {
     ];
     assert_eq!(all("/csi/pvc/data")[2..], expected);
     let found = all("/csi/tmp/data");
-    assert_eq!(found[2..], ["delete /csi/tmp/data 2097152 trash", "purge /csi/tmp/data"]);
+    // The trash also had the file that the rename has replaced.
+    assert_eq!(
+        found[2..],
+        ["delete /csi/tmp/data 2097152 trash", "purge /csi/tmp/data", "purge /csi/tmp/data"]
+    );
 }
 
 #[test]
@@ -195,16 +199,16 @@ fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
     // Long paths fill the megabyte with few requests.
     let long = "d".repeat(240);
     let mut path = String::new();
-    for _ in 0..14 {
+    for _ in 0..4 {
         path = format!("{path}/{long}");
         call(&two, &format!(r#"POST /directories {{"path": "{path}"}}"#));
     }
-    for nth in 0..200 {
+    for nth in 0..500 {
         call(&two, &format!(r#"POST /directories {{"path": "{path}/{nth}"}}"#));
     }
     let flood = seen(&two, "?limit=1000");
-    assert!((50..200).contains(&flood.len()), "{} entries", flood.len());
-    assert_eq!(flood[0]["path"], format!("{path}/199"));
+    assert!((300..500).contains(&flood.len()), "{} entries", flood.len());
+    assert_eq!(flood[0]["path"], format!("{path}/499"));
     assert!(admin(&c, "get-event --audit").starts_with(&before));
 }
 
