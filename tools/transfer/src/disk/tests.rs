@@ -109,7 +109,7 @@ proptest! {
     #[test]
     fn whatever_an_earlier_run_has_left_the_copy_ends_equal_and_thin(
         size in 1..300u64, wanted in sectors(), left in sectors(), maps in [1..40u64, 1..40u64], done in 0..40u64,
-        compares: bool,
+        compares in any::<bool>(),
     ) {
         let mut source = Model::new(size * SECTOR, maps[0] * SECTOR, wanted);
         let mut target = Model::new(size * SECTOR, maps[1] * SECTOR, left);
@@ -284,7 +284,7 @@ fn words(numbers: &[u32]) -> Vec<u8> {
 }
 
 fn option_reply(option: u32, kind: u32, data: &[u8]) -> Vec<u8> {
-    [&words(&[0x0003_e889, 0x0455_65a9, option, kind, data.len() as u32]), data].concat()
+    [&words(&[0x0003_e889, 0x0455_65a9, option, kind, data.len() as u32])[..], data].concat()
 }
 
 /// An export of 16 KiB.
@@ -299,7 +299,7 @@ fn handshake() -> Vec<u8> {
 }
 
 fn piece(cookie: u32, kind: u32, is_last: bool, data: &[u8]) -> Vec<u8> {
-    [&words(&[0x668e_33ef, u32::from(is_last) << 16 | kind, 0, cookie, data.len() as u32]), data].concat()
+    [&words(&[0x668e_33ef, u32::from(is_last) << 16 | kind, 0, cookie, data.len() as u32])[..], data].concat()
 }
 
 /// Data, a hole, zeros that take space, and a hole of zeros that reaches behind the end.
