@@ -235,6 +235,7 @@ fn the_help_fits_on_a_screen_and_leads_to_all_commands() {
         |word: &str| run_command(Command::new(programs().join("pstorage")).arg(word).env("COLUMNS", "80"));
     let all = help("help");
     let commands: Vec<&str> = crate::every_command::subcommands(all.ok()).collect();
+    let options = Regex::new(r"--[a-z]+( <\w+>)?|env: \w+").unwrap();
     for short in [help("--help"), help("-h")] {
         let text = short.ok();
         assert!(text.lines().count() < 24 && text.lines().all(|line| line.len() <= 80), "{text}");
@@ -244,7 +245,6 @@ fn the_help_fits_on_a_screen_and_leads_to_all_commands() {
         );
         let everyday: Vec<&str> = crate::every_command::subcommands(text).collect();
         assert!(everyday.len() == 9 && everyday.iter().all(|name| commands.contains(name)), "{text}");
-        let options = Regex::new(r"--[a-z]+( <\w+>)?|env: \w+").unwrap();
         let (_, all_options) = all.text.split_once("\nOptions:").unwrap();
         assert!(options.find_iter(all_options).all(|option| text.contains(option.as_str())), "{text}");
     }
