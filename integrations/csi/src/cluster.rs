@@ -26,7 +26,8 @@ fn pstorage(words: &[&str], path: &Path) -> Command {
 /// them.
 pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
     let (placement, limits): (Vec<_>, Vec<_>) = attributes.iter().partition(|(name, _)| {
-        ["replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier"].contains(&name.as_str())
+        ["replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier"]
+            .contains(&name.as_str())
     });
     let set = |words: &[&str], attributes: &[(&String, &String)]| {
         let assignments = attributes.iter().map(|(name, value)| format!("{name}={value}"));
