@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 PREFIX = "pstorage:"
-PLACEMENT = ("replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier")
+PLACEMENT = ("replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier", "compression")
 LIMITS = ("iops-limit", "iops-burst", "bandwidth-limit", "bandwidth-burst")
 QOS_SPECS = {"total_iops_sec": "iops-limit", "total_bytes_sec": "bandwidth-limit"}
 

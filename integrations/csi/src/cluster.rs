@@ -26,7 +26,7 @@ fn pstorage(words: &[&str], path: &Path) -> Command {
 /// them.
 pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
     let (placement, limits): (Vec<_>, Vec<_>) = attributes.iter().partition(|(name, _)| {
-        ["replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier"]
+        ["replicas", "tier", "failure-domain", "per-domain", "encoding", "parity-tier", "compression"]
             .contains(&name.as_str())
     });
     let set = |words: &[&str], attributes: &[(&String, &String)]| {

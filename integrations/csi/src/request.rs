@@ -18,13 +18,14 @@ const MAX_BYTES: i64 = 1 << 58;
 /// mkfs.xfs refuses less.
 const MIN_XFS_BYTES: i64 = 300 << 20;
 /// Parameters of a StorageClass or VolumeAttributesClass. Each is the attribute of `set-attr` with that name.
-const ATTRIBUTES: [&str; 10] = [
+const ATTRIBUTES: [&str; 11] = [
     "replicas",
     "tier",
     "failure-domain",
     "per-domain",
     "encoding",
     "parity-tier",
+    "compression",
     "iops-limit",
     "iops-burst",
     "bandwidth-limit",
