@@ -281,7 +281,7 @@ impl Fleet {
                 self.requests += 1;
                 let frame =
                     Frame::new(Head::new(Kind::MdsRequest, self.requests), &encode!(&*request), Buf::empty());
-                io.send(client.expect("the fleet has started"), frame.into_raw());
+                io.send(client.ok_or("the master has closed the connection for requests")?, frame.into_raw());
             }
             Event::Frame { conn, frame } => {
                 let frame = Frame::decode(frame).map_err(|error| error.to_string())?;
@@ -298,6 +298,10 @@ impl Fleet {
                     let report = self.shards.get_mut(conn).and_then(|shard| shard.counts.take_report());
                     report.iter().for_each(|report| tell(io, *conn, report));
                 }
+            }
+            // The master closes a tool's connection after five idle minutes, and running servers don't need it.
+            Event::Closed { conn, .. } if client == Some(conn) && !self.servers.is_empty() => {
+                self.client = None
             }
             Event::Closed { why, .. } => return Err(format!("a connection to the master has ended: {why}")),
             Event::Shutdown => io.stop(Ok(())),

@@ -123,7 +123,8 @@ fn stat_is_sorted_and_told_as_xml_and_top_follows_the_cluster() {
 #[test]
 fn top_fills_a_small_terminal() {
     let c = Cluster::new("top-small");
-    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--capacity", "512M"]);
+    // So many servers have more rows than the terminal.
+    c.up_with(&["--mds", "1", "--cs", "6", "--shards", "1", "--capacity", "512M"]);
     c.admin(&["volume", "create", "/disk.raw", "1G"]);
     let _in_use = std::fs::File::options().write(true).open(c.mnt("disk.raw")).unwrap();
     let size = nix::pty::Winsize { ws_row: 22, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
@@ -142,7 +143,7 @@ fn top_fills_a_small_terminal() {
         screen.process(&piece[..length]);
         let shown = screen.screen().contents();
         let filled = screen.screen().rows(0, size.ws_col).filter(|row| !row.trim().is_empty()).count();
-        ["CSID", "/disk", "Tab: "].iter().all(|word| shown.contains(word))
+        ["CSID", "/disk", "Tab: ", " 0.00% degraded, 0.00% urgent"].iter().all(|word| shown.contains(word))
             && filled == usize::from(size.ws_row)
     });
 }

@@ -101,7 +101,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
         false => Span::styled("[!!]", style(Mood::Warn)),
     };
     let c = &stat.chunks;
-    let share = |n: u64| if c.total == 0 { 100.0 } else { 100.0 * n as f64 / c.total as f64 };
+    let share = |n: u64| 100.0 * n as f64 / c.total.max(1) as f64;
     // States that nothing is in are of no interest. Three are always shown, and two call for nothing.
     let left_out = ["healthy", "degraded", "urgent", "void", "unique"];
     let rest: String = tables::chunk_states(c)
@@ -132,7 +132,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
             format!(
                 " {} total, {:.2}% healthy, {:.2}% degraded, {:.2}% urgent{rest}",
                 c.total,
-                share(c.healthy),
+                if c.total == 0 { 100.0 } else { share(c.healthy) },
                 share(c.degraded),
                 share(c.urgent)
             )
