@@ -6,6 +6,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use wire::coding::{CodingReply, CodingRequest};
+use wire::mds_api::{MdsReply, MdsRequest};
 
 const LONG: Duration = Duration::from_secs(60);
 const MB: u64 = 1 << 20;
@@ -114,6 +116,30 @@ fn a_directory_is_encoded_shown_and_thawed() {
     assert_has(&c.admin(&["encode", "-p", "--wait", "/d"]), &["/d: 0 of 3 chunks coded."]);
     assert_eq!(c.json(&["stat"]).get("coding"), None);
     assert!(read(&c.mnt("d/back")) == image);
+}
+
+#[test]
+fn chunks_with_little_data_are_called_small_right_after_their_last_write() {
+    const CHUNKS: u64 = 8;
+    let c = cluster("encode-small", "1", "3");
+    // The master surveys each second, and seals nothing by itself while the file is written.
+    c.admin(&["set-config", "mds.encode.after=4"]);
+    c.admin(&["set-attr", "/", "encoding=2+1"]);
+    let file = File::create(c.mnt("image")).unwrap();
+    file.set_len(CHUNKS * 4 * MB).unwrap();
+    let client = crate::small_files::other(&c);
+    let request = CodingRequest::Progress { file: client.stat("/image").unwrap().file };
+    (0..CHUNKS).for_each(|chunk| file.write_all_at(&pattern(chunk, 1), chunk * 4 * MB).unwrap());
+    file.sync_all().unwrap();
+    let facts = c.json(&["encode", "--wait", "/image"]);
+    assert_eq!((&facts["small"], number(&facts["rewritten"])), (&facts["chunks"], 0), "{facts}");
+    for _ in 0..15 {
+        std::thread::sleep(Duration::from_millis(100));
+        let reply = client.mds(MdsRequest::Coding(Box::new(request.clone()))).unwrap();
+        let MdsReply::Coding(reply) = reply else { panic!("{reply:?}") };
+        let CodingReply::Progress(progress) = *reply else { panic!("{reply:?}") };
+        assert_eq!(progress.small + progress.pending, progress.chunks, "{progress:?}");
+    }
 }
 
 #[test]

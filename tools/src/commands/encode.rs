@@ -11,7 +11,7 @@ use serde_json::json;
 use shards::{plural, plural_as};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use wire::coding::{CodingRequest, Progress};
+use wire::coding::{CodingRequest, Obstacle, Progress};
 use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::ENCODING;
 use wire::{Feature, FileId};
@@ -83,14 +83,13 @@ impl Subject {
     }
 
     fn obstacle(&self) -> Option<String> {
-        let Progress { encoding, chunks, coded, small, ref obstacle, .. } = self.progress;
-        if let Some(why) = obstacle.as_ref().filter(|why| why.contains("to thaw")) {
-            return Some(format!("{}: {why}. Free some space, or set the former encoding again", self.path));
-        }
-        let why = obstacle.as_ref().filter(|_| encoding.is_some() && coded + small < chunks)?;
-        let remedy = match why.contains("recovery") {
-            true => "See 'pstorage recovery'",
-            false => {
+        let Progress { encoding, chunks, coded, small, .. } = self.progress;
+        let why = self.progress.parsed_obstacle()?;
+        let remedy = match why {
+            Obstacle::NoRoomToThaw(_) => "Free some space, or set the former encoding again",
+            _ if encoding.is_none() || coded + small >= chunks => return None,
+            Obstacle::Recovery => "See 'pstorage recovery'",
+            Obstacle::Placement(_) => {
                 "Start or add chunk servers, or set a narrower encoding or a smaller failure-domain (set-attr)"
             }
         };

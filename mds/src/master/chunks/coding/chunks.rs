@@ -28,7 +28,7 @@ use shards::{BLOCK_BYTES, ConnId, Timestamp};
 use std::time::Duration;
 use wire::coding::{
     Base, BaseChange, BlockSet, CodingCommand, Conversion, JobEnd, MAX_CODED_CHUNK_BYTES, Measurement,
-    Progress,
+    Obstacle, Progress,
 };
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
@@ -135,6 +135,8 @@ struct Seen {
     since: Timestamp,
     /// At this sequence it was measured, or found too small.
     is_settled: bool,
+    /// Its last seal has found too little data. A survey that shows an earlier write does not change that.
+    was_too_small: bool,
     round: u64,
 }
 
@@ -294,7 +296,7 @@ impl Converter {
             // A new master does not activate all overlays to measure them. A later fork may have been written already.
             let is_settled = Some(chunk) <= self.newest_inherited
                 && state.chunks().coded().base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
-            let new = || Seen { sequence: Some(sequence), since: now, is_settled, round: self.round };
+            let new = || Seen { sequence: Some(sequence), since: now, is_settled, ..Seen::default() };
             let seen = self.seen.entry(chunk).or_insert_with(new);
             if seen.sequence.replace(sequence) != Some(sequence) {
                 (seen.since, seen.is_settled) = (now, false);
@@ -348,26 +350,27 @@ impl Converter {
             progress.obstacle = lack_of_domains(encoding, &policy, &servers.candidates());
         }
         if state.recovery().is_some() {
-            progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
+            progress.obstacle = Some(Obstacle::Recovery.to_string());
         }
         let views = std::cell::LazyCell::new(|| servers.views());
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
-            if let Some(link) =
-                link.filter(|link| cost::is_unwanted(chunk, *link, state) || link.stage == Stage::Thawing)
-                && let Some(full) = view.in_sync().find(|cs| {
-                    views.get(cs).is_some_and(|server| server.total_bytes > 0 && !thaws::fits(link, server))
-                })
+            let to_thaw =
+                link.filter(|link| link.stage == Stage::Thawing || cost::is_unwanted(chunk, *link, state));
+            // Thaws that the reports lack are no obstacle, as they only delay the next one.
+            let is_full = |link, server: &CsView| server.total_bytes > 0 && !thaws::fits(link, server, 0);
+            if let Some(link) = to_thaw
+                && let Some(full) =
+                    view.in_sync().find(|cs| views.get(cs).is_some_and(|server| is_full(link, server)))
             {
-                progress.obstacle = Some(format!("CS#{full} has no room to thaw a chunk"));
+                progress.obstacle = Some(Obstacle::NoRoomToThaw(full).to_string());
             }
-            let changes = |link: Link| link.stage != Stage::Coded || cost::is_unwanted(chunk, link, state);
             let is_small =
-                || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled);
+                || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.was_too_small);
             progress.chunks += 1;
             progress.requested += u64::from(self.hurried.contains(&chunk));
             match link {
-                _ if link.is_some_and(changes) => progress.pending += 1,
+                Some(link) if link.stage != Stage::Coded || to_thaw.is_some() => progress.pending += 1,
                 Some(_) => progress.coded += 1,
                 None if self.hurried.contains(&chunk) => progress.pending += 1,
                 None => progress.small += u64::from(is_small()),
@@ -727,7 +730,11 @@ impl Converter {
                 // The last survey has come before the job, so any write since shows in the next one.
                 let sequence = self.seen.get(&chunk).and_then(|seen| seen.sequence);
                 let is_settled = base == task.link.base;
-                self.seen.insert(chunk, Seen { sequence, since: cx.now(), is_settled, round: self.round });
+                let since = cx.now();
+                self.seen.insert(
+                    chunk,
+                    Seen { sequence, since, is_settled, was_too_small: is_settled, round: self.round },
+                );
                 Ok(Some(CodingOp::Sealed { chunk, base, sealed: None }))
             }
             (_, JobEnd::Measured { base, usage }) => {

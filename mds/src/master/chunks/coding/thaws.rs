@@ -20,9 +20,9 @@ fn bytes_of(link: Link) -> u64 {
     u64::from(link.usage.base_blocks.next_multiple_of(EXTENT_BLOCKS)) * BLOCK_BYTES as u64
 }
 
-/// By the reports of a server alone.
-pub(super) fn fits(link: Link, server: &CsView) -> bool {
-    server.room_for(Claim::Repair) >= bytes_of(link)
+/// Whether a server has room for a thaw, if its reports lack so many bytes.
+pub(super) fn fits(link: Link, server: &CsView, unreported_bytes: u64) -> bool {
+    server.room_for(Claim::Repair).saturating_sub(unreported_bytes) >= bytes_of(link)
 }
 
 impl Thaws {
@@ -31,7 +31,7 @@ impl Thaws {
     }
 
     pub fn has_room(&self, link: Link, server: &CsView, now: Timestamp) -> bool {
-        server.room_for(Claim::Repair).saturating_sub(self.unreported(server.cs, now)) >= bytes_of(link)
+        fits(link, server, self.unreported(server.cs, now))
     }
 
     pub fn begin(&mut self, view: &ChunkView, link: Link, now: Timestamp) {
