@@ -25,7 +25,7 @@ const WHOLE: Range<u64> = 0..u64::MAX;
 const LAG: Duration = Duration::from_millis(30);
 const TRIES: u32 = 5;
 /// One comparison waits so long in all for chunks that are on their way to another base. Then they count as changed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REBASE_TIMEOUT: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Bits of what is known of an extent.
@@ -170,11 +170,11 @@ impl File {
         let span = AT_ONCE as u64 * new.chunk_bytes().max(old.as_ref().map_or(0, Side::chunk_bytes));
         let mut changes: Vec<Change> = Vec::new();
         let mut at = within.start;
-        let mut patience = PATIENCE;
+        let mut time_left = REBASE_TIMEOUT;
         while at < end {
             let window = at..(at / span + 1).saturating_mul(span).min(end);
             for (nth, known) in
-                (at / EXTENT_BYTES..).zip(compare_at_rest(&new, old.as_ref(), &window, &mut patience)?)
+                (at / EXTENT_BYTES..).zip(compare_at_rest(&new, old.as_ref(), &window, &mut time_left)?)
             {
                 if known & SAME != 0 || known == 0 {
                     continue;
@@ -249,14 +249,14 @@ fn compare_at_rest(
     new: &Side,
     old: Option<&Side>,
     window: &Range<u64>,
-    patience: &mut Duration,
+    time_left: &mut Duration,
 ) -> Result<Vec<u8>> {
     let coded = old.filter(|old| old.may_have_base(window) || new.may_have_base(window));
     if let Some(old) = coded
         && new.file.cluster.stamp()?.level.has(Feature::Rebases)
     {
         let bases = || -> Result<_> { Ok(old.bases_at_rest(window)?.zip(new.bases_at_rest(window)?)) };
-        while !patience.is_zero() {
+        while !time_left.is_zero() {
             if let Some(before) = bases()? {
                 let known = compare(new, Some(old), window)?;
                 if known.is_empty() || bases()? == Some(before) {
@@ -264,7 +264,7 @@ fn compare_at_rest(
                 }
             }
             std::thread::sleep(ASK_AGAIN);
-            *patience = patience.saturating_sub(ASK_AGAIN);
+            *time_left = time_left.saturating_sub(ASK_AGAIN);
         }
     }
     compare(new, old, window)

@@ -124,7 +124,7 @@ impl Master {
         self.coding.occupy(&mut scheduler, &self.registry, cx);
         self.repair(&mut scheduler, cx);
         let (pool, may_place) = (self.topology.pool(), self.topology.may_place(self.registry.servers(cx)));
-        let is_calm = self.repair.mending() == 0;
+        let is_calm = self.repair.repairing() == 0;
         self.coding.tick((pool, may_place), &mut scheduler, &self.registry, is_calm, cx);
         let (rebuilt, running) = self.coding.take_rebuilt();
         self.repair.note_fragments(rebuilt, running);

@@ -115,12 +115,12 @@ impl Condition {
             () if stale > 0 => ChunkState::Urgent,
             () => ChunkState::Degraded,
         };
-        let is_mended = || matches!((around.stage)(view.chunk), Stage::Waiting | Stage::Copying);
+        let is_being_repaired = || matches!((around.stage)(view.chunk), Stage::Waiting | Stage::Copying);
         Condition {
             state,
             usable,
             deviation,
-            pending: state == ChunkState::Blocked && is_mended(),
+            pending: state == ChunkState::Blocked && is_being_repaired(),
             replicating: view.with_role(Role::Learner).next().is_some(),
             overcommitted: in_sync > normal,
             // A server that is away may hold data and can't report it.

@@ -165,7 +165,7 @@ impl Report<'_, '_> {
 
     /// The stages of repair change without notice.
     fn is_repair_idle(&self) -> bool {
-        self.repair.has_settled() && self.repair.mending() == 0
+        self.repair.has_settled() && self.repair.repairing() == 0
     }
 
     fn counts_by_and_by(&self) -> bool {

@@ -65,7 +65,7 @@ pub struct Deviation {
     /// Replicas on servers of another tier.
     pub other_tier: usize,
     /// With `per-domain`: replicas beyond the first one on each host, and those that [`is_crowded`] finds. That is allowed, and
-    /// mended if there is another place.
+    /// repaired if there is another place.
     pub stacked: usize,
 }
 

@@ -392,7 +392,7 @@ impl Repair {
     }
 
     /// Chunks that wait for a copy or are being copied, without those that only move for balance.
-    pub fn mending(&self) -> usize {
+    pub fn repairing(&self) -> usize {
         self.queue.waiting() + self.being_copied().count()
     }
 
@@ -486,7 +486,7 @@ impl Repair {
         actions: &mut Vec<Action>,
     ) {
         let is_calm = self.scanned
-            && self.mending() == 0
+            && self.repairing() == 0
             && self.has_settled()
             && !scheduler.is_repairing()
             && !world.registry.links.is_any_broken();

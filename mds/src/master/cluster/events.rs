@@ -44,7 +44,7 @@ impl Events {
 
     /// Writes the start and the end of a repair to the event log.
     pub fn tell_replication(&mut self, repair: &Repair, cx: &mut Context<'_>) {
-        let queued = repair.mending();
+        let queued = repair.repairing();
         let began = repair.is_mending() && !self.replicating;
         let ended = self.replicating && queued == 0 && repair.has_settled();
         self.replicating = (self.replicating || began) && !ended;

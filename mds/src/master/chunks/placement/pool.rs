@@ -497,11 +497,11 @@ impl Pool {
                 |view: &CsView| view.tier == set[at].tier && self.is_open(view) && !has_host(&rest, view);
             self.candidates().any(|view| !is_crowded(view, &rest, policy) && suits(view))
         };
-        let is_mendable = |at: usize| {
+        let can_improve = |at: usize| {
             has_host(&set[..at], set[at]) && can_move(at)
                 || is_crowded(set[at], &set[..at], policy) && can_spread(at)
         };
-        policy.is_capped() && (0..set.len()).any(is_mendable)
+        policy.is_capped() && (0..set.len()).any(can_improve)
     }
 
     /// The move that brings a set closest to its policy, as (from, to). None if no move helps.

@@ -432,7 +432,7 @@ fn another_failure_domain_moves_what_it_must_and_no_more() {
 }
 
 #[test]
-fn a_shared_domain_is_mended_when_a_choice_appears() {
+fn a_shared_domain_is_repaired_when_a_choice_appears() {
     let mut b = Bench::new();
     let cs: Vec<CsId> = [1, 2, 2].iter().map(|host| b.server(*host, "")).collect();
     b.set(ROOT, "replicas", "3:2");

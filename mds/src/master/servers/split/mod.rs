@@ -25,7 +25,7 @@ use wire::{CsId, Role};
 /// Rounds in a row that must fail.
 const ROUNDS: u32 = 3;
 /// In silence timeouts: a complaint waits no longer for probes that prove nothing, and a verdict outlasts its winner no longer.
-const PATIENCE: u32 = 4;
+const TIMEOUT_IN_SILENCES: u32 = 4;
 /// A verdict ends when the link has worked for this part of `mds.wd.slow_tout`, like the exclusion of one server.
 const PROBATION_SHARE: u32 = 6;
 
@@ -130,7 +130,7 @@ impl SplitWatch {
             false => now.since(last) < silence,
         });
         let host_of = |cs| cluster.cs(cs).map(|record| record.host_id);
-        if !is_one_link && now.since(*since) < silence * PATIENCE {
+        if !is_one_link && now.since(*since) < silence * TIMEOUT_IN_SILENCES {
             Screened::Waits
         } else if is_one_link && is_last && others().any(|cs| host_of(cs) != host_of(primary)) {
             Screened::PrimaryYields
@@ -207,10 +207,10 @@ impl SplitWatch {
         self.winner_is_silent_since = is_alone.then(|| self.winner_is_silent_since.unwrap_or(now));
         let probation = Duration::from_millis(cx.state.cluster().config_number(config::SLOW_TIMEOUT_MS))
             / PROBATION_SHARE;
-        let patience = servers.registry.silence_timeout * PATIENCE;
+        let timeout = servers.registry.silence_timeout * TIMEOUT_IN_SILENCES;
         let why = if self.connected.take_if(|(first, last)| last.since(*first) >= probation).is_some() {
             "the link works".into()
-        } else if self.winner_is_silent_since.take_if(|since| now.since(*since) >= patience).is_some() {
+        } else if self.winner_is_silent_since.take_if(|since| now.since(*since) >= timeout).is_some() {
             format!("those of {} are down", sites.name(lost.other()))
         } else {
             return;
