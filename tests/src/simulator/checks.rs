@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::coding::{HEADER_BLOCK, VISIBLE_BLOCK};
-use wire::mds_api::{ChunkMap, LeaseMode, MdsRequest};
+use wire::mds_api::{ChunkMap, CsStatus, LeaseMode, MdsRequest};
 use wire::{BlockCrc, ChunkId, CsId, FileId, Frame, LeaseId, ROOT, Replica, Role, Status};
 
 /// How long a healed cluster may take to bring every replica in sync.
@@ -128,8 +128,16 @@ impl Cluster {
         self.until("chunks to go on without a lost server", HEAL_WITHIN, |stat| {
             stat.chunks.blocked + stat.chunks.offline == 0
         })?;
+        let lost: Vec<CsId> = self.lost.iter().map(|n| self.cs[*n].id).collect();
         for n in std::mem::take(&mut self.lost) {
-            self.ask(MdsRequest::RemoveCs { cs: self.cs[n].id, force: true })?;
+            let removal = MdsRequest::RemoveCs { cs: self.cs[n].id, force: true };
+            // The master refuses while a server with needed fragments has yet to register.
+            if self.ask(removal.clone()).is_err() {
+                self.until("the other chunk servers to register", HEAL_WITHIN, |stat| {
+                    stat.cs.iter().all(|cs| cs.status == CsStatus::Active || lost.contains(&cs.cs))
+                })?;
+                self.ask(removal)?;
+            }
             for host in self.cs[n].hosts.clone() {
                 *self.world.disk(host) = VirtualDisk::default();
             }
