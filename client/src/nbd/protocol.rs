@@ -44,7 +44,7 @@ pub(super) const SEND_FLUSH: u16 = 4;
 const SEND_FUA: u16 = 8;
 const SEND_TRIM: u16 = 32;
 pub(super) const SEND_WRITE_ZEROES: u16 = 64;
-const SEND_DF: u16 = 128;
+pub(super) const SEND_DF: u16 = 128;
 const CAN_MULTI_CONN: u16 = 256;
 pub(super) const SEND_RESIZE: u16 = 512;
 const SEND_FAST_ZERO: u16 = 2048;
@@ -52,7 +52,7 @@ const SEND_FAST_ZERO: u16 = 2048;
 /// Flags of a request.
 const FUA: u16 = 1;
 const NO_HOLE: u16 = 2;
-const DONT_FRAGMENT: u16 = 4;
+pub(super) const DONT_FRAGMENT: u16 = 4;
 const REQ_ONE: u16 = 8;
 const FAST_ZERO: u16 = 16;
 

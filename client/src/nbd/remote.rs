@@ -108,6 +108,9 @@ pub struct Remote<S> {
     stream: BufReader<S>,
     size_bytes: u64,
     flags: u16,
+    /// The length of each request is a multiple of this, unless the request ends with the export.
+    alignment_bytes: u64,
+    read_flags: u16,
     /// The server's number for `base:allocation`, if it has that.
     allocation: Option<u32>,
     next_cookie: u64,
@@ -124,6 +127,8 @@ impl<S: Read + Write> Remote<S> {
             stream: BufReader::new(stream),
             size_bytes: 0,
             flags: 0,
+            alignment_bytes: 1,
+            read_flags: 0,
             allocation: None,
             next_cookie: 0,
             changes: HashSet::new(),
@@ -177,9 +182,11 @@ impl<S: Read + Write> Remote<S> {
         (self.size_bytes, self.flags) = export.ok_or(RemoteError::Protocol("the export has no size"))?;
         require(i64::try_from(self.size_bytes).is_ok(), "the export has a negative size")?;
         let (min, max) = sizes;
-        if min as usize > BLOCK_BYTES || u64::from(max) < self.size_bytes.min(MAX_PIECE_BYTES.into()) {
+        let divides_block = (BLOCK_BYTES as u32).is_multiple_of(min);
+        if !divides_block || u64::from(max) < self.size_bytes.min(MAX_PIECE_BYTES.into()) {
             return Err(RemoteError::BlockSizes { min, max });
         }
+        self.alignment_bytes = min.into();
         Ok(())
     }
 
@@ -215,6 +222,19 @@ impl<S: Read + Write> Remote<S> {
 
     pub fn is_read_only(&self) -> bool {
         self.flags & p::READ_ONLY != 0
+    }
+
+    /// Asks for each read in one piece. `qemu-nbd` otherwise looks for holes in each, which in Ceph means reading the map of
+    /// the image and of its parent, while no other request goes on. Not for any server: one may refuse reads above 64 KiB then.
+    pub fn read_unfragmented(&mut self) {
+        if self.flags & p::SEND_DF != 0 {
+            self.read_flags = p::DONT_FRAGMENT;
+        }
+    }
+
+    /// Where a request ends that has to reach `end`. A volume may end within a block of the device that it is exported to.
+    fn aligned(&self, end: u64) -> u64 {
+        end.next_multiple_of(self.alignment_bytes).min(self.size_bytes).max(end)
     }
 
     /// The ranges from `from` on that the server does not call zeros, and the offset behind `from` up to which that is all.
@@ -256,9 +276,10 @@ impl<S: Read + Write> Remote<S> {
         let first = self.next_cookie;
         let mut reads = Vec::with_capacity(pieces.len());
         for piece in pieces {
-            let length = (piece.end - piece.start) as usize;
-            assert!((1..=MAX_PIECE_BYTES as usize).contains(&length));
-            self.send(Command::Read, piece.clone())?;
+            assert!((1..=MAX_PIECE_BYTES.into()).contains(&(piece.end - piece.start)));
+            let end = self.aligned(piece.end);
+            let length = (end - piece.start) as usize;
+            self.send(Command::Read, piece.start..end)?;
             reads.push(Reading {
                 start: piece.start,
                 data: BufMut::scratch(length),
@@ -286,13 +307,21 @@ impl<S: Read + Write> Remote<S> {
             read.is_answered = reply.is_last;
             open -= usize::from(reply.is_last);
         }
-        reads.into_iter().map(Reading::finish).collect()
+        let asked = |(read, piece): (Reading, &Range<u64>)| {
+            Ok(read.finish()?.slice(0..(piece.end - piece.start) as usize))
+        };
+        reads.into_iter().zip(pieces).map(asked).collect()
     }
 
     /// It does not wait for the reply, so a later call may return its error.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {
-        self.change(Command::Write, offset..offset + data.len() as u64)?;
-        Ok(self.stream.get_mut().write_all(data)?)
+        let piece = offset..self.aligned(offset + data.len() as u64);
+        let is_whole = piece.end - offset == data.len() as u64;
+        let old = if is_whole { None } else { self.read(std::slice::from_ref(&piece))?.pop() };
+        self.change(Command::Write, piece)?;
+        let stream = self.stream.get_mut();
+        stream.write_all(data)?;
+        Ok(old.map_or(Ok(()), |old| stream.write_all(&old[data.len()..]))?)
     }
 
     /// Like a write of zeros, whose space the server may free.
@@ -341,7 +370,11 @@ impl<S: Read + Write> Remote<S> {
         self.next_cookie += 1;
         let length_bytes = (range.end - range.start) as u32;
         let request = Request { command, cookie, offset_bytes: range.start, length_bytes };
-        self.stream.get_mut().write_all(&p::request_header(request, false))?;
+        let mut header = p::request_header(request, false);
+        if command == Command::Read {
+            header[4..6].copy_from_slice(&self.read_flags.to_be_bytes());
+        }
+        self.stream.get_mut().write_all(&header)?;
         Ok(cookie)
     }
 

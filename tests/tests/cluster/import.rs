@@ -239,6 +239,8 @@ fn no_format_is_guessed_and_no_named_file_is_read_unless_allowed() {
         qemu-img create -q -f qcow2 -u -b loop.qcow2 -F qcow2 pool.qcow2 8M; mv pool.qcow2 loop.qcow2
         sed s,flat-flat.vmdk,../disk.raw, flat.vmdk >outside.vmdk
         head -c 1M base.raw >short.raw; sed s,flat-flat.vmdk,short.raw, flat.vmdk >short.vmdk
+        convert -O qcow2 -o data_file=half.raw half.qcow2; truncate -s 4M half.raw
+        sed 's/^# Extent.*//' flat.vmdk >twice.vmdk; qemu-img create -q -f qcow2 -b twice.vmdk -F vmdk twice.qcow2
         convert -O qcow2 cut.qcow2; truncate -s 1M cut.qcow2")
         .ok();
     let import = |image: &str, more: &str| {
@@ -254,7 +256,11 @@ fn no_format_is_guessed_and_no_named_file_is_read_unless_allowed() {
     }
     import("loop.qcow2", "--follow in").refused(&["loop"]);
     import("short.vmdk", "--follow in").refused(&["short.raw is cut off"]);
+    import("half.qcow2", "--follow in").refused(&["half.raw is cut off"]);
     import("cut.qcow2", "").refused(&["cut off"]);
+    for image in ["twice.vmdk", "twice.qcow2"] {
+        import(image, "--follow in").refused(&["twice.vmdk", "QEMU finds"]);
+    }
     let naming = ["top.qcow2", "data.qcow2", "flat.vmdk", "split.vmdk", "child.vmdk"];
     for image in naming {
         import(image, "").refused(&[image, "--follow DIR"]);
@@ -273,6 +279,86 @@ fn no_format_is_guessed_and_no_named_file_is_read_unless_allowed() {
     let _guest = b.serve("qemu-nbd -t -f raw -k $PWD/sock disk.raw", "sock");
     b.sh("qemu-img info 'nbd+unix:///?socket=sock'").ok();
     b.volume("import disk.raw /busy").refused(&["disk.raw is in use"]);
+    let _guest = b.serve("qemu-nbd -t -f qcow2 -k $PWD/top-sock in/top.qcow2", "top-sock");
+    b.sh("qemu-img info 'nbd+unix:///?socket=top-sock'").ok();
+    let refusal = b.volume("import in/top.qcow2 /busy -f qcow2 --follow in");
+    refusal.refused(&["lock"]);
+    assert!(!refusal.text.contains("json:"), "{}", refusal.text);
+}
+
+#[test]
+fn an_image_is_not_passed_off_as_a_raw_disk_nor_a_raw_disk_as_an_image() {
+    let Some(b) = Bench::new("import-nested") else { return };
+    b.make_disk("disk.raw", 8 * MIB, 1);
+    b.sh("qemu-img convert -f raw -O qcow2 disk.raw disk.qcow2").ok();
+    let _server = b.serve("qemu-nbd -t -r -f raw -k $PWD/sock disk.qcow2", "sock");
+    let uri = "'nbd+unix:///?socket=sock'";
+    b.volume(&format!("import {uri} /vm.raw")).refused(&["looks like a qcow2", "--format raw"]);
+    b.volume("import disk.qcow2 /vm.qcow2 -f qcow2").refused(&["not named like a raw disk"]);
+    b.volume("import disk.raw /vm.vmdk").refused(&["not named like a raw disk"]);
+    assert!(b.names().is_empty());
+
+    b.volume("import disk.qcow2 /vm.qcow2 -f raw").ok();
+    b.sh("p snapshot create /vm.qcow2 s").ok();
+    for words in ["/vm.qcow2 out.qcow2 -f qcow2", "/vm.qcow2@s out.vmdk -f vmdk", "/vm.qcow2 out.raw"] {
+        b.volume(&format!("export {words}")).refused(&["qcow2 image already", "--format raw"]);
+    }
+    b.sh("p volume export /vm.qcow2 out.qcow2 -f raw; cmp disk.qcow2 out.qcow2").ok();
+
+    // Its guest may have written the header.
+    b.volume(&format!("import {uri} /vm.raw -f raw")).ok();
+    assert!(b.volume("export /vm.raw guest.qcow2 -f qcow2").ok().contains("exported as a raw disk"));
+    b.sh("qemu-img compare -f raw -F qcow2 disk.qcow2 guest.qcow2").ok();
+}
+
+#[test]
+fn an_export_outlasts_snapshots_but_not_a_writer_that_comes_while_it_is_stopped() {
+    let Some(b) = Bench::new("import-writer") else { return };
+    b.make_disk("disk.raw", 8 * MIB, 3);
+    b.sh("p volume import disk.raw /d/vm.raw --parents; p snapshot create /d old").ok();
+    let begin = |volume: &str, out: &str| {
+        let checkpoint = || fs::read(b.path(&format!("{out}.partial/{out}.checkpoint"))).ok();
+        b.begin(&format!("export {volume} {out} --no-compare"), &mut 0, checkpoint)
+    };
+    let exports =
+        [("/d/vm.raw", "live"), ("/d@old/vm.raw", "old")].map(|(volume, out)| (begin(volume, out), out));
+    b.sh("p snapshot create /d new; p snapshot delete /d old --yes").ok();
+    for (mut running, out) in exports {
+        assert!(running.0.wait().unwrap().success(), "{out}");
+        assert!(contents(&b.path(out)) == contents(&b.path("disk.raw")), "{out}");
+    }
+
+    let mut running = begin("/d/vm.raw", "torn");
+    running.signal("-STOP");
+    let volume = b.c.mnt("d/vm.raw");
+    wait_until("the export's lease has ended", TIMEOUT, || File::options().write(true).open(&volume).is_ok());
+    for file in [&volume, &b.path("disk.raw")] {
+        write_at(file, 0, b"first");
+        write_at(file, 8 * MIB - 4, b"last");
+    }
+    running.signal("-CONT");
+    assert_eq!(running.0.wait().unwrap().code(), Some(1));
+    assert!(!b.path("torn").exists());
+    b.volume("export /d/vm.raw torn").ok();
+    assert!(contents(&b.path("torn")) == contents(&b.path("disk.raw")));
+}
+
+#[test]
+fn a_refused_import_leaves_nothing_or_says_what_is_left() {
+    let Some(b) = Bench::new("import-leftovers") else { return };
+    b.make_disk("disk.raw", 8 * MIB, 3);
+    b.sh("mkdir mnt/q; p set-attr /q quota=1M").ok();
+    b.volume("import disk.raw /q/vm.raw").refused(&["quota"]);
+    assert!(b.client().list("/q").unwrap().is_empty());
+
+    drop(b.begin_import("disk.raw", "vm.raw", &mut 0));
+    b.volume("create /vm.raw 1M").ok();
+    b.volume("import disk.raw /vm.raw").refused(&["/vm.raw exists", "/.import-vm.raw", "--discard"]);
+
+    // As a rollback to a snapshot from the time of an import brings it back.
+    b.sh("mkdir mnt/.import-other").ok();
+    b.volume("import disk.raw /other").refused(&["remove '.import-other'"]);
+    b.sh("rmdir mnt/.import-other; p volume import disk.raw /other").ok();
 }
 
 /// A loop device that is removed with this.

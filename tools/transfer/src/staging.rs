@@ -27,10 +27,24 @@ pub struct Staging<'a> {
 impl<'a> Staging<'a> {
     /// Creates or finds it. `work` is a word for messages, such as "restore".
     pub fn open(site: &'a Site, parent: FileId, name: String, work: &str) -> Result<Staging<'a>> {
-        let directory = site.stage(parent, &name, parent, true)?;
+        let directory = site.stage(parent, &name, parent, true).map_err(|error| match error.status() {
+            // A copy of a staging directory is an ordinary one, which can't be told from a user's.
+            Some(status @ Status::Exists) => {
+                let detail =
+                    format!("remove '{name}' beside it, which a rollback or a copy may have brought there");
+                ClientError::Refused { status, detail }
+            }
+            _ => error,
+        })?;
         let file = match if_found(site.lookup(directory, CHECKPOINT))? {
             Some(found) => found.file,
-            None => site.create(directory, CHECKPOINT, FileKind::File, "")?.file,
+            None => match site.create(directory, CHECKPOINT, FileKind::File, "") {
+                // A second command has begun at the same moment.
+                Err(error) if error.status() == Some(Status::Exists) => {
+                    site.lookup(directory, CHECKPOINT)?.file
+                }
+                created => created?.file,
+            },
         };
         let began = Instant::now();
         let mut has_warned = false;

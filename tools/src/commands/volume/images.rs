@@ -39,7 +39,7 @@ pub struct Import {
 pub struct Export {
     #[command(flatten)]
     pub paths: Paths,
-    /// The volume, or PATH@SNAPSHOT: on a mount, or its path inside the cluster.
+    /// The volume, PATH@SNAPSHOT, or DIRECTORY@SNAPSHOT/FILE: on a mount, or its path inside the cluster.
     pub path: String,
     /// A file, a block device, nbd://HOST[:PORT]/EXPORT, nbd+unix:///EXPORT?socket=PATH, or
     /// rbd:POOL/IMAGE[:id=USER][:conf=FILE].
@@ -131,7 +131,7 @@ pub fn export(context: &Context, arguments: &Export) -> Outcome {
     }
     if !how.compare_only {
         explain_at_termination(
-            "the export is incomplete: the same command goes on, and with --discard removes FILE.partial",
+            "the export is incomplete: the same command goes on, for Ceph with --force. With --discard it removes FILE.partial",
         );
     }
     let site = connect(context, "volume export")?;

@@ -25,19 +25,27 @@ pub enum DiskError {
 
     #[error("{path} is neither a regular file nor a block device")]
     NotDisk { path: PathBuf },
-    #[error("{path} is in use: stop its guest or unmount it first")]
+    #[error("{path} is in use: stop its guest, unmount it, or deactivate the volume group on it")]
     InUse { path: PathBuf },
     #[error(
-        "{path} is in use ({source}): stop its guest and detach it, or export a snapshot, as in {path}@NAME"
+        "{path} is in use ({source}): stop its guest and detach it, or export a snapshot, as in {path}@NAME or \
+         /DIRECTORY@NAME/FILE"
     )]
     VolumeInUse { path: String, source: ClientError },
     #[error("{name} has {size_bytes} bytes, and a volume has from 1 byte to 1P")]
     Size { name: String, size_bytes: u64 },
-    #[error("{path} looks like {kind}: {}, or --format raw to copy its bytes as they are", match .format {
-        Some(format) => format!("add --format {format} if you know that it is one"),
-        None => "unpack or convert it first. Add --format qcow2 or vmdk for such an image".into(),
+    #[error("{name} looks like {kind}: {} --format raw to copy its bytes as they are", match .format {
+        Some(format) => format!("add --format {format} if you know that it is one, or"),
+        None => "unpack or convert it first, or add".into(),
     })]
-    FormatUnstated { path: PathBuf, kind: &'static str, format: Option<Format> },
+    FormatUnstated { name: String, kind: &'static str, format: Option<Format> },
+    #[error(
+        "{path} is not named like a raw disk, which an import makes: end its name in .raw, or add --format raw to copy the \
+         bytes of an image as they are"
+    )]
+    NamedLikeImage { path: String },
+    #[error("{path} is {kind} already: add --format raw to copy its bytes as they are")]
+    VolumeIsImage { path: String, kind: &'static str },
     #[error("{path} is not named like a raw image: add --format qcow2, vmdk or raw")]
     TargetFormatUnstated { path: PathBuf },
     #[error("{name} can only be raw: leave out --format {format}")]
@@ -55,11 +63,20 @@ pub enum DiskError {
     Outside { image: PathBuf, role: &'static str, named: PathBuf, allowed: PathBuf },
     #[error("{path}: its backing files form a loop, or are too many")]
     LongChain { path: PathBuf },
-    #[error("{path} is cut off: it has {size_bytes} bytes, and its descriptor needs {needed_bytes}")]
+    #[error(
+        "{path} is cut off: it has {size_bytes} bytes, and its image needs {needed_bytes}. If you know that only zeros are \
+         missing, extend it with truncate"
+    )]
     ShortExtent { path: PathBuf, size_bytes: u64, needed_bytes: u64 },
-    #[error("{path} is damaged or cut off, as 'qemu-img check' shows: {said}")]
+    #[error(
+        "{path} is damaged or cut off. If it is whole and its host has crashed, run 'qemu-img check -r all'. The check says: \
+         {said}"
+    )]
     Damaged { path: PathBuf, said: String },
-    #[error("{path}: its extents have {described_bytes} bytes, but QEMU finds {size_bytes}")]
+    #[error(
+        "{path}: its extents have {described_bytes} bytes, but QEMU finds {size_bytes}. It reads an extent twice if an empty \
+         line is above it"
+    )]
     Misread { path: PathBuf, described_bytes: u64, size_bytes: u64 },
 
     #[error("{path} does not exist: with --parents, missing directories are created")]
@@ -72,7 +89,7 @@ pub enum DiskError {
     ReadOnly { name: String },
     #[error("{name} has {size_bytes} bytes, and the source has {source_bytes}")]
     OtherSize { name: String, size_bytes: u64, source_bytes: u64 },
-    #[error("{path} is in the way: it is no private directory of this user")]
+    #[error("{path} is in the way: it is no private directory of this user, so remove it")]
     NotPrivate { path: PathBuf },
     #[error("another export to {path} is running")]
     ExportRunning { path: PathBuf },
@@ -86,6 +103,8 @@ pub enum DiskError {
     CopyDiffers { offset: u64 },
     #[error("{path} was changed while it was read: stop the program that writes to it")]
     SourceChanged { path: PathBuf },
+    #[error("{path} was opened for writing while this command was stopped or cut off")]
+    VolumeChanged { path: String },
     #[error(
         "{source}. What is copied stays in {staging}: the same command goes on, and with --discard removes it"
     )]

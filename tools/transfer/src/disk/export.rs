@@ -52,15 +52,30 @@ pub fn compare(site: &Site, path: &str, target: &Target, limit: Option<u64>) -> 
     let (mut disk, _) = source::open(target.location, target.format, None)?;
     check_size(target.location, &*disk, volume.size(), file_of(target.location)?.is_none())?;
     copy::compare(&mut volume, &mut *disk, limit)?;
+    volume.check_unchanged()?;
     disk.close().map(|()| volume.size())
 }
 
 pub fn export(site: &Site, path: &str, target: &Target, options: Options) -> Result<Report> {
     let mut volume = Volume::open_to_read(site, path)?;
+    if target.format != Some(Format::Raw) {
+        check_is_raw(&mut volume, path)?;
+    }
     match file_of(target.location)? {
         Some(file) => to_file(&mut volume, &file, target, options),
         None => in_place(&mut volume, target, options),
     }
+}
+
+/// A qcow2 file on a mount counts as a volume too, and no guest could use a disk that holds that file. The header alone does not
+/// show that it is one, because a guest can write any header into its raw disk.
+fn check_is_raw(volume: &mut Volume, path: &str) -> Result {
+    let Some((kind, Some(_))) = source::resemblance(volume)? else { return Ok(()) };
+    let without_snapshot = path.rsplit_once('@').map_or(path, |(file, _)| file);
+    if [path, without_snapshot].iter().any(|name| header::is_named_like_image(Path::new(name))) {
+        return Err(DiskError::VolumeIsImage { path: path.into(), kind });
+    }
+    Ok(warn(&format!("{path} looks like {kind}, but is exported as a raw disk")))
 }
 
 /// Volume managers round the size of a device up.
@@ -68,7 +83,7 @@ fn check_size(location: &Location, disk: &dyn Disk, source_bytes: u64, may_be_la
     let size_bytes = disk.size();
     if size_bytes > source_bytes && may_be_larger {
         warn(&format!(
-            "{location} is larger than the volume: its last {} bytes are left out",
+            "{location} is larger than the volume: its last {} bytes keep their old contents",
             size_bytes - source_bytes
         ));
     } else if size_bytes != source_bytes {
@@ -102,7 +117,7 @@ fn in_place(volume: &mut Volume, target: &Target, options: Options) -> Result<Re
     };
     check_size(target.location, &*disk, volume.size(), true)?;
     let copied = copy::copy(volume, &mut *disk, 0, options, &mut |_| Ok(()));
-    let closed = copied.and_then(|report| disk.close().map(|()| report));
+    let closed = copied.and_then(|report| disk.close().and(volume.check_unchanged()).map(|()| report));
     closed.map_err(|why| DiskError::Incomplete { name, source: why.into() })
 }
 
@@ -193,6 +208,7 @@ impl Partial {
         };
         let report = copy::copy(volume, &mut *disk, done, options, &mut save)?;
         disk.close()?;
+        volume.check_unchanged()?;
         File::open(&self.image).and_then(|image| image.sync_all()).map_err(at(&self.image))?;
         Ok(report)
     }

@@ -78,7 +78,8 @@ type Result<T> = std::result::Result<T, HeaderError>;
 pub struct Named {
     /// Without a format if the image records none.
     pub backing: Option<(String, Option<String>)>,
-    pub data_file: Option<String>,
+    /// It has each cluster at the offset at which the guest sees it.
+    pub data_file: Option<Extent>,
     pub extents: Vec<Extent>,
 }
 
@@ -155,6 +156,8 @@ fn qcow2(head: &[u8]) -> Option<Named> {
         at += 8 + length.next_multiple_of(8);
     }
     let backing = if backing_at == 0 { String::new() } else { text(backing_at, number(16, 4)?)? };
+    let size_bytes = number(24, 8)?;
+    let data_file = data_file.map(|name| Extent { name, size_bytes, flat_at: Some(0) });
     Some(Named {
         backing: (!backing.is_empty()).then_some((backing, backing_format)),
         data_file: if features & QCOW2_HAS_DATA_FILE == 0 { None } else { Some(data_file?) },

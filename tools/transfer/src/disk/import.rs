@@ -4,7 +4,7 @@ use super::copy::{self, Checkpoint};
 use super::error::in_cluster;
 use super::source::{self, Stamps};
 use super::volume::Volume;
-use super::{Disk, DiskError, Format, Location, Options, Report, Result};
+use super::{Disk, DiskError, Format, Location, Options, Report, Result, header};
 use crate::site::{Site, if_found};
 use crate::staging::{Staging, TREE};
 use admin::operations::split;
@@ -24,6 +24,8 @@ pub struct Source {
     disk: Box<dyn Disk>,
     stamps: Stamps,
     name: String,
+    /// As the user has stated it.
+    format: Option<Format>,
 }
 
 impl Source {
@@ -32,7 +34,7 @@ impl Source {
         let (disk, stamps) = source::open(location, format, follow)?;
         let name = location.to_string();
         match disk.size() {
-            1..=MAX_VOLUME_BYTES => Ok(Source { disk, stamps, name }),
+            1..=MAX_VOLUME_BYTES => Ok(Source { disk, stamps, name, format }),
             size_bytes => Err(DiskError::Size { name, size_bytes }),
         }
     }
@@ -68,6 +70,7 @@ pub fn compare(site: &Site, mut source: Source, path: &str, limit: Option<u64>) 
         return Err(DiskError::OtherSize { name: path.into(), size_bytes, source_bytes: source.disk.size() });
     }
     copy::compare(&mut *source.disk, &mut volume, limit)?;
+    volume.check_unchanged()?;
     source.stamps.check_unchanged()?;
     source.disk.close().map(|()| size_bytes)
 }
@@ -75,19 +78,24 @@ pub fn compare(site: &Site, mut source: Source, path: &str, limit: Option<u64>) 
 pub fn import(site: &Site, source: Source, path: &str, options: Options) -> Result<Report> {
     let at = in_cluster(path);
     let (parent, name) = place(site, path)?;
+    // Proxmox VE and others take the format from the name, and would then trust a header that the guest writes.
+    if source.format != Some(Format::Raw) && header::is_named_like_image(Path::new(name)) {
+        return Err(DiskError::NamedLikeImage { path: path.into() });
+    }
+    let shown = format!("{}{}", &path[..path.len() - name.len()], staging_name(name));
     let exists = |parent, name: &str| if_found(site.lookup(parent, name)).map_err(at);
     if exists(parent, name)?.is_some() {
-        // An import that was killed right after its rename has left its directory.
-        if let Some(staging) = exists(parent, &staging_name(name))?
-            && exists(staging.file, TREE)?.is_none()
-        {
-            let _ = discard(site, path); // The refusal matters more.
+        if let Some(staging) = exists(parent, &staging_name(name))? {
+            match exists(staging.file, TREE)? {
+                Some(_) => warn(&format!("{shown} holds an unfinished import, which --discard removes")),
+                // An import that was killed right after its rename has left its directory. The refusal matters more.
+                None => drop(discard(site, path)),
+            }
         }
         return Err(DiskError::VolumeExists { path: path.into() });
     }
     let staging = Staging::open(site, parent, staging_name(name), "import").map_err(at)?;
     let mut import = Import { staging: &staging, parent, name, path, has_progress: false };
-    let shown = format!("{}{}", &path[..path.len() - name.len()], staging.name);
     match import.run(source, options) {
         Err(why) if import.has_progress => Err(DiskError::Interrupted { staging: shown, source: why.into() }),
         ended => {

@@ -64,7 +64,10 @@ impl Nbd {
     /// `image` is a file name for QEMU.
     pub fn through_qemu(name: &str, image: &str, writes: bool) -> Result<Nbd> {
         let (server, stream) = Server::start(image, writes)?;
-        Nbd::negotiate(over_unix(stream), "", Peer { name: name.into(), server: Some(server) })
+        let mut disk =
+            Nbd::negotiate(over_unix(stream), "", Peer { name: name.into(), server: Some(server) })?;
+        disk.remote.read_unfragmented();
+        Ok(disk)
     }
 
     fn negotiate(stream: io::Result<Box<dyn Stream>>, export: &str, mut peer: Peer) -> Result<Nbd> {

@@ -31,8 +31,11 @@ fn tied() -> Result<Command> {
     Ok(command)
 }
 
-fn said_in(errors: &mut File) -> String {
-    let said: String = text_of(errors).trim_end_matches(['.', ' ']).chars().take(MAX_SAID_CHARS).collect();
+/// Leaves out QEMU's name for the image: that of a chain is so long that the reason would be cut off, and Ceph's may hold a key.
+fn said_in(errors: &mut File, image: &str) -> String {
+    let text = text_of(errors).replace(&format!("Failed to blk_new_open '{image}': "), "");
+    let text = text.replace(&format!("{image}: "), "").replace(&format!("'{image}'"), "the image");
+    let said: String = text.trim_end_matches(['.', ' ']).chars().take(MAX_SAID_CHARS).collect();
     match said.contains("protocol 'rbd'") || said.contains("driver 'rbd'") {
         true => format!("{said}: install qemu-block-extra or qemu-kvm-block-rbd"),
         false => said,
@@ -40,18 +43,18 @@ fn said_in(errors: &mut File) -> String {
 }
 
 /// Returns the exit code, and the messages.
-fn qemu_img(arguments: &[&str]) -> Result<(i32, String)> {
+fn qemu_img(arguments: &[&str], image: &str) -> Result<(i32, String)> {
     let program = tool("qemu-img")?;
     let mut command = tied()?;
     let mut errors = capture_errors(command.arg(&program).args(arguments))?;
     let status = command.status().map_err(at(&program))?;
-    let said = Some(said_in(&mut errors)).filter(|said| !said.is_empty());
+    let said = Some(said_in(&mut errors, image)).filter(|said| !said.is_empty());
     Ok((status.code().unwrap_or(-1), said.unwrap_or_else(|| format!("qemu-img has ended with {status}"))))
 }
 
 /// Creates an empty image. `name` is for messages.
 pub fn create(name: &str, image: &str, format: Format, size: u64) -> Result {
-    match qemu_img(&["create", "-q", "-f", &format.to_string(), image, &size.to_string()])? {
+    match qemu_img(&["create", "-q", "-f", &format.to_string(), image, &size.to_string()], image)? {
         (0, _) => Ok(()),
         (_, said) => Err(DiskError::Qemu { name: name.into(), said }),
     }
@@ -59,7 +62,7 @@ pub fn create(name: &str, image: &str, format: Format, size: u64) -> Result {
 
 /// QEMU reads zeros where the data of an image is cut off, so no comparison would show that.
 pub fn check(path: &Path, image: &str) -> Result {
-    match qemu_img(&["check", "-q", image])? {
+    match qemu_img(&["check", "-q", image], image)? {
         (code, _) if SOUND.contains(&code) => Ok(()),
         (_, said) => Err(DiskError::Damaged { path: path.into(), said }),
     }
@@ -69,6 +72,7 @@ pub fn check(path: &Path, image: &str) -> Result {
 pub struct Server {
     child: Child,
     errors: File,
+    image: String,
 }
 
 impl Server {
@@ -86,11 +90,11 @@ impl Server {
         command.args((!image.starts_with("json:")).then_some("--format=raw")).arg(image);
         let errors = capture_errors(&mut command)?;
         let child = command.stdin(OwnedFd::from(listener)).spawn().map_err(at(&program))?;
-        Ok((Server { child, errors }, stream))
+        Ok((Server { child, errors, image: image.into() }, stream))
     }
 
     pub fn said(&mut self) -> String {
-        said_in(&mut self.errors)
+        said_in(&mut self.errors, &self.image)
     }
 
     /// It closes its image and ends when its client has disconnected.

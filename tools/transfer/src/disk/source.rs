@@ -11,6 +11,7 @@ use super::nbd::Nbd;
 use super::raw::{Raw, is_device};
 use super::{Disk, DiskError, Format, Location, Result, qemu};
 use serde_json::{Value, json};
+use shards::BLOCK_BYTES;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -56,16 +57,10 @@ pub fn open(
 ) -> Result<(Box<dyn Disk>, Stamps)> {
     let name = location.to_string();
     let mut stamps = Stamps::default();
-    let disk: Box<dyn Disk> = match (location, format) {
+    let mut disk: Box<dyn Disk> = match (location, format) {
         (Location::Path(path), None | Some(Format::Raw)) => {
             stamps.add(path)?;
-            let disk = Raw::open(path, false)?;
-            if format.is_none()
-                && let Some((kind, format)) = header::resemblance(&head_of(path)?)
-            {
-                return Err(DiskError::FormatUnstated { path: path.clone(), kind, format });
-            }
-            Box::new(disk)
+            Box::new(Raw::open(path, false)?)
         }
         (Location::Path(path), Some(format)) => Box::new(open_image(path, format, follow, &mut stamps)?),
         (_, Some(format @ (Format::Qcow2 | Format::Vmdk))) => {
@@ -74,21 +69,32 @@ pub fn open(
         (Location::Nbd { address, export, .. }, _) => Box::new(Nbd::connect(&name, address, export)?),
         (Location::Rbd(image), _) => Box::new(Nbd::through_qemu(&name, image, false)?),
     };
+    if format.is_none()
+        && let Some((kind, format)) = resemblance(&mut *disk)?
+    {
+        let format = format.filter(|_| matches!(location, Location::Path(_)));
+        return Err(DiskError::FormatUnstated { name, kind, format });
+    }
     Ok((disk, stamps))
+}
+
+/// [`header::resemblance`] of a disk's first block.
+pub fn resemblance(disk: &mut dyn Disk) -> Result<Option<(&'static str, Option<Format>)>> {
+    let first = 0..disk.size().min(BLOCK_BYTES as u64);
+    if first.is_empty() {
+        return Ok(None);
+    }
+    Ok(header::resemblance(&disk.read(std::slice::from_ref(&first))?[0]))
 }
 
 fn open_image(path: &Path, format: Format, follow: Option<&Path>, stamps: &mut Stamps) -> Result<Nbd> {
     let allowed = follow.map(|directory| directory.canonicalize().map_err(at(directory))).transpose()?;
-    let mut chain = Chain { allowed, stamps, layers: Vec::new(), described_bytes: 0 };
+    let mut chain = Chain { allowed, stamps, layers: Vec::new() };
     let top = chain.describe(&std::path::absolute(path).map_err(at(path))?, format, 1)?;
     let disk = Nbd::through_qemu(&path.display().to_string(), &format!("json:{top}"), false)?;
     // QEMU must have read the headers that were examined.
     chain.stamps.check_unchanged()?;
-    if ![0, disk.size()].contains(&chain.described_bytes) {
-        let described_bytes = chain.described_bytes;
-        return Err(DiskError::Misread { path: path.into(), described_bytes, size_bytes: disk.size() });
-    }
-    chain.layers.iter().try_for_each(|(path, node)| qemu::check(path, &format!("json:{node}")))?;
+    chain.layers.iter().try_for_each(Layer::check)?;
     Ok(disk)
 }
 
@@ -104,14 +110,34 @@ pub fn file_node(path: &Path) -> Result<Value> {
     Ok(json!({ "driver": if is_device(path)? { "host_device" } else { "file" }, "filename": name }))
 }
 
+/// An image of a chain that is not raw.
+struct Layer {
+    path: PathBuf,
+    /// Its name for QEMU.
+    image: String,
+    /// The size of its extents, or 0 if it has none.
+    described_bytes: u64,
+}
+
+impl Layer {
+    /// Refuses it if QEMU would return wrong bytes without an error.
+    fn check(&self) -> Result {
+        let Layer { ref path, ref image, described_bytes } = *self;
+        if described_bytes > 0 {
+            let size_bytes = Nbd::through_qemu(&path.display().to_string(), image, false)?.size();
+            if size_bytes != described_bytes {
+                return Err(DiskError::Misread { path: path.clone(), described_bytes, size_bytes });
+            }
+        }
+        qemu::check(path, image)
+    }
+}
+
 /// An image, and all that it names.
 struct Chain<'a> {
     allowed: Option<PathBuf>,
     stamps: &'a mut Stamps,
-    /// Those that are not raw, with QEMU's options.
-    layers: Vec<(PathBuf, Value)>,
-    /// The size of the top image's extents, or 0 if it has none.
-    described_bytes: u64,
+    layers: Vec<Layer>,
 }
 
 impl Chain<'_> {
@@ -127,14 +153,13 @@ impl Chain<'_> {
         }
         let invalid = |source| DiskError::Header { path: path.into(), source };
         let named = header::named_in(format, &head_of(path)?).map_err(invalid)?;
+        let mut described_bytes = 0u64;
         for extent in &named.extents {
-            self.admit_extent(path, extent)?;
-            if depth == 1 {
-                self.described_bytes = self.described_bytes.saturating_add(extent.size_bytes);
-            }
+            self.admit_extent(path, "extent", extent)?;
+            described_bytes = described_bytes.saturating_add(extent.size_bytes);
         }
-        if let Some(name) = &named.data_file {
-            node["data-file"] = file_node(&self.admit(path, "data file", name)?)?;
+        if let Some(data_file) = &named.data_file {
+            node["data-file"] = file_node(&self.admit_extent(path, "data file", data_file)?)?;
         }
         node["backing"] = match named.backing {
             None => Value::Null,
@@ -145,22 +170,25 @@ impl Chain<'_> {
                 self.describe(&backing, format.map_err(invalid)?, depth + 1)?
             }
         };
-        self.layers.push((path.into(), node.clone()));
+        self.layers.push(Layer { path: path.into(), image: format!("json:{node}"), described_bytes });
         Ok(node)
     }
 
-    fn admit_extent(&mut self, image: &Path, extent: &Extent) -> Result {
-        let path = self.admit(image, "extent", &extent.name)?;
+    /// Like [`Chain::admit`]. QEMU would read zeros behind the end of a flat file, and `qemu-img check` does not look there.
+    fn admit_extent(&mut self, image: &Path, role: &'static str, extent: &Extent) -> Result<PathBuf> {
+        let path = self.admit(image, role, &extent.name)?;
         let Some(start) = extent.flat_at else {
-            return header::check_sparse(&head_of(&path)?)
-                .map_err(|source| DiskError::Header { path, source });
+            return match header::check_sparse(&head_of(&path)?) {
+                Ok(()) => Ok(path),
+                Err(source) => Err(DiskError::Header { path, source }),
+            };
         };
         let size_bytes = path.metadata().map_err(at(&path))?.len();
         let needed_bytes = start.saturating_add(extent.size_bytes);
         if size_bytes < needed_bytes {
             Err(DiskError::ShortExtent { path, size_bytes, needed_bytes })
         } else {
-            Ok(())
+            Ok(path)
         }
     }
 

@@ -223,6 +223,7 @@ fn sparse(capacity: u64, descriptor: &str) -> Vec<u8> {
 fn qcow2() -> Vec<u8> {
     let mut head = b"QFI\xfb\0\0\0\x03\0\0\0\0\0\0\0\x90\0\0\0\x04".to_vec();
     head.resize(104, 0);
+    head[30] = 2;
     head[79] = 4;
     head[103] = 104;
     [&head[..], b"\xe2\x79\x2a\xca\0\0\0\x03raw\0\0\0\0\0DATA\0\0\0\x01d\0\0\0\0\0\0\0", &[0; 8], b"base"]
@@ -232,8 +233,8 @@ fn qcow2() -> Vec<u8> {
 #[test]
 fn headers_show_all_files_that_they_name() {
     let backing = |name: &str, format: &str| Some((name.into(), Some(format.into())));
-    let of_qcow2 =
-        Named { backing: backing("base", "raw"), data_file: Some("d".into()), extents: Vec::new() };
+    let data_file = Some(Extent { name: "d".into(), size_bytes: 512, flat_at: Some(0) });
+    let of_qcow2 = Named { backing: backing("base", "raw"), data_file, extents: Vec::new() };
     assert_eq!(header::named_in(Format::Qcow2, &qcow2()), Ok(of_qcow2));
     let extents = [("a b-flat.vmdk", 4096, Some(0)), ("/c=d", 1024, Some(512)), ("e", 2048, None)];
     let extents =
@@ -341,4 +342,72 @@ fn a_server_without_structured_replies_is_read_whole() {
     let mut remote = Remote::connect(Script(&said), "").unwrap();
     assert_eq!(remote.data_from(4096).unwrap(), (Vec::from_iter(Some(4096..16384)), 16384));
     assert_eq!(read_eight(&mut remote).unwrap(), b"all data");
+}
+
+/// Also keeps what the client says.
+struct Recorded<'a>(Script<'a>, &'a mut Vec<u8>);
+
+impl io::Read for Recorded<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.read(into)
+    }
+}
+
+impl io::Write for Recorded<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.1.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The negotiation for 16 KiB with these flags and this smallest request, and the replies to so many reads of 4 KiB of nines.
+fn device(flags: u8, min_bytes: u32, reads: u32) -> Vec<u8> {
+    let mut said = client::nbd::protocol::GREETING.to_vec();
+    said.extend(option_reply(8, 1 << 31 | 1, &[]));
+    said.extend(option_reply(7, 3, &[0, 0, 0, 0, 0, 0, 0, 0, 0x40, 0, 0, flags]));
+    said.extend(option_reply(7, 3, &[&[0, 3][..], &words(&[min_bytes, 4096, 1 << 20])].concat()));
+    said.extend(option_reply(7, 1, &[]));
+    for cookie in 0..reads {
+        said.extend(words(&[0x6744_6698, 0, 0, cookie]));
+        said.extend([9; 4096]);
+    }
+    said
+}
+
+/// For the second block of 4 KiB.
+fn request(flags_and_kind: u32, cookie: u32) -> Vec<u8> {
+    words(&[0x2560_9513, flags_and_kind, 0, cookie, 0, 4096, 4096])
+}
+
+#[test]
+fn a_volume_that_ends_within_a_block_of_a_server_is_read_and_written_in_whole_blocks() {
+    let said = device(1, 4096, 2);
+    let mut heard = Vec::new();
+    let mut remote = Remote::connect(Recorded(Script(&said), &mut heard), "").unwrap();
+    assert_eq!(remote.read(std::slice::from_ref(&(4096..4608))).unwrap()[0].to_vec(), [9; 512]);
+    remote.write(4096, &[7; 512]).unwrap();
+    drop(remote);
+    assert!(
+        heard.ends_with(&[request(0, 0), request(0, 1), request(1, 2), vec![7; 512], vec![9; 3584]].concat())
+    );
+    for min_bytes in [0, 520, 8192] {
+        let said = device(1, min_bytes, 0);
+        assert!(matches!(Remote::connect(Script(&said), ""), Err(RemoteError::BlockSizes { .. })));
+    }
+}
+
+#[test]
+fn a_read_is_asked_for_in_one_piece_only_of_a_server_that_offers_it() {
+    for (offered, asked) in [(1, 0), (1 | 128, 4 << 16)] {
+        let said = device(offered, 1, 1);
+        let mut heard = Vec::new();
+        let mut remote = Remote::connect(Recorded(Script(&said), &mut heard), "").unwrap();
+        remote.read_unfragmented();
+        remote.read(std::slice::from_ref(&(4096..8192))).unwrap();
+        drop(remote);
+        assert!(heard.ends_with(&request(asked, 0)));
+    }
 }

@@ -9,7 +9,7 @@ use shards::Buf;
 use std::ops::Range;
 use std::sync::mpsc::sync_channel;
 use wire::Status;
-use wire::mds_api::LeaseMode;
+use wire::mds_api::{Generation, LeaseMode};
 
 /// Such a map has at most half a million ranges, and 16 TB take 256 of them.
 const MAP_BYTES: u64 = 64 << 30;
@@ -18,6 +18,8 @@ pub struct Volume {
     cluster: Cluster,
     writing: Writing,
     size: u64,
+    /// Only a volume that is opened to read has one. It changes with each new writer.
+    generation: Option<Generation>,
     /// For messages.
     path: String,
 }
@@ -25,16 +27,35 @@ pub struct Volume {
 impl Volume {
     pub fn new(site: &Site, file: File, path: &str) -> Result<Volume> {
         let size = file.attr().map_err(in_cluster(path))?.size_bytes;
-        Ok(Volume { cluster: site.cluster.clone(), writing: Writing::new(file), size, path: path.into() })
+        let cluster = site.cluster.clone();
+        Ok(Volume { cluster, writing: Writing::new(file), size, generation: None, path: path.into() })
     }
 
     /// A volume or a snapshot of one. Its lease keeps writers out.
     pub fn open_to_read(site: &Site, path: &str) -> Result<Volume> {
-        match site.cluster.open(path, LeaseMode::Read) {
+        let file = match site.cluster.open(path, LeaseMode::Read) {
             Err(source) if matches!(source.status(), Some(Status::FileBusy | Status::HolderAway)) => {
-                Err(DiskError::VolumeInUse { path: path.into(), source })
+                return Err(DiskError::VolumeInUse { path: path.into(), source });
             }
-            opened => Volume::new(site, opened.map_err(in_cluster(path))?, path),
+            opened => opened.map_err(in_cluster(path))?,
+        };
+        let volume = Volume::new(site, file, path)?;
+        Ok(Volume { generation: volume.generation_now()?, ..volume })
+    }
+
+    fn generation_now(&self) -> Result<Option<Generation>> {
+        let reader = client::Volume::standby_by_id(&self.cluster, self.writing.file.handle().file, true);
+        reader.generation().map_err(in_cluster(&self.path))
+    }
+
+    /// Fails if a writer has come since [`Volume::open_to_read`]. The lease ends while this process is stopped or cut off, and
+    /// the client then gets a new one without an error.
+    pub fn check_unchanged(&self) -> Result {
+        match self.generation {
+            Some(before) if self.generation_now()? != Some(before) => {
+                Err(DiskError::VolumeChanged { path: self.path.clone() })
+            }
+            _ => Ok(()),
         }
     }
 }
