@@ -221,3 +221,32 @@ fn others_than_this_host_need_the_password() {
     (0..4).for_each(|_| assert_eq!(d.status_of("/", wrong), "401"));
     assert_eq!(d.status_of("/", right), "429", "after five wrong ones in a minute");
 }
+
+#[test]
+fn the_page_of_a_volume_lists_the_backups_that_hold_it() {
+    let c = crate::transfer::small("dashboard-backups");
+    let script = "head -c 32 /dev/urandom >key && b() { p backup create $1 --to $2 --new-repository --key-file key; } && \
+                  p volume create /vms/ab 1M --parents && b /vms one && p volume create /vms/a 1M && \
+                  b /vms/ab one && b /vms/a one && b /vms two && b / one && p volume delete /vms/a --with-snapshots";
+    crate::transfer::shell(&c, script).ok();
+    let [one, two, gone, key] = ["one", "two", "gone", "key"].map(|name| c.dir.path(name));
+    let d = Dashboard::start(
+        &c,
+        &["--backups", &one, "--backups", &gone, "--backups", &two, "--backup-key-file", &key],
+    );
+    let mut told = Value::Null;
+    wait_until("the list of backups", TIMEOUT, || {
+        told = d.api("/api/volume?path=/vms/a&backups=1");
+        told["backups"].is_array()
+    });
+    let rows = told["backups"].as_array().unwrap();
+    assert_eq!(rows.len(), 3, "{told}");
+    for (row, (words, repository)) in rows.iter().zip([("root-2", &one), ("vms-2", &two), ("vms-a-2", &one)])
+    {
+        assert!(
+            row["name"].as_str().unwrap().starts_with(words) && row["repository"] == **repository,
+            "{told}"
+        );
+    }
+    assert!(told["faults"][0].as_str().unwrap().starts_with(&gone), "{told}");
+}

@@ -9,7 +9,7 @@ use crate::{Error, Result};
 use std::collections::{BTreeMap, HashMap};
 
 /// A manifest takes about so many times its stored length in memory.
-const EXPANSION: u64 = 20;
+pub(crate) const EXPANSION: u64 = 20;
 
 /// A manifest without its tree.
 #[derive(Clone, Default, serde::Serialize)]
@@ -72,7 +72,7 @@ pub struct Catalog {
     pub unreadable: Vec<(String, Error)>,
 }
 
-fn may_be_of(name: &str, path: &str) -> bool {
+pub(crate) fn may_be_of(name: &str, path: &str) -> bool {
     parse_name(name).is_some_and(|(words, _)| words == words_of(path))
 }
 

@@ -39,6 +39,7 @@ mod tests;
 pub mod to_file;
 mod uploader;
 mod verify;
+mod versions;
 mod writer;
 
 pub use catalog::{Catalog, Summary};
@@ -52,6 +53,7 @@ pub use reader::{Reader, data_cipher};
 pub use repository::Repository;
 pub use retention::Retention;
 pub use verify::{Verified, verify};
+pub use versions::{FileVersion, versions};
 pub use writer::{Source, Version, Writer};
 
 /// What is stored, compared and fetched as a whole. The cluster finds changes by the same unit.

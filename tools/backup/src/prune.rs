@@ -66,6 +66,7 @@ fn choose(catalog: &Catalog, inventory: &Inventory, retention: &Retention) -> Re
             }
         }
     }
+    deleted.retain(|name| retention.confirmed.as_ref().is_none_or(|confirmed| confirmed.contains(name)));
     Ok(Pruned { deleted: deleted.into_iter().collect(), spared, ..Pruned::default() })
 }
 

@@ -21,6 +21,8 @@ pub struct Retention {
     pub grace_s: u64,
     /// Packs that are set aside go too, if no backup needs them.
     pub deletes_damaged: bool,
+    /// The backups that a user was asked about. No other one goes, even if it has expired since.
+    pub confirmed: Option<Vec<String>>,
 }
 
 impl Retention {

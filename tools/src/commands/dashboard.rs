@@ -1,13 +1,17 @@
 //! `dashboard`: serves a page of the cluster for browsers.
 
 use super::auth::ask_password;
+use super::backups::SHORT_OUTAGE;
 use crate::{Context, Outcome};
+use backup::{FileVersion, Key, Repository};
 use clap::Args;
 use pstorage_http::Endpoint;
-use pstorage_http::dashboard::{self, PasswordHash};
+use pstorage_http::dashboard::{self, Backups, PasswordHash};
+use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use web::TlsFiles;
 
@@ -32,6 +36,12 @@ pub struct Arguments {
     #[arg(short = 'T', long = "refresh-time", value_name = "MS", default_value_t = 1000,
           value_parser = shards::input::milliseconds(500..=60_000))]
     refresh_ms: u64,
+    /// On a volume's page, list its backups in this repository: a directory, or s3://BUCKET/PREFIX. May be repeated.
+    #[arg(long = "backups", value_name = "REPOSITORY", requires = "backup_key_file")]
+    repositories: Vec<String>,
+    /// The key of those repositories.
+    #[arg(long, value_name = "FILE", requires = "repositories")]
+    backup_key_file: Option<PathBuf>,
 }
 
 impl Arguments {
@@ -70,6 +80,38 @@ impl Arguments {
         }
         Ok(Some(PasswordHash::of(password.as_bytes())))
     }
+
+    /// A repository is opened for each question, so one that is out of reach does not keep the dashboard from starting.
+    fn backups(&self, cluster: &str) -> Outcome<Option<Backups>> {
+        let Some(file) = &self.backup_key_file else { return Ok(None) };
+        let key = Mutex::new(Key::read(file)?);
+        let repositories = self.repositories.clone();
+        let cluster = cluster.to_string();
+        Ok(Some(Arc::new(move |path: &str| {
+            // One question at a time, because manifests can be large.
+            let key = key.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut list = Vec::new();
+            let mut faults = Vec::new();
+            for repository in &repositories {
+                match versions_in(repository, &key, &cluster, path) {
+                    Ok(versions) => list.extend(versions.into_iter().map(|version| (repository, version))),
+                    Err(why) => faults.push(format!("{repository}: {why}")),
+                }
+            }
+            list.sort_by_key(|(_, version)| std::cmp::Reverse(version.created_ms));
+            let row = |(repository, version): (&String, FileVersion)| {
+                let mut row = json!(version);
+                row["repository"] = json!(repository);
+                row
+            };
+            json!({ "backups": list.into_iter().map(row).collect::<Vec<_>>(), "faults": faults })
+        })))
+    }
+}
+
+fn versions_in(repository: &str, key: &Key, cluster: &str, path: &str) -> Outcome<Vec<FileVersion>> {
+    let repository = Repository::open(backup::store::open(repository, SHORT_OUTAGE)?, key)?;
+    Ok(backup::versions(&repository, cluster, path)?)
 }
 
 /// Serves until SIGTERM or SIGINT.
@@ -79,9 +121,10 @@ pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
     arguments.check()?;
     let endpoint = Endpoint { addr: arguments.listen, tls: arguments.tls() };
     let refresh = Duration::from_millis(arguments.refresh_ms);
-    let url = dashboard::start(&context.access()?, &endpoint, arguments.password()?, refresh)?;
     let cluster = context.cluster()?;
-    let facts = serde_json::json!({ "cluster": cluster, "url": url });
+    let backups = arguments.backups(cluster)?;
+    let url = dashboard::start(&context.access()?, &endpoint, arguments.password()?, refresh, backups)?;
+    let facts = json!({ "cluster": cluster, "url": url });
     context.announce(facts, &format!("The dashboard of cluster '{cluster}' is at {url}"));
     shards::host::wait_for_termination();
     Ok(())
@@ -113,6 +156,7 @@ mod tests {
         refused("--listen 192.0.2.1:80 --tls-cert c --tls-key k", &["without a password"]);
         refused("--listen [::]:80 --password-file p", &["--tls-cert", "--plain-http"]);
         refused("--tls-cert c", &["--tls-key"]);
+        refused("--backups r", &["--backup-key-file"]);
         refused("--tls-cert c --tls-key k --plain-http", &["--plain-http"]);
         for right in [
             "",

@@ -1,6 +1,7 @@
 //! Deletes a volume together with its snapshots.
 //!
 //! The master removes no file that has snapshots, so these go first. All that is known to refuse the removal is checked before.
+//! Only snapshots that the check has found are deleted, and those that the volume's schedule begins during the deletion.
 
 use super::listing::Volume;
 use super::snapshots::{self, Snapshot};
@@ -21,6 +22,8 @@ pub struct Deletion {
     directory: FileId,
     /// The volume lives on under another name, and keeps its snapshots.
     has_other_name: bool,
+    own: Vec<SnapshotInfo>,
+    of_directory: Vec<SnapshotInfo>,
 }
 
 impl Deletion {
@@ -40,7 +43,28 @@ impl Deletion {
             .into_iter()
             .find(|property| property.name == SNAPSHOT_SCHEDULE && !has_other_name)
             .map(|property| property.value);
-        Ok(Deletion { volume, schedule, directory: directory.file, has_other_name })
+        let mut deletion = Deletion {
+            volume,
+            schedule,
+            directory: directory.file,
+            has_other_name,
+            own: Vec::new(),
+            of_directory: Vec::new(),
+        };
+        deletion.own = deletion.own_snapshots(link)?;
+        deletion.of_directory = deletion.directory_snapshots(link)?;
+        Ok(deletion)
+    }
+
+    /// For a deletion that has waited for consent. Refused if more would go than the first check has found.
+    pub fn check_again(self, link: &mut MdsLink) -> Result<Deletion> {
+        let mut now = Deletion::check(link, &self.volume.path)?;
+        if now.file() != self.file() || !now.own.iter().all(|snapshot| self.own.contains(snapshot)) {
+            let detail = "it was replaced or has got a snapshot meanwhile, so nothing was deleted".into();
+            return Err(Error::Refused { status: Status::FileBusy, detail }.about(&self.volume.path));
+        }
+        now.of_directory.retain(|snapshot| self.of_directory.contains(snapshot));
+        Ok(now)
     }
 
     fn file(&self) -> FileId {
@@ -69,9 +93,9 @@ impl Deletion {
         Ok(found)
     }
 
-    /// How many snapshots would go with the volume now.
-    pub fn snapshot_count(&self, link: &mut MdsLink) -> Result<usize> {
-        Ok(self.own_snapshots(link)?.len() + self.directory_snapshots(link)?.len())
+    /// How many snapshots go with the volume.
+    pub fn snapshot_count(&self) -> usize {
+        self.own.len() + self.of_directory.len()
     }
 
     /// Returns the snapshots that it has deleted. If the volume stays, so does its schedule.
@@ -85,9 +109,9 @@ impl Deletion {
         })?;
         let (directory, _) = split(path)?;
         let left = |source| Error::SnapshotsLeft { path: path.clone(), source: Box::new(source) };
-        for snapshot in self.directory_snapshots(link).map_err(left)? {
-            match snapshots::delete_listed(link, self.directory, &snapshot) {
-                Ok(is_deleted) => deleted.extend(is_deleted.then(|| Snapshot::new(directory, &snapshot))),
+        for snapshot in &self.of_directory {
+            match snapshots::delete_listed(link, self.directory, snapshot) {
+                Ok(is_deleted) => deleted.extend(is_deleted.then(|| Snapshot::new(directory, snapshot))),
                 // The administrator's schedule keeps it from a tenant, or it is being sent.
                 Err(error) if error.status().is_some() => {}
                 Err(error) => return Err(left(error)),
@@ -114,7 +138,11 @@ impl Deletion {
         let mut deleted = Vec::new();
         let mut deadline = None;
         loop {
-            for snapshot in self.own_snapshots(link)? {
+            let own = self.own_snapshots(link)?;
+            if own.iter().any(|snapshot| snapshot.every_s == 0 && !self.own.contains(snapshot)) {
+                return Err(Error::HasSnapshots { path: path.clone() });
+            }
+            for snapshot in own {
                 let is_deleted = snapshots::delete_listed(link, self.file(), &snapshot)
                     .map_err(|error| error.about(&format!("{path}@{}", snapshot.name)))?;
                 deleted.extend(is_deleted.then(|| Snapshot::new(path, &snapshot)));

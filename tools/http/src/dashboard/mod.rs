@@ -14,6 +14,7 @@ mod topology;
 mod volume;
 
 pub use guard::PasswordHash;
+pub use volume::Backups;
 
 use crate::{Endpoint, StartError};
 use admin::Access;
@@ -66,6 +67,7 @@ pub fn start(
     endpoint: &Endpoint,
     password: Option<PasswordHash>,
     refresh: Duration,
+    backups: Option<Backups>,
 ) -> Result<String, StartError> {
     let link = || access.link().map(MdsLink::hasty);
     let mut watch = Watch::new(link()?);
@@ -76,7 +78,7 @@ pub fn start(
         explaining: Mutex::new(link()?),
         listing: Mutex::new(link()?),
         lists: Lists::new(&access.etc, refresh),
-        volumes: VolumePages::new(refresh),
+        volumes: VolumePages::new(refresh, backups),
     });
     let watching = site.clone();
     std::thread::spawn(move || {
@@ -214,7 +216,7 @@ mod tests {
             listing: Mutex::new(nobody.another()),
             explaining: Mutex::new(nobody),
             lists: Lists::new("/nonexistent".as_ref(), Duration::from_secs(1)),
-            volumes: VolumePages::new(Duration::from_secs(1)),
+            volumes: VolumePages::new(Duration::from_secs(1), None),
         }
     }
 
@@ -239,6 +241,7 @@ mod tests {
             ("/api/volume?path=/a", 200),
             ("/api/volume?path=/a&days=30", 200),
             ("/api/volume?path=/a&days=31", 400),
+            ("/api/volume?path=/a&backups=1", 200),
             ("/api/volume", 400),
             ("/api/events?limit=1&least=warn", 200),
             ("/api/explain", 400),

@@ -1,5 +1,5 @@
-//! The page of one volume: its facts and audit entries, and its history from the usage records. Both are found by the path,
-//! so the page of a deleted volume still tells who has deleted it.
+//! The page of one volume: its facts and audit entries, its history from the usage records, and its backups. All are found by
+//! the path, so the page of a deleted volume still tells who has deleted it, and which backups have it.
 
 use super::api::unescaped;
 use super::feed::{Feed, Snapshot};
@@ -19,35 +19,49 @@ const MOST_AUDIT_ENTRIES: usize = 50;
 const MOST_DAYS: u32 = 30;
 /// Clients add to the records this often.
 const HISTORY_REFRESH: Duration = Duration::from_secs(30);
+/// Each fetch lists the backups of a whole repository.
+const BACKUPS_REFRESH: Duration = Duration::from_secs(300);
 /// Limits the answers that are kept, and with them the questions that the master gets at the same time.
 const MOST_FEEDS: usize = 32;
+
+/// Reads the repositories, which the cluster does not know. Returns an object with the `backups` of a path, and `faults`.
+pub type Backups = Arc<dyn Fn(&str) -> Value + Send + Sync>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Question {
     path: String,
-    /// Of the history. `None`: the facts.
-    days: Option<u32>,
+    part: Part,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Part {
+    Facts,
+    History { days: u32 },
+    Backups,
 }
 
 pub struct VolumePages {
     refresh: Duration,
+    backups: Option<Backups>,
     /// The one that was used last comes last.
     feeds: Mutex<VecDeque<(Question, Arc<Feed<Value>>)>>,
 }
 
 impl VolumePages {
-    pub fn new(refresh: Duration) -> VolumePages {
-        VolumePages { refresh, feeds: Mutex::default() }
+    pub fn new(refresh: Duration, backups: Option<Backups>) -> VolumePages {
+        VolumePages { refresh, backups, feeds: Mutex::default() }
     }
 
-    /// `/api/volume?path=PATH`, and with `&days=N` its history.
+    /// `/api/volume?path=PATH`, with `&days=N` its history, and with `&backups=1` its backups.
     pub fn answer(&self, request: &Request, mut link: MdsLink) -> Result<Value, Answer> {
         let question = question(request)?;
         let busy = || Answer::plain(503, "too many requests are in progress\n");
         let feed = self.feed(&question).ok_or_else(busy)?;
-        let Snapshot { value, trouble } = feed.get(move || match question.days {
-            Some(days) => history(&mut link, &question.path, days),
-            None => facts(&mut link, &question.path),
+        let backups = self.backups.clone();
+        let Snapshot { value, trouble } = feed.get(move || match question.part {
+            Part::Facts => facts(&mut link, &question.path),
+            Part::History { days } => history(&mut link, &question.path, days),
+            Part::Backups => Ok(backups.map_or_else(|| json!({ "backups": null }), |of| of(&question.path))),
         });
         let mut answer = value.map_or_else(|| json!({}), |(value, _)| Value::clone(&value));
         answer["trouble"] = json!(trouble);
@@ -63,7 +77,11 @@ impl VolumePages {
                 feeds.iter().position(|(_, feed)| Arc::strong_count(feed) == 1 && !feed.is_fetching())?;
             feeds.remove(idle);
         }
-        let refresh = if question.days.is_some() { HISTORY_REFRESH } else { self.refresh };
+        let refresh = match question.part {
+            Part::Facts => self.refresh,
+            Part::History { .. } => HISTORY_REFRESH,
+            Part::Backups => BACKUPS_REFRESH,
+        };
         let feed = known.map_or_else(|| Arc::new(Feed::new(refresh)), |(_, feed)| feed);
         feeds.push_back((question.clone(), feed.clone()));
         Some(feed)
@@ -77,7 +95,12 @@ fn question(request: &Request) -> Result<Question, Answer> {
         let days = text.parse().ok().filter(|days| (1..=MOST_DAYS).contains(days));
         days.ok_or_else(|| Answer::plain(400, "days is a number from 1 to 30\n"))
     });
-    Ok(Question { path: listing::join(&path, ""), days: days.transpose()? })
+    let part = match days.transpose()? {
+        Some(days) => Part::History { days },
+        None if request.parameter("backups") == Some("1") => Part::Backups,
+        None => Part::Facts,
+    };
+    Ok(Question { path: listing::join(&path, ""), part })
 }
 
 fn facts(link: &mut MdsLink, path: &str) -> admin::Result<Value> {
@@ -117,8 +140,8 @@ mod tests {
 
     #[test]
     fn a_feed_is_shared_and_only_an_idle_one_makes_room() {
-        let pages = VolumePages::new(Duration::from_secs(1));
-        let feed = |n: usize| pages.feed(&Question { path: format!("/{n}"), days: None });
+        let pages = VolumePages::new(Duration::from_secs(1), None);
+        let feed = |n: usize| pages.feed(&Question { path: format!("/{n}"), part: Part::Facts });
         let mut in_use: Vec<_> = (0..MOST_FEEDS).map(|n| feed(n).unwrap()).collect();
         assert!(Arc::ptr_eq(&feed(3).unwrap(), &in_use[3]));
         assert!(feed(MOST_FEEDS).is_none());

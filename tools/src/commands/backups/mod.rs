@@ -22,7 +22,7 @@ use transfer::tree::join;
 
 const CENTURY_S: u64 = 100 * 365 * 86_400;
 /// How long an outage of the repository may last while somebody waits for the answer, and during a long job.
-const SHORT_OUTAGE: Duration = Duration::from_secs(30);
+pub(super) const SHORT_OUTAGE: Duration = Duration::from_secs(30);
 const LONG_OUTAGE: Duration = Duration::from_secs(600);
 
 #[derive(Subcommand)]
@@ -198,13 +198,21 @@ fn prune(
     Prune { place, names, keep_last, keep_within_s, grace_s, delete_damaged, dry_run, yes }: Prune,
 ) -> Outcome {
     let (repository, keep_last) = (place.open(LONG_OUTAGE)?, keep_last.map(|count| count as usize));
-    let retention = Retention { keep_last, keep_within_s, names, grace_s, deletes_damaged: delete_damaged };
-    if !dry_run && !yes && std::io::IsTerminal::is_terminal(&std::io::stdin()) {
+    let mut retention = Retention {
+        keep_last,
+        keep_within_s,
+        names,
+        grace_s,
+        deletes_damaged: delete_damaged,
+        confirmed: None,
+    };
+    if !dry_run && crate::is_asking(yes) {
         let planned = backup::prune(&repository, &retention, true)?;
         confirm(
             planned.deleted.is_empty(),
             &format!("Delete {}, and keep {}?", planned.deleted.join(", "), planned.kept.len()),
         )?;
+        retention.confirmed = Some(planned.deleted);
     }
     let backup::Pruned { deleted, kept, packs, freed_bytes, pinned_bytes, damaged_bytes, spared } =
         backup::prune(&repository, &retention, dry_run)?;

@@ -58,6 +58,13 @@ pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delet
             return context.tell(json!({ "path": path, "name": name }), &sentence);
         }
     }
+    // A variable of the shell that is not set, or a directory of this host, would stand for the top of the cluster.
+    let is_vague = path.is_empty() || matches!(path.split('/').next(), Some("." | ".."));
+    if is_vague {
+        return Err(format!(
+            "'{path}' is on no mount of the cluster: specify the path inside it, or / for its top"
+        ));
+    }
     let found = selection.find(&mut context.link()?, path, name)?;
     let (done, failure) = match *dry_run || found.is_empty() {
         true => (found.iter().collect(), None),

@@ -58,10 +58,10 @@ fn delete_alone(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<Volume> {
 fn delete_with_snapshots(link: &mut MdsLink, path: &str, yes: bool) -> Outcome<(Volume, Vec<Snapshot>)> {
     let mut deletion = Deletion::check(link, path)?;
     if is_asking(yes) {
-        let snapshots = plural(deletion.snapshot_count(link)?, "snapshot");
+        let snapshots = plural(deletion.snapshot_count(), "snapshot");
         confirm(yes, &format!("Delete {path} with all its data, and {snapshots}?"))?;
         // The answer may have taken long enough for a guest to start.
-        deletion = Deletion::check(link, path)?;
+        deletion = deletion.check_again(link)?;
     }
     let deleted = deletion.run(link)?;
     Ok((deletion.volume, deleted))

@@ -5,6 +5,7 @@
  * @typedef {import('./lists.js').Format} Format
  * @typedef {{ volume?: Row | null, audit?: Row[], trouble: string | null }} Facts
  * @typedef {{ first_hour: number, end_hour: number, records?: Row[], trouble: string | null }} History
+ * @typedef {{ backups?: Row[] | null, faults?: string[] }} Backups
  * @typedef {{ title: string, series: [string, (record: Row) => number][], text: Format, base: number, least: number }} Chart
  */
 
@@ -23,6 +24,9 @@ export function volumePage({ el, svg, fill, get, bytes, count, ms, duration, mom
   /** @type {{ path: string, days: string, now: Facts, past: History } | null} */
   let shown = null;
   let asked = 0;
+  /** @type {{ path: string, answer: Backups } | null} */
+  let saved = null;
+  let isAskingRepository = false;
 
   /** Each bar is the sum of an hour, or its largest size. @type {Chart[]} */
   const charts = [
@@ -38,9 +42,18 @@ export function volumePage({ el, svg, fill, get, bytes, count, ms, duration, mom
     const turn = ++asked;
     if (!path.startsWith('/')) return;
     const url = `api/volume?path=${encodeURIComponent(path)}`;
+    askRepository(path, `${url}&backups=1`);
     const [now, past] = await Promise.all([get(url), get(`${url}&days=${days}`)]);
     // After a click, answers may overtake one another.
     if (turn === asked) shown = { path, days, now, past };
+  }
+
+  /** A repository may be slow, so the page does not wait for it. @type {(path: string, url: string) => void} */
+  function askRepository(path, url) {
+    if (isAskingRepository) return;
+    isAskingRepository = true;
+    // The other requests of the page report a dashboard that does not answer.
+    get(url).then((answer) => (saved = { path, answer }), () => {}).finally(() => (isAskingRepository = false));
   }
 
   /** @type {(value: number | null, format: Format) => string} */
@@ -78,12 +91,19 @@ export function volumePage({ el, svg, fill, get, bytes, count, ms, duration, mom
           ['latency of reads', known(v.read_latency_us, ms)], ['latency of writes', known(v.write_latency_us, ms)],
           ['throttled', known(v.throttled_percent, (percent) => `${percent} %`)])),
       card('Attachment', big(v.hosts.join(', ') || 'Not in use', v.frontend ? `by ${v.frontend}` : ''), facts(...attached)),
-      card('Backups', v.backup_age_s == null ? big('None', v.backup_overdue ? 'overdue' : '', v.backup_overdue ? 'warn' : '')
+      card('Last backup', v.backup_age_s == null ? big('None', v.backup_overdue ? 'overdue' : '', v.backup_overdue ? 'warn' : '')
         : big(seconds(v.backup_age_s), v.backup_overdue ? 'ago, overdue' : 'ago', v.backup_overdue ? 'warn' : ''),
       facts(...v.attributes.filter(isOfBackups).map(attribute),
-        ...(v.mirror_role ? [['mirror', v.mirror_role], ['lag of the mirror', known(v.mirror_lag_s, seconds)]] : [])),
-      v.backup_age_s != null && note("The older ones are in 'pstorage backup list'.")),
+        ...(v.mirror_role ? [['mirror', v.mirror_role], ['lag of the mirror', known(v.mirror_lag_s, seconds)]] : []))),
     ];
+  }
+
+  /** @type {(answer: Backups) => unknown} */
+  function backupList({ backups, faults = [] }) {
+    if (backups === undefined) return note('loading …');
+    if (backups === null) return note('To list them, start the dashboard with --backups.');
+    const rows = backups.map((b) => [moment(b.created_ms), b.name, b.repository, known(b.data_bytes, bytes), b.fault ?? '']);
+    return [faults.map((fault) => el('p', { class: 'bad' }, fault)), (rows.length > 0 || !faults.length) && table(['<taken', '<name', '<repository', 'data', '<'], rows)];
   }
 
   /** @type {(chart: Chart, past: History, records: Row[]) => HTMLElement} */
@@ -142,6 +162,7 @@ export function volumePage({ el, svg, fill, get, bytes, count, ms, duration, mom
       el('div', { class: 'heading' }, el('h2', {}, 'History'), el('nav', { 'aria-label': 'Period' }, periods)),
       plots(shown?.days === days ? shown.past : null, v),
       v && card('Snapshots', table(['<taken', '<name', '<'], snapshots)),
+      card('Backups', backupList(saved?.path === path ? saved.answer : {})),
       card('Audit log', table(['<time', '<what', '<who'], now.audit.map((entry) => [moment(entry.time_ms), entry.what, entry.who]))),
     ]);
   }
