@@ -7,7 +7,8 @@ use crate::volumed::{Daemon, Nbd};
 use regex::Regex;
 use serde_json::{Value, json};
 use std::fs;
-use std::process::Command;
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,20 +30,31 @@ fn listed(c: &Cluster, words: &str) -> Vec<String> {
 
 /// Returns whether the command has succeeded, and its question.
 fn on_terminal(c: &Cluster, words: &str, answer: &str) -> (bool, String) {
+    answer_after(c, words, answer, || ())
+}
+
+/// As [`on_terminal`]. `meanwhile` runs while the command waits for the answer.
+fn answer_after(c: &Cluster, words: &str, answer: &str, meanwhile: impl FnOnce()) -> (bool, String) {
     let pty = nix::pty::openpty(None, None).unwrap();
-    nix::unistd::write(&pty.master, answer.as_bytes()).unwrap();
     let mut command = Command::new(programs().join("pstorage"));
     command.args(["-c", "local", "--etc", &c.dir.path("etc")]).args(words.split(' '));
-    let ended = command.stdin(pty.slave).output().unwrap();
-    (ended.status.success(), String::from_utf8(ended.stderr).unwrap())
+    let mut child =
+        Running(command.stdin(pty.slave).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut errors = BufReader::new(child.0.stderr.take().unwrap());
+    let mut said = Vec::new();
+    errors.read_until(b'?', &mut said).unwrap();
+    meanwhile();
+    nix::unistd::write(&pty.master, answer.as_bytes()).unwrap();
+    errors.read_to_end(&mut said).unwrap();
+    (child.0.wait().unwrap().success(), String::from_utf8(said).unwrap())
 }
 
 /// Keeps the snapshot from being deleted while the result lives, as a stream that is being sent does.
 fn hold(c: &Cluster, snapshot: &str) -> Running {
     let mut send = Command::new(programs().join("pstorage"));
     send.args(["-c", "local", "--etc", &c.dir.path("etc"), "snapshot", "send", snapshot]);
-    let mut sender = Running(send.stdout(std::process::Stdio::piped()).spawn().unwrap());
-    std::io::Read::read_exact(sender.0.stdout.as_mut().unwrap(), &mut [0; 1]).unwrap();
+    let mut sender = Running(send.stdout(Stdio::piped()).spawn().unwrap());
+    sender.0.stdout.as_mut().unwrap().read_exact(&mut [0; 1]).unwrap();
     sender
 }
 
@@ -89,6 +101,9 @@ fn snapshots_are_found_from_the_top_and_deleted_by_tree_and_pattern() {
         assert_eq!(shell(&c, &format!("p snapshot delete {usage}")).refused(&[why]).code, 2);
     }
     shell(&c, "p snapshot delete /c '*'").refused(&["--match"]);
+    for vague in ["''", ".", "./", "../x/.."] {
+        shell(&c, &format!("p snapshot delete -R {vague} --match '*'")).refused(&["is on no mount"]);
+    }
     shell(&c, "p snapshot delete -R / night").refused(&["no snapshot 'night'"]);
     assert!(shell(&c, "p snapshot delete -R / --match 'night*'").ok().contains("no snapshots that match"));
     assert_eq!(named(&json_of(&c, "snapshot delete -n -R /vms --match '*'")["snapshots"]), all[2..]);
@@ -105,6 +120,33 @@ fn snapshots_are_found_from_the_top_and_deleted_by_tree_and_pattern() {
         "is being sent",
     ]);
     assert_eq!(listed(&c, ""), [all[0], all[1], all[3], all[4]]);
+}
+
+#[test]
+fn a_deletion_takes_no_more_than_its_question_has_shown() {
+    let c = small("no-more-than-shown");
+    let yes_after =
+        |words: &str, meanwhile: &str| answer_after(&c, words, "yes\n", || _ = shell(&c, meanwhile).ok());
+    shell(&c, "p volume create /vm/a 1M --parents && p snapshot create /vm s1").ok();
+    assert!(yes_after("snapshot delete -R / --match s*", "p snapshot create /vm s2").0);
+    assert_eq!(listed(&c, ""), ["/vm@s2"]);
+
+    let delete = "volume delete /vm/a --with-snapshots";
+    assert!(yes_after(delete, "p snapshot create /vm s3").0);
+    assert_eq!(listed(&c, ""), ["/vm@s3"]);
+    c.admin(&["volume", "create", "/vm/a", "1M"]);
+    for meanwhile in ["mv mnt/vm/a mnt/vm/b && p volume create /vm/a 1M", "p snapshot create /vm/a own"] {
+        let (is_done, said) = yes_after(delete, meanwhile);
+        assert!(!is_done && said.contains("nothing was deleted"), "{said}");
+    }
+    assert_eq!(listed(&c, ""), ["/vm@s3", "/vm/a@own"]);
+
+    let back_up = "p backup create /vm/a --to repository --key-file key";
+    shell(&c, &format!("head -c 32 /dev/urandom >key && {back_up} && {back_up}")).ok();
+    let prune =
+        format!("backup prune {} --key-file {} --keep-last 1", c.dir.path("repository"), c.dir.path("key"));
+    assert!(yes_after(&prune, back_up).0);
+    assert_eq!(json_of(&c, "backup list repository --key-file key")["backups"].as_array().unwrap().len(), 2);
 }
 
 #[test]
@@ -313,12 +355,17 @@ fn a_path_of_this_host_is_not_taken_for_one_inside_the_cluster() {
     )
     .unwrap();
     for point in ["by-hand", "listed"].map(|name| c.dir.path(name)) {
-        let new = format!("{point}/vms/a");
         for words in [
-            ["volume", "create", &new, "1M", "--parents"],
-            ["clone", "/template", &new, "--parents", "--json"],
+            "volume create NEW 1M --parents",
+            "clone /template NEW --parents",
+            "nbd NEW --create 1M --socket socket",
+            "vhost-user-blk NEW --create 1M --socket socket",
+            "backup restore repository --key-file key --to NEW",
+            "snapshot receive NEW </dev/null",
+            "trash restore /old --to NEW",
         ] {
-            c.try_admin(&words).refused(&[&format!("not mounted on {point}."), "-p"]);
+            shell(&c, &format!("p {}", words.replace("NEW", &format!("{point}/vms/a"))))
+                .refused(&[&format!("not mounted on {point}."), "-p"]);
         }
     }
     shell(&c, "p volume create listed/a 1M").refused(&["not mounted"]);
@@ -348,6 +395,14 @@ fn a_path_of_this_host_is_not_taken_for_one_inside_the_cluster() {
 
     let inside = c.dir.path("listed/a");
     assert_eq!(c.json(&["volume", "create", "-p", &inside, "1M", "--parents"])["path"], inside);
+    // The path means the same with and without this mount.
+    let point = c.dir.path("listed");
+    fs::write(
+        c.dir.path("etc/fstab"),
+        format!("pstorage://local{point} {point} fuse.pstorage defaults 0 0\n"),
+    )
+    .unwrap();
+    c.admin(&["volume", "create", &format!("{point}/b"), "1M"]);
 }
 
 const SPELLINGS: [&str; 2] = ["cr\u{e8}me br\u{fb}l\u{e9}e", "cre\u{300}me bru\u{302}le\u{301}e"];

@@ -30,7 +30,7 @@ pub struct Arguments {
     queues: Option<u16>,
     /// Create the file with this size if it does not exist.
     #[arg(long, value_name = "SIZE", value_parser = disk_size, conflicts_with = "read_only", allow_hyphen_values = true)]
-    create: Option<u64>,
+    pub create: Option<u64>,
     /// Refuse changes. Several hosts can then serve the file at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,

@@ -669,11 +669,24 @@ impl Command {
         if paths.inside { Vec::new() } else { names }
     }
 
-    /// The file that it creates with the directories above, unless `-p` says that the path is one inside the cluster.
+    /// The file that it may create, unless `-p` says that the path is one inside the cluster.
     fn new_path(&self) -> Option<&str> {
         let (paths, path) = match self {
             Command::Clone { paths, to, .. } => (paths, to),
             Command::Volume(action) => action.new_path()?,
+            Command::Nbd(nbd::Arguments { paths, file, create: Some(_), .. })
+            | Command::VhostUserBlk(crate::commands::vhost::Arguments {
+                paths, file, create: Some(_), ..
+            }) => (paths, file),
+            Command::Backup(crate::commands::backups::Action::Restore(restore)) => {
+                (&restore.paths, restore.to.as_ref()?)
+            }
+            Command::Snapshot(crate::commands::snapshot::Snapshot::Receive(receive)) => {
+                (&receive.paths, receive.path.as_ref()?)
+            }
+            Command::Trash(crate::commands::trash::Action::Restore { paths, to, .. }) => {
+                (paths, to.as_ref()?)
+            }
             _ => return None,
         };
         (!paths.inside).then_some(path.as_str())
@@ -773,7 +786,8 @@ pub fn main() -> ExitCode {
         }
     }
     let context = Context { cluster: cli.cluster, etc: cli.etc, json: cli.json };
-    let checked = unmounted.map_or(Ok(()), |path| host_paths::refuse_unmounted(&context, &path));
+    let has_to_file = cli.command.has_to_file();
+    let checked = unmounted.map_or(Ok(()), |path| host_paths::refuse_unmounted(&context, &path, has_to_file));
     match checked.and_then(|()| run(&context, cli.command)) {
         Ok(code) => code,
         Err(why) => {
