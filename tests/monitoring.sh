@@ -72,29 +72,31 @@ pstorage set-attr / replicas=3:2 > /dev/null
 start mount 1 pstorage-mount -c pcs1 -f "$dir/mnt"
 start volumed 1 pstorage-volumed -r "$dir/volumed"
 await test -e "$dir/mnt/.pstorage.info/pid"
+on_mount="/vms/bob's \"disk\" (1).raw"
 {
     pstorage volume create /vms/web1/disk.raw 1G --parents
     pstorage snapshot create /vms/web1/disk.raw installed
     pstorage snapshot create /vms/web1 nightly
+    pstorage backup create /vms/web1 --to "$dir/repository" --key-file "$dir/password"
     pstorage set-attr /vms/web1/disk.raw iops-limit=500
     pstorage volume create /vms/old.raw 1G
     pstorage volume delete /vms/old.raw
     pstorage volume attach /vms/web1/disk.raw --nbd "$dir/disk.sock" --daemon "$dir/volumed"
-    pstorage volume create /vms/on-mount.raw 1G
+    pstorage volume create "$on_mount" 1G
 } &>> "$dir/setup.log"
 
 guest() { # QEMU-IO-OPTIONS...: a few requests a second, for ever
     while sleep 0.3; do echo 'write 0 64k'; echo 'read 1M 4k'; done | qemu-io -f raw -t none "$@" &> /dev/null &
 }
 guest "nbd+unix:///?socket=$dir/disk.sock"
-guest "$dir/mnt/vms/on-mount.raw"
+guest "$dir/mnt$on_mount"
 
 pstorage set-config net.metrics.port=9600 > /dev/null
 # shellcheck disable=SC2016 # The backquotes are those of Markdown.
 sed -n '/^```yaml/,/^```$/{/```/d; s/15s/2s/; p}' "$here/docs/admin-guide/metrics.md" |
     sed "s|/usr/share/doc/pstorage|$here/packaging|" > "$dir/prometheus.yml"
 start prometheus 1 prometheus --config.file "$dir/prometheus.yml" --storage.tsdb.path "$dir/tsdb" --web.listen-address 127.0.0.1:9090
-start dashboard 1 pstorage dashboard
+start dashboard 1 pstorage dashboard --backups "$dir/repository" --backup-key-file "$dir/password"
 await test -s "$dir/dashboard.log"
 node "$here/tests/browser/monitoring.mjs" "$(command -v chromium)" "$here/packaging/grafana" "$pictures"
 say "Prometheus finds all eight programs and answers Grafana's queries; the dashboard is green, also on a phone"

@@ -8,6 +8,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 const [executablePath, grafana, pictures] = process.argv.slice(2);
 const DASHBOARD = 'http://127.0.0.1:9530/';
 const VOLUME = '/vms/web1/disk.raw';
+const ON_MOUNT = `/vms/bob's "disk" (1).raw`;
 
 /** @type {(check: () => Promise<void>) => Promise<void>} */
 async function eventually(check) {
@@ -40,10 +41,12 @@ for (const file of ['pstorage.json', 'pstorage-volume.json']) {
     const [, series, label] = definition.replace('$cluster', 'pcs1').match(/^label_values\((.*), (\w+)\)$/);
     await eventually(async () => assert((await prometheus(`label/${label}/values`, { 'match[]': series })).includes({ cluster: 'pcs1', volume: VOLUME }[name])));
   }
-  for (const { title, targets } of panels) {
-    const volume = title.includes('mounts') ? '/vms/on-mount.raw' : VOLUME;
-    for (const { expr } of targets) {
-      const query = expr.replaceAll('$cluster', 'pcs1').replaceAll('$volume', volume).replaceAll('$__rate_interval', '20s');
+  for (const { title, type, targets } of panels) {
+    const volume = title.includes('mounts') || title === 'Size' ? ON_MOUNT : VOLUME;
+    for (const { expr, instant } of targets) {
+      assert(type !== 'stat' || instant, `${title} would also show the states that have ended`);
+      // Grafana's own escaping of `$volume` fails for quotation marks.
+      const query = expr.replaceAll('$cluster', 'pcs1').replaceAll(/\$\{volume:raw}/g, volume).replaceAll('$__rate_interval', '20s');
       await eventually(async () => {
         const values = (await prometheus('query', { query })).result.map(({ value }) => Number(value[1]));
         assert(EMPTY.includes(title) || values.some(Number.isFinite), `${title} is empty: ${query}`);
@@ -83,6 +86,7 @@ try {
   await page.getByRole('link', { name: VOLUME }).click();
   for (const text of ['used of 1.0 GB', 'of 500 IOPS', 'by nbd', 'installed', '/vms/web1@nightly']) await shows('#volume', text);
   await shows('#volume .card:has-text("Audit log")', /iops-limit.*500/);
+  await shows('#volume .card:has-text("Backups") tr', /vms-web1-2\d+-.*repository/);
   await page.locator('#volume svg[aria-label="Data per hour"] rect.b:not([height="0"])').first().waitFor();
   await shoot('volume');
   await page.getByRole('link', { name: '30 days' }).click();
