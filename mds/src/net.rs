@@ -955,10 +955,7 @@ impl Net {
         self.conns.get(&conn)?.caller.as_deref()
     }
 
-    pub fn set_caller(&mut self, conn: ConnId, mut caller: AuditCaller) {
-        for text in [&mut caller.host, &mut caller.user, &mut caller.program] {
-            *text = text[..text.floor_char_boundary(wire::mds_api::MAX_HOST_NAME_BYTES)].into();
-        }
+    pub fn set_caller(&mut self, conn: ConnId, caller: AuditCaller) {
         if let Some(entry) = self.conns.get_mut(&conn) {
             entry.caller = Some(Box::new(caller));
         }

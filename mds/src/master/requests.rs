@@ -135,7 +135,7 @@ impl Master {
             }
             MdsRequest::Audit(audit) => match *audit {
                 AuditRequest::Declare(caller) => {
-                    cx.net.set_caller(asker.conn, caller);
+                    cx.declare(asker, &caller);
                     cx.reply(asker, &MdsReply::Done);
                 }
                 list @ AuditRequest::List(_) => self.read(asker, Request::Mds(list.into()), deadline, cx),

@@ -48,9 +48,6 @@ pub struct MdsConfig {
     /// The name of this host, and its location (room.row.rack, or empty).
     pub host: String,
     pub location: String,
-    /// Whether the master names the authors of changes, which fills the audit log. Only simulated worlds do without: their
-    /// time depends on the length of each message.
-    pub names_authors: bool,
 }
 
 impl MdsConfig {
@@ -70,7 +67,6 @@ impl MdsConfig {
             exporter: Default::default(),
             host: String::new(),
             location: String::new(),
-            names_authors: true,
         }
     }
 }

@@ -16,6 +16,15 @@ const MAX_TEXT_BYTES: usize = 255;
 const RESIZED_WITHIN: Duration = Duration::from_secs(30);
 const MAX_RESIZES: usize = 4096;
 
+fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].into()
+}
+
+/// What a connection keeps of a declaration.
+pub fn shortened(AuditCaller { host, user, program, is_mount }: &AuditCaller) -> AuditCaller {
+    AuditCaller { host: cut(host), user: cut(user), program: cut(program), is_mount: *is_mount }
+}
+
 pub fn author_of(conn: ConnId, net: &Net, state: &State) -> Author {
     let (node, token, root) = match net.sender(conn) {
         Sender::Node(Caller { node, rights }) => {
@@ -28,10 +37,8 @@ pub fn author_of(conn: ConnId, net: &Net, state: &State) -> Author {
     let silent = AuditCaller::default();
     let caller = net.caller_of(conn).unwrap_or(&silent);
     // The first text that says something.
-    let text = |texts: &[Option<&str>]| {
-        let text = texts.iter().flatten().find(|text| !text.is_empty()).copied().unwrap_or_default();
-        text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_string()
-    };
+    let text =
+        |texts: &[Option<&str>]| cut(texts.iter().flatten().find(|text| !text.is_empty()).unwrap_or(&""));
     let host = session.and_then(|client| state.leases().host_of(client));
     let registered = node.and_then(|node| state.cluster().nodes().name_of(node));
     let program = session.and_then(|client| state.leases().program_of(client));
@@ -40,7 +47,7 @@ pub fn author_of(conn: ConnId, net: &Net, state: &State) -> Author {
         token,
         address: net.addr_of(conn).map(|addr| addr.ip()),
         host: text(&[host, Some(&caller.host), registered]),
-        user: text(&[Some(&caller.user)]),
+        user: caller.user.clone(),
         program: text(&[program, Some(&caller.program)]),
     };
     Author { shown, root, is_mount: caller.is_mount }

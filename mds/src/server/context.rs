@@ -16,7 +16,7 @@ use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::frame::MAX_META_BYTES;
-use wire::mds_api::{MdsLoad, MdsReply, Severity};
+use wire::mds_api::{AuditCaller, MdsLoad, MdsReply, Severity};
 use wire::{ClientId, Feature, FileId, Frame, Head, Kind, MdsId, Status};
 
 /// Where the answer to a request goes.
@@ -98,8 +98,12 @@ impl Context<'_> {
 
     /// Who has asked, if the cluster keeps an audit log.
     pub fn author_of(&self, asker: Asker) -> Option<Author> {
-        let keeps_log = self.config.names_authors && self.state.level().has(Feature::Audit);
-        keeps_log.then(|| authors::author_of(asker.conn, self.net, self.state))
+        self.state.level().has(Feature::Audit).then(|| authors::author_of(asker.conn, self.net, self.state))
+    }
+
+    /// Keeps what an asker says of itself, for its later requests.
+    pub fn declare(&mut self, asker: Asker, caller: &AuditCaller) {
+        self.net.set_caller(asker.conn, authors::shortened(caller));
     }
 
     /// Makes the asker the author of a resize that the holder of the file's lease is about to ask for.
@@ -118,6 +122,8 @@ impl Context<'_> {
                 .resizes
                 .take(command, self.state, self.io.now())
                 .or_else(|| self.author_of(asker)),
+            // A registration brings what `configure-cs` has changed.
+            Waiter::Cs { asker, registration: Some(_) } => self.author_of(asker),
             _ => None,
         };
         self.propose_by(author.as_ref(), command, waiter)

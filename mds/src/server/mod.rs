@@ -620,6 +620,7 @@ impl Server {
         if on(Sabotage::FollowersCutBatches) && self.master.is_none() {
             commands.truncate(1);
         }
+        let author = author.filter(|_| !on(Sabotage::FollowersDropAuthors) || self.master.is_some());
         for command in &commands {
             self.apply_command(&entry, command, author.as_ref(), io);
         }

@@ -11,6 +11,7 @@ use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
 use crate::state::ops::{Committed, NewFile, Rebirth, Tables, nanoseconds, parse_attribute};
 use crate::state::{config, ops, queries};
+use shards::sabotage::{Sabotage, on};
 use wire::FileId;
 use wire::mds_api::MdsReply;
 use wire::{ClientId, ClusterId, FeatureLevel, MdsId};
@@ -24,7 +25,8 @@ const EXTRA_ROUNDS: usize = 9;
 impl State {
     /// Applies a command, and records its changes in the audit log if its entry has an author.
     pub fn apply_by(&mut self, index: u64, command: &Command, author: Option<&Author>) -> Outcome {
-        let Some(author) = author.filter(|_| !self.is_repeated(command)) else {
+        let Some(author) = author.filter(|_| !self.is_repeated(command) || on(Sabotage::RepeatsAreRecorded))
+        else {
             return self.apply(index, command);
         };
         let changes = changes_of(self, command, author);

@@ -232,11 +232,11 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: AUDIT_SIZE_MB,
         level: FeatureLevel::L9,
-        default: 64,
+        default: 128,
         least: 1,
         most: 1024,
         unit: "MB",
-        meaning: "The size of the audit log. A megabyte holds about 1,500 entries.",
+        meaning: "The memory of the audit log. A megabyte holds about 850 entries.",
     },
     Key {
         name: TRASH_YIELDS,

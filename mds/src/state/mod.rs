@@ -50,7 +50,7 @@ mod verify;
 pub mod tests;
 
 pub use answer::{Changes, ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
-pub use audit::{AuditLog, Author, Reader as AuditReader, may_be_recorded};
+pub use audit::{AuditLog, Author, may_be_recorded, search_audit};
 pub use chunks::{
     ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Rebase,
     Sealed, Stage, StoredCount, Totals, Usage, chunks_behind,

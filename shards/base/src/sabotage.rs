@@ -359,6 +359,12 @@ pub enum Sabotage {
     IgnorePeersHeard,
     /// The master calls a chunk server down that the others still reach.
     IgnoreReachedServers,
+    /// Only the master enters changes into the audit log.
+    FollowersDropAuthors,
+    /// A request that is sent again enters the audit log again.
+    RepeatsAreRecorded,
+    /// A client names its user only to its first master.
+    UserIsDeclaredOnce,
 }
 
 impl Sabotage {

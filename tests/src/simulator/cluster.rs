@@ -326,7 +326,6 @@ impl Cluster {
                 control.journal_bytes = 1 << 20;
                 let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), self.admin_key());
                 config.foundation = self.foundation();
-                config.names_authors = false;
                 self.place_mds(n, &mut config);
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
                 self.world.start(self.mds[n], MdsNode::new(config));

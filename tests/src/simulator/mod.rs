@@ -12,6 +12,7 @@
 
 mod addresses;
 mod archive;
+mod audit;
 mod bad_mds;
 mod bad_replicas;
 mod campaign;

@@ -47,6 +47,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("trash-expires", super::housekeeping::trash_expires),
     ("clocks-are-wrong", super::housekeeping::clocks_are_wrong),
     ("tenant-hoards-snapshots", super::housekeeping::tenant_hoards_snapshots),
+    ("changes-are-recorded-once", super::audit::changes_are_recorded_once),
     ("host-is-in-maintenance", super::maintenance::host_is_in_maintenance),
     ("host-in-maintenance-is-needed", super::maintenance::host_in_maintenance_is_needed),
     ("hosts-take-turns-to-stop", super::maintenance::hosts_take_turns_to_stop),

@@ -48,7 +48,8 @@ impl AuditCaller {
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct AuditQuery {
-    /// Selects the entries at and below this path, and those above it that affect it. It need not exist.
+    /// Selects the entries at and below this path, those above it that affect it, and those that its file has got
+    /// under other names. It need not exist.
     pub path: String,
     /// The number of the first entry to look at.
     pub first: u64,

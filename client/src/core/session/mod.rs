@@ -259,6 +259,9 @@ impl Session {
     fn tell_caller(&mut self, io: &mut dyn Io) {
         let Some(caller) = &self.caller else { return };
         let conn = self.ready_link().map(|link| link.dialer.conn());
+        if on(Sabotage::UserIsDeclaredOnce) && self.caller_told_on.is_some() {
+            return;
+        }
         if conn != self.caller_told_on && self.level().has(wire::Feature::Audit) {
             let request = AuditRequest::Declare(caller.clone()).into();
             self.caller_told_on = conn;

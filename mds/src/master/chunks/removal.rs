@@ -6,8 +6,10 @@ use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, Claim, CsView};
 use super::repair::Repair;
 use crate::master::servers::Servers;
-use crate::server::{Asker, Context, Pace};
-use crate::state::{ChunkView, CodingOp, CsRecord, Internal, Refusal, SetAction, SetChange, queries};
+use crate::server::{Asker, Context, Pace, Waiter};
+use crate::state::{
+    ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange, queries,
+};
 use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
 use wire::mds_api::{MdsReply, RemovalStat};
@@ -58,7 +60,7 @@ impl Removals {
                 }
             }
         }
-        if force && self.drops_more(cs, servers, cx) {
+        if force && self.drops_more(asker, cs, servers, cx) {
             return false;
         }
         let op = match force {
@@ -87,7 +89,7 @@ impl Removals {
 
     /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
     /// few enough.
-    fn drops_more(&mut self, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
+    fn drops_more(&mut self, asker: Asker, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
         let known = self.drops.remove(&cs);
         let mut dropping = Dropping { tried_at: servers.now, ..known.unwrap_or_default() };
         if servers.state.applied() >= dropping.index {
@@ -96,7 +98,8 @@ impl Removals {
             let Some(step) = step.filter(|_| servers.state.recovery().is_none()) else { return false };
             if known.is_none() {
                 // It gets no new replicas meanwhile, and is drained if the administrator goes away.
-                cx.propose_own(Internal::DrainCs { cs, draining: true });
+                let drain = Command::internal(cx.wall_ms(), Internal::DrainCs { cs, draining: true });
+                let _ = cx.propose_by(cx.author_of(asker).as_ref(), &drain, Waiter::Nobody);
             }
             cx.propose_own(step);
             dropping.index = cx.consensus.last_index();

@@ -1,9 +1,9 @@
 //! Answers searches of the audit log.
 
 use super::access::Sender;
-use crate::state::{AuditReader, Refusal, State};
+use crate::state::{Refusal, State, search_audit};
+use wire::Status;
 use wire::mds_api::{AuditRequest, MdsReply};
-use wire::{ROOT, Status};
 
 /// The log has no longer path.
 const MAX_PATH_BYTES: usize = 16 << 10;
@@ -19,6 +19,5 @@ pub fn search(request: &AuditRequest, sender: Sender, state: &State) -> MdsReply
         Sender::Node(caller) => Some(caller.rights.root),
         _ => return refuse(Status::Denied, "the connection has ended"),
     };
-    let reader = AuditReader { root, root_path: state.namespace().unmasked_path_of(root.unwrap_or(ROOT)) };
-    MdsReply::Audit(Box::new(state.audit().search(&reader, query)))
+    MdsReply::Audit(Box::new(search_audit(state, root, query)))
 }

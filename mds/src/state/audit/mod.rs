@@ -10,32 +10,39 @@
 //! - what an entry records is part of its meaning, so the texts and the constants here never change after their release;
 //! - the newest record is never dropped, so no number is given twice.
 
+mod change;
 mod changes;
 mod search;
 #[cfg(test)]
 mod tests;
 
+pub(super) use changes::changes_of;
 pub use changes::may_be_recorded;
-pub(super) use changes::{Change, changes_of};
-pub use search::Reader;
+pub use search::search as search_audit;
 
 use super::format::{Block, FEW_ROWS, Order, Sections, of_map};
 use super::verify::{Report, require};
 use base::cow::{CowMap, CowSet};
+use change::{ATTACH, CREATE_SNAPSHOT, Change, DELETE_SNAPSHOT, DETACH};
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use wire::mds_api::{AuditAuthor, AuditEntry};
 use wire::{FileId, ROOT};
 
 /// About the memory that a record and its rows in the indexes take without their texts.
-const RECORD_BYTES: u64 = 512;
+const RECORD_BYTES: u64 = 960;
+/// The same for each file of a lineage.
+const LINEAGE_BYTES: u64 = 48;
 /// A share that holds more than this part of the log loses its records first.
 const FAIR_PARTS: u64 = 8;
 /// The most records that a new one drops, so that a smaller `mds.audit.size` takes effect gradually.
 const MAX_DROPPED: usize = 128;
-/// The shares of a record: its author's in its second directory from the root, in its first one, and in all.
-const SHARE_DEPTHS: [u8; 3] = [2, 1, 0];
+/// The shares of a record: its author's in its third, second and first directory from the root, and in all.
+const SHARE_DEPTHS: [u8; 4] = [3, 2, 1, 0];
+/// These actions have shares of their own, so that each night's backups and each start of a guest displace no deletion.
+const ROUTINE: [&str; 4] = [ATTACH, DETACH, CREATE_SNAPSHOT, DELETE_SNAPSHOT];
 
 /// Who has asked for a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
@@ -52,7 +59,7 @@ pub(in crate::state) struct Record {
     pub entry: AuditEntry,
     /// As in [`Author`].
     pub authors_root: Option<FileId>,
-    /// The files that the entry's path and target have led through. A later directory of the same name is not among them.
+    /// The files that the entry's path and target have led through, from the root down. A later directory of the same name is not among them.
     pub lineages: [Vec<FileId>; 2],
     /// The change affects what lies below its paths too.
     pub is_recursive: bool,
@@ -64,21 +71,49 @@ impl Record {
         [&self.entry.path, &self.entry.target].map(|path| Some(path.as_ref()?.trim_end_matches('/')))
     }
 
+    /// Each file of a lineage with the path that it has had. `nth`: 0 for the entry's path, and 1 for its target.
+    fn files(&self, nth: usize) -> impl Iterator<Item = (FileId, &str)> {
+        let path = self.paths()[nth].unwrap_or_default();
+        let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
+        self.lineages[nth].iter().zip(ends).map(move |(file, end)| (*file, &path[..end]))
+    }
+
+    /// What the entry's path or target goes on with after a file, if it has led through that.
+    fn path_below(&self, nth: usize, file: FileId) -> Option<&str> {
+        let path = self.paths()[nth]?;
+        match file {
+            ROOT => Some(path),
+            _ => self.files(nth).find(|(of, _)| *of == file).map(|(_, above)| &path[above.len()..]),
+        }
+    }
+
+    fn rows_by_path(&self) -> impl Iterator<Item = PathRow> {
+        self.paths().into_iter().flatten().map(|path| (path.into(), self.is_recursive, self.entry.number))
+    }
+
+    fn rows_by_file(&self) -> impl Iterator<Item = FileRow> {
+        let files = self.files(0).chain(self.files(1)).filter(|(file, _)| *file != ROOT);
+        files.map(|(file, path)| {
+            (file, BuildHasherDefault::<DefaultHasher>::new().hash_one(path), self.entry.number)
+        })
+    }
+
     fn bytes(&self) -> u64 {
         let AuditEntry { author, name, old, new, .. } = &self.entry;
         let texts =
             [name, old, new].into_iter().flatten().chain([&author.host, &author.user, &author.program]);
         // The index has each path once more.
         let paths: usize = self.paths().into_iter().flatten().map(|path| 2 * path.len()).sum();
-        let ids = self.lineages.iter().map(Vec::len).sum::<usize>() * size_of::<FileId>();
-        RECORD_BYTES + (texts.map(String::len).sum::<usize>() + paths + ids) as u64
+        let files: usize = self.lineages.iter().map(Vec::len).sum();
+        RECORD_BYTES + LINEAGE_BYTES * files as u64 + (texts.map(String::len).sum::<usize>() + paths) as u64
     }
 
-    /// All that a tenant does is one share. That of others is divided by directory, because a panel, a driver or a mount
-    /// acts for many tenants.
-    fn shares(&self) -> [Share; 3] {
+    /// The shares of a tenant cover all its directories. Those of others are divided by directory, because a panel, a driver
+    /// or a mount acts for many tenants.
+    fn shares(&self) -> [Share; SHARE_DEPTHS.len()] {
+        let kind = if ROUTINE.contains(&self.entry.action.as_str()) { 'r' } else { 'c' };
         if let Some(root) = self.authors_root.filter(|root| *root != ROOT) {
-            return SHARE_DEPTHS.map(|depth| (depth, format_smolstr!("tenant {root}")));
+            return SHARE_DEPTHS.map(|depth| (depth, format_smolstr!("{kind} tenant {root}")));
         }
         let who = match self.entry.author {
             AuditAuthor { token: Some(token), .. } => format!("token {token}"),
@@ -89,20 +124,25 @@ impl Record {
         let directory = target.or(path).map_or("cluster", |path| path.rsplit_once('/').unwrap_or_default().0);
         SHARE_DEPTHS.map(|depth| {
             let end = directory.match_indices('/').nth(depth.into()).map_or(directory.len(), |(at, _)| at);
-            (depth, format_smolstr!("{who} {}", if depth == 0 { "" } else { &directory[..end] }))
+            (depth, format_smolstr!("{kind} {who} {}", if depth == 0 { "" } else { &directory[..end] }))
         })
     }
 }
 
 /// Its depth and its name.
 type Share = (u8, SmolStr);
+/// A path, whether the record affects what lies below that, and the record's number.
+type PathRow = (SmolStr, bool, u64);
+/// A file, a hash of the path that it has had, and the record's number. The hash keeps the rows of a deep path short.
+type FileRow = (FileId, u64, u64);
 
 #[derive(Clone, Default)]
 pub struct AuditLog {
     records: CowMap<u64, Arc<Record>>,
     // The rest is derived.
     bytes: u64,
-    by_path: CowSet<(SmolStr, u64)>,
+    by_path: CowSet<PathRow>,
+    by_file: CowSet<FileRow>,
     by_share: CowSet<(Share, u64)>,
     bytes_of_share: CowMap<Share, u64>,
     /// The depth, bytes and name of each share.
@@ -142,10 +182,11 @@ impl AuditLog {
     fn insert(&mut self, record: Record) {
         let number = record.entry.number;
         let bytes = record.bytes();
-        for path in record.paths().into_iter().flatten() {
-            self.by_path.insert((path.into(), number));
-        }
+        self.by_path.extend(record.rows_by_path());
+        self.by_file.extend(record.rows_by_file());
         for share in record.shares() {
+            // The rows of a share have one copy of its name.
+            let share = self.bytes_of_share.get_key_value(&share).map_or(share, |(known, _)| known.clone());
             self.resize_share(&share, |held| held + bytes);
             self.by_share.insert((share, number));
         }
@@ -156,9 +197,8 @@ impl AuditLog {
     fn remove(&mut self, number: u64) {
         let record = self.records.remove(&number).expect("the indexes name only records that exist");
         let bytes = record.bytes();
-        for path in record.paths().into_iter().flatten() {
-            self.by_path.remove(&(SmolStr::new(path), number));
-        }
+        record.rows_by_path().for_each(|row| _ = self.by_path.remove(&row));
+        record.rows_by_file().for_each(|row| _ = self.by_file.remove(&row));
         for share in record.shares() {
             self.resize_share(&share, |held| held - bytes);
             self.by_share.remove(&(share, number));
@@ -192,6 +232,7 @@ impl AuditLog {
         self.records.values().for_each(|record| rebuilt.insert(Record::clone(record)));
         let is_same = self.bytes == rebuilt.bytes
             && self.by_path == rebuilt.by_path
+            && self.by_file == rebuilt.by_file
             && self.by_share == rebuilt.by_share
             && self.bytes_of_share == rebuilt.bytes_of_share
             && self.shares_by_bytes == rebuilt.shares_by_bytes;

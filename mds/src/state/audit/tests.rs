@@ -1,10 +1,10 @@
-use super::changes::Place;
+use super::change::Place;
 use super::*;
 use crate::state::verify::Part;
 use wire::NodeId;
 use wire::mds_api::AuditQuery;
 
-const MAX_BYTES: u64 = 1 << 20;
+const MAX_BYTES: u64 = 2 << 20;
 /// More records than fit into [`MAX_BYTES`].
 const FLOOD: usize = 5000;
 
@@ -14,18 +14,24 @@ fn author(node: u32, root: Option<u64>) -> Author {
 }
 
 fn push(log: &mut AuditLog, author: &Author, path: &str, lineage: &[u64]) {
-    let place = Place { path: path.into(), lineage: lineage.iter().copied().map(FileId).collect() };
+    let place =
+        Place { path: path.into(), lineage: lineage.iter().copied().map(FileId).collect(), is_staged: false };
     log.push(1, author, Change::at("delete", place), MAX_BYTES);
     assert!(log.bytes <= MAX_BYTES);
 }
 
 /// The paths that a search finds, and the pages that it takes.
-fn search(log: &AuditLog, reader: &Reader, path: &str, is_backwards: bool) -> (Vec<String>, usize) {
+fn search(log: &AuditLog, root: Option<u64>, path: &str, is_backwards: bool) -> (Vec<String>, usize) {
     let mut next = Some(if is_backwards { u64::MAX } else { 0 });
     let mut paths = Vec::new();
     let mut pages = 0;
     while let Some(first) = next {
-        let page = log.search(reader, &AuditQuery { path: path.into(), first, is_backwards, limit: 1000 });
+        let page = search::page(
+            log,
+            root.map(FileId),
+            &AuditQuery { path: path.into(), first, is_backwards, limit: 1000 },
+            |_, _| None,
+        );
         paths.extend(page.entries.into_iter().filter_map(|entry| entry.path));
         next = page.next;
         pages += 1;
@@ -33,13 +39,10 @@ fn search(log: &AuditLog, reader: &Reader, path: &str, is_backwards: bool) -> (V
     (paths, pages)
 }
 
-fn admin() -> Reader {
-    Reader { root: None, root_path: "/".into() }
-}
-
 #[test]
 fn a_flood_displaces_only_itself() {
-    let floods: [(Author, fn(usize) -> String); 4] = [
+    let floods: [(Author, fn(usize) -> String); 5] = [
+        (author(1, None), |nth| format!("/vms/quiet/flood/{nth}/disk")),
         (author(2, Some(7)), |nth| format!("/t/{nth}/disk")),
         (author(1, None), |nth| format!("/vms/flood/{nth}/disk")),
         (author(1, None), |nth| format!("/flood/{nth}/disk")),
@@ -47,13 +50,13 @@ fn a_flood_displaces_only_itself() {
     ];
     for (flooder, path) in floods {
         let mut log = AuditLog::default();
-        (0..100).for_each(|nth| push(&mut log, &author(1, None), &format!("/vms/quiet/{nth}"), &[]));
+        (0..100).for_each(|nth| push(&mut log, &author(1, None), &format!("/vms/quiet/guest/{nth}"), &[]));
         (0..FLOOD).for_each(|nth| push(&mut log, &flooder, &path(nth), &[]));
         // The flood also pays for what others add later.
-        (100..200).for_each(|nth| push(&mut log, &author(1, None), &format!("/vms/quiet/{nth}"), &[]));
-        assert_eq!(search(&log, &admin(), "/vms/quiet", false).0.len(), 200, "{}", path(0));
-        assert_eq!(search(&log, &admin(), &path(0), false).0.len(), 0);
-        assert_eq!(search(&log, &admin(), &path(FLOOD - 1), false).0.len(), 1);
+        (100..200).for_each(|nth| push(&mut log, &author(1, None), &format!("/vms/quiet/guest/{nth}"), &[]));
+        assert_eq!(search(&log, None, "/vms/quiet/guest", false).0.len(), 200, "{}", path(0));
+        assert_eq!(search(&log, None, &path(0), false).0.len(), 0);
+        assert_eq!(search(&log, None, &path(FLOOD - 1), false).0.len(), 1);
         assert!(Report::of(Part::Cluster, |report| log.verify(report)).is_empty());
     }
 }
@@ -76,14 +79,14 @@ fn a_search_costs_what_it_finds_and_misses_nothing() {
         _ => format!("/many/{nth}"),
     };
     for nth in 0..20_000 {
-        let place = Place { path: path(nth), lineage: Vec::new() };
+        let place = Place { path: path(nth), ..Place::default() };
         log.push(1, &author(1, None), Change::at("delete", place), u64::MAX);
     }
     let few = ["/a/0", "/a/5000", "/a/10000", "/a/15000"].map(String::from).to_vec();
-    assert_eq!(search(&log, &admin(), "many/../a//", false), (few, 1));
+    assert_eq!(search(&log, None, "many/../a//", false), (few, 1));
     let many: Vec<String> = (0..20_000).map(path).filter(|path| path.starts_with("/many")).collect();
-    assert!(search(&log, &admin(), "/many", false).0 == many);
-    assert!(search(&log, &admin(), "/many", true).0.iter().eq(many.iter().rev()));
+    assert!(search(&log, None, "/many", false).0 == many);
+    assert!(search(&log, None, "/many", true).0.iter().eq(many.iter().rev()));
 }
 
 #[test]
@@ -92,9 +95,49 @@ fn a_tenant_sees_nothing_of_a_former_directory_with_the_same_name() {
     push(&mut log, &author(1, None), "/t/former", &[1, 7]);
     push(&mut log, &author(1, None), "/t/own", &[1, 8]);
     push(&mut log, &author(1, None), "/other", &[1]);
-    let tenant = Reader { root: Some(FileId(8)), root_path: "/t".into() };
     for path in ["/", "/..", "own"] {
-        assert_eq!(search(&log, &tenant, path, false).0, ["/own"]);
+        assert_eq!(search(&log, Some(8), path, false).0, ["/own"]);
     }
-    assert!(search(&log, &tenant, "../other", false).0.is_empty());
+    assert!(search(&log, Some(8), "../other", false).0.is_empty());
+}
+
+#[test]
+fn snapshots_displace_no_deletion_of_their_author() {
+    for author in [author(1, None), author(1, Some(7))] {
+        let mut log = AuditLog::default();
+        push(&mut log, &author, "/vms/deleted", &[]);
+        for _ in 0..FLOOD {
+            let place = Place { path: "/vms/disk".into(), ..Place::default() };
+            log.push(1, &author, Change::at(CREATE_SNAPSHOT, place), MAX_BYTES);
+        }
+        assert!(log.records.len() < FLOOD);
+        assert_eq!(search(&log, None, "/vms/deleted", false).0.len(), 1);
+    }
+}
+
+#[test]
+fn snapshots_of_a_directory_cost_a_search_below_it_nothing() {
+    let mut log = AuditLog::default();
+    push(&mut log, &author(1, None), "/vms/disk", &[]);
+    for _ in 0..FLOOD {
+        let place = Place { path: "/vms".into(), ..Place::default() };
+        log.push(1, &author(1, None), Change::at(CREATE_SNAPSHOT, place), u64::MAX);
+    }
+    assert_eq!(search(&log, None, "/vms/disk", true), (vec!["/vms/disk".into()], 1));
+}
+
+#[test]
+fn a_tenant_keeps_its_entries_under_any_number_of_names() {
+    for names in [2, 100] {
+        let mut log = AuditLog::default();
+        for nth in 0..names {
+            push(&mut log, &author(1, None), &format!("/name{nth}/disk"), &[1, 8]);
+            push(&mut log, &author(1, None), &format!("/deep/er{nth}/disk"), &[1, 5, 8]);
+            push(&mut log, &author(1, None), &format!("/name{nth}/disk"), &[1, 9]);
+        }
+        for path in ["/", "/disk"] {
+            assert_eq!(search(&log, Some(8), path, false).0, vec!["/disk"; 2 * names]);
+        }
+        assert!(Report::of(Part::Cluster, |report| log.verify(report)).is_empty());
+    }
 }

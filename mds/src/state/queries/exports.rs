@@ -18,6 +18,11 @@ pub fn set_export(file: FileId, export: &Export, is_started: bool) -> SetPropert
     SetProperty { file, name, value, recursive: false }
 }
 
+/// Whether a row of the table of properties is an export.
+pub fn is_export_row(name: &str) -> bool {
+    name.starts_with(PREFIX)
+}
+
 fn parse(name: &str, value: &str) -> Option<Export> {
     let (program, host) = name.strip_prefix(PREFIX)?.split_once(' ')?;
     Some(Export { host: host.into(), program: program.into(), has_failover: value == FAILOVER })

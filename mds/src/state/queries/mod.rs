@@ -38,7 +38,9 @@ pub use chunks::{
     list_chunks, missing_chunks,
 };
 pub use compression::compression_of_chunk;
-pub use exports::{exported_by, exports, exports_except, exports_of, is_live_file, set_export};
+pub use exports::{
+    exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
+};
 pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
 pub use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,

@@ -20,7 +20,7 @@ use verdict::{Cost, FACTOR, Growth};
 
 const SMALL_GUESTS: usize = 100;
 const FULL_GUESTS: usize = 2000;
-const HEAP_ROW: &str = "heap bytes after N cycles";
+const HEAP_ROWS: [&str; 2] = ["heap bytes after N cycles", "heap bytes of a full audit log of 1 MB"];
 
 /// Fails if the cost of an operation grows faster with the cluster than it may. Run it with 'cargo xtask growth'.
 #[derive(Parser)]
@@ -111,8 +111,10 @@ fn compare(args: &Args, dir: &Path) -> Result<(), String> {
         results.extend(rows.iter().zip(costs).map(|((name, row), costs)| (name.as_str(), row.growth, costs)));
     }
     let unmeasured = rows.get(results.len());
-    if args.selects(HEAP_ROW) {
-        results.push((HEAP_ROW, Growth::Flat, sizes.map(heap::after_cycles).into()));
+    if HEAP_ROWS.iter().any(|name| args.selects(name)) {
+        let [small, large] = sizes.map(heap::after_cycles);
+        let costs = small.into_iter().zip(large);
+        results.extend(HEAP_ROWS.into_iter().zip(costs).map(|(name, costs)| (name, Growth::Flat, costs)));
     }
     println!(
         "{:<52} {:<7} {:>13} {:>13} {:>6}",

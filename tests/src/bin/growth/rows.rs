@@ -5,7 +5,10 @@ use crate::meter::Events;
 use crate::rig::{Asker, CHUNKS, IDLE, Rig, TOOL};
 use crate::verdict::Growth;
 use wire::coding::CodingRequest;
-use wire::mds_api::{AttachmentChange, MdsReply, MdsRequest, SnapshotRequest, VolumeReply, VolumeRequest};
+use wire::mds_api::{
+    AttachmentChange, AuditQuery, AuditRequest, MdsReply, MdsRequest, SnapshotRequest, VolumeReply,
+    VolumeRequest,
+};
 use wire::property::{IOPS_LIMIT, PropertyRequest, QUOTA, TOTAL_IOPS_LIMIT};
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordQuery};
 use wire::usage::{UsageReply, UsageRequest};
@@ -108,6 +111,18 @@ pub static ROWS: &[Row] = &[
     flat("one guest's records", |rig| list_recorded(rig, rig.running[0].1.directory, FileId(0))),
     flat("an entry of a page of usage records", |rig| list_usage(rig, "/".into())),
     flat("one guest's usage records", |rig| list_usage(rig, format!("/guests/{}", rig.guests[PAGE].name))),
+    flat("an entry of a page of the audit log", |rig| list_audit(rig, "/".into())),
+    flat("one guest's entries of the audit log", |rig| {
+        // The log of the larger cluster has dropped the first guests.
+        let guest = rig.new_guest();
+        list_audit(rig, format!("/guests/{}/disk.raw", guest.name));
+    }),
+    flat("a deleted guest's entries of the audit log", |rig| {
+        let guest = rig.new_guest();
+        let path = format!("/guests/{}/disk.raw", guest.name);
+        rig.delete_guest(guest);
+        list_audit(rig, path);
+    }),
     flat("one guest's attributes", |rig| {
         let file = rig.running[0].1.directory;
         rig.count_request(MdsRequest::Properties(Box::new(PropertyRequest::Get { file })));
@@ -278,4 +293,14 @@ fn list_usage(rig: &mut Rig, path: String) {
     };
     let UsageReply::Records(page) = *reply else { panic!("no records") };
     rig.divide_by(page.records.len());
+}
+
+/// The newest entries about a path.
+fn list_audit(rig: &mut Rig, path: String) {
+    let query = AuditQuery { path, first: u64::MAX, is_backwards: true, limit: PAGE as u32 };
+    let MdsReply::Audit(page) = rig.count_request(AuditRequest::List(query).into()) else {
+        panic!("no audit log")
+    };
+    assert!(page.entries.len() == PAGE || page.next.is_none(), "the search needs further pages");
+    rig.divide_by(page.entries.len());
 }
