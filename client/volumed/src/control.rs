@@ -33,6 +33,16 @@ pub struct Command {
     pub action: Action,
 }
 
+/// A command as it is sent.
+#[derive(Serialize, Deserialize)]
+struct Sent<C> {
+    #[serde(flatten)]
+    command: C,
+    /// Who has asked, for the audit log. A daemon of release 0.8 ignores it, and its commands lack it.
+    #[serde(default)]
+    user: String,
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
@@ -139,18 +149,25 @@ fn reply<T: Serialize>(stream: &UnixStream, answer: Result<T>) -> io::Result<()>
 }
 
 fn answer(stream: &UnixStream, table: &Table) -> io::Result<()> {
-    let Command { cluster, path, action } = match receive(stream, MAX_COMMAND_BYTES, COMMAND_WITHIN) {
-        Ok(command) => command,
-        Err(why) => return reply::<()>(stream, Err(Error::BadCommand(why))),
-    };
+    let Sent { command: Command { cluster, path, action }, user } =
+        match receive(stream, MAX_COMMAND_BYTES, COMMAND_WITHIN) {
+            Ok(command) => command,
+            Err(why) => return reply::<()>(stream, Err(Error::BadCommand(why))),
+        };
     match action {
         _ if cluster != table.cluster_name() => {
             reply::<()>(stream, Err(Error::OtherCluster(table.cluster_name().into())))
         }
-        Action::Attach(options) => reply(stream, table.attach(&path, options, NextGuest::Any)),
-        Action::AttachIncoming(options) => reply(stream, table.attach(&path, options, NextGuest::Incoming)),
-        Action::AttachRestored(options) => reply(stream, table.attach(&path, options, NextGuest::Restored)),
-        Action::Detach { socket, force } => reply(stream, table.detach(&path, socket.as_deref(), force)),
+        Action::Attach(options) => reply(stream, table.attach(&path, options, NextGuest::Any, &user)),
+        Action::AttachIncoming(options) => {
+            reply(stream, table.attach(&path, options, NextGuest::Incoming, &user))
+        }
+        Action::AttachRestored(options) => {
+            reply(stream, table.attach(&path, options, NextGuest::Restored, &user))
+        }
+        Action::Detach { socket, force } => {
+            reply(stream, table.detach(&path, socket.as_deref(), force, &user))
+        }
         Action::GuestStatus { addresses } => reply(stream, Ok(table.guest_status(&path, &addresses))),
     }
 }
@@ -171,9 +188,12 @@ fn connect(dir: &Path, cluster: &str) -> Result<UnixStream> {
 
 /// Sends a command to the daemon of a directory.
 pub fn ask<T: DeserializeOwned>(dir: &Path, command: &Command) -> Result<T> {
+    // A name service may block, and a cluster manager's question about guests must not.
+    let is_question = matches!(command.action, Action::GuestStatus { .. });
+    let sent = Sent { command, user: if is_question { String::new() } else { shards::host::user_name() } };
     for _ in 0..MAX_TRIES {
         let stream = connect(dir, &command.cluster)?;
-        match send(&stream, command).and_then(|()| receive(&stream, MAX_ANSWER_BYTES, ANSWER_WITHIN)) {
+        match send(&stream, &sent).and_then(|()| receive(&stream, MAX_ANSWER_BYTES, ANSWER_WITHIN)) {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(why)) => return Err(Error::Refused(why)),
             Err(why) if why.kind() == ErrorKind::WouldBlock => break,

@@ -6,18 +6,18 @@
 use crate::control::GuestState;
 use crate::disk::{Disk, Host, writable_files};
 use crate::error::Result;
-use crate::spawn;
 use crate::table::Table;
 use crate::troubles::guest_state;
+use crate::{lock, spawn};
 use admin::mds_link::MdsLink;
 use client::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use wire::mds_api::{
-    AttachmentChange, AttachmentRecord, AttachmentState, Export, HostRequest, MdsReply, MdsRequest,
-    recorded_volumes,
+    AttachmentChange, AttachmentRecord, AttachmentState, AuditCaller, AuditRequest, Export, HostRequest,
+    MdsReply, MdsRequest, recorded_volumes,
 };
 use wire::{Feature, FileId, ROOT};
 
@@ -26,9 +26,24 @@ const COMPARE_EVERY: Duration = Duration::from_secs(1);
 pub(crate) const READ_EVERY: Duration = Duration::from_secs(15);
 /// How long a command waits until its result is recorded.
 const RECORD_WITHIN: Duration = Duration::from_secs(5);
+/// A command's user is forgotten after this time, because some commands change no record.
+const USER_KEPT_FOR: Duration = Duration::from_secs(3600);
 
-/// By file, socket, and whether it is read-only.
-type Records = BTreeMap<(FileId, String, bool), AttachmentRecord>;
+/// The file, the socket, and whether it is read-only.
+type Key = (FileId, String, bool);
+type Records = BTreeMap<Key, AttachmentRecord>;
+/// The last command for each attachment, with its user and its time, until its record is sent.
+type Users = Arc<Mutex<BTreeMap<Key, (Step, String, Instant)>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    Attach,
+    Detach,
+}
+
+fn key_of(file: FileId, record: &AttachmentRecord) -> Key {
+    (file, record.socket.clone(), record.is_read_only)
+}
 
 /// The records of this daemon at or below `top`. There are none below the feature level that has them.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
@@ -46,7 +61,7 @@ fn read_with<E>(
     let mut records = Records::new();
     for volume in recorded_volumes(top, &host.name, ask)?.unwrap_or_default() {
         for record in volume.records.into_iter().filter(|record| record.daemon == host.daemon) {
-            records.insert((volume.file, record.socket.clone(), record.is_read_only), record);
+            records.insert(key_of(volume.file, &record), record);
         }
     }
     Ok(records)
@@ -75,7 +90,7 @@ pub(crate) fn give_up_without_session(link: &mut MdsLink, table: &Table, host: &
     for disk in table.disks() {
         let file = disk.attachment.file();
         let own = disk.record();
-        let recorded = records.get(&(file, own.socket.clone(), own.is_read_only));
+        let recorded = records.get(&key_of(file, &own));
         if recorded.is_some_and(|record| record.state == AttachmentState::TakenOver)
             && !own.socket.is_empty()
             && guest_state(&disk, table.is_host_fenced()) == GuestState::Unused
@@ -102,20 +117,32 @@ struct Waiter {
 }
 
 /// A command's way to the [`Recorder`].
-pub(crate) struct Requests(Sender<Waiter>);
+pub(crate) struct Requests {
+    waiters: Sender<Waiter>,
+    users: Users,
+}
 
 impl Requests {
+    /// For the audit log. Call it before the table changes: the recorder may see that before the command waits for it.
+    pub fn note_user(&self, disk: &Disk, step: Step, user: &str) {
+        let key = key_of(disk.attachment.file(), &disk.record());
+        let mut users = lock(&self.users);
+        users.retain(|_, (.., at)| at.elapsed() < USER_KEPT_FOR);
+        users.insert(key, (step, user.into(), Instant::now()));
+    }
+
     pub fn record_now(&self, changed: &[Arc<Disk>]) {
         let (tell, hear) = sync_channel(0);
         let files = changed.iter().map(|disk| disk.attachment.file()).collect();
         let waiter = Waiter { files, writable: writable_files(changed), _recorded: tell };
-        let _ = self.0.send(waiter); // The recorder ends only with the process.
+        let _ = self.waiters.send(waiter); // The recorder ends only with the process.
         let _ = hear.recv_timeout(RECORD_WITHIN);
     }
 }
 
 pub(crate) struct Recorder {
     waiters: Receiver<Waiter>,
+    users: Users,
     known: Records,
     read_at: Option<Instant>,
     /// When all disks were last compared with `known`.
@@ -125,9 +152,16 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub fn new() -> (Recorder, Requests) {
         let (requests, waiters) = channel();
+        let users = Users::default();
         (
-            Recorder { waiters, known: Records::new(), read_at: None, compared_at: Instant::now() },
-            Requests(requests),
+            Recorder {
+                waiters,
+                users: users.clone(),
+                known: Records::new(),
+                read_at: None,
+                compared_at: Instant::now(),
+            },
+            Requests { waiters: requests, users },
         )
     }
 
@@ -146,6 +180,23 @@ impl Recorder {
                 }
             }
         })
+    }
+
+    /// Sends a change of a record, in the name of the user whose command has caused it.
+    fn record(&self, cluster: &Cluster, file: FileId, step: Step, record: AttachmentRecord) -> Result {
+        let key = key_of(file, &record);
+        let request = match step {
+            Step::Attach => AttachmentChange::Put(record).request(file),
+            Step::Detach => AttachmentChange::Remove(record).request(file),
+        };
+        let command = lock(&self.users).get(&key).filter(|(asked, ..)| *asked == step).cloned();
+        let Some((_, user, at)) = command else { return send(cluster, request) };
+        let declare =
+            |user| send(cluster, AuditRequest::Declare(AuditCaller { user, ..Default::default() }).into());
+        declare(user)?;
+        send(cluster, request).and(declare(String::new()))?;
+        lock(&self.users).retain(|other, (.., other_at)| *other != key || *other_at != at);
+        Ok(())
     }
 
     fn take_known(&mut self, file: FileId) -> Records {
@@ -195,7 +246,7 @@ impl Recorder {
         for (is_requested, disk) in disks {
             let file = disk.attachment.file();
             let mut record = disk.record();
-            let key = (file, record.socket.clone(), record.is_read_only);
+            let key = key_of(file, &record);
             let known = stale.get(&key);
             match known.map(|known| known.state) {
                 Some(AttachmentState::TakenOver) if is_requested => {
@@ -210,14 +261,14 @@ impl Recorder {
                 _ => {}
             }
             if stale.remove(&key).as_ref() != Some(&record) {
-                send(cluster, AttachmentChange::Put(record.clone()).request(file))?;
+                self.record(cluster, file, Step::Attach, record.clone())?;
             }
             self.known.insert(key, record);
         }
         table.give_up(gone)?;
-        stale.into_iter().try_for_each(|((file, ..), record)| {
-            send(cluster, AttachmentChange::Remove(record).request(file))
-        })
+        stale
+            .into_iter()
+            .try_for_each(|((file, ..), record)| self.record(cluster, file, Step::Detach, record))
     }
 }
 

@@ -7,7 +7,7 @@
 use super::control::{Attached, GuestState, GuestStatus};
 use super::disk::{Disk, Host, Origin};
 use super::frontend::Stop;
-use super::records::Requests;
+use super::records::{Requests, Step};
 use super::report::Events;
 use super::store::{Attachment, Endpoint, Options, Store};
 use super::taken_over::{TakenDisk, TakenOver};
@@ -184,7 +184,7 @@ impl Table {
         Ok(())
     }
 
-    pub fn attach(&self, path: &str, mut options: Options, next: NextGuest) -> Result<Attached> {
+    pub fn attach(&self, path: &str, mut options: Options, next: NextGuest, user: &str) -> Result<Attached> {
         let (file, is_in_snapshot) = self.resolve(path)?;
         options.read_only |= is_in_snapshot;
         // Readers share a disk, so they have nothing to wait for.
@@ -201,7 +201,7 @@ impl Table {
         let attachment = Attachment { file: file.0, path: path.into(), options };
         self.remove_spent_device(&attachment, is_incoming)?;
         let (disk, is_new) =
-            self.add(attachment, if is_incoming { Origin::AttachIncoming } else { Origin::Attach })?;
+            self.add(attachment, if is_incoming { Origin::AttachIncoming } else { Origin::Attach }, user)?;
         self.host.quarantine.lift(file);
         let frontend = disk.wait_until_served(CLUSTER_WITHIN).map_err(|why| {
             let undone = if is_new { self.remove(std::slice::from_ref(&disk)) } else { Ok(()) };
@@ -255,7 +255,7 @@ impl Table {
     }
 
     /// Returns the disk, and whether it is new.
-    fn add(&self, new: Attachment, origin: Origin) -> Result<(Arc<Disk>, bool)> {
+    fn add(&self, new: Attachment, origin: Origin, user: &str) -> Result<(Arc<Disk>, bool)> {
         let is_ending = lock(&self.changing);
         let mut disks = self.disks();
         if let Some(same) = self.find(&new) {
@@ -287,6 +287,7 @@ impl Table {
         self.taken_over.remove(|taken| taken.socket() == new.options.endpoint.socket());
         let disk = Disk::new(new, self.host.clone(), origin);
         disk.listen()?;
+        self.records.note_user(&disk, Step::Attach, user);
         disks.push(disk.clone());
         self.save(disks).inspect_err(|_| disk.close())?;
         disk.start()?;
@@ -294,7 +295,13 @@ impl Table {
     }
 
     /// Removes the attachments of a file, or only the one at `socket`, and returns them.
-    pub fn detach(&self, path: &str, socket: Option<&Path>, force: bool) -> Result<Vec<Attachment>> {
+    pub fn detach(
+        &self,
+        path: &str,
+        socket: Option<&Path>,
+        force: bool,
+        user: &str,
+    ) -> Result<Vec<Attachment>> {
         let is_meant = |attachment: &Attachment| {
             attachment.path == path && (socket.is_none() || attachment.options.endpoint.socket() == socket)
         };
@@ -309,6 +316,7 @@ impl Table {
         if disks.is_empty() {
             return Ok(taken);
         }
+        disks.iter().for_each(|disk| self.records.note_user(disk, Step::Detach, user));
         self.remove(&disks)?;
         self.tell_master(&disks);
         Ok(disks.iter().map(|disk| disk.attachment.clone()).chain(taken).collect())
