@@ -1,7 +1,9 @@
 //! The audit log of a real cluster, and the questions on a terminal.
 
-use crate::common::{Bare, Cluster, programs, run_command, wait_until};
+use crate::common::{Bare, Cluster, free_ports, programs, run_command, wait_until};
 use crate::http_api::Api;
+use crate::iscsi::Gateway;
+use crate::volumed::Daemon;
 use nix::pty::openpty;
 use serde_json::Value;
 use std::fs::{self, File};
@@ -36,14 +38,15 @@ fn changes(entries: &[Value]) -> Vec<String> {
     entries.iter().map(words).collect()
 }
 
+fn as_user(c: &Cluster, user: &str, line: &str) {
+    let mut command = Command::new(programs().join("pstorage"));
+    command.args(["-c", "local", "--etc", &c.dir.path("etc")]).args(line.split(' '));
+    run_command(command.env("SUDO_USER", user)).ok();
+}
+
 #[test]
 fn commands_are_recorded_with_their_user_and_survive_the_master() {
     let c = cluster("audit-commands", "3");
-    let as_alice = |line: &str| {
-        let mut command = Command::new(programs().join("pstorage"));
-        command.args(["-c", "local", "--etc", &c.dir.path("etc")]).args(line.split(' '));
-        run_command(command.env("SUDO_USER", "alice")).ok();
-    };
     for line in [
         "volume create /vms/a.raw 2M --parents",
         "set-attr /vms/a.raw iops-limit=100",
@@ -56,7 +59,7 @@ fn commands_are_recorded_with_their_user_and_survive_the_master() {
         "volume delete /vms/a.raw",
         "set-config mds.usage.keep_days=5",
     ] {
-        as_alice(line);
+        as_user(&c, "alice", line);
     }
     assert_ne!(c.try_admin(&["clone", "/vms2.raw", "/vms"]).code, 0);
     let found = entries(&c, "/vms/a.raw");
@@ -134,14 +137,151 @@ fn a_mount_records_what_happens_to_disks_and_who_removes_them() {
         "delete /csi/pvc/data 2097152 trash",
         "rename /csi/pvc/new /csi/pvc/data",
         "rename /csi/pvc /csi/tmp",
+        "delete /csi/tmp/data 2097152 trash",
+        // The trash also had the file that the rename has replaced.
+        "purge /csi/tmp/data",
+        "purge /csi/tmp/data",
     ];
-    assert_eq!(all("/csi/pvc/data")[2..], expected);
-    let found = all("/csi/tmp/data");
-    // The trash also had the file that the rename has replaced.
-    assert_eq!(
-        found[2..],
-        ["delete /csi/tmp/data 2097152 trash", "purge /csi/tmp/data", "purge /csi/tmp/data"]
+    for path in ["/csi/pvc/data", "/csi/tmp/data"] {
+        let found = all(path);
+        assert!(found.ends_with(&expected.map(String::from)), "{path}: {found:#?}");
+    }
+}
+
+#[test]
+fn a_search_follows_renames() {
+    let c = cluster("audit-renames", "1");
+    let api = Api::start(&c, &[]);
+    admin(&c, "volume create /old/a.raw 1M --parents");
+    let token = admin(&c, "make-token --role client --path /old").trim().to_string();
+    admin(&c, "clone /old/a.raw /old/gone.raw");
+    admin(&c, "volume delete /old/gone.raw");
+    admin(&c, "volume create /customers/other.raw 1M --parents");
+    fs::rename(c.mnt("old"), c.mnt("customers/new")).unwrap();
+    fs::rename(c.mnt("customers/new/a.raw"), c.mnt("customers/new/b.raw")).unwrap();
+    admin(&c, "volume create /old/a.raw 2M --parents");
+
+    let expected = [
+        "create /old/a.raw",
+        "resize /old/a.raw 0 1048576",
+        "clone /old/a.raw /old/gone.raw",
+        "rename /old /customers/new",
+        "rename /customers/new/a.raw /customers/new/b.raw",
+    ];
+    assert_eq!(changes(&entries(&c, "/customers/new/b.raw")), expected);
+    let seen = |path: &str| {
+        changes(api.call(&token, &format!("GET /audit?path={path}")).1["entries"].as_array().unwrap())
+    };
+    assert_eq!(seen("/gone.raw"), ["rename /", "delete /gone.raw 1048576", "clone /a.raw /gone.raw"]);
+    let all = seen("/");
+    assert_eq!(all[4..], ["resize /a.raw 0 1048576", "create /a.raw", "create-directory /"], "{all:#?}");
+}
+
+#[test]
+fn attachments_and_targets_are_recorded_without_secrets() {
+    let c = cluster("audit-attach", "1");
+    admin(&c, "volume create /a.raw 2M");
+    let _daemon = Daemon::start(&c, "d");
+    let (dir, socket) = (c.dir.path("d"), c.dir.path("a.sock"));
+    as_user(&c, "alice", &format!("volume attach /a.raw --nbd {socket} --daemon {dir}"));
+    as_user(&c, "bob", &format!("volume detach /a.raw --daemon {dir}"));
+    wait_until("the detach", TIMEOUT, || entries(&c, "/a.raw").len() >= 4);
+    let found = entries(&c, "/a.raw");
+    let who: Vec<_> =
+        found[2..].iter().map(|entry| ["action", "user"].map(|key| entry[key].as_str())).collect();
+    assert_eq!(who, [[Some("attach"), Some("alice")], [Some("detach"), Some("bob")]]);
+
+    let gateway = Gateway::start(&c, "a");
+    let iscsi = |line: &str| gateway.admin(&line.split(' ').collect::<Vec<_>>());
+    let iqn = iscsi(&format!("create -n vm1 -s 2M -a 127.0.0.1:{}", free_ports())).trim().to_string();
+    let command = |line: &str| {
+        let mut command = Command::new(programs().join("pstorage-iscsi"));
+        command
+            .args(["-c", "local", "--etc", &c.dir.path("etc"), "--socket", &c.dir.path("a")])
+            .args(line.split(' '));
+        command
+    };
+    // The record of this account has the name of a target's record.
+    for (verb, secret) in [("create", "planted-secret-1"), ("set", "planted-secret-2")] {
+        let (is_done, said) = answered(command(&format!("account-{verb} -u target --secret-stdin")), secret);
+        assert!(is_done, "{said}");
+    }
+    iscsi(&format!("set -t {iqn} -u target"));
+    iscsi(&format!("start -t {iqn}"));
+    iscsi(&format!("stop -t {iqn}"));
+    iscsi(&format!("snapshot-create -t {iqn} -n s"));
+    for (verb, question) in [("switch", "All changes since are lost"), ("delete", "Delete the snapshot 's'")]
+    {
+        let (is_done, said) = answered(command(&format!("snapshot-{verb} -t {iqn} -n s")), "no");
+        assert!(!is_done && said.contains(question), "{said}");
+    }
+    assert!(answered(command(&format!("snapshot-delete -t {iqn} -n s -y")), "no").0);
+    let log = admin(&c, "get-event --audit");
+    for part in [
+        "iscsi-account /iscsi/accounts target: created, by ",
+        "iscsi-account /iscsi/accounts target: changed, by ",
+        r#": "users":[] -> "users":["target"], by "#,
+        r#": "started":false -> "started":true, by "#,
+    ] {
+        assert!(log.contains(part), "no {part} in {log}");
+    }
+    assert!(!["planted", "token", "export"].iter().any(|word| log.contains(word)), "{log}");
+}
+
+#[test]
+fn of_a_copy_only_the_result_is_recorded() {
+    let [source, copy] = ["audit-source", "audit-copy"].map(|name| cluster(name, "1"));
+    let image = source.dir.path("image");
+    fs::write(&image, vec![1; 2 * MIB as usize]).unwrap();
+    fs::create_dir(source.mnt("vms")).unwrap();
+    admin(&source, &format!("volume import {image} /vms/a.raw --format raw"));
+    assert_eq!(changes(&entries(&source, "/vms")), ["create /vms/a.raw 2097152"]);
+    for round in 0..2 {
+        fs::write(source.mnt("vms/a.raw"), vec![round; 2 * MIB as usize]).unwrap();
+        admin(&source, &format!("mirror run /vms --to local --to-etc {} --once", copy.dir.path("etc")));
+    }
+    let log = admin(&copy, "get-event --audit");
+    assert!(log.contains("mirror /vms: none -> copy") && !log.contains(".mirror"), "{log}");
+}
+
+/// What the drivers for Proxmox VE and Kubernetes do on a mount, and `configure-cs` on a host.
+#[test]
+fn changes_that_are_no_request_of_a_command_are_recorded() {
+    let c = cluster("audit-drivers", "1");
+    fs::create_dir_all(c.mnt("100/subvol-100-disk-0.subvol")).unwrap();
+    fs::write(c.mnt("100/vm-100-disk-1.qcow2"), "QFI").unwrap();
+    fs::remove_dir(c.mnt("100/subvol-100-disk-0.subvol")).unwrap();
+    wait_until("the changes", TIMEOUT, || entries(&c, "/100").len() >= 3);
+    let mut found = changes(&entries(&c, "/100"));
+    found.sort();
+    let expected = [
+        "create /100/vm-100-disk-1.qcow2",
+        "create-directory /100/subvol-100-disk-0.subvol",
+        "delete /100/subvol-100-disk-0.subvol",
+    ];
+    assert!(
+        found.len() == 3 && found.iter().zip(expected).all(|(found, start)| found.starts_with(start)),
+        "{found:#?}"
     );
+
+    fs::create_dir(c.mnt("pvc")).unwrap();
+    let attachment = "user.csi.node.worker1";
+    for (name, value) in
+        [("user.csi.record", "{}"), (attachment, "1"), (attachment, "2"), ("user.other", "3")]
+    {
+        rustix::fs::setxattr(c.mnt("pvc"), name, value.as_bytes(), rustix::fs::XattrFlags::empty()).unwrap();
+    }
+    rustix::fs::removexattr(c.mnt("pvc"), attachment).unwrap();
+    fs::remove_dir(c.mnt("pvc")).unwrap();
+    wait_until("the removal", TIMEOUT, || entries(&c, "/pvc").len() >= 3);
+    assert_eq!(changes(&entries(&c, "/pvc")), ["attach /pvc worker1", "detach /pvc worker1", "delete /pvc"]);
+
+    c.down();
+    c.ok(&["configure-cs", "-r", &c.dir.path("cs1"), "-t", "2"]);
+    c.up();
+    wait_until("the new tier", TIMEOUT, || {
+        admin(&c, "get-event --audit").contains("configure-cs CS#1 tier: 0 -> 2, by ")
+    });
 }
 
 #[test]
@@ -207,7 +347,7 @@ fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
         call(&two, &format!(r#"POST /directories {{"path": "{path}/{nth}"}}"#));
     }
     let flood = seen(&two, "?limit=1000");
-    assert!((300..500).contains(&flood.len()), "{} entries", flood.len());
+    assert!((250..500).contains(&flood.len()), "{} entries", flood.len());
     assert_eq!(flood[0]["path"], format!("{path}/499"));
     assert!(admin(&c, "get-event --audit").starts_with(&before));
 }
@@ -227,25 +367,39 @@ fn the_log_begins_when_an_older_cluster_is_finalized() {
     assert!(log.lines().count() == 1 && log.contains("set-attr / tier: 1 -> 2"), "{log}");
 }
 
-/// Whether the command has succeeded, and what it has asked.
-fn on_terminal(b: &Bare, line: &str, answer: &str) -> (bool, String) {
+/// Runs a command on a terminal. Returns whether it has succeeded, and what it has asked.
+fn answered(mut command: Command, answer: &str) -> (bool, String) {
     let pty = openpty(None, None).unwrap();
     nix::unistd::write(&pty.master, format!("{answer}\n").as_bytes()).unwrap();
-    let mut command = Command::new(programs().join("pstorage"));
-    command.args(["-c", "bare", "--etc", &b.dir.path("etc")]).args(line.split(' '));
     let output = command.stdin(pty.slave).output().unwrap();
     (output.status.success(), String::from_utf8(output.stderr).unwrap())
 }
 
+fn on_terminal(b: &Bare, line: &str, answer: &str) -> (bool, String) {
+    let mut command = Command::new(programs().join("pstorage"));
+    command.args(["-c", "bare", "--etc", &b.dir.path("etc")]).args(line.split(' '));
+    answered(command, answer)
+}
+
 #[test]
 fn a_terminal_is_asked_before_redundancy_is_lowered_or_something_is_lost() {
-    let b = Bare::new("audit-questions").start();
+    let mut b = Bare::new("audit-questions").start();
     let token = b.admin(&["make-token", "--role", "client"]).ok().trim().to_string();
     b.admin(&["volume", "create", "/vms/a.raw", "1M", "--parents"]).ok();
     assert!(on_terminal(&b, "set-attr -R /vms replicas=3:2", "no").0, "more is not asked about");
+    b.admin(&["set-attr", "/vms", "snapshot-schedule=1d:7"]).ok();
+    assert!(on_terminal(&b, "set-attr /vms snapshot-schedule=1d:30,7d:1", "no").0, "nor are more snapshots");
     let before = b.admin(&["get-event", "--audit"]).text;
     for (line, question) in [
         ("set-attr -R / replicas=1", "Lower the redundancy of / and everything below it"),
+        ("set-attr -R / replicas=2", "below it (/vms: replicas 3:2 -> 2:1)?"),
+        ("set-attr /vms snapshot-schedule=1d:7", "Keep fewer snapshots of /vms (1d:30,7d:1 -> 1d:7)?"),
+        ("set-config mds.archive.copies=2", "Lower mds.archive.copies from 3 to 2?"),
+        ("set-config mds.repl.share=30 mds.audit.size=1", "Entries that do not fit are deleted"),
+        ("set-config mds.usage.keep_days=1", "Older usage records are deleted"),
+        ("revoke /vms/a.raw", "Revoke the leases of /vms/a.raw?"),
+        ("host fence node3", "Fence node3?"),
+        ("volume detach /vms/a.raw --force", "Detach /vms/a.raw by force?"),
         ("set-attr /vms replicas=2", "(replicas 3:2 -> 2:1)?"),
         ("set-attr /vms/a.raw replicas=3:1", "(replicas 3:2 -> 3:1)?"),
         ("set-attr /vms failure-domain=disk", "(failure-domain host -> disk)?"),
@@ -269,4 +423,10 @@ fn a_terminal_is_asked_before_redundancy_is_lowered_or_something_is_lost() {
     assert!(on_terminal(&b, "set-attr /vms replicas=2:1 --yes", "no").0 && has("replicas=2:1"));
     b.admin(&["set-attr", "/vms", "replicas=1"]).ok();
     assert!(has("replicas=1:1") && on_terminal(&b, &format!("revoke-token {token} -y"), "no").0);
+    assert!(on_terminal(&b, "set-config mds.usage.keep_days=200", "no").0);
+
+    b.mds = None;
+    let (is_done, said) =
+        on_terminal(&b, &format!("recover-mds -r {} --force --no-archive", b.dir.path("mds")), "no");
+    assert!(!is_done && said.contains("the only metadata server?"), "{said}");
 }

@@ -1,5 +1,7 @@
 //! `set-attr`, `get-attr`. Paths are those inside the cluster.
 
+mod losses;
+
 use super::encodings::{self, check_encoding, encoding_of, note_hot_data, warn_of_parity_tier};
 use super::explain::states;
 use super::properties;
@@ -14,6 +16,7 @@ use wire::coding::{CodingRequest, CodingStat, Encoding};
 use wire::encryption::ENCRYPTION_KEY;
 use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::{AUTO, ENCODING, PARITY_TIER};
+use wire::schedule::SNAPSHOT_SCHEDULE;
 use wire::{Feature, FileId};
 
 /// Most directories in one request that changes everything below them.
@@ -30,7 +33,7 @@ pub struct SetAttr {
     /// Only show what would change.
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Do not ask about less redundancy, or about a retention without a unit or with M. Without a terminal nothing is asked either.
+    /// Do not ask about less redundancy or fewer snapshots, or about a retention without a unit or with M. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
     /// The file or directory.
@@ -134,20 +137,19 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     }
     warnings.iter().for_each(|warning| shards::input::warn(warning));
     if crate::is_asking(arguments.yes) && !arguments.dry_run {
-        let old = Redundancy { policy: present, encoding: encoding_of(&mut link, attr.file)? };
-        let new =
-            Redundancy { policy: wanted.0, encoding: if typed.is_some() { encoding } else { old.encoding } };
-        let is_recursive = arguments.recursive && attr.kind == FileKind::Directory;
-        // The files below may have more replicas than the directory has.
-        let is_single =
-            is_recursive && wanted.0.normal == 1 && attributes.iter().any(|(name, ..)| name == "replicas");
-        let loss =
-            old.lowered_by(&new).or_else(|| is_single.then(|| "one replica survives no failure".into()));
-        let below = if is_recursive { " and everything below it" } else { "" };
-        match loss {
-            Some(loss) => crate::confirm(false, &format!("Lower the redundancy of {path}{below} ({loss})?"))?,
-            None => crate::confirm(warnings.is_empty(), &format!("Set this on {path}?"))?,
-        }
+        let placement = attributes.iter().filter_map(|(name, value, _)| Attribute::parse(name, value).ok());
+        let assigned = losses::Assigned {
+            placement: placement.collect(),
+            encoding: typed.is_some().then_some(encoding),
+            schedule: changes
+                .iter()
+                .rev()
+                .find(|change| change.property().name == SNAPSHOT_SCHEDULE)
+                .and_then(|change| change.value()),
+        };
+        let questions = assigned.questions(&mut link, path, &attr, arguments.recursive)?;
+        questions.iter().try_for_each(|question| crate::confirm(false, question))?;
+        crate::confirm(warnings.is_empty() || !questions.is_empty(), &format!("Set this on {path}?"))?;
     }
     let policy = policy_json(wanted.0, wanted.1);
     let set = attributes.iter().map(|(name, ..)| (name.as_str(), policy[name].clone()));
@@ -225,33 +227,6 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         );
     }
     context.tell_json(facts)
-}
-
-struct Redundancy {
-    policy: Policy,
-    encoding: Option<Encoding>,
-}
-
-impl Redundancy {
-    /// How many failure domains the data at rest can lose.
-    fn domains_survived(&self) -> u8 {
-        let spare = self.policy.normal.saturating_sub(1);
-        let of_replicas = spare / self.policy.most_per_domain() as u8;
-        self.encoding.map_or(of_replicas, |encoding| self.policy.domains_survived(encoding.parity))
-    }
-
-    /// In what way the new one is lower, for people.
-    fn lowered_by(&self, new: &Redundancy) -> Option<String> {
-        let [from, to] = [self.policy, new.policy];
-        if to.normal < from.normal || to.minimum < from.minimum {
-            Some(format!("replicas {}:{} -> {}:{}", from.normal, from.minimum, to.normal, to.minimum))
-        } else if to.domain < from.domain && from.normal > 1 {
-            Some(format!("failure-domain {} -> {}", from.domain, to.domain))
-        } else {
-            let [from, to] = [self, new].map(Redundancy::domains_survived);
-            (to < from).then(|| format!("it survives {} in place of {from}", shards::plural(to, "failure")))
-        }
-    }
 }
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.

@@ -2,6 +2,7 @@
 
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, unexpected_answer};
+use mds::state::config::{ARCHIVE_COPIES, AUDIT_SIZE_MB, USAGE_KEEP_DAYS};
 use shards::input::keyword;
 use std::collections::BTreeMap;
 use wire::mds_api::{MdsReply, MdsRequest, PREFERRED_SITE, Setting};
@@ -69,10 +70,10 @@ pub fn get_config(context: &Context, keys: &[String], verbose: bool) -> Outcome 
     Ok(())
 }
 
-pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
+pub fn set_config(context: &Context, assignments: &[String], consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let settings = settings(&mut link)?;
-    let mut changes = Vec::new();
+    let mut changes: Vec<(String, String)> = Vec::new();
     for assignment in assignments {
         let change = match assignment.split_once('=') {
             Some((key, room)) if keyword(key) == PREFERRED_SITE => {
@@ -88,6 +89,9 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
         };
         changes.push(change.map_err(|why| format!("{why}. Nothing was changed"))?);
     }
+    for (key, value) in &changes {
+        question_about(key, value, &settings).map_or(Ok(()), |question| consent.ask(&question))?;
+    }
     for (done, (key, value)) in changes.iter().cloned().enumerate() {
         link.ask(&MdsRequest::SetConfig { key, value }).map_err(|why| match &assignments[..done] {
             [] => why.to_string(),
@@ -95,6 +99,18 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
         })?;
     }
     context.tell_json(changes.into_iter().collect())
+}
+
+/// `None` unless the new value loses something.
+fn question_about(key: &str, value: &str, settings: &[Setting]) -> Option<String> {
+    let loss = match key {
+        ARCHIVE_COPIES => "The metadata has less redundancy then",
+        AUDIT_SIZE_MB => "Entries that do not fit are deleted",
+        USAGE_KEEP_DAYS => "Older usage records are deleted",
+        _ => return None,
+    };
+    let old = settings.iter().find(|setting| setting.key == key)?.value;
+    (value.parse::<u64>().ok()? < old).then(|| format!("Lower {key} from {old} to {value}? {loss}."))
 }
 
 fn no_such_setting(name: &str, settings: &[Setting]) -> String {

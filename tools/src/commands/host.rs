@@ -29,6 +29,8 @@ pub enum Action {
         /// Fence it although the cluster knows no host of this name, or the room has won a split.
         #[arg(short = 'f', long)]
         force: bool,
+        #[command(flatten)]
+        consent: crate::Consent,
     },
     /// Lets a fenced host use the cluster again. Files that it had open must be opened anew. Refused on that host itself, and
     /// while guests that have lost their disks still run there.
@@ -84,9 +86,19 @@ pub enum Action {
 }
 
 pub fn host(context: &Context, action: Action) -> Outcome<ExitCode> {
+    if let Action::Fence { host, room, consent, .. } = &action {
+        let hosts = host
+            .clone()
+            .unwrap_or_else(|| format!("the hosts of room {}", room.as_deref().unwrap_or_default()));
+        consent.ask(&format!(
+            "Fence {hosts}? Guests that run there lose their disks until they are started anew."
+        ))?;
+    }
     let done = match action {
         Action::Status { host: None, room } => return room::status(context, room.flatten().as_deref()),
-        Action::Fence { host: None, room, force } => room::fence(context, &room.unwrap_or_default(), force),
+        Action::Fence { host: None, room, force, .. } => {
+            room::fence(context, &room.unwrap_or_default(), force)
+        }
         Action::Unfence { host: None, room, force } => {
             room::unfence(context, &room.unwrap_or_default(), force)
         }

@@ -22,6 +22,8 @@ pub struct AcceptArguments {
     #[arg(long)]
     snapshots: bool,
     #[command(flatten)]
+    consent: crate::Consent,
+    #[command(flatten)]
     pub paths: Paths,
     /// A file, a directory with all below it, or PATH@SNAPSHOT.
     pub path: String,
@@ -96,6 +98,12 @@ pub fn accept(context: &Context, arguments: &AcceptArguments) -> Outcome {
     let (mut link, path) = (context.link()?, &arguments.path);
     let (left, accepted): (Vec<_>, Vec<_>) =
         list(&mut link, path)?.into_iter().partition(|marked| marked.is_in_snapshot && !arguments.snapshots);
+    if !accepted.is_empty() {
+        let files = plural(accepted.len(), "file");
+        arguments
+            .consent
+            .ask(&format!("Accept {files} at {path} for good? Nothing tells of their doubts afterwards."))?;
+    }
     for page in accepted.chunks(MARKS_PER_PAGE) {
         let request = MarkRequest::Accept { files: page.iter().map(|marked| marked.file).collect() };
         link.ask(&MdsRequest::Marks(Box::new(request))).map_err(|why| format!("{path}: {why}"))?;

@@ -48,7 +48,7 @@ pub fn recover_mds(
     context: &Context,
     dir: &Path,
     addr: Option<SocketAddr>,
-    force: bool,
+    force: Option<crate::Consent>,
     options: &ArchiveOptions,
 ) -> Outcome {
     let (cluster, shown) = (context.cluster()?, dir.display());
@@ -101,7 +101,7 @@ pub fn recover_mds(
     if !context.json {
         report.iter().for_each(|line| println!("{line}"));
     }
-    if !force {
+    let Some(consent) = force else {
         if context.json {
             crate::print_json(&facts)?;
         }
@@ -109,9 +109,10 @@ pub fn recover_mds(
             "nothing was changed. With --force, MDS#{} becomes the only metadata server, for good",
             me.id
         ));
-    }
+    };
     check_ip(me.addr.ip()).map_err(|why| format!("{why}. Name the server's new address with -a"))?;
     check_ports([me.addr, me.raft_addr])?;
+    consent.ask(&format!("Make MDS#{} the only metadata server? The others can never rejoin.", me.id))?;
     let gone: Vec<SocketAddr> = others.iter().map(|(_, addr)| *addr).chain([control.addr]).collect();
     let control = MdsControl { addr: me.addr, raft_addr: me.raft_addr, ..control };
     let recovered = recover(copy, control, false)?;

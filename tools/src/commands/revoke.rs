@@ -9,7 +9,7 @@ use wire::mds_api::{FileKind, MdsReply, MdsRequest};
 /// How often `revoke` looks whether the holders have stopped.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-pub fn revoke(context: &Context, path: &str, recursive: bool) -> Outcome {
+pub fn revoke(context: &Context, path: &str, recursive: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let attr = link.resolve(path)?;
     let files = match attr.kind {
@@ -22,6 +22,10 @@ pub fn revoke(context: &Context, path: &str, recursive: bool) -> Outcome {
         }
         _ => return Err(format!("{path} is not a regular file: only regular files have leases")),
     };
+    // -R needs --force, which confirms it.
+    if !recursive {
+        consent.ask(&format!("Revoke the leases of {path}? Programs that have it open get I/O errors."))?;
+    }
     // Revoke all first: their timeouts then run at the same time.
     let mut waiting = Vec::new();
     for file in files {

@@ -193,6 +193,8 @@ enum Command {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
         archive: roll_forward::ArchiveOptions,
     },
     /// Writes the cluster's metadata to a file, while the cluster works. The file holds the cluster's keys.
@@ -547,6 +549,8 @@ enum Command {
         /// Names and new values; get-config -v lists them with their ranges.
         #[arg(required = true, value_name = "KEY=VALUE")]
         assignments: Vec<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Clones a file at once, without copying its data (paths on a mount, or inside the cluster). The two share their
     /// data until one of them is written to. Writes to the original wait for a moment.
@@ -598,6 +602,8 @@ enum Command {
         /// Confirm -R, which also revokes the leases of running virtual machines.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         paths: Paths,
         /// The file.
@@ -834,8 +840,8 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::MakeMds { new, .. } | Command::AddMds { new } => {
             make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap, new.witness)
         }
-        Command::RecoverMds { dir, address, force, archive } => {
-            recover::recover_mds(context, &dir, address, force, &archive)
+        Command::RecoverMds { dir, address, force, consent, archive } => {
+            recover::recover_mds(context, &dir, address, force.then_some(consent), &archive)
         }
         Command::BackupMetadata { file } => backup::backup_metadata(context, &file),
         Command::RestoreMetadata { file, dir, address, archive, from_chunk_servers: _ } => {
@@ -891,7 +897,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::GetAttr { path, .. } => attributes::get_attr(context, &path),
         Command::ListServices { ask_cluster } => services::list_services(context, ask_cluster),
         Command::GetConfig { verbose, keys } => config::get_config(context, &keys, verbose),
-        Command::SetConfig { assignments } => config::set_config(context, &assignments),
+        Command::SetConfig { assignments, consent } => config::set_config(context, &assignments, consent),
         Command::Backup(action) => crate::commands::backups::backup(context, action),
         Command::Key(action) => crate::commands::key::key(context, action),
         Command::Clone { from, to, key, parents, .. } => {
@@ -899,7 +905,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         }
         Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
         Command::Mirror(action) => crate::commands::mirror::mirror(context, action),
-        Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
+        Command::Revoke { recursive, path, consent, .. } => {
+            revoke::revoke(context, &path, recursive, consent)
+        }
         Command::Trash(action) => crate::commands::trash::trash(context, action),
         Command::Local(Local::Up(shape)) => local::up(&shape, context.json),
         Command::Local(Local::Status { dir }) => local::status(&dir, context.json),

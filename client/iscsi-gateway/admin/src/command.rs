@@ -124,8 +124,13 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
         }
         Command::SnapshotCreate(snapshot) => create_snapshot(context, store, &snapshot),
         Command::SnapshotList(of) => list_snapshots(context, store, &context.iqn(&of)?),
-        Command::SnapshotSwitch(snapshot) => {
+        Command::SnapshotSwitch(SnapshotChange { snapshot, yes }) => {
             let iqn = context.iqn(&snapshot.of)?;
+            store.target(&iqn)?.check_stopped()?;
+            known_snapshot(store, &iqn, &snapshot)?;
+            let OfSnapshot { lun, name, .. } = &snapshot;
+            let question = format!("Roll LUN {lun} of {iqn} back to '{name}'? All changes since are lost.");
+            confirm(yes, &question, "nothing was changed")?;
             // The lock keeps others from starting the target meanwhile.
             let locked = store.lock(&iqn)?;
             locked.target.check_stopped()?;
@@ -133,9 +138,15 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             store.restore_snapshot(&iqn, snapshot.lun, &snapshot.name)?;
             context.done(json!({"iqn": iqn, "lun": snapshot.lun, "name": snapshot.name}))
         }
-        Command::SnapshotDelete(snapshot) => {
+        Command::SnapshotDelete(SnapshotChange { snapshot, yes }) => {
             let iqn = context.iqn(&snapshot.of)?;
             known_snapshot(store, &iqn, &snapshot)?;
+            let OfSnapshot { lun, name, .. } = &snapshot;
+            confirm(
+                yes,
+                &format!("Delete the snapshot '{name}' of LUN {lun} of {iqn}?"),
+                "nothing was deleted",
+            )?;
             store.delete_snapshot(&iqn, snapshot.lun, &snapshot.name)?;
             context.done(json!({"iqn": iqn, "lun": snapshot.lun, "name": snapshot.name}))
         }

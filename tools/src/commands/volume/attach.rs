@@ -86,6 +86,8 @@ pub struct Detach {
     #[arg(long, conflicts_with_all = ["socket", "force", "dir"])]
     lost_host: Option<String>,
     #[command(flatten)]
+    consent: crate::Consent,
+    #[command(flatten)]
     daemon: Daemon,
 }
 
@@ -223,6 +225,9 @@ pub fn detach(context: &Context, arguments: &Detach) -> Outcome {
     }
     let (path, socket) =
         (normalized(&arguments.path), arguments.socket.as_deref().map(socket_path).transpose()?);
+    if arguments.force {
+        arguments.consent.ask(&format!("Detach {path} by force? A guest that uses it loses its disk."))?;
+    }
     let removed: Vec<Attachment> =
         arguments.daemon.ask(context.cluster()?, &path, Action::Detach { socket, force: arguments.force })?;
     let state = if removed.is_empty() { "was not attached here" } else { "is detached" };

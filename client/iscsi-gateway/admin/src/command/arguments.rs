@@ -86,17 +86,33 @@ impl Deletion {
             }
             return Ok(false);
         }
-        let stdin = std::io::stdin();
-        if self.yes || !stdin.is_terminal() {
-            return Ok(true);
-        }
-        eprint!("Delete {what}? This destroys the data. yes or no: ");
-        let mut answer = String::new();
-        stdin.read_line(&mut answer).map_err(|e| Error::Refused(format!("reading the answer: {e}")))?;
-        match &*shards::input::keyword(&answer) {
-            "yes" | "y" => Ok(true),
-            _ => Error::refused("nothing was deleted"),
-        }
+        confirm(self.yes, &format!("Delete {what}? This destroys the data."), "nothing was deleted")
+            .map(|()| true)
+    }
+}
+
+/// A change that loses a snapshot, or what was written since one.
+#[derive(Args)]
+pub struct SnapshotChange {
+    #[command(flatten)]
+    pub(super) snapshot: OfSnapshot,
+    /// Do not ask. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    pub(super) yes: bool,
+}
+
+/// Asks on a terminal, unless `yes`.
+pub(super) fn confirm(yes: bool, question: &str, refusal: &str) -> Result {
+    let stdin = std::io::stdin();
+    if yes || !stdin.is_terminal() {
+        return Ok(());
+    }
+    eprint!("{question} yes or no: ");
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(|e| Error::Refused(format!("reading the answer: {e}")))?;
+    match &*shards::input::keyword(&answer) {
+        "yes" | "y" => Ok(()),
+        _ => Error::refused(refusal),
     }
 }
 
@@ -249,11 +265,11 @@ pub enum Command {
     /// snapshot first.
     ///
     /// Example: pstorage-iscsi -c pcs1 snapshot-switch -t vm1 -n before-upgrade
-    SnapshotSwitch(OfSnapshot),
+    SnapshotSwitch(SnapshotChange),
     /// Deletes a snapshot.
     ///
     /// Example: pstorage-iscsi -c pcs1 snapshot-delete -t vm1 -n before-upgrade
-    SnapshotDelete(OfSnapshot),
+    SnapshotDelete(SnapshotChange),
     /// Creates an account for CHAP.
     ///
     /// Example: pstorage-iscsi -c pcs1 account-create -u alice
