@@ -4,7 +4,7 @@
 use client::nbd::remote::Remote;
 use libfuzzer_sys::fuzz_target;
 use std::io::{self, Read, Write};
-use transfer::disk::{Format, Location, header};
+use transfer::disk::{Format, Location, header, tables};
 
 struct Server<'a>(io::Chain<&'a [u8], &'a [u8]>);
 
@@ -26,7 +26,8 @@ impl Write for Server<'_> {
 
 fn converse(said: &[u8]) -> Option<()> {
     let greeting: &[u8] = &client::nbd::protocol::GREETING;
-    let mut remote = Remote::connect(Server(greeting.chain(said)), "").ok().filter(|remote| remote.size_bytes() >= 8)?;
+    let mut remote =
+        Remote::connect(Server(greeting.chain(said)), "").ok().filter(|remote| remote.size_bytes() >= 8)?;
     let (data, end) = remote.data_from(0).ok()?;
     assert!(end <= remote.size_bytes() && data.iter().all(|range| range.end <= end));
     assert!(remote.read(&[0..4, 4..8]).ok()?.iter().all(|piece| piece.len() == 4));
@@ -38,5 +39,6 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = header::named_in(Format::Qcow2, bytes);
     let _ = header::named_in(Format::Vmdk, bytes);
     let _ = String::from_utf8_lossy(bytes).parse::<Location>().map(|location| location.to_string());
+    let _ = tables::needed_bytes(io::Cursor::new(bytes));
     converse(bytes);
 });

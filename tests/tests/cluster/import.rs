@@ -215,7 +215,15 @@ fn a_source_that_has_changed_is_noticed() {
     b.assert_holds("small.raw", "small.raw");
 
     drop(b.begin_import("disk.raw", "other.raw", &mut 0));
-    b.volume("import disk.raw /other.raw --discard").ok();
+    for was_there in [true, false] {
+        assert_eq!(b.json("import disk.raw /other.raw --discard")["discarded"], was_there);
+    }
+    drop(b.begin("export /vm.raw out", &mut 0, || fs::read(b.path("out.partial/out.checkpoint")).ok()));
+    for was_there in [true, false] {
+        assert_eq!(b.json("export /vm.raw out --discard")["discarded"], was_there);
+        assert!(!b.path("out.partial").exists());
+    }
+    b.volume(&format!("export /vm.raw {uri} --discard")).refused(&["written in place"]);
     assert_eq!(b.names(), ["small.raw", "vm.raw"]);
 }
 
@@ -284,6 +292,37 @@ fn no_format_is_guessed_and_no_named_file_is_read_unless_allowed() {
     let refusal = b.volume("import in/top.qcow2 /busy -f qcow2 --follow in");
     refusal.refused(&["lock"]);
     assert!(!refusal.text.contains("json:"), "{}", refusal.text);
+}
+
+#[test]
+fn an_image_that_ends_within_its_last_cluster_is_refused_only_if_data_is_missing() {
+    let Some(b) = Bench::new("import-cut") else { return };
+    // QEMU's last cluster is whole, and with -c it compresses to half.
+    let data: Vec<u8> = (0..MIB as usize / 4).flat_map(|nth| [0, 0, (nth >> 8) as u8, nth as u8]).collect();
+    write_at(&b.path("disk.raw"), MIB, &data);
+    for (nth, (format, options, file)) in [
+        ("qcow2", "", "image"),
+        ("qcow2", "-c", "image"),
+        ("qcow2", "-o compat=0.10,cluster_size=4096", "image"),
+        ("qcow2", "-o extended_l2=on", "image"),
+        ("vmdk", "", "image"),
+        ("vmdk", "-o subformat=twoGbMaxExtentSparse", "image-s001"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        b.sh(&format!("qemu-img convert -f raw -O {format} {options} disk.raw image")).ok();
+        b.volume(&format!("import image /{nth} -f {format} --follow .")).ok();
+        b.assert_holds(&nth.to_string(), "disk.raw");
+        b.sh(&format!("truncate -s -600 {file}")).ok();
+        b.volume(&format!("import image /cut -f {format} --follow .")).refused(&[file, "is cut off"]);
+    }
+    // These end with a table, with the last sector of the disk, and with a subcluster.
+    b.sh("qemu-img create -q -f qcow2 empty 1G
+        qemu-img create -q -f qcow2 -o preallocation=metadata allocated 1049088
+        qemu-img create -q -f qcow2 -o extended_l2=on part 1G; qemu-io -f qcow2 -c 'write 0 4k' part
+        for image in empty allocated part; do p volume import $image /$image -f qcow2; done")
+        .ok();
 }
 
 #[test]

@@ -60,11 +60,12 @@ pub mod volume;
 pub mod what_if;
 
 /// A staging directory is hidden, so whoever stops the command must learn of it. Call this before any thread starts.
-fn explain_at_termination(what_stays: &'static str) {
+fn explain_at_termination(what_stays: &str) {
+    let what_stays = what_stays.to_string();
     shards::host::block_termination_signals();
     std::thread::spawn(move || {
         shards::host::wait_for_termination();
-        shards::input::warn(what_stays);
+        shards::input::warn(&what_stays);
         std::process::exit(130); // As a shell reports Ctrl-C.
     });
 }

@@ -93,9 +93,8 @@ pub fn import(context: &Context, arguments: &Import) -> Outcome {
     }
     let site = connect(context, "volume import")?;
     if how.discard {
-        disk::import::discard(&site, path)?;
-        let facts = json!({ "path": path, "discarded": true });
-        return context.tell(facts, &format!("No unfinished import to {path} is left."));
+        let discarded = disk::import::discard(&site, path)?;
+        return tell_discarded(context, json!({ "path": path }), &format!("import to {path}"), discarded);
     }
     let source = Source::open(location, how.format, follow.as_deref())?;
     let name = location.to_string();
@@ -125,14 +124,17 @@ pub fn export(context: &Context, arguments: &Export) -> Outcome {
     let path = &plain_path(&arguments.path)?;
     let name = location.to_string();
     if how.discard {
-        disk::export::discard(location)?;
-        let facts = json!({ "target": name, "discarded": true });
-        return context.tell(facts, &format!("No unfinished export lies beside {name}."));
+        let discarded = disk::export::discard(location)?;
+        return tell_discarded(context, json!({ "target": name }), &format!("export to {name}"), discarded);
     }
     if !how.compare_only {
-        explain_at_termination(
-            "the export is incomplete: the same command goes on, for Ceph with --force. With --discard it removes FILE.partial",
-        );
+        explain_at_termination(&match disk::export::partial_of(location)? {
+            Some(partial) => format!(
+                "what is copied stays in {}: the same command goes on, and with --discard removes it",
+                partial.display()
+            ),
+            None => format!("{name} is incomplete: the same command with --force goes on"),
+        });
     }
     let site = connect(context, "volume export")?;
     let target = Target { location, format: how.format, overwrites: arguments.force };
@@ -147,6 +149,14 @@ pub fn export(context: &Context, arguments: &Export) -> Outcome {
     }
     let report = disk::export::export(&site, path, &target, how.options())?;
     tell(context, facts, [path, &name], &report, how)
+}
+
+fn tell_discarded(context: &Context, mut facts: serde_json::Value, work: &str, discarded: bool) -> Outcome {
+    facts["discarded"] = discarded.into();
+    match discarded {
+        true => context.tell(facts, &format!("The unfinished {work} was removed.")),
+        false => context.tell(facts, &format!("There is no unfinished {work}.")),
+    }
 }
 
 fn tell_equal(

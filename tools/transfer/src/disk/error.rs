@@ -67,7 +67,7 @@ pub enum DiskError {
         "{path} is cut off: it has {size_bytes} bytes, and its image needs {needed_bytes}. If you know that only zeros are \
          missing, extend it with truncate"
     )]
-    ShortExtent { path: PathBuf, size_bytes: u64, needed_bytes: u64 },
+    CutOff { path: PathBuf, size_bytes: u64, needed_bytes: u64 },
     #[error(
         "{path} is damaged or cut off. If it is whole and its host has crashed, run 'qemu-img check -r all'. The check says: \
          {said}"
@@ -85,6 +85,12 @@ pub enum DiskError {
     VolumeExists { path: String },
     #[error("{name} exists: add --force to overwrite it")]
     TargetExists { name: String },
+    #[error(
+        "{name} exists, and is incomplete if an export to it was interrupted: add --force to go on, or to overwrite it"
+    )]
+    ImageExists { name: String },
+    #[error("{name} is written in place, so an interrupted export has left it incomplete, and nothing else")]
+    NothingToDiscard { name: String },
     #[error("{name} is read-only")]
     ReadOnly { name: String },
     #[error("{name} has {size_bytes} bytes, and the source has {source_bytes}")]

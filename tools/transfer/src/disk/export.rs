@@ -41,9 +41,19 @@ fn file_of(location: &Location) -> Result<Option<PathBuf>> {
     Ok(Some(file))
 }
 
-/// Removes what an interrupted export to a file has left.
-pub fn discard(location: &Location) -> Result {
-    file_of(location)?.map_or(Ok(()), |file| Partial::open(&file)?.remove())
+/// The directory in which the target grows. `None` if it is written in place.
+pub fn partial_of(location: &Location) -> Result<Option<PathBuf>> {
+    Ok(file_of(location)?.map(|file| Partial::directory_of(&file)))
+}
+
+/// Removes what an interrupted export to a file has left, and returns whether there was anything.
+pub fn discard(location: &Location) -> Result<bool> {
+    let file =
+        file_of(location)?.ok_or_else(|| DiskError::NothingToDiscard { name: location.to_string() })?;
+    if !Partial::directory_of(&file).exists() {
+        return Ok(false);
+    }
+    Partial::open(&file)?.remove().map(|()| true)
 }
 
 /// Fails unless the target is equal to the volume. Returns the volume's size.
@@ -102,7 +112,7 @@ fn in_place(volume: &mut Volume, target: &Target, options: Options) -> Result<Re
             match qemu::create(&name, image, Format::Raw, volume.size()) {
                 Err(DiskError::Qemu { said, .. }) if said.contains("File exists") && target.overwrites => {}
                 Err(DiskError::Qemu { said, .. }) if said.contains("File exists") => {
-                    return Err(DiskError::TargetExists { name });
+                    return Err(DiskError::ImageExists { name });
                 }
                 created => created?,
             }
@@ -162,8 +172,12 @@ struct Partial {
 }
 
 impl Partial {
+    fn directory_of(file: &Path) -> PathBuf {
+        file.with_added_extension("partial")
+    }
+
     fn open(file: &Path) -> Result<Partial> {
-        let directory = file.with_added_extension("partial");
+        let directory = Partial::directory_of(file);
         let image = directory.join(file.file_name().expect("the path of a file"));
         match fs::DirBuilder::new().mode(0o700).create(&directory) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

@@ -10,13 +10,13 @@ use std::str::FromStr;
 
 /// What [`named_in`] needs of an image: the largest cluster of qcow2, which is more than QEMU reads of a descriptor.
 pub const HEAD_BYTES: u64 = 2 << 20;
-const SECTOR: u64 = 512;
+pub(super) const SECTOR: u64 = 512;
 
-const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-const QCOW2_HAS_DATA_FILE: u64 = 1 << 2;
+pub(super) const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+pub(super) const QCOW2_HAS_DATA_FILE: u64 = 1 << 2;
 const QCOW2_BACKING_FORMAT: u64 = 0xe279_2aca;
 const QCOW2_DATA_FILE: u64 = 0x4441_5441;
-const VMDK_MAGIC: &[u8] = b"KDMV";
+pub(super) const VMDK_MAGIC: &[u8] = b"KDMV";
 /// QEMU cuts a longer name of an extent off, and opens the file that has the shorter one.
 const MAX_EXTENT_NAME_BYTES: usize = 511;
 /// Those of C's `isspace`.

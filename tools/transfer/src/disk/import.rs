@@ -54,11 +54,14 @@ fn staging_name(name: &str) -> String {
     }
 }
 
-/// Removes what an interrupted import to the path has left.
-pub fn discard(site: &Site, path: &str) -> Result {
+/// Removes what an interrupted import to the path has left, and returns whether there was anything.
+pub fn discard(site: &Site, path: &str) -> Result<bool> {
     let (parent, name) = place(site, path)?;
+    if if_found(site.lookup(parent, &staging_name(name))).map_err(in_cluster(path))?.is_none() {
+        return Ok(false);
+    }
     Staging::open(site, parent, staging_name(name), "import")
-        .and_then(|staging| staging.remove())
+        .and_then(|staging| staging.remove().map(|()| true))
         .map_err(in_cluster(path))
 }
 

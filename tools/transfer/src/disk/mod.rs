@@ -7,6 +7,7 @@
 //! | `volume`, `raw`, `nbd` | the three kinds of [`Disk`] |
 //! | [`location`] | how a disk outside the cluster is named |
 //! | [`header`], `source` | the files that an image names, and which of them are opened |
+//! | [`tables`] | whether an image is cut off |
 //! | `qemu` | `qemu-nbd` and `qemu-img`, for all formats but raw, and for Ceph |
 
 mod copy;
@@ -19,6 +20,7 @@ mod nbd;
 mod qemu;
 mod raw;
 mod source;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 mod volume;

@@ -9,11 +9,11 @@ use super::error::at;
 use super::header::{self, Extent, HEAD_BYTES, HeaderError};
 use super::nbd::Nbd;
 use super::raw::{Raw, is_device};
-use super::{Disk, DiskError, Format, Location, Result, qemu};
+use super::{Disk, DiskError, Format, Location, Result, qemu, tables};
 use serde_json::{Value, json};
 use shards::BLOCK_BYTES;
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -117,19 +117,35 @@ struct Layer {
     image: String,
     /// The size of its extents, or 0 if it has none.
     described_bytes: u64,
+    /// The image itself, and its extents that are not flat.
+    files_with_tables: Vec<PathBuf>,
 }
 
 impl Layer {
     /// Refuses it if QEMU would return wrong bytes without an error.
     fn check(&self) -> Result {
-        let Layer { ref path, ref image, described_bytes } = *self;
+        let Layer { ref path, ref image, described_bytes, ref files_with_tables } = *self;
         if described_bytes > 0 {
             let size_bytes = Nbd::through_qemu(&path.display().to_string(), image, false)?.size();
             if size_bytes != described_bytes {
                 return Err(DiskError::Misread { path: path.clone(), described_bytes, size_bytes });
             }
         }
-        qemu::check(path, image)
+        // First, so that only tables that QEMU accepts are walked.
+        qemu::check(path, image)?;
+        files_with_tables.iter().try_for_each(|file| {
+            check_length(file, File::open(file).and_then(tables::needed_bytes).map_err(at(file))?)
+        })
+    }
+}
+
+/// QEMU would read zeros behind the end of the file.
+fn check_length(path: &Path, needed_bytes: u64) -> Result {
+    // The image may be a device, whose metadata has no size.
+    let size_bytes = File::open(path).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(path))?;
+    match size_bytes < needed_bytes {
+        true => Err(DiskError::CutOff { path: path.into(), size_bytes, needed_bytes }),
+        false => Ok(()),
     }
 }
 
@@ -154,8 +170,10 @@ impl Chain<'_> {
         let invalid = |source| DiskError::Header { path: path.into(), source };
         let named = header::named_in(format, &head_of(path)?).map_err(invalid)?;
         let mut described_bytes = 0u64;
+        let mut files_with_tables = vec![path.to_path_buf()];
         for extent in &named.extents {
-            self.admit_extent(path, "extent", extent)?;
+            let file = self.admit_extent(path, "extent", extent)?;
+            files_with_tables.extend(extent.flat_at.is_none().then_some(file));
             described_bytes = described_bytes.saturating_add(extent.size_bytes);
         }
         if let Some(data_file) = &named.data_file {
@@ -170,26 +188,24 @@ impl Chain<'_> {
                 self.describe(&backing, format.map_err(invalid)?, depth + 1)?
             }
         };
-        self.layers.push(Layer { path: path.into(), image: format!("json:{node}"), described_bytes });
+        self.layers.push(Layer {
+            path: path.into(),
+            image: format!("json:{node}"),
+            described_bytes,
+            files_with_tables,
+        });
         Ok(node)
     }
 
-    /// Like [`Chain::admit`]. QEMU would read zeros behind the end of a flat file, and `qemu-img check` does not look there.
+    /// Like [`Chain::admit`], for a file that holds data of the image.
     fn admit_extent(&mut self, image: &Path, role: &'static str, extent: &Extent) -> Result<PathBuf> {
         let path = self.admit(image, role, &extent.name)?;
-        let Some(start) = extent.flat_at else {
-            return match header::check_sparse(&head_of(&path)?) {
-                Ok(()) => Ok(path),
-                Err(source) => Err(DiskError::Header { path, source }),
-            };
-        };
-        let size_bytes = path.metadata().map_err(at(&path))?.len();
-        let needed_bytes = start.saturating_add(extent.size_bytes);
-        if size_bytes < needed_bytes {
-            Err(DiskError::ShortExtent { path, size_bytes, needed_bytes })
-        } else {
-            Ok(path)
+        match extent.flat_at {
+            Some(start) => check_length(&path, start.saturating_add(extent.size_bytes))?,
+            None => header::check_sparse(&head_of(&path)?)
+                .map_err(|source| DiskError::Header { path: path.clone(), source })?,
         }
+        Ok(path)
     }
 
     /// Returns the path of a file that `image` names, if that is allowed.

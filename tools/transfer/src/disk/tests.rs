@@ -134,6 +134,12 @@ proptest! {
     }
 
     #[test]
+    fn no_table_causes_a_panic(qcow2 in damaged(qcow2_tables()), vmdk in damaged(vmdk_tables())) {
+        let _ = tables::needed_bytes(io::Cursor::new(qcow2));
+        let _ = tables::needed_bytes(io::Cursor::new(vmdk));
+    }
+
+    #[test]
     fn no_location_causes_a_panic(text in "(nbd|nbd\\+unix|rbd):(//)?([a%0-9:/@&é\\[\\]]|\\?socket=){0,12}") {
         let _ = text.parse::<Location>().map(|location| location.to_string());
     }
@@ -228,6 +234,30 @@ fn qcow2() -> Vec<u8> {
     head[103] = 104;
     [&head[..], b"\xe2\x79\x2a\xca\0\0\0\x03raw\0\0\0\0\0DATA\0\0\0\x01d\0\0\0\0\0\0\0", &[0; 8], b"base"]
         .concat()
+}
+
+/// Two sectors of zeros, but for these bytes.
+fn with_tables(fields: &[(usize, &[u8])]) -> Vec<u8> {
+    let mut image = vec![0; 1024];
+    fields.iter().for_each(|(at, bytes)| image[*at..][..bytes.len()].copy_from_slice(bytes));
+    image
+}
+
+/// A disk of 600 bytes in clusters of 512, whose second cluster is at byte 2048.
+fn qcow2_tables() -> Vec<u8> {
+    let header = [&b"QFI\xfb"[..], &words(&[3, 0, 0, 0, 9, 0, 600, 0, 1, 0, 80])].concat();
+    with_tables(&[(0, &header), (80, &words(&[0, 512])), (512, &words(&[0, 1024, 0, 2048]))])
+}
+
+/// A disk of 3 sectors in grains of 2, whose second grain is at sector 4. Its directory shares a sector with its table.
+fn vmdk_tables() -> Vec<u8> {
+    with_tables(&[(0, b"KDMV"), (12, &[3]), (20, &[2]), (44, &[2]), (56, &[1]), (512, &[1]), (516, &[4])])
+}
+
+#[test]
+fn an_image_needs_its_last_cluster_up_to_the_end_of_the_disk() {
+    let needed = |image: Vec<u8>| tables::needed_bytes(io::Cursor::new(image)).unwrap();
+    assert_eq!([qcow2_tables(), vmdk_tables(), DESCRIPTOR.into()].map(needed), [2048 + 88, 5 * 512, 0]);
 }
 
 #[test]
