@@ -98,6 +98,9 @@ impl SetAttr {
 
     pub fn send(self, fs: &Fs, reply: Reply) {
         let (file, SetAttr { by, change, .. }) = (reply.node(), self);
+        if change.size_bytes.is_some() {
+            fs.removers.note(reply.head().uid, reply.head().pid, |call| fs.send(call));
+        }
         let done =
             wait(fs, reply, Step::Attr { epoch: fs.names.epoch(), is_resized: change.size_bytes.is_some() });
         fs.send(match by {

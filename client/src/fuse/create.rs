@@ -143,6 +143,7 @@ impl Create {
     fn opened(self, fs: &Fs, reply: Reply, opened: Result<OpenFile>) {
         match opened {
             Ok(OpenFile { handle, .. }) if self.flags & libc::O_TRUNC != 0 => {
+                fs.removers.note(reply.head().uid, reply.head().pid, |call| fs.send(call));
                 let drops_privileges = reply.head().uid != 0;
                 let change = AttrChange { size_bytes: Some(0), drops_privileges, ..AttrChange::default() };
                 let done = wait(fs, reply, Step::Truncate(self, handle));

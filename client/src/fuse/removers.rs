@@ -1,4 +1,4 @@
-//! Tells the master which user removes and renames files on this mount, for the audit log.
+//! Tells the master which user removes, renames and truncates files on this mount, for the audit log.
 //!
 //! A removal may reach the master late, together with others. So the mount names all users of the last minute rather than
 //! blame the wrong one. It sends a message only when they change, and it gives numbers because a name service may block.

@@ -104,9 +104,12 @@ fn a_mount_records_what_happens_to_disks_and_who_removes_them() {
         fs::create_dir(c.mnt(directory)).unwrap();
     }
     fs::set_permissions(c.mnt("vms"), fs::Permissions::from_mode(0o777)).unwrap();
-    disk("vms/a.raw");
-    let mut rm = Command::new("setpriv");
-    run_command(rm.args(["--reuid=1234", "rm", "-f", "a.raw"]).current_dir(c.mnt("vms"))).ok();
+    let as_uid = |uid: u32, script: &str| {
+        let mut shell = Command::new("setpriv");
+        shell.arg(format!("--reuid={uid}")).args(["sh", "-pc", script]);
+        run_command(shell.current_dir(c.mnt("vms"))).ok();
+    };
+    as_uid(1234, "truncate -s 2M a.raw; rm a.raw");
     wait_until("the removal", TIMEOUT, || {
         all("/vms").last().is_some_and(|last| last == "delete /vms/a.raw 2097152")
     });
@@ -115,6 +118,14 @@ fn a_mount_records_what_happens_to_disks_and_who_removes_them() {
     assert!(made["new"] == "2097152" && made["user"].is_null(), "{made}");
     assert!(removed["user"] == "uid 1234" && removed["node"].is_u64(), "{removed}");
     assert_eq!(removed["program"], c.dir.path("mnt"));
+
+    disk("vms/b.raw");
+    fs::set_permissions(c.mnt("vms/b.raw"), fs::Permissions::from_mode(0o666)).unwrap();
+    as_uid(4321, ": > b.raw; rm b.raw");
+    wait_until("the removal of an emptied disk", TIMEOUT, || all("/vms/b.raw").len() == 3);
+    let found = entries(&c, "/vms/b.raw");
+    assert_eq!(changes(&found[1..]), ["resize /vms/b.raw 2097152 0", "delete /vms/b.raw 0"]);
+    assert!(found[1]["user"].as_str().is_some_and(|user| user.contains("uid 4321")), "{found:#?}");
 
     // So many names make the mount take a delegation, and send its changes together.
     let names = || (0..200).map(|nth| c.mnt(&format!("src/{nth}")));
@@ -236,6 +247,10 @@ fn of_a_copy_only_the_result_is_recorded() {
     fs::create_dir(source.mnt("vms")).unwrap();
     admin(&source, &format!("volume import {image} /vms/a.raw --format raw"));
     assert_eq!(changes(&entries(&source, "/vms")), ["create /vms/a.raw 2097152"]);
+    admin(&source, "snapshot create /vms s");
+    admin(&source, "clone /vms@s /new");
+    assert_eq!(changes(&entries(&source, "/new/a.raw")), ["clone /vms/@s /new"]);
+    assert!(source.try_admin(&["get-event", "--path", "/none"]).ok().contains("has no entry about /none"));
     for round in 0..2 {
         fs::write(source.mnt("vms/a.raw"), vec![round; 2 * MIB as usize]).unwrap();
         admin(&source, &format!("mirror run /vms --to local --to-etc {} --once", copy.dir.path("etc")));

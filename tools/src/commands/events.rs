@@ -87,10 +87,21 @@ impl Position {
     }
 
     fn show_audit(&mut self, context: &Context, link: &mut MdsLink, path: &str) -> admin::Result<()> {
-        self.read_audit(link, path, |entry| match context.json {
-            true => println!("{}", serde_json::json!(entry)),
-            false => println!("{} {}", entry.time(), sentence(&entry)),
-        })
+        let is_first = self.next_entry == 0;
+        let mut has_found = false;
+        self.read_audit(link, path, |entry| {
+            has_found = true;
+            match context.json {
+                true => println!("{}", serde_json::json!(entry)),
+                false => println!("{} {}", entry.time(), sentence(&entry)),
+            }
+        })?;
+        if is_first && !has_found && !context.json {
+            eprintln!(
+                "pstorage: note: the audit log has no entry about {path}. When it is full (mds.audit.size), it drops old ones"
+            );
+        }
+        Ok(())
     }
 
     fn show_events(&mut self, context: &Context, link: &mut MdsLink) -> admin::Result<()> {

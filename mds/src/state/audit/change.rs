@@ -13,6 +13,8 @@ pub(super) const MAX_LINEAGE: usize = 64;
 
 pub(super) const DELETE: &str = "delete";
 pub(super) const RENAME: &str = "rename";
+pub(super) const ROLLBACK: &str = "rollback";
+pub(super) const PURGE: &str = "purge";
 pub(super) const CLONE: &str = "clone";
 pub(super) const ATTACH: &str = "attach";
 pub(super) const DETACH: &str = "detach";
@@ -91,6 +93,8 @@ pub(in crate::state) struct Change {
     old: Option<String>,
     new: Option<String>,
     is_recursive: bool,
+    /// A file gets shorter.
+    is_truncation: bool,
     proof: Proof,
     /// The file that loses its name, and may enter the trash.
     deleted: Option<FileId>,
@@ -137,6 +141,10 @@ impl Change {
         Change { is_recursive, ..self }
     }
 
+    pub(super) fn resize(place: Place, old: u64, new: u64) -> Change {
+        Change { is_truncation: new < old, ..Change::at("resize", place).was(old).becomes(new) }
+    }
+
     pub(super) fn proven_by(self, proof: Proof) -> Change {
         Change { proof, ..self }
     }
@@ -173,7 +181,8 @@ impl Change {
         let [(path, lineage), (target, targets_lineage)] = [self.path, self.target]
             .map(|place| place.map_or((None, Vec::new()), |place| (Some(place.path), place.lineage)));
         let mut shown = author.shown.clone();
-        if author.is_mount && ![DELETE, RENAME].contains(&self.action) {
+        // A mount declares its user only before these changes, so with others it would name the wrong one.
+        if author.is_mount && !self.is_truncation && ![DELETE, RENAME].contains(&self.action) {
             shown.user.clear();
         }
         let action = self.action.into();

@@ -23,7 +23,7 @@ pub use search::search as search_audit;
 use super::format::{Block, FEW_ROWS, Order, Sections, of_map};
 use super::verify::{Report, require};
 use base::cow::{CowMap, CowSet};
-use change::{ATTACH, CREATE_SNAPSHOT, Change, DELETE_SNAPSHOT, DETACH};
+use change::{ATTACH, CREATE_SNAPSHOT, Change, DELETE, DELETE_SNAPSHOT, DETACH, PURGE, ROLLBACK};
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -41,7 +41,10 @@ const FAIR_PARTS: u64 = 8;
 const MAX_DROPPED: usize = 128;
 /// The shares of a record: its author's in its third, second and first directory from the root, and in all.
 const SHARE_DEPTHS: [u8; 4] = [3, 2, 1, 0];
-/// These actions have shares of their own, so that each night's backups and each start of a guest displace no deletion.
+/// These actions have shares of their own, so that other changes of their author do not displace them.
+const LOSSES: [&str; 3] = [DELETE, PURGE, ROLLBACK];
+/// So have these, which come with each night's backups and each start of a guest. Their widest share is that of all authors,
+/// because many hosts can fill the log together.
 const ROUTINE: [&str; 4] = [ATTACH, DETACH, CREATE_SNAPSHOT, DELETE_SNAPSHOT];
 
 /// Who has asked for a log entry.
@@ -111,21 +114,36 @@ impl Record {
     /// The shares of a tenant cover all its directories. Those of others are divided by directory, because a panel, a driver
     /// or a mount acts for many tenants.
     fn shares(&self) -> [Share; SHARE_DEPTHS.len()] {
-        let kind = if ROUTINE.contains(&self.entry.action.as_str()) { 'r' } else { 'c' };
-        if let Some(root) = self.authors_root.filter(|root| *root != ROOT) {
-            return SHARE_DEPTHS.map(|depth| (depth, format_smolstr!("{kind} tenant {root}")));
-        }
-        let who = match self.entry.author {
-            AuditAuthor { token: Some(token), .. } => format!("token {token}"),
-            AuditAuthor { node: Some(node), .. } => format!("node {node}"),
-            AuditAuthor { address, .. } => address.map(|address| address.to_string()).unwrap_or_default(),
+        let action = self.entry.action.as_str();
+        let is_routine = ROUTINE.contains(&action);
+        let kind = if is_routine {
+            "routine"
+        } else if LOSSES.contains(&action) {
+            "loss"
+        } else {
+            "other"
+        };
+        let tenant = self.authors_root.filter(|root| *root != ROOT);
+        let who = match (tenant, &self.entry.author) {
+            (Some(root), _) => format!("tenant {root}"),
+            (_, AuditAuthor { token: Some(token), .. }) => format!("token {token}"),
+            (_, AuditAuthor { node: Some(node), .. }) => format!("node {node}"),
+            (_, AuditAuthor { address, .. }) => {
+                address.map(|address| address.to_string()).unwrap_or_default()
+            }
         };
         let [path, target] = self.paths();
         let directory = target.or(path).map_or("cluster", |path| path.rsplit_once('/').unwrap_or_default().0);
-        SHARE_DEPTHS.map(|depth| {
-            let end = directory.match_indices('/').nth(depth.into()).map_or(directory.len(), |(at, _)| at);
-            (depth, format_smolstr!("{kind} {who} {}", if depth == 0 { "" } else { &directory[..end] }))
-        })
+        let name = |depth: u8| match depth {
+            0 if is_routine => kind.into(),
+            _ if depth == 0 || tenant.is_some() => format_smolstr!("{kind} {who}"),
+            _ => {
+                let end =
+                    directory.match_indices('/').nth(depth.into()).map_or(directory.len(), |(at, _)| at);
+                format_smolstr!("{kind} {who} {}", &directory[..end])
+            }
+        };
+        SHARE_DEPTHS.map(|depth| (depth, name(depth)))
     }
 }
 
@@ -153,6 +171,11 @@ impl AuditLog {
     /// The number of the newest record; 0 without any.
     fn last(&self) -> u64 {
         self.records.get_max().map_or(0, |(number, _)| *number)
+    }
+
+    /// Whether a record is about this file, or about one below it.
+    fn mentions(&self, file: FileId) -> bool {
+        self.by_file.get_next(&(file, 0, 0)).is_some_and(|(of, ..)| *of == file)
     }
 
     pub(super) fn push(&mut self, time_ms: u64, author: &Author, change: Change, max_bytes: u64) {

@@ -102,16 +102,22 @@ fn a_tenant_sees_nothing_of_a_former_directory_with_the_same_name() {
 }
 
 #[test]
-fn snapshots_displace_no_deletion_of_their_author() {
-    for author in [author(1, None), author(1, Some(7))] {
+fn other_changes_displace_no_deletion() {
+    let floods: [(&str, fn(u32) -> Author); 4] = [
+        (CREATE_SNAPSHOT, |_| author(1, None)),
+        (CREATE_SNAPSHOT, |nth| author(nth % 50, None)),
+        ("set-attr", |_| author(1, None)),
+        ("set-attr", |_| author(1, Some(7))),
+    ];
+    for (action, author) in floods {
         let mut log = AuditLog::default();
-        push(&mut log, &author, "/vms/deleted", &[]);
-        for _ in 0..FLOOD {
+        push(&mut log, &author(1), "/vms/deleted", &[]);
+        for nth in 0..FLOOD as u32 {
             let place = Place { path: "/vms/disk".into(), ..Place::default() };
-            log.push(1, &author, Change::at(CREATE_SNAPSHOT, place), MAX_BYTES);
+            log.push(1, &author(nth), Change::at(action, place), MAX_BYTES);
         }
         assert!(log.records.len() < FLOOD);
-        assert_eq!(search(&log, None, "/vms/deleted", false).0.len(), 1);
+        assert_eq!(search(&log, None, "/vms/deleted", false).0.len(), 1, "{action}");
     }
 }
 

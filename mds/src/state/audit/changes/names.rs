@@ -3,7 +3,7 @@
 //! Mounts, and the drivers that work on them, change ordinary files all the time. So a session's change counts only if it
 //! concerns a volume. Commands have no session, and all their changes count.
 
-use crate::state::audit::change::{Change, Name, Place, Proof, RENAME, file_at};
+use crate::state::audit::change::{Change, Name, PURGE, Place, Proof, RENAME, file_at};
 use crate::state::namespace::Body;
 use crate::state::{State, TrashOp, queries};
 use wire::FileId;
@@ -94,7 +94,7 @@ impl Names<'_> {
         }
         let name = namespace.name_of(file);
         let counts = self.is_volume(file, &name) || is_volume(&name, new, |_| false);
-        counts.then(|| Change::on(self.state, "resize", file).was(old).becomes(new))
+        counts.then(|| Change::resize(Place::of(self.state, file), old, new))
     }
 
     pub(super) fn trash(&self, op: &TrashOp) -> Vec<Change> {
@@ -103,7 +103,7 @@ impl Names<'_> {
             TrashOp::Restore(entries) => {
                 ("restore", entries.iter().map(|(file, to, name)| (*file, Some((*to, &**name)))).collect())
             }
-            TrashOp::Purge(files) => ("purge", files.iter().map(|file| (*file, None)).collect()),
+            TrashOp::Purge(files) => (PURGE, files.iter().map(|file| (*file, None)).collect()),
             TrashOp::Expire { .. } => return Vec::new(),
         };
         let files = files.into_iter().take(MAX_TRASH_BATCH);
@@ -155,7 +155,8 @@ impl Names<'_> {
             return true;
         }
         if !namespace.is_directory(file) {
-            return false;
+            // A volume that was truncated no longer looks like one.
+            return self.state.audit().mentions(file);
         }
         namespace.files_within(file, MAX_SEARCHED_FILES).is_none_or(|files| {
             let mut entries = files.into_iter().flat_map(|directory| namespace.entries(directory, ""));

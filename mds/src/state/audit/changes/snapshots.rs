@@ -1,6 +1,6 @@
 //! Changes of snapshots and mirrors.
 
-use crate::state::audit::change::{CREATE_SNAPSHOT, Change, DELETE_SNAPSHOT, Place};
+use crate::state::audit::change::{CLONE, CREATE_SNAPSHOT, Change, DELETE_SNAPSHOT, Place, ROLLBACK};
 use crate::state::{FrozenOp, State};
 use wire::FileId;
 use wire::mds_api::Mirror;
@@ -29,10 +29,13 @@ pub(super) fn frozen(state: &State, op: &FrozenOp) -> Vec<Change> {
 }
 
 fn rollback(state: &State, file: FileId, to: FileId) -> Change {
-    let change = Change::on(state, "rollback", file).recursive(true);
+    let namespace = state.namespace();
+    let is_empty = namespace.is_directory(file) && namespace.entries(file, "").next().is_none();
     match state.snapshots().of(file).iter().find(|taken| taken.root == to) {
-        Some(taken) => change.named(&taken.name),
-        None => change.to(Place::of(state, to)),
+        Some(taken) => Change::on(state, ROLLBACK, file).named(&taken.name).recursive(true),
+        // This is how a new directory gets the contents of a snapshot.
+        None if is_empty => Change::on(state, CLONE, to).to(Place::of(state, file)).recursive(true),
+        None => Change::on(state, ROLLBACK, file).to(Place::of(state, to)).recursive(true),
     }
 }
 
