@@ -19,6 +19,8 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// A closed connection's thread needs a moment to end: look for a free place every [`ROOM_LOOK`], [`ROOM_LOOKS`] times.
 const ROOM_LOOK: Duration = Duration::from_millis(1);
 const ROOM_LOOKS: u32 = 500;
+/// An answer may take this much longer for each of its bytes. The metrics of 20,000 volumes have 13 MB.
+const TIME_PER_BYTE: Duration = Duration::from_micros(1);
 
 /// Answers the requests.
 pub type Site = Box<dyn Fn(&Request) -> Answer + Send + Sync>;
@@ -27,7 +29,7 @@ pub type Site = Box<dyn Fn(&Request) -> Answer + Send + Sync>;
 pub struct Limits {
     /// Connections served at the same time.
     pub connections: usize,
-    /// Time limit for receiving the request, and again for sending the answer.
+    /// Time limit for receiving the request, and again for sending the answer. A long answer gets a second more for each MB.
     pub timeout: Duration,
 }
 
@@ -187,7 +189,10 @@ impl Shop {
             connection.is_protected.store(false, Ordering::SeqCst);
             answer
         };
-        let again = || until.set(Instant::now() + self.limits.timeout);
+        let again = |bytes: usize| {
+            let extra = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+            until.set(Instant::now() + self.limits.timeout + extra);
+        };
         let peer = stream.peer_addr()?.ip();
         let mut plain = Timed { stream, until: &until };
         match &self.tls {
@@ -211,14 +216,15 @@ impl Shop {
         stream: &mut (impl Read + Write),
         peer: IpAddr,
         answer: impl Fn(&Request) -> Answer,
-        again: impl Fn(),
+        again: impl Fn(usize),
     ) -> io::Result<()> {
         let (answer, head_only) = match self.read_request(stream, peer)? {
             Ok(request) => (answer(&request), request.method == "HEAD"),
             Err(refused) => (refused, false),
         };
-        again();
-        stream.write_all(&answer.encode(head_only, jiff::Timestamp::now()))?;
+        let bytes = answer.encode(head_only, jiff::Timestamp::now());
+        again(bytes.len());
+        stream.write_all(&bytes)?;
         stream.flush()
     }
 
@@ -310,6 +316,19 @@ mod tests {
         // The client gets the answer although the server did not read all that it sent.
         let long = [b"POST / HTTP/1.1\r\nHost: a\r\n\r\n".as_slice(), &[b'x'; 100_000]].concat();
         assert!(say(addr, &long).starts_with("HTTP/1.1 405 "));
+    }
+
+    #[test]
+    fn a_long_answer_may_take_longer() {
+        const BYTES: usize = 32 << 20;
+        let timeout = Duration::from_secs(1);
+        let server = Server::bind(([127, 0, 0, 1], 0).into(), Limits { timeout, ..LIMITS }).unwrap();
+        let mut stream = TcpStream::connect(server.addr().unwrap()).unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+        server.open(Box::new(|_| Answer::new(200, "text/plain", vec![b'x'; BYTES])));
+        stream.read_exact(&mut [0]).unwrap();
+        std::thread::sleep(2 * timeout);
+        assert!(io::copy(&mut stream, &mut io::sink()).unwrap() > BYTES as u64);
     }
 
     #[test]
