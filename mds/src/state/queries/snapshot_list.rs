@@ -79,6 +79,8 @@ impl Lister<'_> {
         let mut walk = NameWalk::new(state, taken.root, "");
         // A file with several names counts once.
         let mut removed = BTreeSet::new();
+        // A snapshot from another cluster was taken of temporary files, so only their names tell which ones exist here.
+        let is_received = state.snapshots().origin_of(taken.root) != Some(owner);
         for _ in 0..=MAX_NAMES_PER_SNAPSHOT {
             let Some(frozen) = walk.next() else {
                 let files = removed.iter().filter_map(|file| state.attr(*file).ok());
@@ -89,10 +91,9 @@ impl Lister<'_> {
             if state.snapshots().counterpart_of(frozen).is_some_and(|file| state.namespace().contains(file)) {
                 continue;
             }
-            // The files of a snapshot that was received from another cluster have no counterparts.
             let path = walk.path();
             self.work += 1 + path.matches('/').count();
-            if file_at(state, owner, &path).is_none() {
+            if !is_received || file_at(state, owner, &path).is_none() {
                 removed.insert(frozen);
             }
         }

@@ -188,6 +188,9 @@ fn the_list_of_a_tree_tells_the_data_of_removed_files_and_not_that_of_renamed_on
         [("@s", bytes), ("empty@s", 0), ("sub@s", bytes)].map(|(name, bytes)| (name.into(), Some(bytes)));
     assert_eq!(b.list_below("/d", |_| ()), (expected.to_vec(), 1));
     assert_eq!(b.list_below("/moved", |_| ()), (Vec::new(), 1));
+    // A guest that is installed anew gets another disk under the same name.
+    b.put_file("/d/sub/b", 10);
+    assert_eq!(b.list_below("/d", |_| ()), (expected.to_vec(), 1));
 }
 
 #[test]
