@@ -216,6 +216,8 @@ fn a_volume_takes_its_snapshots_along_and_those_of_other_files_stay() {
     // The usual guest has the schedule on its directory, where it also protects the next volume.
     shell(&c, "p clone /vm/b /guest/disk --parents && p set-attr /guest snapshot-schedule=1w:7").ok();
     wait_until("the schedule's snapshot", TIMEOUT, || !listed(&c, "/guest").is_empty());
+    let said = shell(&c, "p snapshot delete -n -R /guest --match 'auto-*'");
+    assert!(said.ok().contains("schedules replace 1 snapshot at once"), "{}", said.text);
     let deleted = c.json(&["volume", "delete", "/guest/disk", "--with-snapshots"]);
     assert!(named(&deleted["deleted_snapshots"])[0].starts_with("/guest@auto-"), "{deleted}");
     assert!(deleted["directory_snapshots"] == 0 && schedule("/guest").is_string(), "{deleted}");

@@ -66,6 +66,9 @@ pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delet
         ));
     }
     let found = selection.find(&mut context.link()?, path, name)?;
+    if !context.json {
+        warn_of_schedules(&found);
+    }
     let (done, failure) = match *dry_run || found.is_empty() {
         true => (found.iter().collect(), None),
         false => {
@@ -85,6 +88,20 @@ pub fn delete(context: &Context, Delete { existing, selection, dry_run }: &Delet
         println!("{} deleted.", plural_as(done.len(), "snapshot was", "snapshots were"));
     }
     failure.map_or(Ok(()), Err)
+}
+
+/// A schedule has one snapshot for each period, so it replaces that of the present one.
+fn warn_of_schedules(all: &[ListedSnapshot]) {
+    let now_s = shards::host::unix_ms() / 1000;
+    let is_present = |ListedSnapshot { info, .. }: &&ListedSnapshot| {
+        info.every_s != 0 && info.created_ms / 1000 / info.every_s == now_s / info.every_s
+    };
+    if let count @ 1.. = all.iter().filter(is_present).count() {
+        eprintln!(
+            "pstorage: schedules replace {} at once, unless you first set snapshot-schedule=none",
+            plural(count, "snapshot")
+        );
+    }
 }
 
 fn ask(all: &[ListedSnapshot], yes: bool) -> Outcome {

@@ -14,6 +14,8 @@ use shards::plural;
 const SNAPSHOTS_SHOWN: usize = 3;
 /// `get-event --audit` shows the older ones.
 const CHANGES_SHOWN: usize = 3;
+/// Each host of the cluster may read a shared image. `--json` has them all.
+const HOSTS_SHOWN: usize = 3;
 /// What is left of 80 columns beside the labels.
 const TEXT_WIDTH: usize = 68;
 
@@ -102,16 +104,24 @@ fn users(volume: &Volume) -> Vec<String> {
         let at = socket.as_ref().map_or(String::new(), |socket| format!(" at {socket}"));
         format!("on {host} by {frontend}{at} ({state}{})", if *read_only { ", read only" } else { "" })
     };
-    let mut lines: Vec<String> = volume.attachments.iter().map(attached).collect();
+    let mut lines: Vec<String> = volume.attachments.iter().take(HOSTS_SHOWN).map(attached).collect();
+    if let Some(last) = lines.last_mut() {
+        *last += &and_more(volume.attachments.len());
+    }
     let others = volume.hosts.iter().filter(|host| volume.attachments.iter().all(|its| its.host != **host));
     let others: Vec<&str> = others.map(String::as_str).collect();
+    let named = others[..others.len().min(HOSTS_SHOWN)].join(", ") + &and_more(others.len());
     match (lines.is_empty(), others.is_empty()) {
         (true, true) => lines.push("no".into()),
-        (true, false) => lines.push(format!("no, but open on {}", others.join(", "))),
-        (false, false) => lines.push(format!("also open on {}", others.join(", "))),
+        (true, false) => lines.push(format!("no, but open on {named}")),
+        (false, false) => lines.push(format!("also open on {named}")),
         (false, true) => {}
     }
     lines
+}
+
+fn and_more(hosts: usize) -> String {
+    if hosts > HOSTS_SHOWN { format!(" and {} more", hosts - HOSTS_SHOWN) } else { String::new() }
 }
 
 fn load(volume: &Volume) -> Vec<String> {
@@ -149,4 +159,28 @@ fn change(entry: &Entry, volume: &str) -> String {
     let address = entry.address.clone().filter(|_| entry.host.is_none());
     let short = Entry { path, address, node: None, program: None, ..entry.clone() };
     format!("{}  {}, by {}", iso_time(entry.time_ms), short.what(), short.who())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_that_all_hosts_read_still_fits_on_the_screen() {
+        let hosts: Vec<String> = (1..=50).map(|n| format!("host{n}")).collect();
+        let attachment = |host: &String| Attachment {
+            host: host.clone(),
+            frontend: "nbd".into(),
+            socket: None,
+            read_only: true,
+            state: "attached",
+        };
+        let attachments = hosts[..40].iter().map(attachment).collect();
+        let lines = users(&Volume { hosts, attachments, ..Volume::default() });
+        let last = [
+            "on host3 by nbd (attached, read only) and 37 more",
+            "also open on host41, host42, host43 and 7 more",
+        ];
+        assert_eq!(lines[2..], last);
+    }
 }
