@@ -10,6 +10,7 @@
 //!
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
+mod busy_files;
 mod cgroup;
 mod serving;
 mod start;

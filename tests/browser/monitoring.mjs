@@ -33,20 +33,27 @@ await eventually(async () => {
 });
 console.log((await prometheus('targets')).activeTargets.map((target) => `${target.labels.instance} ${target.scrapeUrl}`).sort().join('\n'));
 
+/** As Grafana does. Its own escaping of `$volume` fails for quotation marks. @type {(text: string, chosen: Record<string, string>) => string} */
+const interpolate = (text, chosen) => text.replace(/\$\{(\w+):raw}|\$(cluster|file|__rate_interval)/g, (_, raw, plain) => chosen[raw ?? plain]);
+
 // This cluster has no read cache and no mirror.
 const EMPTY = ['Read caches, hits', 'Lag of its mirror'];
-for (const file of ['pstorage.json', 'pstorage-volume.json']) {
+for (const [file, volume] of [['pstorage.json', ''], ['pstorage-volume.json', VOLUME], ['pstorage-volume.json', ON_MOUNT]]) {
   const { panels, templating } = JSON.parse(readFileSync(`${grafana}/${file}`, 'utf8'));
-  for (const { name, definition } of templating.list.filter((variable) => variable.type === 'query')) {
-    const [, series, label] = definition.replace('$cluster', 'pcs1').match(/^label_values\((.*), (\w+)\)$/);
-    await eventually(async () => assert((await prometheus(`label/${label}/values`, { 'match[]': series })).includes({ cluster: 'pcs1', volume: VOLUME }[name])));
+  /** @type {Record<string, string>} */
+  const chosen = { cluster: 'pcs1', volume, __rate_interval: '20s' };
+  for (const { name, definition, includeAll } of templating.list.filter((variable) => variable.type === 'query')) {
+    const [, series, label] = interpolate(definition, chosen).match(/^label_values\((.*), (\w+)\)$/);
+    await eventually(async () => {
+      const values = await prometheus(`label/${label}/values`, { 'match[]': series });
+      if (includeAll) chosen[name] = values[0];
+      assert(values.includes(chosen[name]), `${definition}: ${values}`);
+    });
   }
   for (const { title, type, targets } of panels) {
-    const volume = title.includes('mounts') || title === 'Size' ? ON_MOUNT : VOLUME;
     for (const { expr, instant } of targets) {
       assert(type !== 'stat' || instant, `${title} would also show the states that have ended`);
-      // Grafana's own escaping of `$volume` fails for quotation marks.
-      const query = expr.replaceAll('$cluster', 'pcs1').replaceAll(/\$\{volume:raw}/g, volume).replaceAll('$__rate_interval', '20s');
+      const query = interpolate(expr, chosen);
       await eventually(async () => {
         const values = (await prometheus('query', { query })).result.map(({ value }) => Number(value[1]));
         assert(EMPTY.includes(title) || values.some(Number.isFinite), `${title} is empty: ${query}`);

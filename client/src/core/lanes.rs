@@ -85,7 +85,10 @@ impl Lanes {
 
     /// Asks all other lanes for their counters. Each answer wakes `waiter`.
     pub fn ask_for_counts(&mut self, waiter: Option<RequestId>, now: Timestamp) {
-        self.counted_at = now;
+        // Otherwise frequent scrapes would put off the report of the loads, and the usage records, for ever.
+        if waiter.is_none() {
+            self.counted_at = now;
+        }
         self.others.iter_mut().for_each(|post| post(LaneMessage(ToLane::Count { waiter })));
     }
 

@@ -4,7 +4,7 @@ use super::meter::Loads;
 use super::request::{Op, Request};
 use super::table::Table;
 use crate::call::Stats;
-use ::metrics::Histogram;
+use ::metrics::{Figures, Histogram};
 use shards::numbers::ByNumber;
 use shards::{Io, Timestamp};
 use std::time::Duration;
@@ -32,6 +32,23 @@ impl VolumeCounts {
         self.write_times.add(&other.write_times);
         self.throttled += other.throttled;
         self.slowest = self.slowest.into_iter().chain(other.slowest).max_by_key(|request| request.took_us);
+    }
+
+    /// Adds these counts as the totals of the volume with these labels.
+    pub fn add_to_figures(&self, of: &[(&'static str, &str)], f: &mut Figures) {
+        f.counter("volume_reads", "Reads of the guest", of, self.requests.reads);
+        f.counter("volume_writes", "Writes and discards of the guest", of, self.requests.writes);
+        f.counter("volume_read_bytes", "Bytes that the guest read", of, self.requests.read_bytes);
+        f.counter("volume_written_bytes", "Bytes that the guest wrote", of, self.requests.write_bytes);
+        f.counter("volume_errors", "Requests that failed", of, self.errors);
+        f.times("volume_read_seconds", "Reads of the guest", of, &self.read_times);
+        f.times("volume_write_seconds", "Writes and discards, until they are durable", of, &self.write_times);
+        f.total_seconds(
+            "volume_throttled_seconds",
+            "Time in which requests waited for limits",
+            of,
+            self.throttled,
+        );
     }
 
     #[inline(always)]

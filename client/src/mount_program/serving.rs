@@ -1,5 +1,6 @@
 //! A serving process, which the mount's supervisor starts: the first one mounts, and each later one takes over.
 
+use super::busy_files::{self, BusyFiles};
 use super::{Args, Mounted, explain, parse_options};
 use crate::call::Takeover;
 use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint, StandIn};
@@ -32,6 +33,7 @@ pub(super) struct Client {
     pub cluster: Cluster,
     pub ledger: Arc<Ledger>,
     pub exporter: metrics::Exporter,
+    busy_files: Arc<Mutex<BusyFiles>>,
     lost_files: Receiver<FileId>,
 }
 
@@ -197,12 +199,23 @@ pub(super) fn connect(
     let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
     let exporter = metrics::Exporter::start();
     let of_core = exporter.clone();
+    let busy_files = Arc::new(Mutex::new(BusyFiles::default()));
+    let counted = busy_files.clone();
+    let count = move |interval, counts: Vec<_>| {
+        counted.lock().expect("no panic under this lock").add(interval, &counts)
+    };
     let cluster = Cluster::connect_with(config.clone(), move |core| {
-        let core = core.with_exporter(of_core);
+        let core = core.with_exporter(of_core).on_volume_counts(Box::new(count));
         let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
         core.with_handover(hands_over).with_keys(keyring).with_mds_list(&etc).with_ledger(kept)
     });
-    Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, exporter, lost_files })
+    Ok(Client {
+        cluster: cluster.map_err(|e| explain(config, &e))?,
+        ledger,
+        exporter,
+        busy_files,
+        lost_files,
+    })
 }
 
 /// Gives the supervisor what a successor needs. `cache`: the locked file of the read cache.
@@ -241,7 +254,13 @@ pub(super) fn export_metrics(client: &Client, name: &str, dir: &Path) {
     let ask = move |done: SyncSender<_>| {
         cluster.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
     };
-    let source = move |timeout| Some(crate::figures(&metrics::asking(timeout, &ask)?.ok()?));
+    let files = client.busy_files.clone();
+    let source = move |timeout| {
+        let mut figures = crate::figures(&metrics::asking(timeout, &ask)?.ok()?);
+        let totals = files.lock().expect("no panic under this lock").totals();
+        busy_files::add_to_figures(&totals, &mut figures);
+        Some(figures)
+    };
     client.exporter.set_source(labels, Box::new(source));
 }
 

@@ -254,24 +254,7 @@ fn figures(table: &Table, host: &Host, histories: &Histories, timeout: Duration)
             volumes.iter().map(|v| v.size()).max().unwrap_or(0),
         );
         let total = histories.get(&file).map(|history| history.total).unwrap_or_default();
-        f.counter("volume_reads", "Reads of the guest", of, total.requests.reads);
-        f.counter("volume_writes", "Writes and discards of the guest", of, total.requests.writes);
-        f.counter("volume_read_bytes", "Bytes that the guest read", of, total.requests.read_bytes);
-        f.counter("volume_written_bytes", "Bytes that the guest wrote", of, total.requests.write_bytes);
-        f.counter("volume_errors", "Requests that failed", of, total.errors);
-        f.times("volume_read_seconds", "Reads of the guest", of, &total.read_times);
-        f.times(
-            "volume_write_seconds",
-            "Writes and discards, until they are durable",
-            of,
-            &total.write_times,
-        );
-        f.total_seconds(
-            "volume_throttled_seconds",
-            "Time in which requests waited for limits",
-            of,
-            total.throttled,
-        );
+        total.add_to_figures(of, &mut f);
     }
     Some(f)
 }

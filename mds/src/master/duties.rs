@@ -69,7 +69,8 @@ impl Master {
     fn slow_tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.now();
         self.inventory.advance(cx.state.chunks().newest(), now);
-        self.leases.expire(&mut self.sessions, cx);
+        let expired = self.leases.expire(&mut self.sessions, cx);
+        self.targets.sessions_expire(&expired, &self.sessions, cx);
         for conn in self.registry.silent(now) {
             self.drop_shard(conn, "no heartbeat for too long", cx);
         }

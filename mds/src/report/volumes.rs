@@ -252,7 +252,9 @@ impl Tally {
             let snapshots = u64::from(volume.snapshots) + u64::from(volume.directory_snapshots);
             f.gauge("cluster_volume_snapshots", "Snapshots that hold a volume", &labels, snapshots);
             let (health, hosts) = (volume.health(), volume.hosts.join(","));
-            let info = [labels[0], ("health", health), ("host", hosts.as_str())];
+            // Clients know a volume by this number, whatever its path is by now.
+            let file = volume.file.0.to_string();
+            let info = [labels[0], ("health", health), ("host", hosts.as_str()), ("file", file.as_str())];
             f.gauge("cluster_volume_status", "1, with a volume's health and host as labels", &info, 1);
             if let Some(mirror) = volume.mirror {
                 f.gauge("cluster_volume_mirror_lag_seconds", "Age of a volume's copy", &labels, mirror.lag_s);

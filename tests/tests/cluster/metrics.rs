@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -302,6 +303,50 @@ fn one_setting_has_all_programs_serve_metrics_and_any_metadata_server_lists_them
     all_up(8800, 7);
     c.admin(&["set-config", "net.metrics.port=off"]);
     wait_until("all ports to be closed", TIMEOUT, || is_closed(8800));
+}
+
+#[test]
+fn a_mount_measures_a_guests_disk_by_its_number_and_is_missed_when_it_dies() {
+    let mds = SocketAddr::from(([127, 0, 0, 1], 8400));
+    let c = crate::transfer::small("metrics-mount");
+    c.admin(&["set-config", "net.metrics.port=8400"]);
+    c.admin(&["volume", "create", "/old/disk", "1M", "--parents"]);
+    let mount = || discover(mds).and_then(|mut all| all.remove("mnt"));
+    wait_until("the mount's metrics", TIMEOUT, || mount().is_some_and(|target| is_up(&target)));
+    let target = mount().unwrap();
+
+    let disk =
+        fs::File::options().write(true).custom_flags(nix::libc::O_DIRECT).open(c.mnt("old/disk")).unwrap();
+    fs::rename(c.mnt("old"), c.mnt("new")).unwrap();
+    write_synced(&c.mnt("used-once"), b"x");
+    read(&c.mnt("used-once"));
+    let file = format!("file=\"{}\"", c.json(&["volume", "info", "/new/disk"])["id"]);
+    let counts = || {
+        let mut all = scrape(target.0);
+        all.retain(|key, _| key.starts_with("pstorage_volume_write_seconds_count"));
+        all
+    };
+    wait_until("the disk's latency", TIMEOUT, || {
+        disk.write_all_at(&[1; 4096], 0).unwrap();
+        !counts().is_empty()
+    });
+    assert!(counts().len() == 1 && sum(&counts(), "pstorage_volume_write_seconds_count", &file) > 0.0);
+    wait_until("the new path", TIMEOUT, || {
+        scrape(mds).keys().any(|key| key.contains("path=\"/new/disk\"") && key.contains(&file))
+    });
+    drop(disk);
+
+    let is_mount = |client: &Value| client["mount_point"].as_str().is_some_and(|dir| dir.ends_with("mnt"));
+    let has_session = || c.json(&["stat"])["clients"].as_array().unwrap().iter().any(is_mount);
+    assert!(has_session());
+    c.kill("mount");
+    wait_until("the session to expire", 4 * TIMEOUT, || !has_session());
+    assert_eq!(mount(), Some(target));
+    c.up();
+    wait_until("its successor alone", TIMEOUT, || {
+        get(mds, "/targets").unwrap().matches("/mnt\"").count() == 1
+            && mount().is_some_and(|target| is_up(&target))
+    });
 }
 
 /// Sends nonsense and endless requests, and connects silent clients. Others must get answers meanwhile.

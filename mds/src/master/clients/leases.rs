@@ -18,14 +18,14 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Ends the sessions and the revoked leases whose time is over.
-    pub fn expire(&mut self, sessions: &mut Sessions, cx: &mut Context<'_>) {
+    /// Ends the sessions and the revoked leases whose time is over. Returns the sessions whose end it has proposed.
+    pub fn expire(&mut self, sessions: &mut Sessions, cx: &mut Context<'_>) -> Vec<ClientId> {
         let timeout = Duration::from_millis(cx.state.cluster().config_number(config::LEASE_TIMEOUT_MS));
-        let expired = sessions.take_expired(cx.now(), timeout);
+        let mut expired = sessions.take_expired(cx.now(), timeout);
         if !expired.is_empty() {
             let op = Internal::ExpireClients { clients: expired.clone() };
             if cx.propose(&Command::internal(cx.wall_ms(), op), Waiter::Nobody).is_err() {
-                sessions.not_ended(&expired);
+                sessions.not_ended(&std::mem::take(&mut expired));
             }
         }
         let believed_timeout = sessions.believed_timeout(timeout);
@@ -33,6 +33,7 @@ impl Leases {
             cx.propose_own(Internal::BelievedTimeout { timeout_ms: believed_timeout.as_millis() as u64 });
         }
         self.end_revoked(believed_timeout, cx);
+        expired
     }
 
     /// Ends revoked leases that no client believes in any more: a client unaware of the revocation has had no answer to

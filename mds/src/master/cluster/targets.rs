@@ -10,8 +10,9 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::State;
 use ::metrics::{MDS_PORTS, PORTS, Program, Target};
-use shards::ConnId;
 use shards::sorted::SortedMap;
+use shards::{ConnId, Timestamp};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::CsCommand;
@@ -20,6 +21,8 @@ use wire::{ClientId, CsId, MdsId, ShardIndex};
 
 /// By then, the programs that run have reported to a new master.
 pub const ALL_REPORTED_AFTER: Duration = Duration::from_secs(5);
+/// A client whose session has expired is listed for so long, so that Prometheus misses it.
+const LOST_LISTED_FOR: Duration = Duration::from_secs(3600);
 /// The shard that speaks for its server.
 const FIRST: ShardIndex = ShardIndex(0);
 
@@ -29,6 +32,8 @@ pub struct Targets {
     port: Option<u16>,
     /// A server that is down stays here, so that Prometheus misses it.
     servers: SortedMap<CsId, SocketAddr>,
+    /// The clients whose sessions have expired, and when. One leaves this list when a successor takes its `instance`.
+    lost: Vec<(Target, Timestamp)>,
 }
 
 impl Targets {
@@ -36,7 +41,41 @@ impl Targets {
         let port = cx.state.cluster().metrics_port();
         if std::mem::replace(&mut self.port, port) != port {
             self.servers = SortedMap::default();
+            self.lost.clear();
             members(cx.state).for_each(|(cs, _)| self.tell_server(cs, FIRST, registry, cx));
+        }
+        let too_old = self.lost.partition_point(|(_, at)| cx.now().since(*at) > LOST_LISTED_FOR);
+        self.lost.drain(..too_old);
+    }
+
+    /// The end of these sessions was proposed, and is not applied yet.
+    pub fn sessions_expire(&mut self, expired: &[ClientId], sessions: &Sessions, cx: &Context<'_>) {
+        if expired.iter().any(|client| sessions.metrics_address(*client).is_some()) {
+            let ending = clients(sessions, cx.state).filter(|(client, _)| expired.contains(client));
+            self.lost.extend(ending.map(|(_, target)| (target, cx.now())));
+            self.forget_replaced(sessions, cx.state);
+        }
+    }
+
+    pub fn client_reports(
+        &mut self,
+        client: ClientId,
+        conn: ConnId,
+        port: u16,
+        sessions: &mut Sessions,
+        cx: &Context<'_>,
+    ) {
+        if let Some(ip) = ip_of_client(conn, cx).filter(|_| is_in_range(port, cx.state)) {
+            sessions.set_metrics_address(client, SocketAddr::new(ip, port));
+            self.forget_replaced(sessions, cx.state);
+        }
+    }
+
+    fn forget_replaced(&mut self, sessions: &Sessions, state: &State) {
+        if !self.lost.is_empty() {
+            let live = clients(sessions, state).filter(|(client, _)| !sessions.is_ending(*client));
+            let live: BTreeSet<String> = live.map(|(_, target)| target.instance).collect();
+            self.lost.retain(|(target, _)| !live.contains(&target.instance));
         }
     }
 
@@ -59,11 +98,6 @@ impl Targets {
 
     pub fn list(&self, sessions: &Sessions, state: &State) -> Vec<Target> {
         let cluster = state.cluster();
-        let target = |program, addr, host: &str, name: &str| Target {
-            program,
-            addr,
-            instance: format!("{host}/{}", name.trim_start_matches('/')),
-        };
         let of_mds = cluster.mds_list().filter_map(|(mds, _)| {
             let addr = address_of_mds(mds, state)?;
             let program = Program::Mds(mds.0);
@@ -73,12 +107,21 @@ impl Targets {
             let program = Program::Cs(cs.0);
             Some(target(program, *self.servers.get(&cs)?, &record.host, &program.to_string()))
         });
-        let of_clients = state.leases().clients().into_iter().filter_map(|info| {
-            let addr = sessions.metrics_address(info.client)?;
-            Some(target(Program::Client(info.client.0), addr, &info.host, &info.mount_point))
-        });
-        of_mds.chain(of_cs).chain(of_clients).collect()
+        let live = clients(sessions, state).filter(|(client, _)| !sessions.is_ending(*client));
+        let lost = self.lost.iter().map(|(target, _)| target.clone());
+        of_mds.chain(of_cs).chain(live.map(|(_, target)| target)).chain(lost).collect()
     }
+}
+
+fn target(program: Program, addr: SocketAddr, host: &str, name: &str) -> Target {
+    Target { program, addr, instance: format!("{host}/{}", name.trim_start_matches('/')) }
+}
+
+fn clients(sessions: &Sessions, state: &State) -> impl Iterator<Item = (ClientId, Target)> {
+    state.leases().clients().into_iter().filter_map(|info| {
+        let addr = sessions.metrics_address(info.client)?;
+        Some((info.client, target(Program::Client(info.client.0), addr, &info.host, &info.mount_point)))
+    })
 }
 
 /// `None` while the metrics are off. Metadata servers with one IP address take their ports in the order of their numbers.
@@ -100,12 +143,6 @@ pub fn tell_client(client: ClientId, conn: ConnId, sessions: &mut Sessions, cx: 
         if cx.net.understands(conn, &note) {
             sessions.tell(client, &note, cx);
         }
-    }
-}
-
-pub fn client_reports(client: ClientId, conn: ConnId, port: u16, sessions: &mut Sessions, cx: &Context<'_>) {
-    if let Some(ip) = ip_of_client(conn, cx).filter(|_| is_in_range(port, cx.state)) {
-        sessions.set_metrics_address(client, SocketAddr::new(ip, port));
     }
 }
 

@@ -15,7 +15,6 @@ pub use grants::StopGrants;
 
 use crate::master::Master;
 use crate::master::chunks::maintenance::find_host;
-use crate::master::cluster::targets;
 use crate::master::waiting::Deadline;
 use crate::server::{Asker, Context};
 use crate::state::{Command, Maintenance, Op, Refusal, State, queries, set_export};
@@ -79,7 +78,7 @@ impl Master {
                 return cx.propose_for_admin(asker, crate::state::Internal::Sites(Box::new(op)));
             }
             &HostRequest::MetricsPort { client, port } => {
-                targets::client_reports(client, asker.conn, port, &mut self.sessions, cx);
+                self.targets.client_reports(client, asker.conn, port, &mut self.sessions, cx);
                 return cx.reply(asker, &MdsReply::Done);
             }
             HostRequest::ReplicaWrites => {

@@ -189,7 +189,7 @@ function silence(s) {
   return s.age_ms == null
     ? finding('bad', 'No metadata server has answered yet', '', '', trouble)
     : finding('bad', 'No metadata server answers', `the data below is ${duration(s.age_ms)} old`,
-      'start the metadata servers: without a quorum files can\'t be opened, and nothing is repaired', trouble);
+      'start the metadata servers: without a quorum files can\'t be opened, and nothing is rebuilt', trouble);
 }
 
 /** One banner in place of the findings that an outage explains. They fold out below it. */
@@ -287,7 +287,7 @@ function repair(s) {
   const r = s.repair;
   const todo = r.waiting + r.copying;
   const policy = s.default_policy;
-  return card('Repair',
+  return card('Rebuild',
     todo ? el('p', { class: 'big' }, count(todo), el('small', {}, ` ${noun(todo, 'chunk')} to backfill`))
       : el('p', { class: 'big' }, r.without_place ? count(r.without_place) : 'Nothing', el('small', {}, r.without_place ? ` ${noun(r.without_place, 'chunk')} without a target server` : ' to backfill')),
     todo ? bar(['good', percent(r.done, r.done + todo)]) : bar(),

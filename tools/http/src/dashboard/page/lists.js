@@ -178,7 +178,7 @@ export function lists(kit) {
       figure(count(totals.volumes), `volumes, ${count(totals.in_use)} in use`),
       totals.unhealthy > 0 && figure(count(totals.unhealthy), 'not healthy', 'warn'),
       figure(bytes(totals.provisioned_bytes), 'provisioned'),
-      figure(bytes(totals.used_bytes), 'used'),
+      figure(bytes(totals.used_bytes), totals.shared_bytes > 0 ? 'used, counting shared data for each volume' : 'used'),
       totals.snapshots_bytes > 0 && figure(bytes(totals.snapshots_bytes), 'more in snapshots'),
       totals.overcommit != null && figure(totals.overcommit.toFixed(2), `overcommit of ${bytes(totals.capacity_bytes)}`),
     ];
