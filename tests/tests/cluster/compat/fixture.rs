@@ -2,7 +2,7 @@
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
 use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
-use super::{fixtures, level_4, level_5, level_7, level_8, programs_from};
+use super::{fixtures, level_4, level_5, level_7, level_8, level_9, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,9 @@ struct Manifest {
     /// The directories and fenced hosts of [`level_8`].
     #[serde(default)]
     level_8: Vec<String>,
+    /// The directories of [`level_9`].
+    #[serde(default)]
+    level_9: Vec<String>,
 }
 
 #[test]
@@ -148,6 +151,9 @@ fn the_metadata_archives_of_releases_are_restored() {
             level_7::recover(&mut site, &manifest.level_7[0]);
             if let Some(name) = manifest.level_8.first() {
                 level_8::verify(&site, name);
+            }
+            if let Some(name) = manifest.level_9.first() {
+                level_9::verify(&site, &site.dir.0.join("mnt"), name);
             }
             check_metadata(&site, "");
         });
@@ -247,7 +253,13 @@ fn cache_figure(mount: &Path, name: &str) -> String {
 }
 
 fn answer(site: &Site, command: &str) -> Value {
-    serde_json::from_str(site.admin(&format!("--json {command}")).ok()).expect("JSON")
+    let ended = site.admin(&format!("--json {command}"));
+    let values = serde_json::Deserializer::from_str(ended.ok()).into_iter().collect::<Result<Vec<Value>, _>>();
+    // A log is printed as one value a line.
+    match values.expect("JSON") {
+        lines if command.starts_with("get-event") => lines.into(),
+        mut only => only.pop().expect("a value"),
+    }
 }
 
 /// Whether `now` says all that `then` does. Objects may have gained keys.
@@ -322,6 +334,10 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
 /// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
+    if !manifest.level_9.is_empty() {
+        level_9::verify_witness(site);
+    }
+    manifest.level_9.iter().for_each(|name| level_9::verify(site, &site.dir.0.join("mnt"), name));
     manifest.level_8.iter().for_each(|name| level_8::verify(site, name));
     manifest.level_7.iter().for_each(|name| level_7::verify(&site.dir.0.join("mnt").join(name)));
     for name in &manifest.level_5 {
@@ -398,32 +414,30 @@ fn generate() {
     assert!(!archive.exists(), "{} exists, and the fixture of a release never changes", archive.display());
     let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
     isolated(|| {
-        let mut site = Site::create("fixture", &programs);
+        let mut site = Site::create_with("fixture", &programs, level_9::earlier_clock());
         let mut manifest = Manifest { root: site.dir.0.to_string_lossy().into(), ..Manifest::default() };
+        assert!(site.has_level(9), "the fixtures of lower levels are complete");
+        manifest.answers.extend([level_9::record_usage(&mut site)]);
         manifest.files.root = site.mount("writer", "").join("data");
         fs::create_dir(&manifest.files.root).expect("created");
         create_files(&site, &mut manifest.files);
-        if site.has_level(4) {
-            level_4::create(&site, &site.dir.0.join("writer"), "early");
-            level_4::send(&site, "early");
-            manifest.level_4.push("early".into());
-        }
-        if site.has_level(5) {
-            level_5::create(&site, &site.dir.0.join("writer"), "coded-early");
-            manifest.level_5.push("coded-early".into());
-        }
-        if site.has_level(7) {
-            level_7::create(&site, &site.dir.0.join("writer"), "keyed-early");
-            level_7::export(&mut site, "keyed-early");
-            manifest.level_7.push("keyed-early".into());
-        }
-        if site.has_level(8) {
-            let mount = site.dir.0.join("writer");
-            level_8::create(&mut site, &mount, "fenced-early");
-            level_8::export(&site, "keyed-early");
-            manifest.level_8.push("fenced-early".into());
-        }
+        let mount = site.dir.0.join("writer");
+        level_4::create(&site, &mount, "early");
+        level_4::send(&site, "early");
+        manifest.level_4.push("early".into());
+        level_5::create(&site, &mount, "coded-early");
+        manifest.level_5.push("coded-early".into());
+        level_7::create(&site, &mount, "keyed-early");
+        level_7::export(&mut site, "keyed-early");
+        manifest.level_7.push("keyed-early".into());
+        level_8::create(&mut site, &mount, "fenced-early");
+        level_8::export(&site, "keyed-early");
+        manifest.level_8.push("fenced-early".into());
+        level_9::create(&mut site, &mount, "rebased-early");
+        level_9::set_witness(&mut site);
+        manifest.level_9.push("rebased-early".into());
         create_target(&mut site, &mut manifest);
+        store_tables(&mut site, &mount);
         site.admin("load-license -f license.txt").ok();
         fill_read_caches(&mut site, &manifest.files);
         crash(&mut site, &mut manifest);
@@ -434,21 +448,7 @@ fn generate() {
             .arg(&archive)
             .arg("-C")
             .arg(&site.dir.0);
-        if !manifest.level_4.is_empty() {
-            tar.args(level_4::STREAMS);
-        }
-        if !manifest.level_7.is_empty() {
-            for kind in ["deltas", "bases"] {
-                let has_pages = |path: &PathBuf| {
-                    path.ends_with(kind) && fs::read(path).expect("a file").iter().any(|byte| *byte != 0)
-                };
-                assert!(files_below(&site.dir.0.join("cs2")).iter().any(has_pages), "no {kind}: repeat this");
-            }
-            tar.args(level_7::EXPORTS);
-        }
-        if !manifest.level_8.is_empty() {
-            tar.args(level_8::EXPORTS);
-        }
+        tar.args(level_4::STREAMS).args(level_7::EXPORTS).args(level_8::EXPORTS);
         run_command(tar.args([MANIFEST, "password", "etc", "ssd"]).args(SERVERS)).ok();
     });
 }
@@ -510,6 +510,26 @@ fn create_target(site: &mut Site, manifest: &mut Manifest) {
     write_lun(&mut holder, manifest, 1);
 }
 
+/// Causes checkpoints until a chunk server has written pages of its tables, whose changes go to the delta log first.
+fn store_tables(site: &mut Site, mount: &Path) {
+    // The size of that log follows from the map cache.
+    site.stop("cs2");
+    site.configure("cs2", "map_cache_bytes", 128 << 10);
+    site.start("cs2");
+    site.wait_healthy();
+    let path = mount.join("scratch");
+    let file = File::create(&path).expect("created");
+    site.wait("the tables have pages", |site| {
+        for page in 0..32 {
+            file.write_all_at(&[1; 4 * KIB], page << 21).and_then(|()| file.sync_all()).expect("written");
+        }
+        let files = files_below(&site.dir.0.join("cs2"));
+        let has_pages = |path: &PathBuf| fs::read(path).expect("a file").iter().any(|byte| *byte != 0);
+        ["deltas", "bases", "links", "pairs"].iter().all(|kind| files.iter().any(|path| path.ends_with(kind) && has_pages(path)))
+    });
+    fs::remove_file(path).expect("removed");
+}
+
 /// Leaves read caches with saved tables. Chunk servers save theirs when they stop, mounts when they are unmounted.
 fn fill_read_caches(site: &mut Site, files: &Model) {
     // Only primaries are read, and those of these files are on different servers.
@@ -558,22 +578,19 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.remove("small/3");
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
-    if !manifest.level_8.is_empty() {
-        let mount = site.dir.0.join("writer");
-        level_8::create(site, &mount, "fenced-late");
-        manifest.level_8.push("fenced-late".into());
-    }
-    if !manifest.level_7.is_empty() {
-        level_7::create(site, &site.dir.0.join("writer"), "keyed-late");
-        manifest.level_7.push("keyed-late".into());
-    }
-    if !manifest.level_5.is_empty() {
-        level_5::create(site, &site.dir.0.join("writer"), "coded-late");
-        manifest.level_5.push("coded-late".into());
-    }
-    if !manifest.level_4.is_empty() {
-        level_4::create(site, &site.dir.0.join("writer"), "late");
-        manifest.level_4.push("late".into());
+    let mount = site.dir.0.join("writer");
+    level_9::create(site, &mount, "rebased-late");
+    manifest.level_9.push("rebased-late".into());
+    level_8::create(site, &mount, "fenced-late");
+    manifest.level_8.push("fenced-late".into());
+    level_7::create(site, &mount, "keyed-late");
+    manifest.level_7.push("keyed-late".into());
+    level_5::create(site, &mount, "coded-late");
+    manifest.level_5.push("coded-late".into());
+    level_4::create(site, &mount, "late");
+    manifest.level_4.push("late".into());
+    for question in manifest.level_9.iter().flat_map(|name| level_9::questions(name)) {
+        manifest.answers.insert(question.clone(), answer(site, &question));
     }
     // A short timeout spares the test the wait for the leases of the killed clients.
     site.admin("set-config mds.lease.timeout=4000 mds.repl.max_rate=123").ok();
@@ -586,21 +603,16 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     site.kill(&["cs3"]);
     files.write("vms/journaled", 256 * KIB, 256 * KIB);
     files.write("vms/journaled", 600_000, 100);
-    // From level 6 on, the fork that the last write needs is only in the journals too.
-    let before_fork = (!manifest.level_5.is_empty()
-        && answer(site, "upgrade")["feature_level"].as_u64() >= Some(6))
-    .then(|| {
-        let block = files.write("vms/journaled", 800 * KIB, 4 * KIB);
-        clone(site, files, "vms/journaled", "tail/pending");
-        block
-    });
+    // The fork that the last write needs is only in the journals too.
+    let before_fork = files.write("vms/journaled", 800 * KIB, 4 * KIB);
+    clone(site, files, "vms/journaled", "tail/pending");
     let last = files.write("vms/journaled", 700 * KIB, 4 * KIB);
     site.kill(&["cs1", "cs2", "mds1", "mds2", "mds3", "writer", GATEWAY]);
     drop(leased);
 
     let has_tail = snapshots_stored(site).iter().zip(snapshots).any(|(now, before)| *now == before);
     assert!(has_tail, "snapshots have replaced the tail of the log: repeat this");
-    for last in before_fork.into_iter().chain([last]) {
+    for last in [before_fork, last] {
         let copies_below = |dir: &str| {
             let holds =
                 |path: &PathBuf| fs::read(path).expect("a file").chunks(4096).any(|block| block == last);

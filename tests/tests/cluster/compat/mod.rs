@@ -5,9 +5,11 @@ mod level_4;
 mod level_5;
 mod level_7;
 mod level_8;
+mod level_9;
 mod library;
 mod library_0_6;
 mod library_0_8;
+mod library_0_9;
 mod model;
 #[macro_use]
 mod paths_0_6;

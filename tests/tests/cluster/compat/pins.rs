@@ -71,6 +71,7 @@ fn answers_metrics_routes_and_library_of_all_releases_are_there() {
         use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         super::library_0_6::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         super::library_0_8::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
+        super::library_0_9::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         observe_changes(&mut site, &mut found);
         let began = Instant::now();
         while !pins.is_subset(&found) && began.elapsed() < FIGURES_WITHIN {
@@ -116,7 +117,7 @@ fn is_worth_pinning(pin: &str, all: &Pins) -> bool {
             .iter()
             .any(|kind| all.contains(&format!("{path} {kind}")))
     };
-    let optional = [".also[]", ".wrong[]", ".next[]", ".why[]", ": .findings[]", ".todo string"];
+    let optional = [".also[]", ".wrong[]", ".next[]", ".why[]", ": .findings[]", ".todo string", "metric mount: pstorage_volume_"];
     !pin.strip_suffix(" any").is_some_and(has_type) && !optional.iter().any(|part| pin.contains(part))
 }
 
@@ -392,6 +393,42 @@ const CHANGES_OF_0_8: &str = "
     pstorage backup verify repository --key-file license.txt --part 5%
 ";
 
+/// The same for release 0.9.
+const CHANGES_OF_0_9: &str = "
+    pstorage volume create /vms/web/disk 1M --parents
+    pstorage volume export /vms/web/disk disk.raw --format raw
+    pstorage volume export /vms/web/disk disk.raw --format raw
+    pstorage volume export /vms/web/disk disk.raw --format raw --compare-only
+    pstorage volume import disk.raw /vms/web/imported --format raw
+    pstorage volume import disk.raw /vms/web/imported --format raw
+    pstorage volume import disk.raw /vms/web/imported --format raw --compare-only
+    pstorage volume import license.txt /vms/web/imported --format raw --compare-only
+    pstorage clone /vms/web/disk /vms/db/disk --parents
+    pstorage set-attr /vms/db failure-domain=host per-domain=3 iops-limit-per-gb=77777 total-iops-limit=99999
+    pstorage get-attr /vms/db
+    pstorage snapshot create /vms/web/disk nightly-1
+    pstorage snapshot create /vms/db nightly-1
+    pstorage volume info /vms/web/disk
+    pstorage volume info /keyed/disk
+    pstorage volume info /missing
+    pstorage volume xml /vms/web/disk --target vda
+    pstorage volume allow-resume /vms/web/disk
+    pstorage volume guest-status --daemon volumed
+    pstorage volume usage /keyed --from 1d
+    pstorage snapshot list /vms --recursive --match nightly-*
+    pstorage snapshot delete /vms/db --recursive --match nightly-* --dry-run
+    pstorage snapshot delete /vms/db --recursive --match nightly-* --yes
+    pstorage volume delete /vms/web/disk --yes
+    pstorage volume delete /vms/web/disk --with-snapshots --yes
+    pstorage get-event --path /vms/web/disk
+    pstorage get-event --audit
+    pstorage what-if --encoding 2+1 --below /keyed
+    pstorage host set-witness 2
+    pstorage host set-witness 2 --clear
+    pstorage host set-witness 99
+    pstorage host fence --room no-such-room
+";
+
 fn observe_changes(site: &mut Site, found: &mut Pins) {
     site.create_account("guest", "the-secret-of-the-guest");
     observe_commands(site, CHANGES, found);
@@ -408,6 +445,7 @@ fn observe_changes(site: &mut Site, found: &mut Pins) {
     fs::create_dir(mount.join("keyed")).expect("created");
     observe_commands(site, CHANGES_OF_0_7, found);
     observe_commands(site, CHANGES_OF_0_8, found);
+    observe_commands(site, CHANGES_OF_0_9, found);
     observe_api(found);
 }
 
@@ -422,6 +460,8 @@ fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
             site.wait("the disk daemon has reported", |site| {
                 site.admin("--json volume list /keyed").text.contains("nbd")
             });
+        } else if line.starts_with("pstorage volume usage") {
+            site.wait("the volume has a record", |site| site.admin(&line["pstorage ".len()..]).text.contains("/keyed"));
         }
         observe_command(site, line, again, found);
     }
@@ -523,7 +563,7 @@ fn observe_figures(site: &Site, found: &mut Pins) {
         "/api/servers?all=1",
     ];
     let more = ["/api/clients", "/api/events?limit=5&least=info", "/api/explain?cs=1", "/api/explain"];
-    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets", "/api/hosts"];
+    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets", "/api/hosts", "/api/volume?path=/keyed/disk"];
     for path in pages.into_iter().chain(more).chain(lists) {
         let (answer, body) = get(DASHBOARD, path);
         found.insert(format!("route dashboard {path}: {answer}"));

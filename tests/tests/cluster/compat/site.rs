@@ -37,6 +37,8 @@ pub fn isolated(work: impl FnOnce() + Send) {
 pub struct Site {
     /// The programs that administer the cluster, and that [`Site::start`] starts.
     pub programs: PathBuf,
+    /// Added to the environment of each program.
+    pub variables: Vec<(&'static str, String)>,
     running: BTreeMap<String, Running>,
     pub dir: Dir,
 }
@@ -44,13 +46,18 @@ pub struct Site {
 impl Site {
     /// An empty directory. Call this within [`isolated`].
     pub fn new(name: &str, programs: &Path) -> Site {
-        Site { programs: programs.into(), running: BTreeMap::new(), dir: Dir::new(name) }
+        Site { programs: programs.into(), variables: Vec::new(), running: BTreeMap::new(), dir: Dir::new(name) }
     }
 
     /// Creates and starts [`SERVERS`], with a password and replicas 3:2. `cs1` has two shards; `cs1` and `cs2` have their
     /// journals and read caches in `ssd`.
     pub fn create(name: &str, programs: &Path) -> Site {
+        Site::create_with(name, programs, Vec::new())
+    }
+
+    pub fn create_with(name: &str, programs: &Path, variables: Vec<(&'static str, String)>) -> Site {
         let mut site = Site::new(name, programs);
+        site.variables = variables;
         let (password, ssd) = (site.path("password"), site.path("ssd"));
         fs::write(&password, "the password of the cluster\n").expect("written");
         fs::create_dir(&ssd).expect("a directory");
@@ -81,10 +88,15 @@ impl Site {
     }
 
     pub fn shrink_journal(&self, mds: &str) {
-        let path = self.dir.0.join(mds).join("control.json");
+        self.configure(mds, "journal_bytes", MDS_JOURNAL_BYTES);
+    }
+
+    /// Changes a setting of a stopped server.
+    pub fn configure(&self, server: &str, key: &str, value: u64) {
+        let path = self.dir.0.join(server).join("control.json");
         let mut control: Value =
             serde_json::from_slice(&fs::read(&path).expect("it is there")).expect("JSON");
-        control["journal_bytes"] = MDS_JOURNAL_BYTES.into();
+        control[key] = value.into();
         fs::write(&path, format!("{control:#}\n")).expect("written");
     }
 
@@ -98,6 +110,7 @@ impl Site {
         let mut command = Command::new(self.programs.join(program));
         command.args(line.replace(root, "\0").split_whitespace().map(|word| word.replace('\0', root)));
         command.current_dir(root).env_remove("PSTORAGE_NAME").env_remove("PSTORAGE_ETC");
+        command.envs(self.variables.iter().cloned());
         command
     }
 
