@@ -254,7 +254,8 @@ fn cache_figure(mount: &Path, name: &str) -> String {
 
 fn answer(site: &Site, command: &str) -> Value {
     let ended = site.admin(&format!("--json {command}"));
-    let values = serde_json::Deserializer::from_str(ended.ok()).into_iter().collect::<Result<Vec<Value>, _>>();
+    let values =
+        serde_json::Deserializer::from_str(ended.ok()).into_iter().collect::<Result<Vec<Value>, _>>();
     // A log is printed as one value a line.
     match values.expect("JSON") {
         lines if command.starts_with("get-event") => lines.into(),
@@ -525,7 +526,9 @@ fn store_tables(site: &mut Site, mount: &Path) {
         }
         let files = files_below(&site.dir.0.join("cs2"));
         let has_pages = |path: &PathBuf| fs::read(path).expect("a file").iter().any(|byte| *byte != 0);
-        ["deltas", "bases", "links", "pairs"].iter().all(|kind| files.iter().any(|path| path.ends_with(kind) && has_pages(path)))
+        ["deltas", "bases", "links", "pairs"]
+            .iter()
+            .all(|kind| files.iter().any(|path| path.ends_with(kind) && has_pages(path)))
     });
     fs::remove_file(path).expect("removed");
 }

@@ -43,7 +43,8 @@ pub fn record_usage(site: &mut Site) -> (String, Value) {
     site.variables.clear();
     SERVERS.iter().for_each(|server| site.start(server));
     site.wait_healthy();
-    let has_part = |site: &Site, mds| fs::read(site.dir.0.join(mds).join("usage")).is_ok_and(|bytes| !bytes.is_empty());
+    let has_part =
+        |site: &Site, mds| fs::read(site.dir.0.join(mds).join("usage")).is_ok_and(|bytes| !bytes.is_empty());
     site.wait("the hour is closed and stored", |site| SERVERS[..3].iter().all(|mds| has_part(site, mds)));
     let closed = records(site);
     assert!(!closed.is_empty() && closed.iter().all(|record| record["complete"] == true), "{closed:?}");
@@ -77,7 +78,8 @@ pub fn create(site: &mut Site, mount: &Path, name: &str) {
         file.write_all_at(&data, at as u64).and_then(|()| file.sync_all()).expect("written");
     };
     let fragment = |site: &Site| {
-        json(site, &format!("explain /{name}/disk"))["chunks"][0]["coding"]["fragments"][0]["fragment"].as_u64()
+        json(site, &format!("explain /{name}/disk"))["chunks"][0]["coding"]["fragments"][0]["fragment"]
+            .as_u64()
     };
     fs::create_dir_all(dir.join("stacked")).expect("created");
     run(site, "set-attr /@/stacked replicas=2:1 failure-domain=host per-domain=2 iops-limit-per-gb=77777");
@@ -108,7 +110,10 @@ pub fn verify(site: &Site, mount: &Path, name: &str) {
     assert_same_bytes("the disk", &read(&dir.join("disk")), &with(snapshot, [last_write()]));
     assert_same_bytes("the stacked file", &read(&dir.join("stacked/file")), &content(SEED + 101, 5000));
     let space = &json(site, &format!("encode /{name}/disk"))["coding"];
-    assert!(space["coded"] == 1 && space["stored_bytes"].as_u64() < space["data_bytes"].as_u64(), "{space:#}");
+    assert!(
+        space["coded"] == 1 && space["stored_bytes"].as_u64() < space["data_bytes"].as_u64(),
+        "{space:#}"
+    );
 }
 
 pub fn set_witness(site: &mut Site) {
@@ -117,5 +122,7 @@ pub fn set_witness(site: &mut Site) {
 }
 
 pub fn verify_witness(site: &mut Site) {
-    site.wait("health finds a witness without two sites", |site| site.admin("health").text.contains("SITE_LAYOUT"));
+    site.wait("health finds a witness without two sites", |site| {
+        site.admin("health").text.contains("SITE_LAYOUT")
+    });
 }

@@ -48,7 +48,8 @@ fn audit_log(cluster: &Cluster) -> client::Result<()> {
 }
 
 fn space(cluster: &Cluster) -> client::Result<()> {
-    let query = RecordQuery { top: ROOT, path: "/none".into(), after: RecordKey::default(), end_hour: u32::MAX };
+    let query =
+        RecordQuery { top: ROOT, path: "/none".into(), after: RecordKey::default(), end_hour: u32::MAX };
     let request = MdsRequest::Usage(Box::new(UsageRequest::Records(Box::new(query))));
     let MdsReply::Usage(reply) = cluster.mds(request)? else { panic!("no usage") };
     assert!(matches!(*reply, UsageReply::Records(page) if page.records.is_empty()));

@@ -117,7 +117,15 @@ fn is_worth_pinning(pin: &str, all: &Pins) -> bool {
             .iter()
             .any(|kind| all.contains(&format!("{path} {kind}")))
     };
-    let optional = [".also[]", ".wrong[]", ".next[]", ".why[]", ": .findings[]", ".todo string", "metric mount: pstorage_volume_"];
+    let optional = [
+        ".also[]",
+        ".wrong[]",
+        ".next[]",
+        ".why[]",
+        ": .findings[]",
+        ".todo string",
+        "metric mount: pstorage_volume_",
+    ];
     !pin.strip_suffix(" any").is_some_and(has_type) && !optional.iter().any(|part| pin.contains(part))
 }
 
@@ -461,7 +469,9 @@ fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
                 site.admin("--json volume list /keyed").text.contains("nbd")
             });
         } else if line.starts_with("pstorage volume usage") {
-            site.wait("the volume has a record", |site| site.admin(&line["pstorage ".len()..]).text.contains("/keyed"));
+            site.wait("the volume has a record", |site| {
+                site.admin(&line["pstorage ".len()..]).text.contains("/keyed")
+            });
         }
         observe_command(site, line, again, found);
     }
@@ -563,7 +573,14 @@ fn observe_figures(site: &Site, found: &mut Pins) {
         "/api/servers?all=1",
     ];
     let more = ["/api/clients", "/api/events?limit=5&least=info", "/api/explain?cs=1", "/api/explain"];
-    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets", "/api/hosts", "/api/volume?path=/keyed/disk"];
+    let lists = [
+        "/api/volumes",
+        "/api/drives",
+        "/api/mirrors",
+        "/api/targets",
+        "/api/hosts",
+        "/api/volume?path=/keyed/disk",
+    ];
     for path in pages.into_iter().chain(more).chain(lists) {
         let (answer, body) = get(DASHBOARD, path);
         found.insert(format!("route dashboard {path}: {answer}"));

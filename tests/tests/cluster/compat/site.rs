@@ -46,7 +46,12 @@ pub struct Site {
 impl Site {
     /// An empty directory. Call this within [`isolated`].
     pub fn new(name: &str, programs: &Path) -> Site {
-        Site { programs: programs.into(), variables: Vec::new(), running: BTreeMap::new(), dir: Dir::new(name) }
+        Site {
+            programs: programs.into(),
+            variables: Vec::new(),
+            running: BTreeMap::new(),
+            dir: Dir::new(name),
+        }
     }
 
     /// Creates and starts [`SERVERS`], with a password and replicas 3:2. `cs1` has two shards; `cs1` and `cs2` have their
