@@ -51,10 +51,10 @@ impl FeatureLevel {
     pub const L7: FeatureLevel = FeatureLevel(7);
     /// Release 0.8, protocol 9.
     pub const L8: FeatureLevel = FeatureLevel(8);
-    /// Protocol 10. Everything that is new since release 0.8.
+    /// Release 0.9, protocol 10.
     pub const L9: FeatureLevel = FeatureLevel(9);
     /// The level of the last release. Nothing is added to it, or to those below it.
-    pub const RELEASED: FeatureLevel = FeatureLevel::L8;
+    pub const RELEASED: FeatureLevel = FeatureLevel::L9;
     /// The highest level that this program supports. New clusters begin at it.
     pub const NEWEST: FeatureLevel = FeatureLevel::L9;
 

@@ -312,7 +312,7 @@ mod tests {
         let added_at = |level| KNOWN.iter().filter(|known| known.level().0 == level).count();
         assert_eq!(
             (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [0, 0, 0, 7, 1, 0, 2, 1]
+            [0, 0, 0, 7, 1, 0, 2, 1, 8]
         );
     }
 

@@ -351,7 +351,7 @@ mod tests {
         let added_at = |level| KEYS.iter().filter(|key| key.level.0 == level).count();
         assert_eq!(
             (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [14, 0, 1, 0, 2, 0, 3, 3]
+            [14, 0, 1, 0, 2, 0, 3, 3, 5]
         );
     }
 

@@ -67,8 +67,9 @@ mod tests {
 
     #[test]
     fn released_levels_gain_no_encoding() {
-        let released =
-            Encoding::ALL.into_iter().filter(|encoding| encoding.level() <= FeatureLevel::RELEASED);
-        assert_eq!(Vec::from_iter(released), Encoding::SUPPORTED);
+        let up_to =
+            |level| Vec::from_iter(Encoding::ALL.into_iter().filter(|encoding| encoding.level() <= level));
+        assert_eq!(up_to(FeatureLevel::L8), Encoding::SUPPORTED);
+        assert_eq!(up_to(FeatureLevel::RELEASED).len(), 8);
     }
 }

@@ -98,7 +98,7 @@ fn all_samples() -> Vec<Sample> {
 }
 
 /// The golden files of released levels, each with its CRC. Level 6 added no message.
-const FROZEN: [(FeatureLevel, &str, u32); 7] = [
+const FROZEN: [(FeatureLevel, &str, u32); 8] = [
     (FeatureLevel::L1, "golden-0.1.txt", 0x4a3f_f887),
     (FeatureLevel::L2, "golden-protocol-3.txt", 0xdb0e_57ae),
     (FeatureLevel::L3, "golden-protocol-4.txt", 0x5062_2a31),
@@ -106,9 +106,10 @@ const FROZEN: [(FeatureLevel, &str, u32); 7] = [
     (FeatureLevel::L5, "golden-protocol-6.txt", 0x790d_c4c7),
     (FeatureLevel::L7, "golden-protocol-8.txt", 0xe058_123b),
     (FeatureLevel::L8, "golden-protocol-9.txt", 0x9163_e1cb),
+    (FeatureLevel::L9, "golden-protocol-10.txt", 0xfd94_0090),
 ];
 /// New samples go here.
-const UNRELEASED: &str = "golden-protocol-10.txt";
+const UNRELEASED: &str = "golden-protocol-11.txt";
 
 fn path_of(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file)

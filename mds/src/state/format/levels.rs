@@ -118,7 +118,7 @@ mod tests {
         let added_at = |level| VARIANT_LEVELS.iter().filter(|(.., of)| of.0 == level).count();
         assert_eq!(
             (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [112, 3, 22, 31, 23, 0, 35, 16]
+            [112, 3, 22, 31, 23, 0, 35, 16, 34]
         );
     }
 }

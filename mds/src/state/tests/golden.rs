@@ -75,8 +75,17 @@ fn golden_file(level: FeatureLevel) -> String {
 /// Level 6 added no entry and no record.
 #[test]
 fn the_golden_files_of_releases_are_frozen() {
-    let crcs = [0x12bc_55dd, 0xd80a_1e30, 0x43f4_2d72, 0x676a_e42a, 0x84ae_4096, 0x6770_0964, 0x6290_1299];
-    for (level, crc) in [1, 2, 3, 4, 5, 7, 8].into_iter().zip(crcs) {
+    let crcs = [
+        0x12bc_55dd,
+        0xd80a_1e30,
+        0x43f4_2d72,
+        0x676a_e42a,
+        0x84ae_4096,
+        0x6770_0964,
+        0x6290_1299,
+        0x18a2_1d18,
+    ];
+    for (level, crc) in [1, 2, 3, 4, 5, 7, 8, 9].into_iter().zip(crcs) {
         let file = golden_file(FeatureLevel(level));
         assert_eq!(wire::crc(&std::fs::read(&file).unwrap()), crc, "{file} has changed");
     }

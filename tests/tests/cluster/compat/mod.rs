@@ -15,6 +15,7 @@ mod model;
 mod paths_0_6;
 mod paths_0_7;
 mod paths_0_8;
+mod paths_0_9;
 mod pins;
 pub mod site;
 mod upgrade;
