@@ -144,7 +144,7 @@ fn check_metadata(site: &Site, dir: &str) {
 #[test]
 fn the_metadata_archives_of_releases_are_restored() {
     let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
-    for release in ["0.7", "0.8"] {
+    for release in ["0.7", "0.8", "0.9"] {
         isolated(|| {
             let mut site = Site::new("fixture-archive", &programs);
             let manifest = unpack(&fixtures().join(release).join(ARCHIVE), &site);
