@@ -16,6 +16,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(25);
 const MOST_REQUESTS: usize = 400;
 /// Frames, requests to the metadata service and operations of its own that a shard remembers.
 const MOST_REMEMBERED: usize = 2000;
+/// A shard may exceed that for so long: one entry of the master can change the sets of thousands of its chunks.
+const LONGEST_BURST: Duration = Duration::from_millis(100);
 /// Connections and events of the whole world.
 const MOST_CONNECTIONS: usize = 3000;
 const MOST_QUEUED: usize = 20_000;
@@ -29,6 +31,8 @@ pub struct Watch {
     newest: ByNumber<ChunkId, Epoch>,
     /// The last write that a primary had begun when one of a newer epoch was seen. Earlier ones may still be answered.
     last_writes: BTreeMap<(ChunkId, Epoch), u64>,
+    /// For each chunk server, the first and the last look of its latest burst.
+    bursts: BTreeMap<usize, (Timestamp, Timestamp)>,
 }
 
 impl Watch {
@@ -65,10 +69,21 @@ impl Watch {
             }
         }
         let backlog = shard.backlog();
-        if backlog.requests > MOST_REQUESTS || backlog.remembered > MOST_REMEMBERED {
+        if backlog.requests > MOST_REQUESTS || backlog.remembered > MOST_REMEMBERED && self.burst_lasts(n) {
             return Err(format!("cs{} remembers more than it should: {backlog:?}", n + 1));
         }
         Ok(())
+    }
+
+    /// Notes that this look has found a chunk server above [`MOST_REMEMBERED`].
+    fn burst_lasts(&mut self, n: usize) -> bool {
+        let look = self.next;
+        let (first, last) = self.bursts.entry(n).or_insert((look, look));
+        if look.since(*last) >= 2 * LOOK_EVERY {
+            *first = look;
+        }
+        *last = look;
+        look.since(*first) >= LONGEST_BURST
     }
 
     pub fn look_at_world(&self, world: &World) -> Result<(), String> {
