@@ -17,7 +17,7 @@ use crate::master::chunks::scheduler::{Priority, Source};
 use crate::state::{ChunkView, Liveness, State, queries};
 use shards::sorted::SortedMap;
 use std::time::Duration;
-use wire::{ChunkId, CsId};
+use wire::{ChunkId, CsId, Role};
 
 /// A copy that takes longer holds up no relative.
 pub const MAX_COPY: Duration = Duration::from_secs(300);
@@ -63,13 +63,22 @@ pub fn may_go_beside(
     if line.any(|relative| is_copied(&relative)) {
         return false;
     }
-    // A moved replica may stay on the primary for its neighbours only.
-    let stays = |lender: ChunkId| {
-        neighbours(chunk, state).any(|neighbour| neighbour == lender)
-            || state.chunk(lender).is_some_and(|view| !super::has_surplus(&view))
+    let Some(primary) = state.chunk(chunk).and_then(|view| view.primary()) else { return false };
+    let stays = |lender: ChunkView| {
+        // A replica that has led its chunk is stale for a moment before it is deleted.
+        let is_replaced = |cs| {
+            lender.role_of(cs) != Some(Role::InSync)
+                && lender.in_sync().count() >= lender.policy.normal.into()
+        };
+        // A moved replica may stay on the primary for its neighbours only.
+        let is_kept =
+            !super::has_surplus(&lender) || neighbours(chunk, state).any(|other| other == lender.chunk);
+        is_kept && !is_replaced(primary) && !is_replaced(target)
     };
-    let primary = state.chunk(chunk).and_then(|view| view.primary());
-    primary.is_some_and(|primary| queries::lenders(state, chunk, primary, target).into_iter().any(stays))
+    queries::lenders(state, chunk, primary, target)
+        .into_iter()
+        .filter_map(|lender| state.chunk(lender))
+        .any(stays)
 }
 
 /// The chunk to try beside the `copied` relatives when it is the turn of this one: the foremost that waits likewise, and
