@@ -6,7 +6,7 @@
 use crate::master::chunks::placement::CsView;
 use crate::master::servers::Servers;
 use crate::server::Asker;
-use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
+use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, room_of};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use wire::{ChunkId, CsId, Epoch, Role};
@@ -123,8 +123,32 @@ pub fn leave_out<'a>(
     let force = !is_spared
         && lost.iter().all(|cs| is_gone(cs) || servers.is_only_link_broken(primary, *cs))
         && (view.replicas.iter().any(|r| can_take(r.0)) || candidates().iter().any(|c| can_take(c.cs)));
+    let lost = with_lost_neighbours(view, lost, &left, servers);
     let action = SetAction::Drop { cs: lost, force };
     (is_spared || force).then_some(SetChange { chunk: view.chunk, epoch: view.epoch, action })
+}
+
+/// Adds the replicas in the rooms of the `lost` ones that this server has lost too, if those that are `left` make the minimum.
+/// When a room fails, the next primary would otherwise wait a further timeout for them.
+fn with_lost_neighbours(
+    view: &ChunkView,
+    mut lost: Vec<CsId>,
+    left: &[CsId],
+    servers: Servers<'_>,
+) -> Vec<CsId> {
+    if left.len() < usize::from(view.policy.minimum) {
+        return lost;
+    }
+    let room = |cs: CsId| servers.state.cluster().cs(cs).map(|record| room_of(&record.location));
+    let is_lost_too = |cs: &CsId| {
+        !lost.contains(cs)
+            && servers.fitness(*cs).fails_chunk(view.chunk)
+            && lost.iter().any(|other| room(*other) == room(*cs))
+            && !matches!(left, [last] if servers.registry.may_follow(*cs, *last, view.chunk, servers.now))
+    };
+    let neighbours: Vec<CsId> = view.in_sync().filter(is_lost_too).collect();
+    lost.extend(neighbours);
+    lost
 }
 
 /// The change that gives the lead to a replica that reaches all others, if the set can't spare those that are `lost` behind

@@ -839,6 +839,26 @@ fn a_lost_replica_leaves_if_the_others_can_go_on_without_it() {
 }
 
 #[test]
+fn lost_replicas_of_one_room_leave_together_if_the_minimum_remains() {
+    for (replicas, rooms, leaving) in
+        [("4:2", ["a", "a", "b", "b"], 2), ("4:3", ["a", "a", "b", "b"], 1), ("4:2", ["a", "c", "b", "b"], 1)]
+    {
+        let mut b = Bench::new();
+        let cs: Vec<CsId> =
+            (1..).zip(rooms).map(|(host, room)| b.server(host, &format!("{room}.1.1"))).collect();
+        b.set(ROOT, "replicas", replicas);
+        b.file("disk", std::slice::from_ref(&cs));
+        cs[..2].iter().for_each(|cs| b.disconnect(*cs));
+        let change = leave_out(&b.views()[0], vec![cs[0]], b.at_present(), || &[]).unwrap();
+        assert_eq!(
+            change.action,
+            SetAction::Drop { cs: cs[..leaving].into(), force: false },
+            "{replicas} {rooms:?}"
+        );
+    }
+}
+
+#[test]
 fn the_first_server_to_return_after_a_common_silence_is_not_left_alone_at_once() {
     let by_connection = |b: &mut Bench, cs: &[CsId]| {
         cs.iter().for_each(|cs| b.disconnect(*cs));
