@@ -166,6 +166,11 @@ pub fn hosts_lock_ranges(seed: u64) -> Result<(), String> {
     let (held, is_busy) = Default::default();
     let mut model = Model { held, is_busy, cut_off: None, grants: 0, tell, ended };
     (0..CLIENTS).try_for_each(|host| hosts.open(host, LeaseMode::Look).map(drop))?;
+    // Until all clients have heard the short timeout of sessions, a new master lets each of them live for the default one.
+    hosts.cluster.run_for(SESSION_ENDS)?;
+    if hosts.cluster.newest_state().is_none_or(|state| state.cluster().believed_timeout() >= SESSION_ENDS) {
+        return Err("the default timeout of sessions still holds".into());
+    }
     for _ in 0..ROUNDS {
         // One host begins alone, and may get a delegation.
         let (first, alone, fault) = (rng.below(CLIENTS as u64) as usize, rng.below(STEPS / 2), rng.below(4));
