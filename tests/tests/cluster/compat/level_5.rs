@@ -5,7 +5,6 @@ use super::model::{assert_same_bytes, content};
 use super::site::Site;
 use crate::common::{read, write_synced};
 use rustix::fs::FallocateFlags;
-use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -18,10 +17,6 @@ const FILES: [&str; 2] = ["disk", "clone"];
 /// Where each file is overwritten, and where the clone has a hole.
 const WRITES: [usize; 2] = [8 << 10, 1 << 20];
 const HOLE: std::ops::Range<usize> = 128 << 10..140 << 10;
-
-fn json(site: &Site, command: &str) -> Value {
-    serde_json::from_str(&site.admin(&format!("--json {command}")).text).unwrap_or_default()
-}
 
 fn bytes_of(nth: usize) -> Vec<u8> {
     let mut bytes = content(SEED, BYTES);
@@ -56,7 +51,7 @@ pub fn create(site: &Site, mount: &Path, name: &str) {
 pub fn verify(site: &Site, mount: &Path, name: &str, is_coded: bool) {
     for (nth, file) in FILES.into_iter().enumerate() {
         assert_same_bytes(file, &read(&mount.join(name).join(file)), &bytes_of(nth));
-        let explained = json(site, &format!("explain /{name}/{file}"));
+        let explained = site.json(&format!("explain /{name}/{file}"));
         assert_eq!(explained["chunks"][0]["coding"]["fragments"].is_array(), is_coded, "{explained:#}");
     }
 }

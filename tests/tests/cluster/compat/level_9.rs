@@ -35,7 +35,7 @@ pub fn record_usage(site: &mut Site) -> (String, Value) {
     let file = File::options().write(true).open(mount.join(&BILLED[1..])).expect("it opens");
     file.write_all_at(&content(SEED, EXTENT), 0).and_then(|()| file.sync_all()).expect("written");
     drop(file);
-    let records = |site: &Site| json(site, USAGE)["records"].as_array().cloned().unwrap_or_default();
+    let records = |site: &Site| site.json(USAGE)["records"].as_array().cloned().unwrap_or_default();
     site.wait("the write is recorded", |site| records(site).iter().any(|record| record["writes"] != 0));
     site.admin(&format!("volume delete {BILLED} --yes")).ok();
     site.unmount("writer");
@@ -49,10 +49,6 @@ pub fn record_usage(site: &mut Site) -> (String, Value) {
     let closed = records(site);
     assert!(!closed.is_empty() && closed.iter().all(|record| record["complete"] == true), "{closed:?}");
     (USAGE.into(), serde_json::json!({ "records": closed }))
-}
-
-fn json(site: &Site, command: &str) -> Value {
-    serde_json::from_str(&site.admin(&format!("--json {command}")).text).unwrap_or_default()
 }
 
 /// A third of the extents is rewritten, which pays for a rebase.
@@ -78,7 +74,7 @@ pub fn create(site: &mut Site, mount: &Path, name: &str) {
         file.write_all_at(&data, at as u64).and_then(|()| file.sync_all()).expect("written");
     };
     let fragment = |site: &Site| {
-        json(site, &format!("explain /{name}/disk"))["chunks"][0]["coding"]["fragments"][0]["fragment"]
+        site.json(&format!("explain /{name}/disk"))["chunks"][0]["coding"]["fragments"][0]["fragment"]
             .as_u64()
     };
     fs::create_dir_all(dir.join("stacked")).expect("created");
@@ -109,7 +105,7 @@ pub fn verify(site: &Site, mount: &Path, name: &str) {
     assert_same_bytes("the snapshot", &read(&dir.join(".snapshots/one/disk")), &snapshot);
     assert_same_bytes("the disk", &read(&dir.join("disk")), &with(snapshot, [last_write()]));
     assert_same_bytes("the stacked file", &read(&dir.join("stacked/file")), &content(SEED + 101, 5000));
-    let space = &json(site, &format!("encode /{name}/disk"))["coding"];
+    let space = &site.json(&format!("encode /{name}/disk"))["coding"];
     assert!(
         space["coded"] == 1 && space["stored_bytes"].as_u64() < space["data_bytes"].as_u64(),
         "{space:#}"

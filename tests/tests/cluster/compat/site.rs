@@ -128,6 +128,11 @@ impl Site {
         run_command(&mut self.command("pstorage", &format!("{} {line}", self.cluster_arguments())))
     }
 
+    /// Null if the command has printed no JSON.
+    pub fn json(&self, line: &str) -> serde_json::Value {
+        serde_json::from_str(&self.admin(&format!("--json {line}")).text).unwrap_or_default()
+    }
+
     pub fn iscsi_command(&self, line: &str) -> Command {
         let (cluster, socket) = (self.cluster_arguments(), self.path("gateway.sock"));
         self.command("pstorage-iscsi", &format!("{cluster} --socket {socket} {line}"))

@@ -101,13 +101,15 @@ impl Names<'_> {
         let trash = self.state.namespace().trash();
         let (action, files): (_, Vec<(FileId, Option<Name>)>) = match op {
             TrashOp::Restore(entries) => {
-                ("restore", entries.iter().map(|(file, to, name)| (*file, Some((*to, &**name)))).collect())
+                let batch = entries.iter().take(MAX_TRASH_BATCH);
+                ("restore", batch.map(|(file, to, name)| (*file, Some((*to, &**name)))).collect())
             }
-            TrashOp::Purge(files) => (PURGE, files.iter().map(|file| (*file, None)).collect()),
+            TrashOp::Purge(files) => {
+                (PURGE, files.iter().take(MAX_TRASH_BATCH).map(|file| (*file, None)).collect())
+            }
             TrashOp::Expire { .. } => return Vec::new(),
         };
-        let files = files.into_iter().take(MAX_TRASH_BATCH);
-        let files = files.filter_map(|(file, to)| Some((file, trash.get(file)?, to)));
+        let files = files.into_iter().filter_map(|(file, to)| Some((file, trash.get(file)?, to)));
         let (volumes, others): (Vec<_>, Vec<_>) =
             files.partition(|(file, removed, _)| self.is_volume(*file, &removed.name));
         // The first of the other files stands for all of them.
