@@ -167,6 +167,8 @@ codes! {
         "remove the cause: the master tries again every minute, and keeps the older snapshots meanwhile";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
+    CopyAbandoned "COPY_ABANDONED" Warning
+        "repeat the 'volume import' or 'backup restore' to finish it, or repeat it with --discard to remove what it has left";
     ClockSkew "CLOCK_SKEW" Warning
         "run a time service with several sources on these hosts; 'pstorage doctor' checks it";
     MixedVersions "MIXED_VERSIONS" Warning

@@ -80,6 +80,8 @@ pub struct Facts {
     pub archive: Option<ArchiveStat>,
     /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
     pub late_mirrors: Vec<(String, Duration)>,
+    /// The staging directories of imports and restores that nobody has gone on with, and for how long.
+    pub abandoned_copies: Vec<(String, Duration)>,
     /// Files and directories whose last backup is older than it may be, with its age if there is one.
     pub overdue_backups: Vec<(String, Option<Duration>)>,
     /// Paths, each with the number of its backups that need a damaged or missing object.

@@ -539,6 +539,9 @@ impl Rules<'_> {
             let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));
             self.raise(Code::MirrorLagging, &cause);
         }
+        let idle = |(path, idle): &(String, Duration)| format!("{path} (idle for {})", rounded(*idle));
+        let copies = facts.abandoned_copies.iter().map(idle).collect();
+        self.raise_for(Code::CopyAbandoned, "unfinished imports or restores take space: ", copies);
         let mut releases: Vec<(&str, Vec<&Program>)> = Vec::new();
         for program in facts.versions.iter().flat_map(|versions| &versions.programs) {
             let Some(release) = &program.release else { continue };

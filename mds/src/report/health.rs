@@ -17,6 +17,9 @@ use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health
 use wire::property::{ENCODING, PARITY_TIER};
 use wire::{CsId, Feature, FileId, MdsId, NodeId};
 
+/// Until then, whoever has interrupted an import or a restore probably knows of it.
+const COPY_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
+
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
     pub fn health(&self, shows_paths: bool) -> Health {
@@ -60,6 +63,8 @@ impl Report<'_, '_> {
         let failed_snapshots =
             self.schedules.failures().map(|(file, why)| (file, shows_paths.then(|| why.into())));
         let encodings = self.encodings(shows_paths);
+        let abandoned_copies = queries::interrupted_copies(cx.state, cx.wall_ms())
+            .filter(|(_, idle)| *idle >= COPY_ABANDONED_AFTER);
         Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -98,6 +103,7 @@ impl Report<'_, '_> {
             archive: (self.archive.has_had_servers(now) && !registry.is_old_copy())
                 .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
+            abandoned_copies: self.with_paths(shows_paths, abandoned_copies),
             overdue_backups: self.overdue_backups(shows_paths),
             damaged_backups: self.with_paths(shows_paths, super::backups::damaged(self.cx.state)),
             incomplete_backups: self.with_paths(shows_paths, super::backups::incomplete(self.cx.state)),

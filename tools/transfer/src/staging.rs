@@ -6,12 +6,11 @@ use crate::site::{Site, if_found};
 use client::{ClientError, Result};
 use shards::input::warn;
 use std::time::{Duration, Instant};
-use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{FileKind, LeaseMode, MdsReply, MdsRequest, STAGING_CHECKPOINT};
 use wire::{FileId, Status};
 
 /// The name of the file or directory that grows there.
 pub const TREE: &str = "tree";
-const CHECKPOINT: &str = "checkpoint";
 const CHECKPOINT_XATTR: &str = "user.checkpoint";
 /// How long to wait for the leases of a command that was killed.
 const LEASE_WAIT: Duration = Duration::from_secs(600);
@@ -36,12 +35,12 @@ impl<'a> Staging<'a> {
             }
             _ => error,
         })?;
-        let file = match if_found(site.lookup(directory, CHECKPOINT))? {
+        let file = match if_found(site.lookup(directory, STAGING_CHECKPOINT))? {
             Some(found) => found.file,
-            None => match site.create(directory, CHECKPOINT, FileKind::File, "") {
+            None => match site.create(directory, STAGING_CHECKPOINT, FileKind::File, "") {
                 // A second command has begun at the same moment.
                 Err(error) if error.status() == Some(Status::Exists) => {
-                    site.lookup(directory, CHECKPOINT)?.file
+                    site.lookup(directory, STAGING_CHECKPOINT)?.file
                 }
                 created => created?.file,
             },

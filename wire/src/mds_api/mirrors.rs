@@ -7,6 +7,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The longest [`Mirror::peer`].
 pub const MAX_PEER_BYTES: usize = 4096;
+/// A file in the staging directory of an import or a restore. The command holds its write lease, and changes it as it goes on.
+pub const STAGING_CHECKPOINT: &str = "checkpoint";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum MirrorRole {

@@ -264,6 +264,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MirrorLagging, "degraded", "/vms by 2 hours", |_, f| {
             f.late_mirrors = vec![("/vms".into(), 2 * HOUR)]
         }),
+        (CopyAbandoned, "degraded", "/vms/.import-a (idle for 30 hours)", |_, f| {
+            f.abandoned_copies = vec![("/vms/.import-a".into(), 30 * HOUR)]
+        }),
         (FilesMarked, "degraded", "1 file are in doubt: /vm", |_, f| {
             (f.marked_files, f.marked_paths) = (1, vec!["/vm".into()])
         }),

@@ -9,8 +9,10 @@ use crate::state::State;
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::Namespace;
+use std::time::Duration;
 use wire::mds_api::{
-    MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole, PosixChange, SnapshotRequest,
+    MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole, PosixChange, STAGING_CHECKPOINT,
+    SnapshotRequest,
 };
 use wire::{ClientId, FileId, Status};
 
@@ -45,6 +47,18 @@ pub fn mirror_over(state: &State, file: FileId) -> Option<Mirror> {
 
 pub(super) fn is_staging(namespace: &Namespace, directory: FileId) -> bool {
     namespace.properties().own(directory, STAGING).is_some()
+}
+
+/// The staging directories of imports and restores that no command works on, each with the time since the last one did.
+pub fn interrupted_copies(state: &State, now_ms: u64) -> impl Iterator<Item = (FileId, Duration)> {
+    let namespace = state.namespace();
+    namespace.properties().files_with(STAGING).filter_map(move |(directory, _)| {
+        let checkpoint = namespace.entry(directory, STAGING_CHECKPOINT).ok()??;
+        let changed_ms = u64::try_from(namespace.inode(checkpoint).ok()?.ctime_ns / 1_000_000).ok()?;
+        let is_idle =
+            namespace.leases_of_file(checkpoint).is_empty() && !state.snapshots().is_frozen(directory);
+        is_idle.then(|| (directory, Duration::from_millis(now_ms.saturating_sub(changed_ms))))
+    })
 }
 
 pub fn query_mirrors(state: &State, request: &MirrorRequest, now_ms: u64) -> MdsReply {

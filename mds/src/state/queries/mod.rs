@@ -58,7 +58,9 @@ pub use lines::{Line, line_of};
 pub(super) use marks::mark_of;
 pub use marks::{check_marks, list_marks, marked_files};
 pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
-pub use mirrors::{check_mirrors, holders_of_snapshot, mirror_over, mirrors, query_mirrors};
+pub use mirrors::{
+    check_mirrors, holders_of_snapshot, interrupted_copies, mirror_over, mirrors, query_mirrors,
+};
 pub use name_walk::NameWalk;
 pub use owners::{
     check_generation, check_inheritance, first_standby, judged_claim, standby_against, standbys,

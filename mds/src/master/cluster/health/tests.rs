@@ -1,6 +1,7 @@
 //! Real metadata servers in the simulated world, with scripted chunk servers: each condition is raised by its fault,
 //! and cleared by its remedy.
 
+mod copies;
 mod overload;
 
 use crate::control::{MdsControl, MdsPeer};
@@ -21,8 +22,8 @@ use wire::mds_api::{
 };
 use wire::progress::{PathState, ProbeReport};
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, MdsId, ROOT, Role, ShardIndex,
-    decode, encode,
+    ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, LeaseId, MdsId, ROOT, Role,
+    ShardIndex, decode, encode,
 };
 
 const GB: u64 = 1 << 30;
@@ -326,9 +327,20 @@ impl Cluster {
     }
 
     fn create(&mut self, name: &str, kind: FileKind, target: &str) -> FileId {
+        self.create_in(ROOT, name, kind, target).0
+    }
+
+    /// A file comes with its write lease.
+    fn create_in(
+        &mut self,
+        parent: FileId,
+        name: &str,
+        kind: FileKind,
+        target: &str,
+    ) -> (FileId, Option<LeaseId>) {
         let request = MdsRequest::Create {
             client: CLIENT,
-            parent: ROOT,
+            parent,
             name: name.into(),
             kind,
             mode: 0o755,
@@ -338,8 +350,8 @@ impl Cluster {
             exclusive: true,
             open: kind == FileKind::File,
         };
-        let MdsReply::Created { attr, .. } = self.ask(request) else { panic!("not created") };
-        attr.file
+        let MdsReply::Created { attr, lease, .. } = self.ask(request) else { panic!("not created") };
+        (attr.file, lease)
     }
 
     /// The only chunk, and its servers with the primary first.
