@@ -6,7 +6,7 @@
 : "${here:?}" "${dir:?}" "${mount:?}"
 
 from_guide() { # WORD [PAGE]: the block of the guide's page that begins with it
-    sed -n "/^$1/,/^\`\`\`/p" "$here/docs/admin-guide/${2:-high-availability}.md" | grep -v '^```'
+    sed -n "/^\`\`\`./{n;/^$1/{:more;p;n;/^\`\`\`/!bmore}}" "$here/docs/admin-guide/${2:-high-availability}.md"
 }
 
 settled() { must "$1" 'crm_resource --wait --timeout 180s'; }
