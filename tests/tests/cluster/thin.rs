@@ -269,6 +269,10 @@ fn cp_of_a_large_image() {
     let (image, piece) = (open(&c.mnt("image")), pattern(1, (data_mib * 256 / 160) as usize));
     (0..160).for_each(|chunk| image.write_all_at(&piece, chunk * 64 * MIB).expect("written"));
     image.set_len(10 << 30).expect("grown");
+    // Until its last chunks are counted, a full image looks thin to `cp`.
+    wait_until("the image is counted", COUNTED_WITHIN, || {
+        image.metadata().expect("there").blocks() * 512 >= data_mib * MIB
+    });
     drop(image);
     let (written, began) = (figure(&c, "write_bytes"), Instant::now());
     run_command(Command::new("cp").args([c.mnt("image"), c.mnt("copy")])).ok();

@@ -83,9 +83,9 @@ fn print_p99(what: &str, idle: [Duration; 2], busy: [Duration; 2]) {
 
 /// `cargo test --release -p pstorage-tests --test cluster -- --ignored --nocapture coding::figures`
 #[test]
-#[ignore = "a measurement: it takes 90 s and needs a quiet machine"]
+#[ignore = "a measurement: it takes minutes and needs a quiet machine"]
 fn what_coding_costs() {
-    let mib: u64 = std::env::var("PSTORAGE_MIB").map_or(512, |text| text.parse().expect("a number"));
+    let mib: u64 = std::env::var("PSTORAGE_MIB").map_or(2048, |text| text.parse().expect("a number"));
     let c = Cluster { dir: Dir::on_disk("coding-figures") };
     c.up_with(&["--mds", "1", "--cs", "8", "--shards", "1", "--replicas", "3:2", "--capacity", "4G"]);
     for setting in ["cs.scrub.period=0", "mds.balance.margin=0"] {
