@@ -55,6 +55,7 @@ cat > guest/init << 'END'
 export PATH=/bin:/programs PSTORAGE_NAME=local PSTORAGE_ETC=/data/c/etc
 busybox mount -t proc none /proc; /bin/busybox --install -s /bin
 mount -t sysfs none /sys; mount -t devtmpfs none /dev; hostname guest; ip link set lo up
+exec < /dev/null # On the console, commands would ask before they revoke or delete.
 fail() { echo "FAILED: $*"; tail -n 30 /tmp/log; poweroff -f; }
 must() { "$@" || fail "$@"; }
 refused() { local why=$1; shift; "$@" 2>&1 | tee /tmp/said | grep -q "$why" || fail "$* was not refused with '$why': $(cat /tmp/said)"; }
