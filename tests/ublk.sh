@@ -56,7 +56,8 @@ export PATH=/bin:/programs PSTORAGE_NAME=local PSTORAGE_ETC=/data/c/etc
 busybox mount -t proc none /proc; /bin/busybox --install -s /bin
 mount -t sysfs none /sys; mount -t devtmpfs none /dev; hostname guest; ip link set lo up
 exec < /dev/null # On the console, commands would ask before they revoke or delete.
-fail() { echo "FAILED: $*"; tail -n 30 /tmp/log; poweroff -f; }
+stacks() { for task in /proc/[0-9]*/task/*; do grep -qs '^State:.D' $task/status && cat $task/comm $task/stack; done; }
+fail() { echo "FAILED: $*"; tail -n 30 /tmp/log; stacks; poweroff -nf; } # A sync would wait for a device that hangs.
 must() { "$@" || fail "$@"; }
 refused() { local why=$1; shift; "$@" 2>&1 | tee /tmp/said | grep -q "$why" || fail "$* was not refused with '$why': $(cat /tmp/said)"; }
 await() { for _ in $(seq 600); do "$@" && return; sleep 0.1; done; fail "waiting for $*"; }
