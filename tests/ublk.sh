@@ -5,7 +5,7 @@
 #
 # Cluster and daemon run in an emulated guest without a network device, on the kernel of bookworm-backports. As root. Installs
 # QEMU with apt-get, unless it is there or QEMU names it.
-# BIN is where the programs are (target/release, built first unless NO_BUILD is set).
+# BIN is where the programs are (target/release, built first unless NO_BUILD is set). UPGRADES (100) meet a partition scan.
 set -euo pipefail
 
 here=$(cd "$(dirname "$0")/.." && pwd)
@@ -116,13 +116,17 @@ kill -STOP $cs; pstorage volume attach /p --ublk & attach=$!
 await grep -q '"/p"' /var/lib/pstorage/volumed/local/attachments.json; sleep 2
 old=$(($(serving))); kill -KILL $old; await test ! -e /proc/$old; kill -CONT $cs
 must wait $attach; works 'a kill during an attach'
-must pstorage volume detach /p; must pstorage set-attr /p iops-limit=1 iops-burst=1
-pstorage volume attach /p --ublk & attach=$!
-await test -e /sys/block/ublkb1
-old=$(($(serving))); must pstorage-volumed --upgrade; await test ! -e /proc/$old
-dmesg > /tmp/said; must grep -q 'error, dev ublkb1' /tmp/said; must pstorage set-attr /p iops-limit=1000
-must wait $attach; must test -b /dev/ublkb1p24; works 'an upgrade during a partition scan'
 must pstorage volume detach /p
+# The old process removes the device while it exits, which is a race.
+for _ in $(seq $UPGRADES); do
+    must pstorage set-attr /p iops-limit=1 iops-burst=1
+    pstorage volume attach /p --ublk & attach=$!
+    await test -e /sys/block/ublkb1
+    old=$(($(serving))); must pstorage-volumed --upgrade; await test ! -e /proc/$old
+    dmesg -c > /tmp/said; must grep -q 'error, dev ublkb1' /tmp/said; must pstorage set-attr /p iops-limit=1000
+    must wait $attach; must test -b /dev/ublkb1p24; must pstorage volume detach /p
+done
+works 'upgrades during a partition scan'
 
 touch /tmp/stop; wait $load
 must fstrim /mnt; must umount /mnt; must mount $disk /mnt; must md5sum -s -c /tmp/sums/*; must umount /mnt
@@ -185,6 +189,7 @@ chmod +x guest/init
 
 # The guest's clock counts instructions, so a slow host causes no timeouts in it.
 timeout 3000 "$qemu" -accel tcg -cpu Nehalem -smp 2 -icount shift=1,sleep=off -m 1500 -nodefaults -nic none -display none \
-    -no-reboot -serial file:log -kernel debian/boot/vmlinuz* -initrd initrd -append 'console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests'
+    -no-reboot -serial file:log -kernel debian/boot/vmlinuz* -initrd initrd \
+    -append "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests UPGRADES=${UPGRADES:-100}"
 cat log
 grep -q PASSED log

@@ -163,10 +163,11 @@ fn run_device(
             let worker = Worker::new(queue, volume.clone(), commands.clone(), running.clone());
             handles[index % handles.len()].host(Box::new(worker));
         }
-        if is_new { commands.start(&device) } else { device.end_recovery() }
+        if is_new { commands.start(&device) } else { commands.end_recovery(&device) }
     });
+    drop(running);
     if started.is_err() && is_new {
-        let _ = device.stop().and_then(|()| device.delete()); // The next attempt finds it otherwise.
+        let _ = commands.remove(&device, &queues_ended); // The next attempt finds it otherwise.
     }
     started.map(|()| (device, queues_ended))
 }
@@ -211,11 +212,7 @@ impl Frontend for Server {
             // The device would wait for a write that waits for the other host.
             release(&self.kept);
         }
-        let removed = self.commands.stop(&self.device).and_then(|()| {
-            let _ = lock(&self.queues_ended).recv();
-            self.device.delete()
-        });
-        if let Err(error) = removed {
+        if let Err(error) = self.commands.remove(&self.device, &lock(&self.queues_ended)) {
             tracing::warn!(%error, "ublk_device_not_removed");
         }
         release(&self.kept);

@@ -1,8 +1,9 @@
-//! The queues of a ublk device on their lanes, and the two commands that wait for them.
+//! The queues of a ublk device on their lanes, and the commands that wait for them.
 //!
 //! The kernel starts a device only after it has read the partition table, and stops it only when no request is left. No
 //! signal ends these waits. A process that exited during one would stay in state D for good, and keep its other devices
-//! from being recovered.
+//! from being recovered. The same holds for the waits that a signal does end, because a command that begins during the exit
+//! can miss that signal.
 //!
 //! Invariant: the process exits by itself only after [`prepare_exit`], which fails the requests of such a device.
 
@@ -14,14 +15,15 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use ublk::{Device, Operation};
 
 static IS_EXITING: AtomicBool = AtomicBool::new(false);
-/// Shared by the threads that start or stop a device.
+/// Shared by the threads that start, recover or stop a device.
 static COMMANDS: RwLock<()> = RwLock::new(());
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// From now on, a device that starts or stops does not wait for the cluster.
 pub(super) fn interrupt_commands() {
@@ -42,7 +44,7 @@ fn check_running() -> io::Result<()> {
 pub(super) fn await_first_block(volume: &Volume) -> io::Result<()> {
     let (reading, read) = channel::<()>();
     volume.submit(Request::Read { offset: 0, len: BLOCK_BYTES }, Box::new(move |_| drop(reading)));
-    while read.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
+    while read.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
         check_running()?;
     }
     Ok(())
@@ -66,7 +68,23 @@ impl Commands {
         check_running().or_else(|why| self.stop_device(device).and(Err(why.into())))
     }
 
-    pub fn stop(&self, device: &Device) -> Result<(), ublk::Error> {
+    pub fn end_recovery(&self, device: &Device) -> Result<(), ublk::Error> {
+        let _in_kernel = COMMANDS.read();
+        device.end_recovery()
+    }
+
+    /// The kernel deletes a device only when its queues are dropped, so they are awaited here, where an exit does no harm.
+    pub fn remove(&self, device: &Device, queues_ended: &Receiver<()>) -> Result<(), ublk::Error> {
+        // A stop does not end a queue that its lane has yet to begin.
+        loop {
+            self.stop(device)?;
+            if queues_ended.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Disconnected) {
+                return device.delete();
+            }
+        }
+    }
+
+    fn stop(&self, device: &Device) -> Result<(), ublk::Error> {
         let _in_kernel = COMMANDS.read();
         self.stop_device(device)
     }
