@@ -7,7 +7,7 @@ use crate::master::chunks::placement::{Claim, CsView};
 use crate::master::clients::hosts::mds_nodes;
 use crate::master::clients::hosts::services::Services;
 use crate::master::cluster::upgrade;
-use crate::state::{Site, config, queries, room_of};
+use crate::state::{Site, config, queries};
 use health::{Backup, ClockOwner, Facts, Placed, Room};
 use std::time::Duration;
 use wire::attribute::Policy;
@@ -153,7 +153,7 @@ impl Report<'_, '_> {
             has_lost_split: sites.lost() == Some(site),
             missing_chunks: state.missing_in_sites().map_or(0, |missing| missing[site.index()]),
         });
-        let room = |site| Some(room_of(&state.cluster().cs(sites.servers(site).next()?)?.location));
+        let room = |site| state.cluster().room_of_cs(sites.servers(site).next()?);
         let domain =
             if room(Site::First) == room(Site::Second) { FailureDomain::Host } else { FailureDomain::Room };
         Some(health::TwoSites { both, domain })

@@ -271,6 +271,8 @@ pub enum Sabotage {
     CodeForAnyFile,
     /// The master answers reads in a tree that is partly rolled back.
     ReadsPassRollback,
+    /// A snapshot that pauses nobody is called off when the log is slow.
+    SlowLogEndsRound,
     /// A tenant's snapshots do not count towards its quota.
     SnapshotsAreFree,
     /// The entries of the trash do not count towards a quota.
@@ -329,6 +331,8 @@ pub enum Sabotage {
     ReplaceUnreachable,
     /// A set that can't spare a replica behind a broken link stays as it is.
     WaitBehindLink,
+    /// The replicas of a lost room leave their set one after the other.
+    LeaveRoomOneByOne,
     /// A link stays broken although its probes pass.
     LinkStaysBroken,
     /// What a primary has measured during its own outage gets another server excluded.

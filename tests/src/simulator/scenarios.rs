@@ -39,6 +39,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("snapshots-meet-writers", super::snapshots::snapshots_meet_writers),
     ("rollback-meets-a-lost-writer", super::snapshots::rollback_meets_a_lost_writer),
     ("rollback-meets-a-reader", super::snapshots::rollback_meets_a_reader),
+    ("snapshot-meets-a-slow-log", super::snapshots::snapshot_meets_a_slow_log),
     ("compressed-base-is-read", super::coding::compression::compressed_base_is_read),
     ("clone-meets-an-encoding", super::redundancy::clone_meets_an_encoding),
     ("overdue-rebase-gets-a-share", super::coding::overdue_rebase_gets_a_share),

@@ -534,6 +534,34 @@ pub fn snapshots_meet_writers(seed: u64) -> Result<(), String> {
     cluster.same_state_everywhere()
 }
 
+/// Each log entry takes longer than the longest round, and others keep the log busy. A tree without writers gets its
+/// snapshot, and with even seeds is rolled back to an older one.
+pub fn snapshot_meets_a_slow_log(seed: u64) -> Result<(), String> {
+    let mut cluster = quiet(seed)?;
+    let (admin, other) = (cluster.admin, cluster.clients[0]);
+    let top = mkdir(&mut cluster, admin, "idle")?;
+    let busy = mkdir(&mut cluster, admin, "busy")?;
+    let to = created(cluster.ask(creation(top, 1))?)?.root;
+    let rollback = snapshot(SnapshotRequest::Rollback { client: ClientId(0), file: top, to });
+    let mut request = Some(if seed.is_multiple_of(2) { rollback } else { creation(top, 2) });
+    let (tell, answer) = channel();
+    cluster.world.speeds.disk_delay = (Duration::from_millis(400), Duration::from_millis(450));
+    for turn in 0..1500 {
+        let link = make(busy, turn.to_string(), FileKind::Symlink, Box::new(drop));
+        cluster.world.message::<ClientCore>(other, link);
+        if let Some(request) = request.take_if(|_| turn == 50) {
+            let tell = tell.clone();
+            let done = Box::new(move |result| drop(tell.send(result)));
+            cluster.world.message::<ClientCore>(admin, Call::Mds { request, done });
+        }
+        cluster.run_for(Duration::from_millis(20))?;
+        if let Ok(result) = answer.try_recv() {
+            return result.map(drop).map_err(|why| format!("a tree without writers is refused: {why}"));
+        }
+    }
+    Err("the request about a tree without writers is not answered".into())
+}
+
 /// A writer is cut off with a write in progress, and the file is rolled back once its lease has ended. It must not repeat
 /// the write when it returns.
 pub fn rollback_meets_a_lost_writer(seed: u64) -> Result<(), String> {

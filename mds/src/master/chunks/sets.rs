@@ -6,7 +6,7 @@
 use crate::master::chunks::placement::CsView;
 use crate::master::servers::Servers;
 use crate::server::Asker;
-use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, room_of};
+use crate::state::{ChunkView, Cluster, SetAction, SetChange, SetOutcome};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use wire::{ChunkId, CsId, Epoch, Role};
@@ -91,7 +91,7 @@ impl SetQueue {
 /// them too, or their link to the primary is broken, and another one can take a copy: writes wait until it has one, as they would anyway.
 pub fn leave_out<'a>(
     view: &ChunkView,
-    lost: Vec<CsId>,
+    mut lost: Vec<CsId>,
     servers: Servers<'_>,
     candidates: impl FnOnce() -> &'a [CsView],
 ) -> Option<SetChange> {
@@ -106,11 +106,10 @@ pub fn leave_out<'a>(
     if lost.is_empty() || left.is_empty() {
         return None;
     }
-    let may_follow = |cs, last| servers.registry.may_follow(cs, last, view.chunk, servers.now);
     // A replica that is alone in sync can't be compared with another, and its loss stops the chunk.
-    if let [last] = left[..]
-        && view.in_sync().filter(is_gone).any(|cs| lost.contains(&cs) && may_follow(cs, last))
-    {
+    let leaves_one_at_risk =
+        |cs| matches!(left[..], [last] if servers.registry.may_follow(cs, last, view.chunk, servers.now));
+    if view.in_sync().filter(is_gone).any(|cs| lost.contains(&cs) && leaves_one_at_risk(cs)) {
         return None;
     }
     let is_spared = view.in_sync().all(|cs| !lost.contains(&cs))
@@ -123,32 +122,22 @@ pub fn leave_out<'a>(
     let force = !is_spared
         && lost.iter().all(|cs| is_gone(cs) || servers.is_only_link_broken(primary, *cs))
         && (view.replicas.iter().any(|r| can_take(r.0)) || candidates().iter().any(|c| can_take(c.cs)));
-    let lost = with_lost_neighbours(view, lost, &left, servers);
-    let action = SetAction::Drop { cs: lost, force };
-    (is_spared || force).then_some(SetChange { chunk: view.chunk, epoch: view.epoch, action })
+    if !is_spared && !force {
+        return None;
+    }
+    // When a room fails, the next primary would otherwise wait a further timeout for the other replicas in it.
+    if left.len() >= usize::from(view.policy.minimum) && !on(Sabotage::LeaveRoomOneByOne) {
+        let neighbours = neighbours_of(&lost, view, servers.state.cluster());
+        lost.extend(neighbours.into_iter().filter(|cs| is_gone(cs) && !leaves_one_at_risk(*cs)));
+    }
+    Some(SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Drop { cs: lost, force } })
 }
 
-/// Adds the replicas in the rooms of the `lost` ones that this server has lost too, if those that are `left` make the minimum.
-/// When a room fails, the next primary would otherwise wait a further timeout for them.
-fn with_lost_neighbours(
-    view: &ChunkView,
-    mut lost: Vec<CsId>,
-    left: &[CsId],
-    servers: Servers<'_>,
-) -> Vec<CsId> {
-    if left.len() < usize::from(view.policy.minimum) {
-        return lost;
-    }
-    let room = |cs: CsId| servers.state.cluster().cs(cs).map(|record| room_of(&record.location));
-    let is_lost_too = |cs: &CsId| {
-        !lost.contains(cs)
-            && servers.fitness(*cs).fails_chunk(view.chunk)
-            && lost.iter().any(|other| room(*other) == room(*cs))
-            && !matches!(left, [last] if servers.registry.may_follow(*cs, *last, view.chunk, servers.now))
-    };
-    let neighbours: Vec<CsId> = view.in_sync().filter(is_lost_too).collect();
-    lost.extend(neighbours);
-    lost
+/// The other replicas that are in sync and in the rooms of the `lost` ones.
+fn neighbours_of(lost: &[CsId], view: &ChunkView, cluster: &Cluster) -> Vec<CsId> {
+    let shares_room =
+        |cs: &CsId| lost.iter().any(|other| cluster.room_of_cs(*other) == cluster.room_of_cs(*cs));
+    view.in_sync().filter(|cs| !lost.contains(cs)).filter(shares_room).collect()
 }
 
 /// The change that gives the lead to a replica that reaches all others, if the set can't spare those that are `lost` behind

@@ -92,6 +92,10 @@ struct Attempt {
 
 enum Phase {
     Preparing,
+    /// The beginning of a round for which nobody has to pause, and which can therefore wait for a slow log.
+    Draining {
+        drained: u64,
+    },
     /// Entries up to `drained` were proposed before the round, and may still change the tree.
     Round {
         until: Timestamp,
@@ -200,7 +204,7 @@ impl Attempt {
         let barrier = match (&self.phase, &self.goal) {
             (Phase::Preparing, _) => return None,
             (_, Goal::Snapshot(_)) => Barrier::Changes,
-            (Phase::Round { .. }, Goal::Rollback { .. }) => Barrier::Opens,
+            (Phase::Draining { .. } | Phase::Round { .. }, Goal::Rollback { .. }) => Barrier::Opens,
             (Phase::Proposed { .. }, Goal::Rollback { .. }) => Barrier::Everything,
         };
         Some((self.goal.top(), barrier))
@@ -233,6 +237,8 @@ impl Attempt {
             }
             Phase::Preparing if occasion == Occasion::Entry => return false,
             Phase::Preparing => return self.prepare(sessions, cx),
+            Phase::Draining { drained } if state.applied() < *drained => return false,
+            &mut Phase::Draining { drained } => return self.begin_round(drained, Vec::new(), sessions, cx),
             Phase::Round { until, drained, awaited } => {
                 let is_ready = |file: &FileId| {
                     !state.namespace().leases_of_file(*file).iter().any(|l| self.goal.is_in_the_way(l))
@@ -306,10 +312,24 @@ impl Attempt {
             self.ask(&first, sessions, cx);
             return false;
         }
+        let drained = cx.consensus.last_index();
+        if obstacles.is_empty() && !on(Sabotage::SlowLogEndsRound) {
+            self.phase = Phase::Draining { drained };
+            return self.advance(Occasion::Entry, sessions, cx);
+        }
         self.ask(&obstacles, sessions, cx);
-        let awaited = obstacles.into_iter().map(|(file, _)| file).collect();
-        self.phase =
-            Phase::Round { until: now.after(self.round), drained: cx.consensus.last_index(), awaited };
+        self.begin_round(drained, obstacles.into_iter().map(|(file, _)| file).collect(), sessions, cx)
+    }
+
+    /// Returns whether the attempt has ended.
+    fn begin_round(
+        &mut self,
+        drained: u64,
+        awaited: Vec<FileId>,
+        sessions: &Sessions,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        self.phase = Phase::Round { until: cx.now().after(self.round), drained, awaited };
         self.advance(Occasion::Entry, sessions, cx)
     }
 

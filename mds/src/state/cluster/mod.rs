@@ -214,6 +214,10 @@ impl Cluster {
         self.cs.get(&cs)
     }
 
+    pub fn room_of_cs(&self, cs: CsId) -> Option<&str> {
+        self.cs(cs).map(|record| sites::room_of(&record.location))
+    }
+
     pub fn is_member(&self, cs: CsId) -> bool {
         self.cs(cs).is_some_and(|record| !record.dropped)
     }

@@ -11,7 +11,7 @@
 mod writer;
 
 use super::World;
-use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries, room_of};
+use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
@@ -247,7 +247,7 @@ fn change_for(
     let suits = |cs: &CsId| {
         !doubts.slow.contains_key(cs) && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
     };
-    let is_in_room = |cs: &CsId| room.is_some() && room_of_server(*cs, state) == room;
+    let is_in_room = |cs: &CsId| room.is_some() && state.cluster().room_of_cs(*cs) == room;
     let in_room = || view.in_sync().filter(is_in_room).find(suits).filter(|_| !is_in_room(&primary));
     let cs = view.in_sync().filter(|cs| is_on_host(*cs, host, state)).find(suits).or_else(in_room)?;
     let change = SetChange { chunk, epoch: view.epoch, action: SetAction::Lead { cs } };
@@ -260,7 +260,8 @@ pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
         return false;
     };
     let changes_room = |cs| {
-        state.level().has(Feature::RoomsOfClients) && room_of_server(cs, state) != room_of_server(next, state)
+        state.level().has(Feature::RoomsOfClients)
+            && state.cluster().room_of_cs(cs) != state.cluster().room_of_cs(next)
     };
     view.primary().is_some_and(|cs| is_on_host(cs, host, state) || changes_room(cs))
         && !is_on_host(next, host, state)
@@ -287,8 +288,4 @@ fn writer_of(file: FileId, state: &State) -> Option<ClientId> {
 
 fn is_on_host(cs: CsId, host: &str, state: &State) -> bool {
     state.cluster().cs(cs).is_some_and(|record| record.host == host)
-}
-
-fn room_of_server(cs: CsId, state: &State) -> Option<&str> {
-    state.cluster().cs(cs).map(|record| room_of(&record.location))
 }
