@@ -6,7 +6,11 @@
 : "${here:?}" "${dir:?}" "${mount:?}"
 
 from_guide() { # WORD [PAGE]: the block of the guide's page that begins with it
-    sed -n "/^\`\`\`./{n;/^$1/{:more;p;n;/^\`\`\`/!bmore}}" "$here/docs/admin-guide/${2:-high-availability}.md"
+    awk -v word="$1" '
+        /^```/ { is_shown = 0; is_first = length($0) > 3; next }
+        is_first { is_shown = index($0, word) == 1; is_first = 0 }
+        is_shown { print; is_found = 1 }
+        END { exit !is_found }' "$here/docs/admin-guide/${2:-high-availability}.md"
 }
 
 settled() { must "$1" 'crm_resource --wait --timeout 180s'; }
