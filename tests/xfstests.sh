@@ -46,6 +46,8 @@ copy_tests() {
     cp -a "$XFSTESTS" "$tests"
     # df must report our mounts as FSTYP.
     sed -i 's|fuse.ceph-fuse/ceph-fuse/|fuse.pstorage/fuse/|' "$tests/common/rc"
+    # The probe for sparse files asks du at once, which counts a new chunk as full for up to a minute.
+    sed -i '/^_require_sparse_files()/{n;s/$/ return/}' "$tests/common/rc"
 }
 
 # Covers files of this machine: users for the tests, the helper of mount(8), /var/log for the mounts' logs, and /tmp,
