@@ -53,6 +53,7 @@ const MEASUREMENTS: &[Measurement] = &[
                 depth 1 and at a fixed rate follow two such laps. Rates of first writes are those of a burst, but their disk writes are counted until write-back has ended.\n\n\
                 Judge latencies by the rows with a fixed rate: at full speed, they are mostly those of a queue for the two cores. A flush by any other program stops the virtual disk\n\
                 for up to a second, and a service of this machine sends one every 15 s. That can decide the p99 of a run at a fixed rate, or of large writes.\n\
+                A system that can't reach the fixed rate runs at full speed, as Ceph does after a snapshot.\n\
                 The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.",
         script: "JOURNAL=256M PLOTS=docs/pictures perf/hosting.sh DIR disk",
     },
