@@ -209,9 +209,10 @@ impl Primary {
         self.unprepared().iter().chain(self.flights.values().flat_map(|flight| &flight.waiting)).copied()
     }
 
-    /// Requests in progress need every member in the end, including those whose answer is not awaited now.
+    /// Work in progress needs every member in the end, including those whose answer is not awaited now. An answer to a
+    /// Prepare holds only as long as its connection, because the member may return with an older disk.
     pub fn needs(&self, me: CsId, peer: SocketAddr) -> bool {
-        self.awaited_peers().any(|awaited| awaited == peer) || self.load() > 0 && self.set.has_peer(me, peer)
+        self.awaited_peers().any(|awaited| awaited == peer) || self.is_busy() && self.set.has_peer(me, peer)
     }
 
     /// Peers that owe an answer to a Prepare or a copy, if there was no progress for this long.

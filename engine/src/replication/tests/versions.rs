@@ -76,6 +76,37 @@ fn a_secondary_that_is_behind_leaves_before_a_write_hides_that() {
     assert_eq!((b.sides[2].contents()[200], b.complaint()), (1, (cs(2), BEHIND)));
 }
 
+/// No request waits, the third replica has answered the Prepare, and the answer of the second is on its way.
+fn begin_activation(b: &mut Bench) {
+    b.late_line = Some((1, 0));
+    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
+    assert_eq!(b.sides[0].replication.awaited_peers().collect::<Vec<_>>(), [addr(1)]);
+}
+
+#[test]
+fn a_secondary_that_is_put_back_after_it_has_answered_the_prepare_is_asked_again() {
+    let mut b = Bench::new(3);
+    let old = b.snapshot(2);
+    b.write(16..32, 2);
+    b.tick();
+    begin_activation(&mut b);
+    b.roll_back(2, old);
+    b.arrive_late();
+    assert_eq!(b.try_read(16), None, "it waits for another set");
+    assert_eq!(b.complaint(), (cs(2), BEHIND));
+}
+
+#[test]
+fn a_secondary_that_is_lost_after_it_has_answered_the_prepare_ends_the_activation() {
+    let mut b = Bench::new(3);
+    begin_activation(&mut b);
+    let Side { replication, store, io } = &mut b.sides[0];
+    replication.peer_down(addr(2), "not reachable", store, io);
+    b.arrive_late();
+    assert_eq!(b.sides[0].replication.active_primaries(), 0);
+    assert_eq!(b.complaint(), (cs(2), "not reachable"));
+}
+
 #[test]
 fn an_empty_primary_does_not_take_its_chunk_for_new() {
     // The others know that all have the write, or they don't.
