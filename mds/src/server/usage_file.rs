@@ -89,7 +89,7 @@ impl UsageFile {
 
     fn write_or_check(&mut self, part: &Part, state: &State, io: &mut dyn Io) {
         match state.usages().bytes_of(part) {
-            Some(bytes) => self.write(part.clone(), Buf::from_slice(bytes), io),
+            Some(bytes) => self.write(part.clone(), Buf::from_slice(&bytes), io),
             None => _ = self.read(part, Work::Check(part.clone()), io),
         }
     }
@@ -107,7 +107,7 @@ impl UsageFile {
             self.missing.remove(&offset);
             return None;
         };
-        if state.usages().bytes_of(part).is_some() {
+        if state.usages().has_bytes_of(part) {
             self.write_or_check(part, state, io);
             return None;
         }

@@ -162,7 +162,7 @@ impl UsageWatch {
             self.reads.push((asker, part.clone(), selection));
             return None;
         };
-        Some(selection.page_of_part(part, Some(bytes), state))
+        Some(selection.page_of_part(part, Some(&bytes), state))
     }
 
     pub fn take_reads(&mut self) -> Vec<(Asker, Part, Selection)> {

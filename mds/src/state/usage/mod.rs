@@ -11,9 +11,9 @@ pub mod part;
 use super::format::{Block, Order, ROWS, Sections, of_map, once};
 use super::verify::{Report, require};
 use base::cow::CowMap;
+use part::Compressed;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::Arc;
 use wire::FileId;
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, UsageRecord};
 
@@ -92,7 +92,7 @@ pub struct Usages {
     parts: CowMap<(u32, u64), Part>,
     /// Derived: the hour of each offset.
     hours: CowMap<u64, u32>,
-    bytes: CowMap<u64, Arc<Vec<u8>>>,
+    bytes: CowMap<u64, Compressed>,
     /// The offset of the next part.
     end: u64,
 }
@@ -155,8 +155,12 @@ impl Usages {
         self.bytes.get_min().map_or(self.end, |(offset, _)| *offset)
     }
 
-    pub fn bytes_of(&self, part: &Part) -> Option<&[u8]> {
-        self.bytes.get(&part.offset).map(|bytes| bytes.as_slice())
+    pub fn bytes_of(&self, part: &Part) -> Option<Vec<u8>> {
+        self.bytes.get(&part.offset).map(Compressed::bytes)
+    }
+
+    pub fn has_bytes_of(&self, part: &Part) -> bool {
+        self.bytes.contains_key(&part.offset)
     }
 
     /// Adds to the record of a file, which then has this path.
@@ -197,7 +201,7 @@ impl Usages {
         let bytes = part::encode(hour, self.end, rows);
         let part = Part { hour, offset: self.end, len: bytes.len() as u32, last };
         self.end += bytes.len() as u64;
-        self.bytes.insert(part.offset, Arc::new(bytes));
+        self.bytes.insert(part.offset, Compressed::of(&bytes));
         self.list(part);
         while let Some(&(offset, _)) = self.bytes.get_min()
             && self.hours[&offset] + HOURS_IN_STATE <= hour
@@ -235,7 +239,7 @@ impl Usages {
             }
             UsageRows::Parts(rows) => rows.into_iter().for_each(|part| self.list(part)),
             UsageRows::Bytes(rows) => {
-                self.bytes.extend(rows.into_iter().map(|(at, bytes)| (at, Arc::new(bytes))))
+                self.bytes.extend(rows.into_iter().map(|(at, bytes)| (at, Compressed::of(&bytes))))
             }
         }
     }
@@ -251,7 +255,7 @@ impl Usages {
         let open =
             of_map(open, ROWS, |key, figures| (key.clone(), *figures), |rows| block(UsageRows::Open(rows)));
         let parts = of_map(parts, ROWS, |_, part| part.clone(), |rows| block(UsageRows::Parts(rows)));
-        let bytes = of_map(bytes, 1, |at, bytes| (*at, bytes.to_vec()), |rows| block(UsageRows::Bytes(rows)));
+        let bytes = of_map(bytes, 1, |at, held| (*at, held.bytes()), |rows| block(UsageRows::Bytes(rows)));
         [open, parts, bytes].into_iter().for_each(|section| sections.add(Order::Usage, section));
     }
 
@@ -264,7 +268,7 @@ impl Usages {
         for part in self.parts.values() {
             let is_in_order = end <= part.offset && part.hour < self.closed_before;
             end = part.offset + u64::from(part.len);
-            let is_whole = self.bytes_of(part).is_none_or(|bytes| part::decode(part, bytes).is_some());
+            let is_whole = self.bytes_of(part).is_none_or(|bytes| part::decode(part, &bytes).is_some());
             let is_right = is_in_order && end <= self.end && is_whole;
             require!(report, is_right, "parts of usage records follow one another", "hour {}", part.hour);
         }

@@ -2,6 +2,7 @@
 
 use super::{Figures, Part};
 use base::fields::{u32_at, u64_at};
+use std::sync::Arc;
 use wire::usage::records::UsageRecord;
 use wire::{BLOCK_BYTES, FileId};
 
@@ -37,6 +38,20 @@ pub fn decode(part: &Part, bytes: &[u8]) -> Option<Vec<UsageRecord>> {
     let length = is_intact(part, bytes).then(|| u64_at(bytes, LENGTH_AT))?;
     let rows = wire::decode!(Rows, bytes[ROWS_AT..].get(..usize::try_from(length).ok()?)?).ok()?;
     Some(rows.into_iter().map(|(path, file, figures)| figures.record((part.hour, path, file))).collect())
+}
+
+/// The bytes of a part as the state holds them. Neighbouring paths are alike, and most figures are small.
+#[derive(Clone)]
+pub(super) struct Compressed(Arc<[u8]>);
+
+impl Compressed {
+    pub fn of(bytes: &[u8]) -> Compressed {
+        Compressed(lz4_flex::block::compress_prepend_size(bytes).into())
+    }
+
+    pub fn bytes(&self) -> Vec<u8> {
+        lz4_flex::block::decompress_size_prepended(&self.0).expect("this process has compressed them")
+    }
 }
 
 #[cfg(test)]
