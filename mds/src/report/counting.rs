@@ -15,8 +15,8 @@ use wire::{ChunkId, FileId};
 
 /// Up to this many chunks are counted when somebody asks: 10 ms.
 const COUNTED_AT_ONCE: u32 = 10_000;
-/// If there are more, this many are counted at each tick, and the counts are one pass old: 80 s with 8 million.
-const COUNTED_PER_TICK: usize = 5000;
+/// If there are more, this many are counted at each tick, and the counts are one pass old: 160 s with 8 million.
+const COUNTED_PER_TICK: usize = 2500;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);

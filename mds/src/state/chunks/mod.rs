@@ -216,6 +216,15 @@ impl Chunks {
         self.sharers.of(chunk, &self.records)
     }
 
+    /// The files besides the chunk's own, in order from this one on.
+    pub(in crate::state) fn sharers_from(
+        &self,
+        chunk: ChunkId,
+        first: FileId,
+    ) -> impl Iterator<Item = FileId> {
+        self.sharers.from((chunk, first), &self.records)
+    }
+
     /// Whether several files share the chunk.
     pub fn is_shared(&self, chunk: ChunkId) -> bool {
         self.sharers.has_any(chunk, &self.records)

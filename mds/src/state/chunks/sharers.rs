@@ -78,10 +78,16 @@ impl Sharers {
 
     /// In the order of their ids.
     pub fn of(&self, chunk: ChunkId, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
+        self.from((chunk, FileId(0)), chunks)
+    }
+
+    /// Those of [`Sharers::of`] from this file on.
+    pub fn from(&self, (chunk, first): Row, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
         let mut deferred = self.deferred_of(chunk, chunks);
+        deferred.retain(|file| *file >= first);
         deferred.sort_unstable();
         let mut deferred = deferred.into_iter().peekable();
-        let mut rows = self.rows_of(chunk).peekable();
+        let mut rows = self.rows_from((chunk, first)).peekable();
         std::iter::from_fn(move || match (deferred.peek(), rows.peek()) {
             (Some(first), Some(other)) if first < other => deferred.next(),
             _ => rows.next().or_else(|| deferred.next()),
@@ -93,9 +99,13 @@ impl Sharers {
     }
 
     fn rows_of(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> + '_ {
+        self.rows_from((chunk, FileId(0)))
+    }
+
+    fn rows_from(&self, (chunk, first): Row) -> impl Iterator<Item = FileId> + '_ {
         // Called whenever a chunk is looked at, and most clusters have no clones.
         let some = Some(&self.rows).filter(|rows| !rows.is_empty());
-        let from = some.into_iter().flat_map(move |rows| rows.range((chunk, FileId(0))..));
+        let from = some.into_iter().flat_map(move |rows| rows.range((chunk, first)..));
         from.take_while(move |(of, _)| *of == chunk).map(|(_, file)| *file)
     }
 

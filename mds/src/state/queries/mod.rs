@@ -73,8 +73,8 @@ pub use recovery::{
 };
 pub(super) use redundancy::chunk_policy;
 pub use redundancy::{
-    Wish, min_parity_of, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_chunk,
-    wish_of_file,
+    Wish, WishSearch, min_parity_of, parity_tier_of_base, parity_tier_of_file, placement_policy,
+    wish_of_chunk, wish_of_file,
 };
 pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
 pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};

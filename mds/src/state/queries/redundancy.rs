@@ -136,20 +136,47 @@ pub fn wish_of_file(state: &State, file: FileId) -> Wish {
 
 /// Whether a chunk is to be coded, and how.
 pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
-    let base = state
-        .chunks()
-        .coded()
-        .base_link(chunk)
-        .and_then(|link| state.chunks().coded().base(link.base))
-        .map(|base| base.encoding());
-    if base.is_none() && state.namespace().properties().files_from(ENCODING, FileId(0)).next().is_none() {
-        return Wish::Unset;
+    WishSearch::default().advance(state, chunk, usize::MAX).expect("no file is left")
+}
+
+/// [`wish_of_chunk`] in steps, because a template's chunk can have more files than one turn may visit. A change between
+/// two steps can be missed, so the result is only a hint.
+#[derive(Default)]
+pub struct WishSearch {
+    /// The chunk, the file to go on with, and what those before it ask for.
+    unfinished: Option<(ChunkId, FileId, Redundancy)>,
+}
+
+impl WishSearch {
+    /// `None` if more than `most_files` are left to visit. The next call for the same chunk then goes on.
+    pub fn advance(&mut self, state: &State, chunk: ChunkId, most_files: usize) -> Option<Wish> {
+        let chunks = state.chunks();
+        let base = chunks.coded().base_link(chunk).and_then(|link| chunks.coded().base(link.base));
+        let base = base.map(|base| base.encoding());
+        if base.is_none() && state.namespace().properties().files_from(ENCODING, FileId(0)).next().is_none() {
+            return Some(Wish::Unset);
+        }
+        if chunks.file_count(chunk) <= FEW_FILES {
+            let all = redundancy_of_files(state, chunks.each_file_of(chunk));
+            return Some(all.map_or(Wish::Unset, |all| all.wish(base)));
+        }
+        let encodings = Inherited::of(state.namespace(), ENCODING);
+        let (first, before) = match self.unfinished.take().filter(|(of, ..)| *of == chunk) {
+            Some((_, first, before)) => (first, before),
+            None => match wish_of_sample(state, chunk, base, &encodings) {
+                Some(wish) => return Some(wish),
+                None => {
+                    let own = redundancy_of_files(state, chunks.each_file_of(chunk).take(1));
+                    (FileId(0), own.expect("a chunk has a file"))
+                }
+            },
+        };
+        let mut files = chunks.sharers_from(chunk, first);
+        let visited = redundancy_of_kinds(state, files.by_ref().take(most_files), &encodings);
+        let all = visited.into_iter().fold(before, Redundancy::with);
+        self.unfinished = files.next().map(|next| (chunk, next, all));
+        self.unfinished.is_none().then(|| all.wish(base))
     }
-    if state.chunks().file_count(chunk) > FEW_FILES {
-        return wish_of_crowd(state, chunk, base);
-    }
-    let all = redundancy_of_files(state, state.chunks().each_file_of(chunk));
-    all.map_or(Wish::Unset, |all| all.wish(base))
 }
 
 fn redundancy_of_files(state: &State, files: impl Iterator<Item = FileId>) -> Option<Redundancy> {
@@ -160,24 +187,33 @@ fn redundancy_of_files(state: &State, files: impl Iterator<Item = FileId>) -> Op
     files.map(of_file).reduce(Redundancy::with)
 }
 
-/// For a chunk of a template, whose thousands of clones ask for a few things only.
-fn wish_of_crowd(state: &State, chunk: ChunkId, base: Option<Encoding>) -> Wish {
-    let (namespace, encodings) = (state.namespace(), Inherited::of(state.namespace(), ENCODING));
+/// The files of a chunk need no visit if no value that the cluster has could change the result, with any of their policies.
+fn wish_of_sample(
+    state: &State,
+    chunk: ChunkId,
+    base: Option<Encoding>,
+    encodings: &Inherited<'_>,
+) -> Option<Wish> {
+    let values = encodings.values()?;
     let sample = Vec::from_iter(state.chunks().sample_of_files(chunk));
     let least = redundancy_of_files(state, sample.iter().copied()).expect("a chunk has a file");
-    // The files need no visit if no value that the cluster has could change the result, with any of their policies.
-    if let Some(values) = encodings.values() {
-        let policies = sample.iter().map(|file| placement_policy(namespace, state.snapshots(), *file));
-        let with_each_value = |policy| {
-            let values = values.iter().map(|value| Some(*value)).chain([None]);
-            values.map(move |value| Redundancy::of_file(policy, wish_of(value), parity_for(value, policy)))
-        };
-        let most = policies.flat_map(with_each_value).fold(least, Redundancy::with);
-        let outcome = |of: Redundancy| (of.encoding, of.domains_of_encoding, of.wish(base));
-        if outcome(most) == outcome(least) {
-            return least.wish(base);
-        }
-    }
+    let policies = sample.iter().map(|file| placement_policy(state.namespace(), state.snapshots(), *file));
+    let with_each_value = |policy| {
+        let values = values.iter().map(|value| Some(*value)).chain([None]);
+        values.map(move |value| Redundancy::of_file(policy, wish_of(value), parity_for(value, policy)))
+    };
+    let most = policies.flat_map(with_each_value).fold(least, Redundancy::with);
+    let outcome = |of: Redundancy| (of.encoding, of.domains_of_encoding, of.wish(base));
+    (outcome(most) == outcome(least)).then(|| least.wish(base))
+}
+
+/// Like [`redundancy_of_files`], for the clones of a template, of which thousands ask for a few things only.
+fn redundancy_of_kinds(
+    state: &State,
+    files: impl Iterator<Item = FileId>,
+    encodings: &Inherited<'_>,
+) -> Option<Redundancy> {
+    let namespace = state.namespace();
     let mut kinds = Vec::new();
     let is_of_new_kind = |file: &FileId| {
         let file = state.snapshots().placed_like(namespace, *file);
@@ -194,8 +230,7 @@ fn wish_of_crowd(state: &State, chunk: ChunkId, base: Option<Encoding>) -> Wish 
         }
         is_new
     };
-    let all = redundancy_of_files(state, state.chunks().each_file_of(chunk).filter(is_of_new_kind));
-    all.expect("a chunk has a file").wish(base)
+    redundancy_of_files(state, files.filter(is_of_new_kind))
 }
 
 fn wish_of(encoding: Option<&str>) -> Wish {

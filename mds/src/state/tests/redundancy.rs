@@ -25,6 +25,13 @@ impl Bench {
     fn wish_at(&self, path: &str) -> Wish {
         queries::wish_of_chunk(&self.state, self.chunk_of(self.at(path)).chunk)
     }
+
+    /// The wish, and the steps of ten files that it takes.
+    fn wish_in_steps(&self, path: &str) -> (Wish, usize) {
+        let chunk = self.chunk_of(self.at(path)).chunk;
+        let mut search = queries::WishSearch::default();
+        (1..100).find_map(|steps| Some((search.advance(&self.state, chunk, 10)?, steps))).expect("it ends")
+    }
 }
 
 fn coded(text: &str) -> Wish {
@@ -152,5 +159,20 @@ fn one_among_a_hundred_clones_decides_as_it_would_alone() {
         assert_eq!(b.wish_at("/archive/disk"), coded("2+2"));
         b.remove_path("/prod/last");
         assert_eq!(b.wish_at("/archive/disk"), coded("2+1"));
+    }
+}
+
+#[test]
+fn a_search_in_steps_misses_no_clone() {
+    let mut b = with_archive();
+    b.make_directory("/wide");
+    b.set_at("/wide", ENCODING, "2+2");
+    (0..100).for_each(|nth| b.clone_path("/archive/disk", &format!("/archive/{nth}")));
+    assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+1"), 10));
+    for nth in [0, 9, 10, 11, 99] {
+        let clone = format!("/archive/{nth}");
+        b.set_at(&clone, ENCODING, "2+2");
+        assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+2"), 10), "{clone}");
+        b.set_at(&clone, ENCODING, "2+1");
     }
 }

@@ -39,6 +39,8 @@ use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
 const SCAN_PER_TICK: usize = 500;
 /// While many chunks wait, the scan finds new ones no faster than the jobs end. It can't stop, as they may all wait for one shard.
 const SLOW_SCAN_PER_TICK: usize = SCAN_PER_TICK / 8;
+/// The files of one chunk that the scan visits in a tick.
+const SHARERS_PER_TICK: usize = 4000;
 const LOOKS_PER_TICK: usize = 128;
 /// The scan adds no chunks to a longer list: it meets them again.
 const MAX_TODO: usize = 10_000;
@@ -167,6 +169,8 @@ pub(super) struct Converter {
     proposed: SortedMap<ChunkId, ConnId>,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
+    /// What the files of the next chunk ask for.
+    wish: queries::WishSearch,
     scan_at: Timestamp,
     round: u64,
     /// The newest chunk at this master's first scan.
@@ -238,9 +242,19 @@ impl Converter {
         }
     }
 
+    fn has_young_base(&self, chunk: ChunkId, link: Link, cx: &Context<'_>) -> bool {
+        age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state)
+            && !self.hurried.contains(&chunk)
+    }
+
     fn verdict(&self, view: &ChunkView, link: Link, cx: &Context<'_>) -> Verdict {
-        let is_young = age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state);
-        cost::verdict(view, link, is_young && !self.hurried.contains(&view.chunk), cx.state)
+        cost::verdict(view, link, self.has_young_base(view.chunk, link, cx), cx.state)
+    }
+
+    fn keeps_base(&self, view: &ChunkView, link: Link, wish: Wish, cx: &Context<'_>) -> bool {
+        let is_young = self.has_young_base(view.chunk, link, cx);
+        !cost::misses_wish(link, || wish, cx.state)
+            && cost::verdict_by_cost(view, link, is_young, cx.state) == Verdict::Keep
     }
 
     pub fn scan(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
@@ -257,14 +271,21 @@ impl Converter {
         };
         let chunks = state.chunks().within_budget(state.chunks().ids_after(self.scanned), budget);
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
+        let mut unfinished = None;
         for &chunk in &chunks {
             let link = state.chunks().coded().base_link(chunk);
             if link.is_some_and(|link| Order::of(chunk, link, state) != Order::Measure) {
                 self.add(chunk);
-            } else if (link.is_some() || matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_)))
+                continue;
+            }
+            let Some(wish) = self.wish.advance(state, chunk, SHARERS_PER_TICK) else {
+                unfinished = Some(chunk);
+                break;
+            };
+            if (link.is_some() || matches!(wish, Wish::Coded(_)))
                 && let Some(view) = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state))
             {
-                if link.is_some_and(|link| self.verdict(&view, link, cx) != Verdict::Keep) {
+                if link.is_some_and(|link| !self.keeps_base(&view, link, wish, cx)) {
                     self.add(chunk);
                 }
                 let conn = view.primary().and_then(|cs| registry.conn_for(cs, chunk));
@@ -273,6 +294,10 @@ impl Converter {
         }
         for (conn, chunks) in surveys {
             cx.command_cs(conn, &CsCommand::Coding(Box::new(CodingCommand::Survey(chunks))));
+        }
+        if let Some(chunk) = unfinished {
+            self.scanned = ChunkId(chunk.0 - 1);
+            return;
         }
         let has_next = |last: &ChunkId| state.chunks().ids_after(*last).next().is_some();
         self.scanned = chunks.last().copied().filter(has_next).unwrap_or_default();

@@ -101,10 +101,17 @@ pub(super) fn min_blocks(state: &State) -> u32 {
 
 /// Whether the files of a chunk ask for something that its base does not give.
 pub(super) fn is_unwanted(chunk: ChunkId, link: Link, state: &State) -> bool {
+    misses_wish(link, || queries::wish_of_chunk(state, chunk), state)
+}
+
+pub(super) fn misses_wish(link: Link, wish: impl FnOnce() -> Wish, state: &State) -> bool {
     let is_complete = matches!(link.stage, Stage::Attaching | Stage::Coded);
-    state.chunks().coded().base(link.base).filter(|_| is_complete).is_some_and(|record| {
-        ![Wish::Unset, Wish::Coded(record.encoding())].contains(&queries::wish_of_chunk(state, chunk))
-    })
+    state
+        .chunks()
+        .coded()
+        .base(link.base)
+        .filter(|_| is_complete)
+        .is_some_and(|record| ![Wish::Unset, Wish::Coded(record.encoding())].contains(&wish()))
 }
 
 /// For a chunk that is not being rebased.
@@ -112,6 +119,11 @@ pub(super) fn verdict(view: &ChunkView, link: Link, is_young: bool, state: &Stat
     if is_unwanted(view.chunk, link, state) {
         return Verdict::Thaw { is_outgrown: false };
     }
+    verdict_by_cost(view, link, is_young, state)
+}
+
+/// For a chunk whose base is what its files ask for.
+pub(super) fn verdict_by_cost(view: &ChunkView, link: Link, is_young: bool, state: &State) -> Verdict {
     let record = state.chunks().coded().base(link.base).filter(|_| link.stage == Stage::Coded);
     let Some((record, sealed)) = record.and_then(|record| Some((record, record.sealed.as_ref()?))) else {
         return Verdict::Keep;
