@@ -169,7 +169,8 @@ fn a_search_in_steps_misses_no_clone() {
     b.set_at("/wide", ENCODING, "2+2");
     (0..100).for_each(|nth| b.clone_path("/archive/disk", &format!("/archive/{nth}")));
     assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+1"), 10));
-    for nth in [0, 9, 10, 11, 99] {
+    // The first clone is in the sample, which needs no steps.
+    for nth in [1, 9, 10, 11, 99] {
         let clone = format!("/archive/{nth}");
         b.set_at(&clone, ENCODING, "2+2");
         assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+2"), 10), "{clone}");
