@@ -16,6 +16,7 @@ use wire::{ChunkId, FileId};
 /// Up to this many chunks are counted when somebody asks: 10 ms.
 const COUNTED_AT_ONCE: u32 = 10_000;
 /// If there are more, this many are counted at each tick, and the counts are one pass old: 160 s with 8 million.
+/// A shared chunk counts at least twice.
 const COUNTED_PER_TICK: usize = 2500;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
@@ -231,7 +232,7 @@ impl Report<'_, '_> {
             && let Some(view) = views.next()
         {
             let sharers = if view.is_shared { state.chunks().file_count(view.chunk) as u64 } else { 0 };
-            budget = budget.saturating_sub(1 + sharers / SHARERS_PER_CHUNK);
+            budget = budget.saturating_sub(1 + sharers.div_ceil(SHARERS_PER_CHUNK));
             next.push(view);
         }
         let last = next.last().map(|view| view.chunk).filter(|_| budget == 0);

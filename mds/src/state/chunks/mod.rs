@@ -236,8 +236,9 @@ impl Chunks {
     }
 
     /// A look at this chunk costs as much as one at so many that are not shared: its policy is made of those of all its files.
+    /// A single snapshot already doubles the cost.
     pub fn weight_of(&self, chunk: ChunkId) -> usize {
-        1 + (self.file_count(chunk) - 1) / SHARERS_PER_LOOK
+        1 + (self.file_count(chunk) - 1).div_ceil(SHARERS_PER_LOOK)
     }
 
     /// The number of [`Chunks::files_of`], for a chunk that exists.
