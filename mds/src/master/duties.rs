@@ -54,15 +54,24 @@ impl Master {
         }
         self.recovery.tick(&self.registry, cx);
         self.archive.tick(self.topology.pool(), &self.registry, cx);
+        self.scan_budget.begin_tick(cx.pace);
         self.move_data(cx);
         self.inventory.read_reports(&self.registry, cx);
         self.health.policies.advance(cx.state);
-        if let Some(part) = self.report(cx).count_next() {
-            self.counting.add(part, cx.now());
-        }
+        self.health.attributes.tick(cx.state, cx.wall_ms());
+        self.count_next_chunks(cx);
         if cx.now() >= self.slow_at {
             self.slow_at = cx.now().after(SLOW_TICK);
             self.slow_tick(cx);
+        }
+    }
+
+    fn count_next_chunks(&mut self, cx: &mut Context<'_>) {
+        let mut budget = std::mem::take(&mut self.scan_budget);
+        let part = budget.spend(|weight| self.report(cx).count_next(weight));
+        self.scan_budget = budget;
+        if let Some(part) = part {
+            self.counting.add(part, cx.now());
         }
     }
 
@@ -126,7 +135,14 @@ impl Master {
         self.repair(&mut scheduler, cx);
         let (pool, may_place) = (self.topology.pool(), self.topology.may_place(self.registry.servers(cx)));
         let is_calm = self.repair.repairing() == 0;
-        self.coding.tick((pool, may_place), &mut scheduler, &self.registry, is_calm, cx);
+        self.coding.tick(
+            (pool, may_place),
+            &mut scheduler,
+            &mut self.scan_budget,
+            &self.registry,
+            is_calm,
+            cx,
+        );
         let (rebuilt, running) = self.coding.take_rebuilt();
         self.repair.note_fragments(rebuilt, running);
         self.copy_rates.measure(self.repair.take_copies(), self.registry.servers(cx));
@@ -139,7 +155,7 @@ impl Master {
             return !self.registry.is_old_copy();
         }
         self.topology.catch_up(servers);
-        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers), cx.pace);
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
         self.repair.make_room(view, &world, &mut || cx.io.random()) || self.frees_space(view.in_sync(), cx)
     }
 
@@ -154,8 +170,8 @@ impl Master {
 
     fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
         let servers = self.registry.servers(cx);
-        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers), cx.pace);
-        for action in self.repair.step(&world, scheduler, &mut || cx.io.random()) {
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
+        for action in self.repair.step(&world, scheduler, &mut self.scan_budget, &mut || cx.io.random()) {
             match action {
                 Action::Propose(change) => {
                     if let SetAction::AddLearner { cs } = change.action {

@@ -87,6 +87,7 @@ pub struct Master {
     targets: cluster::targets::Targets,
     inventory: Inventory,
     sets: SetQueue,
+    scan_budget: chunks::scan_budget::ScanBudget,
     repair: Repair,
     copy_rates: cluster::copy_rates::CopyRates,
     early_expiry: files::trash::EarlyExpiry,

@@ -44,10 +44,15 @@ pub fn of_volume(state: &State, file: FileId, now_ms: u64) -> VolumeBackup {
     })
 }
 
-/// Each with the age of its last backup, if it has one.
-pub fn overdue(state: &State, now_ms: u64) -> impl Iterator<Item = (FileId, Option<u64>)> {
-    named_with(state, BACKUP_MAX_AGE)
-        .map(move |(file, _)| (file, own(state, file, now_ms)))
+/// Those of these files whose backups are overdue, each with the age of its last backup, if it has one.
+pub fn overdue(
+    files: impl Iterator<Item = FileId>,
+    state: &State,
+    now_ms: u64,
+) -> impl Iterator<Item = (FileId, Option<u64>)> {
+    files
+        .filter(|file| is_named(state, *file))
+        .map(move |file| (file, own(state, file, now_ms)))
         .filter(|(_, backup)| backup.is_overdue)
         .map(|(file, backup)| (file, backup.age_s))
 }
@@ -63,13 +68,11 @@ pub fn incomplete(state: &State) -> impl Iterator<Item = (FileId, u64)> {
 /// The sum over each path's repositories, where it is not 0.
 fn faults(state: &State, count: fn(&BackupFaults) -> u32) -> impl Iterator<Item = (FileId, u64)> {
     let sum = move |text| BackupFaults::parse_list(text).iter().flatten().map(count).map(u64::from).sum();
-    named_with(state, BACKUP_FAULTS).map(move |(file, text)| (file, sum(text))).filter(|(_, sum)| *sum > 0)
+    let named =
+        state.namespace().properties().files_with(BACKUP_FAULTS).filter(|(file, _)| is_named(state, *file));
+    named.map(move |(file, text)| (file, sum(text))).filter(|(_, sum)| *sum > 0)
 }
 
-fn named_with<'a>(state: &'a State, property: &'a str) -> impl Iterator<Item = (FileId, &'a str)> {
-    state
-        .namespace()
-        .properties()
-        .files_with(property)
-        .filter(|(file, _)| state.attr(*file).is_ok() && state.namespace().link_count(*file) > 0)
+fn is_named(state: &State, file: FileId) -> bool {
+    state.attr(file).is_ok() && state.namespace().link_count(file) > 0
 }

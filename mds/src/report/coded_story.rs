@@ -52,8 +52,8 @@ pub(super) fn of_chunk(view: &ChunkView, teller: &Teller<'_>) -> Sentences {
 fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
     let state = teller.state;
     let Wish::Coded(encoding) = queries::wish_of_chunk(state, view.chunk) else {
-        let is_asked = |file| matches!(queries::wish_of_file(state, file), Wish::Coded(_));
-        if state.chunks().files_of(view.chunk).into_iter().any(is_asked) {
+        let demands = queries::Demands::new(state).of_chunk(view.chunk).unwrap_or_default();
+        if demands.iter().any(|(_, demand)| matches!(demand.wish, Wish::Coded(_))) {
             let why = "The chunk is not coded: one of its files has to survive more failures than the encoding of another.";
             told.why.push(why.into());
         }

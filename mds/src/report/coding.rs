@@ -145,8 +145,8 @@ impl Report<'_, '_> {
         let state = self.cx.state;
         let (views, next) = queries::unshared_chunks(state, root, from)?;
         let is_inside = |chunk| {
-            let files = state.chunks().files_of(chunk);
-            files.into_iter().all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
+            let mut files = state.chunks().each_file_of(chunk);
+            files.all(|file| state.snapshots().root_of(state.namespace(), file) == Some(root))
         };
         let data_of = |view: &ChunkView| {
             let (base, record) = state.chunks().coded().base_of(view.chunk)?;

@@ -6,6 +6,7 @@ use super::Report;
 use super::chunk_state::{Condition, Surroundings};
 use super::protection::ProtectionCheck;
 use crate::master::chunks::placement;
+use crate::master::chunks::scan_budget::{WEIGHT_OF_BASE, take_with_bases};
 use crate::state::{ChunkView, queries};
 use shards::Timestamp;
 use std::time::Duration;
@@ -15,9 +16,6 @@ use wire::{ChunkId, FileId};
 
 /// Up to this many chunks are counted when somebody asks: 10 ms.
 const COUNTED_AT_ONCE: u32 = 10_000;
-/// If there are more, this many are counted at each tick, and the counts are one pass old: 160 s with 8 million.
-/// A shared chunk counts at least twice.
-const COUNTED_PER_TICK: usize = 2500;
 /// So many further files that share a chunk take as long to count as another chunk.
 const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
@@ -170,9 +168,9 @@ impl Report<'_, '_> {
     }
 
     fn counts_by_and_by(&self) -> bool {
-        let state = self.cx.state;
-        state.chunks().count() + state.chunks().sharer_count() / SHARERS_PER_CHUNK
-            > u64::from(COUNTED_AT_ONCE)
+        let chunks = self.cx.state.chunks();
+        let of_bases = (chunks.coded().link_count() * WEIGHT_OF_BASE) as u64;
+        chunks.count() + chunks.sharer_count() / SHARERS_PER_CHUNK + of_bases > u64::from(COUNTED_AT_ONCE)
     }
 
     /// Whether all chunks have been counted under this master.
@@ -217,7 +215,7 @@ impl Report<'_, '_> {
     }
 
     /// Counts the next chunks, in a cluster with too many to count at once.
-    pub fn count_next(&self) -> Option<Part> {
+    pub fn count_next(&self, budget: &mut usize) -> Option<Part> {
         let (state, counting, now) = (self.cx.state, self.counting, self.servers.now);
         let is_recent = now < counting.not_before && !counting.is_outdated();
         let pauses = counting.after == ChunkId(0) && (is_recent || self.are_counts_valid(CALM_PAUSE));
@@ -225,18 +223,9 @@ impl Report<'_, '_> {
         if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
             return None;
         }
-        let mut next = Vec::new();
-        let mut budget = self.cx.pace.scale(COUNTED_PER_TICK) as u64;
-        let mut views = state.chunks().ids_after(counting.after).filter_map(|chunk| state.chunk(chunk));
-        while budget > 0
-            && let Some(view) = views.next()
-        {
-            let sharers = if view.is_shared { state.chunks().file_count(view.chunk) as u64 } else { 0 };
-            budget = budget.saturating_sub(1 + sharers.div_ceil(SHARERS_PER_CHUNK));
-            next.push(view);
-        }
-        let last = next.last().map(|view| view.chunk).filter(|_| budget == 0);
-        let counts = self.count(&mut next.into_iter());
+        let chunks = take_with_bases(state.chunks().ids_after(counting.after), budget, state);
+        let last = chunks.last().copied().filter(|_| *budget == 0);
+        let counts = self.count(&mut chunks.into_iter().filter_map(|chunk| state.chunk(chunk)));
         let (newest, sharers) = (state.chunks().newest(), state.chunks().sharer_count());
         Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest, sharers })
     }
@@ -254,7 +243,8 @@ impl Report<'_, '_> {
                 counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
                 counts.replaced_bytes += super::coding::replaced_bytes(view.chunk, self.cx.state);
                 if condition.lacks_fragments {
-                    counts.lacking_fragments.add(1, self.cx.state.chunks().files_of(view.chunk));
+                    let files = self.cx.state.chunks().each_file_of(view.chunk);
+                    counts.lacking_fragments.add(1, files.take(NAMED_FILES));
                 }
                 if condition.state == ChunkState::Healthy
                     && let Some(shortfall) = protection.shortfall(&view)

@@ -1,5 +1,5 @@
 //! Collects the facts on which the cluster's health is judged. The work grows with the number of servers, clients,
-//! properties and marks, not with that of chunks or files.
+//! mirrors and marks, not with that of chunks or files.
 
 use super::Report;
 use super::counting::{Affected, Counts};
@@ -14,7 +14,6 @@ use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
-use wire::property::{ENCODING, PARITY_TIER};
 use wire::{CsId, Feature, FileId, MdsId, NodeId};
 
 /// Until then, whoever has interrupted an import or a restore probably knows of it.
@@ -198,7 +197,7 @@ impl Report<'_, '_> {
     fn parity_tiers(&self, shows_paths: bool) -> Vec<(u8, String)> {
         let state = self.cx.state;
         let mut found: Vec<(u8, String)> = Vec::new();
-        for (file, value) in state.namespace().properties().files_with(PARITY_TIER) {
+        for (file, value) in self.watch.attributes.parity_tiers.files(state) {
             if let Ok(tier) = value.parse()
                 && found.iter().all(|(known, _)| *known != tier)
                 && !state.snapshots().is_frozen(file)
@@ -213,12 +212,8 @@ impl Report<'_, '_> {
     /// Each pair of an encoding and a policy that is set, with an example.
     pub fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, Policy, String)> {
         let (state, mut found) = (self.cx.state, Vec::new());
-        for (file, value) in state
-            .namespace()
-            .properties()
-            .files_with(ENCODING)
-            .filter(|(file, _)| !state.snapshots().is_frozen(*file))
-        {
+        let setters = self.watch.attributes.encodings.files(state);
+        for (file, value) in setters.filter(|(file, _)| !state.snapshots().is_frozen(*file)) {
             if let (Ok(encoding), Some(policy)) =
                 (Encoding::parse(value), state.namespace().named_policy(file))
                 && found.iter().all(|(known, its, _)| (*known, *its) != (encoding, policy))
@@ -268,7 +263,8 @@ impl Report<'_, '_> {
     }
 
     fn overdue_backups(&self, shows_paths: bool) -> Vec<(String, Option<Duration>)> {
-        let overdue = super::backups::overdue(self.cx.state, self.cx.wall_ms());
+        let setters = self.watch.attributes.backup_ages.files(self.cx.state).map(|(file, _)| file);
+        let overdue = super::backups::overdue(setters, self.cx.state, self.cx.wall_ms());
         self.with_paths(shows_paths, overdue.map(|(file, age_s)| (file, age_s.map(Duration::from_secs))))
     }
 

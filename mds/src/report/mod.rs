@@ -1,6 +1,6 @@
 //! What administrators see. Nothing here changes the cluster.
 
-mod backups;
+pub mod backups;
 mod base_state;
 pub mod chunk_state;
 mod coded_story;

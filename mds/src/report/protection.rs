@@ -4,12 +4,12 @@
 //! or encoding, so it also finds a chunk for which those are wrong.
 
 use crate::master::chunks::placement::{CsView, domain_of};
+use crate::state::queries::{Demand, Demands};
 use crate::state::{ChunkView, Stage, State, queries};
-use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
 use wire::attribute::Policy;
 use wire::mds_api::FailureDomain;
-use wire::{CsId, FileId};
+use wire::{ChunkId, CsId, FileId};
 
 /// A file that asks for more than its chunk survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,13 +23,27 @@ pub struct Shortfall {
 pub struct ProtectionCheck<'a> {
     state: &'a State,
     servers: &'a SortedMap<CsId, CsView>,
-    /// Finding it takes a walk to the root, and a file has many chunks.
-    min_parity: ByNumber<FileId, u8>,
+    demands: Demands<'a>,
 }
 
 impl<'a> ProtectionCheck<'a> {
     pub fn new(state: &'a State, servers: &'a SortedMap<CsId, CsView>) -> ProtectionCheck<'a> {
-        ProtectionCheck { state, servers, min_parity: ByNumber::default() }
+        ProtectionCheck { state, servers, demands: Demands::new(state) }
+    }
+
+    /// Some files of a chunk, among which each policy and least parity occurs.
+    fn asked_of(&mut self, chunk: ChunkId, has_base: bool) -> Vec<(FileId, Policy, u8)> {
+        let state = self.state;
+        let sample = state.chunks().sample_of_files(chunk);
+        if !has_base {
+            let policy_of = |file| queries::placement_policy(state.namespace(), state.snapshots(), file);
+            return sample.map(|file| (file, policy_of(file), 0)).collect();
+        }
+        let demands = self.demands.of_chunk(chunk).unwrap_or_else(|| self.demands.of_files(sample));
+        demands
+            .into_iter()
+            .map(|(file, Demand { policy, min_parity, .. })| (file, policy, min_parity))
+            .collect()
     }
 
     /// For a chunk that has all its replicas and fragments.
@@ -41,16 +55,7 @@ impl<'a> ProtectionCheck<'a> {
             return None;
         }
         let mut checked: Vec<(Policy, u8)> = Vec::new();
-        // The parity that a file asks for depends on more than its policy.
-        let files = match base {
-            Some(_) => state.chunks().files_of(view.chunk),
-            None => state.chunks().sample_of_files(view.chunk).collect(),
-        };
-        for file in files {
-            let policy = queries::placement_policy(state.namespace(), state.snapshots(), file);
-            let min_parity = base.map_or(0, |_| {
-                *self.min_parity.entry(file).or_insert_with(|| queries::min_parity_of(state, file))
-            });
+        for (file, policy, min_parity) in self.asked_of(view.chunk, base.is_some()) {
             if checked.contains(&(policy, min_parity)) {
                 continue;
             }

@@ -144,14 +144,13 @@ impl Teller<'_> {
             view.policy.tier
         ));
         if view.is_shared {
-            let paths =
-                self.state.chunks().files_of(view.chunk).into_iter().map(|file| self.state.path_of(file));
-            let (paths, most) = (paths.collect::<Vec<_>>(), 10);
-            let more = if paths.len() > most { ", and more" } else { "" };
+            let count = self.state.chunks().file_count(view.chunk);
+            let named = self.state.chunks().each_file_of(view.chunk).take(10);
+            let paths: Vec<String> = named.map(|file| self.state.path_of(file)).collect();
+            let more = if count > paths.len() { ", and more" } else { "" };
             why.push(format!(
-                "{} files share the chunk ({}{more}). A file gets its own copy on its first write.",
-                paths.len(),
-                paths[..paths.len().min(most)].join(", ")
+                "{count} files share the chunk ({}{more}). A file gets its own copy on its first write.",
+                paths.join(", ")
             ));
         }
         why.push(

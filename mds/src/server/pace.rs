@@ -1,8 +1,7 @@
 //! How much the master's scans may do in a tick.
 //!
-//! Each scan has a budget in chunks. But several can run at once, a shared chunk takes longer than another, and guests
-//! may use the same core. So the budgets of the checks, repair, health and chunk reports shrink together while ticks take
-//! long, and requests keep their share of the time.
+//! The scans have a budget in chunks, and so have the checks and the chunk reports. But these can run at once, and guests
+//! may use the same core. So all budgets shrink together while ticks take long, and requests keep their share of the time.
 
 use crate::raft::consensus::TICK;
 use std::time::Duration;

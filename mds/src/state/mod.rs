@@ -24,6 +24,7 @@
 //! | `apply`, `ops` | the dispatch; a function for each log entry, which takes the parts that it uses |
 //! | `queries` | what is read from several tables |
 //! | `quotas` | what the directories with a quota use, derived from the parts |
+//! | `demand_index` | what the clones of templates ask of their bases, derived from the parts |
 //! | `verify` | the check of all tables against each other |
 //! | `format` | raft's snapshots of the whole state, and the disk format of the types of messages |
 
@@ -34,6 +35,7 @@ mod chunks;
 mod cluster;
 mod command;
 pub mod config;
+mod demand_index;
 mod format;
 mod leases;
 mod namespace;
@@ -93,6 +95,7 @@ pub struct State {
     usages: usage::Usages,
     audit: AuditLog,
     quotas: Quotas,
+    demand_index: demand_index::DemandIndex,
 }
 
 impl Default for State {
@@ -127,6 +130,10 @@ impl State {
     /// The rules that the tables break. It reads all of them, so a server calls it on a copy, away from its requests.
     pub fn verify(&self) -> Vec<Violation> {
         verify_state(self)
+    }
+
+    fn demand_index(&self) -> &demand_index::DemandIndex {
+        &self.demand_index
     }
 
     /// Index of the last applied command.

@@ -177,6 +177,26 @@ fn exchange(one: &str, other: &str) -> Op {
     Op::Rename { from_parent: ROOT, from_name, to_parent: ROOT, to_name, no_replace: false, exchange: true }
 }
 
+/// A state that has only bases of 2+1, with their fragments on these servers.
+pub fn state_with_bases(holders: impl Iterator<Item = [CsId; 3]>) -> State {
+    let mut state = State::new();
+    for (base, servers) in (1..).step_by(3).map(ChunkId).zip(holders) {
+        state.chunks.coded_mut().put_base(base, Some(BaseRecord::new(1, &servers, None)));
+    }
+    state
+}
+
+/// A state with one directory for each of these lists of attributes.
+pub fn state_with_attributes<'a>(lists: impl Iterator<Item = [(&'a str, &'a str); 2]>) -> State {
+    let mut b = Bench::new();
+    for (nth, list) in lists.enumerate() {
+        let path = format!("/{nth}");
+        b.make_directory(&path);
+        list.into_iter().for_each(|(name, value)| b.set_at(&path, name, value));
+    }
+    b.state
+}
+
 pub fn created(reply: Reply) -> (FileId, LeaseId) {
     match reply {
         Reply::Wire(MdsReply::Created { attr, lease, .. }) => (attr.file, lease.unwrap()),

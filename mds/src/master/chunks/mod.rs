@@ -15,5 +15,6 @@ pub mod removal;
 pub mod repair;
 pub mod risk;
 pub mod salvage;
+pub mod scan_budget;
 pub mod scheduler;
 pub mod sets;

@@ -41,6 +41,7 @@ use world::Version;
 pub use world::World;
 
 use crate::master::chunks::placement::Claim;
+use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::registry::CsRegistry;
@@ -65,8 +66,6 @@ use wire::{ChunkId, CsId, Epoch, Role};
 
 /// Chunks looked at in one step.
 const LOOKS_PER_STEP: usize = 256;
-/// Chunks read in one step by the scan, and as many of changed servers: takes some ms.
-const SCAN_PER_STEP: usize = 2000;
 /// After a change of attributes all chunks may need something, and a queue of them all would take gigabytes. One that
 /// can wait is not queued behind this many.
 const MOST_QUEUED: usize = 100_000;
@@ -426,14 +425,15 @@ impl Repair {
         &mut self,
         world: &World<'_>,
         scheduler: &mut Scheduler,
+        budget: &mut ScanBudget,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
         if !self.is_idle() || !self.news.is_empty() || !self.homeless.is_empty() {
             self.calm_at = None;
         }
         self.demand.expire(world.now);
-        self.scan(world);
-        self.read_news(world);
+        budget.spend(|budget| self.read_news(world, budget));
+        budget.spend(|budget| self.scan(world, budget));
         self.try_homeless(world);
         self.review_fills(world);
         self.out_of_space.retain(|chunk| world.state.chunk(*chunk).is_some_and(|view| has_surplus(&view)));
@@ -741,7 +741,7 @@ impl Repair {
     }
 
     /// Reads the next chunks and queues those that need something.
-    fn scan(&mut self, world: &World<'_>) {
+    fn scan(&mut self, world: &World<'_>, budget: &mut usize) {
         if self.scan_round.is_over() {
             let is_calm = self.calm_at == Some(world.version());
             let pause = if is_calm { CALM_SCAN_PAUSE - SCAN_PAUSE } else { Duration::ZERO };
@@ -752,9 +752,8 @@ impl Repair {
             self.scan_round.begin(world.state.chunks().count() as usize);
         }
         let weight = |chunk| world.state.chunks().weight_of(chunk);
-        let chunks = self.scan_round.go_on_within(&mut world.pace.scale(SCAN_PER_STEP), weight, |after| {
-            world.state.chunks().ids_after(after)
-        });
+        let chunks =
+            self.scan_round.go_on_within(budget, weight, |after| world.state.chunks().ids_after(after));
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
             self.rebalancer.note(&view, world);
             let is_known = self.queue.contains(view.chunk)
@@ -775,15 +774,14 @@ impl Repair {
     }
 
     /// Reads the next chunks of changed servers, of those that are away first, and queues the ones that need something.
-    fn read_news(&mut self, world: &World<'_>) {
-        let mut most = world.pace.scale(SCAN_PER_STEP);
-        while most > 0 {
+    fn read_news(&mut self, world: &World<'_>, budget: &mut usize) {
+        while *budget > 0 {
             let is_away = |(cs, _): &(CsId, Round)| !world.fitness(*cs).serves_repair();
             let next = self.news.iter().position(is_away).unwrap_or(0);
             let Some((cs, mut round)) = self.news.remove(next) else { return };
             let weight = |chunk| world.state.chunks().weight_of(chunk);
             let chunks =
-                round.go_on_within(&mut most, weight, |after| world.state.chunks().on_server(cs, after));
+                round.go_on_within(budget, weight, |after| world.state.chunks().on_server(cs, after));
             for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
                 if world.wants(&view) {
                     self.look(&view, world);

@@ -119,6 +119,10 @@ impl Coded {
         self.births.get_prev(&ChunkId(u64::MAX)).map(|(id, at_ms)| (*id, *at_ms))
     }
 
+    pub fn link_count(&self) -> usize {
+        self.links.len()
+    }
+
     pub fn has_links(&self) -> bool {
         !self.links.is_empty()
     }

@@ -32,6 +32,7 @@ pub(super) use families::Member;
 pub(super) use forks::Fork;
 pub(super) use record::{ChunkRecord, MOST_CS, Replicas};
 pub(super) use rows::{from_head, load, write};
+pub(super) use sharers::first_in_both;
 pub(super) use verify::verify;
 
 use crate::state::namespace::Runs;
@@ -216,13 +217,19 @@ impl Chunks {
         self.sharers.of(chunk, &self.records)
     }
 
-    /// The files besides the chunk's own, in order from this one on.
-    pub(in crate::state) fn sharers_from(
-        &self,
-        chunk: ChunkId,
-        first: FileId,
-    ) -> impl Iterator<Item = FileId> {
-        self.sharers.from((chunk, first), &self.records)
+    /// The sharers of a chunk that has many: those in its bitmap, and those whose rows are deferred.
+    pub(in crate::state) fn crowd_of(&self, chunk: ChunkId) -> Option<(&RoaringTreemap, Vec<FileId>)> {
+        self.sharers.crowd_of(chunk, &self.records)
+    }
+
+    /// The files that are in the bitmap of a chunk with many sharers, or have been.
+    pub(in crate::state) fn members_of_crowds(&self) -> RoaringTreemap {
+        self.sharers.members()
+    }
+
+    /// Those of [`Chunks::members_of_crowds`] that are new, gone, or may have another policy since the last call.
+    pub(in crate::state) fn take_changed_members(&mut self) -> RoaringTreemap {
+        self.sharers.take_changed()
     }
 
     /// Whether several files share the chunk.

@@ -50,6 +50,8 @@ pub(in crate::state) struct Sharers {
     by_policy: Vec<(Policy, Arc<RoaringTreemap>)>,
     /// Those that [`Sharers::sort`] has yet to enter there.
     unsorted: CowSet<FileId>,
+    /// Those that it has entered or dropped since the last tick.
+    changed: RoaringTreemap,
 }
 
 impl Sharers {
@@ -78,16 +80,10 @@ impl Sharers {
 
     /// In the order of their ids.
     pub fn of(&self, chunk: ChunkId, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
-        self.from((chunk, FileId(0)), chunks)
-    }
-
-    /// Those of [`Sharers::of`] from this file on.
-    pub fn from(&self, (chunk, first): Row, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
         let mut deferred = self.deferred_of(chunk, chunks);
-        deferred.retain(|file| *file >= first);
         deferred.sort_unstable();
         let mut deferred = deferred.into_iter().peekable();
-        let mut rows = self.rows_from((chunk, first)).peekable();
+        let mut rows = self.rows_of(chunk).peekable();
         std::iter::from_fn(move || match (deferred.peek(), rows.peek()) {
             (Some(first), Some(other)) if first < other => deferred.next(),
             _ => rows.next().or_else(|| deferred.next()),
@@ -95,17 +91,17 @@ impl Sharers {
     }
 
     pub fn has_any(&self, chunk: ChunkId, chunks: &Records) -> bool {
-        self.rows_of(chunk).next().is_some() || !self.deferred_of(chunk, chunks).is_empty()
+        self.has_rows(chunk) || !self.deferred_of(chunk, chunks).is_empty()
+    }
+
+    fn has_rows(&self, chunk: ChunkId) -> bool {
+        self.rows.get_next(&(chunk, FileId(0))).is_some_and(|(of, _)| *of == chunk)
     }
 
     fn rows_of(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> + '_ {
-        self.rows_from((chunk, FileId(0)))
-    }
-
-    fn rows_from(&self, (chunk, first): Row) -> impl Iterator<Item = FileId> + '_ {
-        // Called whenever a chunk is looked at, and most clusters have no clones.
-        let some = Some(&self.rows).filter(|rows| !rows.is_empty());
-        let from = some.into_iter().flat_map(move |rows| rows.range((chunk, first)..));
+        // Most chunks have no rows, and a range costs several times as much as a lookup.
+        let some = Some(&self.rows).filter(|_| self.has_rows(chunk));
+        let from = some.into_iter().flat_map(move |rows| rows.range((chunk, FileId(0))..));
         from.take_while(move |(of, _)| *of == chunk).map(|(_, file)| *file)
     }
 
@@ -165,6 +161,7 @@ impl Sharers {
             return;
         }
         for file in std::mem::take(&mut self.unsorted).iter() {
+            self.changed.insert(file.0);
             let Some(policy) = policy_of(*file) else { continue };
             let at = self.by_policy.iter().position(|(known, _)| *known == policy).unwrap_or_else(|| {
                 self.by_policy.push((policy, Arc::default()));
@@ -173,6 +170,20 @@ impl Sharers {
             Arc::make_mut(&mut self.by_policy[at].1).insert(file.0);
         }
         self.by_policy.retain(|(_, files)| !files.is_empty());
+    }
+
+    pub fn take_changed(&mut self) -> RoaringTreemap {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The files that are or were in a crowd, as of the last [`Sharers::sort`].
+    pub fn members(&self) -> RoaringTreemap {
+        self.by_policy.iter().fold(RoaringTreemap::new(), |all, (_, files)| all | files.as_ref())
+    }
+
+    /// With the files whose rows are deferred.
+    pub fn crowd_of(&self, chunk: ChunkId, chunks: &Records) -> Option<(&RoaringTreemap, Vec<FileId>)> {
+        Some((self.crowds.get(&chunk)?, self.deferred_of(chunk, chunks)))
     }
 
     /// Some of [`Sharers::of`] in the same order, among them the first one with each policy. Those of a crowd are few.
@@ -286,7 +297,7 @@ impl Sharers {
 }
 
 /// Each set skips to the other's next file, so the work follows the smaller set at worst, and is small if they share many.
-fn first_in_both(crowd: &RoaringTreemap, files: &RoaringTreemap) -> Option<FileId> {
+pub(in crate::state) fn first_in_both(crowd: &RoaringTreemap, files: &RoaringTreemap) -> Option<FileId> {
     let next_from = |set: &RoaringTreemap, from: u64| {
         let mut rest = set.iter();
         rest.advance_to(from);

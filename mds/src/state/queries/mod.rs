@@ -6,11 +6,10 @@
 mod ancestors;
 mod attachments;
 mod chunks;
-mod compression;
+mod demands;
 mod exports;
 mod families;
 mod files;
-mod inherited;
 mod keys;
 mod leases;
 mod lines;
@@ -37,7 +36,7 @@ pub use chunks::{
     all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
     list_chunks, missing_chunks,
 };
-pub use compression::compression_of_chunk;
+pub use demands::{Demand, Demands, compression_of_chunk, knows_demands, uses_coding, wish_of_chunk};
 pub use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
 };
@@ -72,10 +71,7 @@ pub use recovery::{
     may_add_lost_files,
 };
 pub(super) use redundancy::chunk_policy;
-pub use redundancy::{
-    Wish, WishSearch, min_parity_of, parity_tier_of_base, parity_tier_of_file, placement_policy,
-    wish_of_chunk, wish_of_file,
-};
+pub use redundancy::{Wish, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
 pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
 pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};
 pub use rights::{

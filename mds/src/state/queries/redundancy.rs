@@ -3,8 +3,7 @@
 //! Invariant: a chunk survives as many failures, in as large a failure domain, as the most demanding of them asks for.
 //! [`Redundancy::with`] alone decides that. `health` checks the result by other means (`report/protection.rs`).
 
-use super::inherited::Inherited;
-use super::mirrors::is_staging;
+use super::Demand;
 use crate::state::State;
 use crate::state::chunks::Chunks;
 use crate::state::namespace::{DEFAULT_POLICY, Namespace};
@@ -14,10 +13,7 @@ use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
 use wire::property::{ENCODING, PARITY_TIER};
-use wire::{ChunkId, FileId, ROOT};
-
-/// With no more files, each of them is asked.
-const FEW_FILES: usize = 16;
+use wire::{ChunkId, FileId};
 
 /// What the `encoding` of a file asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -134,127 +130,14 @@ pub fn wish_of_file(state: &State, file: FileId) -> Wish {
     wish_of(value.map(|(_, value)| value))
 }
 
-/// Whether a chunk is to be coded, and how.
-pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
-    WishSearch::default().advance(state, chunk, usize::MAX).expect("no file is left")
+/// What satisfies all these demands. `base`: the encoding that their chunk has at present.
+pub(super) fn combined_wish(demands: impl Iterator<Item = Demand>, base: Option<Encoding>) -> Wish {
+    let each = demands.map(|demand| Redundancy::of_file(demand.policy, demand.wish, demand.min_parity));
+    each.reduce(Redundancy::with).map_or(Wish::Unset, |all| all.wish(base))
 }
 
-/// [`wish_of_chunk`] in steps, because a template's chunk can have more files than one turn may visit. A change between
-/// two steps can be missed, so the result is only a hint.
-#[derive(Default)]
-pub struct WishSearch {
-    /// The chunk, the file to go on with, and what those before it ask for.
-    unfinished: Option<(ChunkId, FileId, Redundancy)>,
-}
-
-impl WishSearch {
-    /// `None` if more than `most_files` are left to visit. The next call for the same chunk then goes on.
-    pub fn advance(&mut self, state: &State, chunk: ChunkId, most_files: usize) -> Option<Wish> {
-        let chunks = state.chunks();
-        let base = chunks.coded().base_link(chunk).and_then(|link| chunks.coded().base(link.base));
-        let base = base.map(|base| base.encoding());
-        if base.is_none() && state.namespace().properties().files_from(ENCODING, FileId(0)).next().is_none() {
-            return Some(Wish::Unset);
-        }
-        if chunks.file_count(chunk) <= FEW_FILES {
-            let all = redundancy_of_files(state, chunks.each_file_of(chunk));
-            return Some(all.map_or(Wish::Unset, |all| all.wish(base)));
-        }
-        let encodings = Inherited::of(state.namespace(), ENCODING);
-        let (first, before) = match self.unfinished.take().filter(|(of, ..)| *of == chunk) {
-            Some((_, first, before)) => (first, before),
-            None => match wish_of_sample(state, chunk, base, &encodings) {
-                Some(wish) => return Some(wish),
-                None => {
-                    let own = redundancy_of_files(state, chunks.each_file_of(chunk).take(1));
-                    (FileId(0), own.expect("a chunk has a file"))
-                }
-            },
-        };
-        let mut files = chunks.sharers_from(chunk, first);
-        let visited = redundancy_of_kinds(state, files.by_ref().take(most_files), &encodings);
-        let all = visited.into_iter().fold(before, Redundancy::with);
-        self.unfinished = files.next().map(|next| (chunk, next, all));
-        self.unfinished.is_none().then(|| all.wish(base))
-    }
-}
-
-fn redundancy_of_files(state: &State, files: impl Iterator<Item = FileId>) -> Option<Redundancy> {
-    let of_file = |file| {
-        let policy = placement_policy(state.namespace(), state.snapshots(), file);
-        Redundancy::of_file(policy, wish_of_file(state, file), min_parity_of(state, file))
-    };
-    files.map(of_file).reduce(Redundancy::with)
-}
-
-/// The files of a chunk need no visit if no value that the cluster has could change the result, with any of their policies.
-fn wish_of_sample(
-    state: &State,
-    chunk: ChunkId,
-    base: Option<Encoding>,
-    encodings: &Inherited<'_>,
-) -> Option<Wish> {
-    let values = encodings.values()?;
-    let sample = Vec::from_iter(state.chunks().sample_of_files(chunk));
-    let least = redundancy_of_files(state, sample.iter().copied()).expect("a chunk has a file");
-    let policies = sample.iter().map(|file| placement_policy(state.namespace(), state.snapshots(), *file));
-    let with_each_value = |policy| {
-        let values = values.iter().map(|value| Some(*value)).chain([None]);
-        values.map(move |value| Redundancy::of_file(policy, wish_of(value), parity_for(value, policy)))
-    };
-    let most = policies.flat_map(with_each_value).fold(least, Redundancy::with);
-    let outcome = |of: Redundancy| (of.encoding, of.domains_of_encoding, of.wish(base));
-    (outcome(most) == outcome(least)).then(|| least.wish(base))
-}
-
-/// Like [`redundancy_of_files`], for the clones of a template, of which thousands ask for a few things only.
-fn redundancy_of_kinds(
-    state: &State,
-    files: impl Iterator<Item = FileId>,
-    encodings: &Inherited<'_>,
-) -> Option<Redundancy> {
-    let namespace = state.namespace();
-    let mut kinds = Vec::new();
-    let is_of_new_kind = |file: &FileId| {
-        let file = state.snapshots().placed_like(namespace, *file);
-        let policy = namespace.get(file).map(|inode| inode.policy);
-        let kind = (
-            policy,
-            encodings.nearest(namespace.upwards(file)),
-            encodings.nearest(namespace.counted_upwards(file)),
-        );
-        let is_new = !kinds.contains(&kind);
-        // A file that is about to go asks for less than the others of its kind.
-        if is_new && is_lasting(state, file) {
-            kinds.push(kind);
-        }
-        is_new
-    };
-    redundancy_of_files(state, files.filter(is_of_new_kind))
-}
-
-fn wish_of(encoding: Option<&str>) -> Wish {
+pub(super) fn wish_of(encoding: Option<&str>) -> Wish {
     encoding.map_or(Wish::Unset, |value| Encoding::parse(value).map_or(Wish::Replicated, Wish::Coded))
-}
-
-fn parity_for(encoding: Option<&str>, policy: Policy) -> u8 {
-    match wish_of(encoding) {
-        Wish::Coded(encoding) => encoding.parity,
-        Wish::Unset | Wish::Replicated => policy.normal.saturating_sub(1),
-    }
-}
-
-/// How many failures a file's coded data has to survive: as many as its encoding, or without one as its replicas.
-pub fn min_parity_of(state: &State, file: FileId) -> u8 {
-    // A thaw for a file that is about to go would only be undone.
-    let Some(file) = [state.snapshots().placed_like(state.namespace(), file), file]
-        .into_iter()
-        .find(|file| is_lasting(state, *file))
-    else {
-        return 0;
-    };
-    let policy = placement_policy(state.namespace(), state.snapshots(), file);
-    parity_for(state.namespace().inherited(file, ENCODING), policy)
 }
 
 /// The `parity-tier` that holds for a file's data.
@@ -268,12 +151,6 @@ pub fn parity_tier_of_base(state: &State, base: ChunkId) -> Option<u8> {
     state.namespace().properties().files_from(PARITY_TIER, FileId(0)).next()?;
     let oldest = state.chunks().coded().users_of(base).next()?;
     parity_tier_of_file(state, state.chunks().each_file_of(oldest).next()?)
-}
-
-/// False for a file that was removed while open, is in a deleted snapshot, or is staged for a transfer.
-fn is_lasting(state: &State, file: FileId) -> bool {
-    state.namespace().counted_upwards(file).take_while(|at| !is_staging(state.namespace(), *at)).last()
-        == Some(ROOT)
 }
 
 #[cfg(test)]

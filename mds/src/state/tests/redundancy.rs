@@ -26,11 +26,13 @@ impl Bench {
         queries::wish_of_chunk(&self.state, self.chunk_of(self.at(path)).chunk)
     }
 
-    /// The wish, and the steps of ten files that it takes.
-    fn wish_in_steps(&self, path: &str) -> (Wish, usize) {
-        let chunk = self.chunk_of(self.at(path)).chunk;
-        let mut search = queries::WishSearch::default();
-        (1..100).find_map(|steps| Some((search.advance(&self.state, chunk, 10)?, steps))).expect("it ends")
+    /// The ticks that the index of demands takes to have all changes.
+    fn settle_demands(&mut self, chunk: ChunkId) -> usize {
+        let is_known = |_: &usize| {
+            self.state.advance_backlogs();
+            queries::knows_demands(&self.state, chunk, self.state.applied())
+        };
+        (1..100).find(is_known).expect("a round ends")
     }
 }
 
@@ -162,18 +164,67 @@ fn one_among_a_hundred_clones_decides_as_it_would_alone() {
     }
 }
 
-#[test]
-fn a_search_in_steps_misses_no_clone() {
+/// `/archive/disk` with so many clones beside it, and its chunk.
+fn with_clones(count: usize) -> (Bench, ChunkId) {
     let mut b = with_archive();
-    b.make_directory("/wide");
-    b.set_at("/wide", ENCODING, "2+2");
-    (0..100).for_each(|nth| b.clone_path("/archive/disk", &format!("/archive/{nth}")));
-    assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+1"), 10));
-    // The first clone is in the sample, which needs no steps.
-    for nth in [1, 9, 10, 11, 99] {
+    (0..count).for_each(|nth| b.clone_path("/archive/disk", &format!("/archive/{nth}")));
+    let chunk = b.chunk_of(b.at("/archive/disk")).chunk;
+    (b, chunk)
+}
+
+#[test]
+fn the_index_of_demands_misses_no_clone() {
+    let (mut b, chunk) = with_clones(1100);
+    assert_eq!(b.wish_at("/archive/disk"), Wish::Unset, "a turn does not visit so many");
+    assert_eq!((b.settle_demands(chunk), b.wish_at("/archive/disk")), (3, coded("2+1")));
+    for nth in [0, 1, 499, 500, 501, 1099] {
         let clone = format!("/archive/{nth}");
         b.set_at(&clone, ENCODING, "2+2");
-        assert_eq!(b.wish_in_steps("/archive/disk"), (coded("2+2"), 10), "{clone}");
+        assert!(queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
+        b.settle_demands(chunk);
+        assert!(!queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
+        assert_eq!(
+            (b.wish_at("/archive/disk"), underprotected(&b, &clone)),
+            (coded("2+2"), Some(clone.clone()))
+        );
         b.set_at(&clone, ENCODING, "2+1");
     }
+    b.settle_demands(chunk);
+    assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
+    b.move_path("/archive/700", "/prod/700");
+    b.settle_demands(chunk);
+    assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated);
+}
+
+#[test]
+fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
+    let (mut b, chunk) = with_clones(1100);
+    b.settle_demands(chunk);
+    b.clone_path("/archive/disk", "/prod/last");
+    b.state.advance_backlogs();
+    assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated);
+    assert_eq!(underprotected(&b, "/archive/disk").as_deref(), Some("/prod/last"));
+    b.remove_path("/prod/last");
+    b.state.advance_backlogs();
+    assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
+}
+
+#[test]
+fn one_clone_among_many_prevents_compression() {
+    use wire::property::COMPRESSION;
+    let (mut b, chunk) = with_clones(300);
+    b.set_at("/archive", COMPRESSION, "lz4");
+    b.settle_demands(chunk);
+    assert_eq!(queries::compression_of_chunk(&b.state, chunk), Some(wire::coding::Compression::Lz4));
+    b.set_at("/archive/200", COMPRESSION, "none");
+    b.settle_demands(chunk);
+    assert_eq!(queries::compression_of_chunk(&b.state, chunk), None);
+}
+
+#[test]
+fn nothing_waits_for_the_index_when_the_last_encoding_is_gone() {
+    let (mut b, chunk) = with_clones(300);
+    b.put(b.at("/archive"), ENCODING, None, false);
+    b.state.chunks.coded_mut().put_link(chunk, None);
+    assert_eq!((b.settle_demands(chunk), b.wish_at("/archive/disk")), (1, Wish::Unset));
 }

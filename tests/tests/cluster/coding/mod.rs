@@ -168,6 +168,36 @@ fn an_image_stays_the_same_when_it_is_sealed_written_degraded_rebuilt_and_thawed
 }
 
 #[test]
+fn a_template_follows_the_attributes_of_more_clones_than_a_tick_reads() {
+    let c = cluster("coding-crowd", 4, "256M");
+    c.admin(&["set-config", "mds.encode.after=1"]);
+    let client = connect(&c);
+    let Image { file, model } = Image::create(&client, "/template", 8);
+    file.close().expect("closed");
+    let file = client.stat("/template").expect("it exists").file;
+    for name in (0..1100).map(|nth| format!("clone{nth}")) {
+        let request = MdsRequest::Clone { client: wire::ClientId(0), file, parent: wire::ROOT, name };
+        wait_until("the writer's lease has ended", LONG, || client.mds(request.clone()).is_ok());
+    }
+    let template = Image { file: client.open("/template", LeaseMode::Read).expect("opened"), model };
+    c.admin(&["set-attr", "/", "encoding=2+1"]);
+    wait_until("the scan has the chunk sealed", LONG, || progress(&client, "/template").coded == 1);
+
+    let encoded = |path: &str| {
+        c.admin(&["encode", "--wait", path]);
+        let space = progress(&client, path).space;
+        (space.coded, space.stored_bytes / space.data_bytes.max(1))
+    };
+    c.admin(&["set-attr", "-p", "/clone1000", "encoding=2+2"]);
+    assert_eq!(encoded("/clone1000"), (1, 2));
+    template.verify();
+    c.admin(&["set-attr", "-p", "/clone1000", "encoding=none"]);
+    c.admin(&["set-attr", "/", "encoding=none"]);
+    assert_eq!(encoded("/template"), (0, 0));
+    template.verify();
+}
+
+#[test]
 fn clones_and_snapshots_share_a_base_until_a_clone_is_overwritten() {
     let c = cluster("coding-clones", 4, "256M");
     c.admin(&["set-config", "mds.encode.after=4"]);

@@ -14,6 +14,7 @@ use super::spread::place;
 use super::thaws::{self, Thaws};
 use super::{World, is_whole, lack_of_domains, placed, places};
 use crate::master::chunks::placement::{Claim, CsView};
+use crate::master::chunks::scan_budget::{ScanBudget, take_with_bases};
 use crate::master::chunks::scheduler::{MAX_CONVERSIONS, Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
@@ -33,14 +34,12 @@ use wire::coding::{
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::Severity;
-use wire::property::ENCODING;
 use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
 
+/// The scan reads no more chunks, whatever its budget, because it asks their primaries.
 const SCAN_PER_TICK: usize = 500;
 /// While many chunks wait, the scan finds new ones no faster than the jobs end. It can't stop, as they may all wait for one shard.
 const SLOW_SCAN_PER_TICK: usize = SCAN_PER_TICK / 8;
-/// The files of one chunk that the scan visits in a tick.
-const SHARERS_PER_TICK: usize = 4000;
 const LOOKS_PER_TICK: usize = 128;
 /// The scan adds no chunks to a longer list: it meets them again.
 const MAX_TODO: usize = 10_000;
@@ -165,12 +164,12 @@ pub(super) struct Converter {
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
     hurried: SortedSet<ChunkId>,
+    /// Chunks of templates that have waited for the index of demands, each with the log entry that it has to have read.
+    awaits_index: SortedMap<ChunkId, u64>,
     /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
     proposed: SortedMap<ChunkId, ConnId>,
     /// The last chunk that the scan has read.
     scanned: ChunkId,
-    /// What the files of the next chunk ask for.
-    wish: queries::WishSearch,
     scan_at: Timestamp,
     round: u64,
     /// The newest chunk at this master's first scan.
@@ -179,10 +178,6 @@ pub(super) struct Converter {
 
 fn encode_after(state: &State) -> Duration {
     Duration::from_secs(state.cluster().config_number(config::ENCODE_AFTER_S))
-}
-
-fn uses_coding(state: &State) -> bool {
-    state.chunks().coded().has_links() || state.namespace().properties().files_with(ENCODING).next().is_some()
 }
 
 /// Has the time logged by which the newest chunks and bases were made, so that the next master knows their age too.
@@ -195,7 +190,7 @@ pub(super) fn note_births(jobs: &mut Jobs, cx: &mut Context<'_>) {
     if is_due
         && after_ms > 0
         && state.level().has(Feature::Rebases)
-        && uses_coding(state)
+        && queries::uses_coding(state)
         && !jobs.is_busy(NO_CHUNK)
     {
         jobs.propose(NO_CHUNK, CodingOp::Birth, cx);
@@ -242,50 +237,39 @@ impl Converter {
         }
     }
 
-    fn has_young_base(&self, chunk: ChunkId, link: Link, cx: &Context<'_>) -> bool {
-        age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state)
-            && !self.hurried.contains(&chunk)
+    fn verdict(&self, view: &ChunkView, link: Link, wish: Wish, cx: &Context<'_>) -> Verdict {
+        let is_young = age(cx.state.chunks().coded().born_by_ms(link.base), cx) < encode_after(cx.state)
+            && !self.hurried.contains(&view.chunk);
+        cost::verdict(view, link, wish, is_young, cx.state)
     }
 
-    fn verdict(&self, view: &ChunkView, link: Link, cx: &Context<'_>) -> Verdict {
-        cost::verdict(view, link, self.has_young_base(view.chunk, link, cx), cx.state)
-    }
-
-    fn keeps_base(&self, view: &ChunkView, link: Link, wish: Wish, cx: &Context<'_>) -> bool {
-        let is_young = self.has_young_base(view.chunk, link, cx);
-        !cost::misses_wish(link, || wish, cx.state)
-            && cost::verdict_by_cost(view, link, is_young, cx.state) == Verdict::Keep
-    }
-
-    pub fn scan(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn scan(&mut self, registry: &CsRegistry, budget: &mut ScanBudget, cx: &mut Context<'_>) {
         let (state, now) = (cx.state, cx.now());
         if now < self.scan_at {
             return;
         }
         self.newest_inherited.get_or_insert(state.chunks().newest());
-        let is_used = self.scanned > ChunkId(0) || uses_coding(state);
-        let budget = match is_used {
+        let is_used = self.scanned > ChunkId(0) || queries::uses_coding(state);
+        let most = match is_used {
             true if self.todo.chunks.len() > MAX_TODO / 2 + self.hurried.len() => SLOW_SCAN_PER_TICK,
             true => SCAN_PER_TICK,
             false => 0,
         };
-        let chunks = state.chunks().within_budget(state.chunks().ids_after(self.scanned), budget);
+        let next = state.chunks().ids_after(self.scanned).take(most);
+        let chunks = budget.spend(|budget| take_with_bases(next, budget, state));
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
-        let mut unfinished = None;
+        let mut demands = queries::Demands::new(state);
         for &chunk in &chunks {
             let link = state.chunks().coded().base_link(chunk);
             if link.is_some_and(|link| Order::of(chunk, link, state) != Order::Measure) {
                 self.add(chunk);
                 continue;
             }
-            let Some(wish) = self.wish.advance(state, chunk, SHARERS_PER_TICK) else {
-                unfinished = Some(chunk);
-                break;
-            };
+            let wish = demands.wish(chunk);
             if (link.is_some() || matches!(wish, Wish::Coded(_)))
                 && let Some(view) = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state))
             {
-                if link.is_some_and(|link| !self.keeps_base(&view, link, wish, cx)) {
+                if link.is_some_and(|link| self.verdict(&view, link, wish, cx) != Verdict::Keep) {
                     self.add(chunk);
                 }
                 let conn = view.primary().and_then(|cs| registry.conn_for(cs, chunk));
@@ -294,10 +278,6 @@ impl Converter {
         }
         for (conn, chunks) in surveys {
             cx.command_cs(conn, &CsCommand::Coding(Box::new(CodingCommand::Survey(chunks))));
-        }
-        if let Some(chunk) = unfinished {
-            self.scanned = ChunkId(chunk.0 - 1);
-            return;
         }
         let has_next = |last: &ChunkId| state.chunks().ids_after(*last).next().is_some();
         self.scanned = chunks.last().copied().filter(has_next).unwrap_or_default();
@@ -337,7 +317,9 @@ impl Converter {
         let own = state.chunks_of(file, 0).map(|view| view.chunk);
         for chunk in own.flat_map(|chunk| oldest_on_base(chunk, state).into_iter().chain([chunk])) {
             self.todo.chunks.insert(chunk);
-            self.hurried.insert(chunk);
+            if self.hurried.insert(chunk) {
+                self.awaits_index.remove(&chunk);
+            }
             if state.level().has(Feature::Rebases) && state.chunks().coded().base_link(chunk).is_some() {
                 self.seen.entry(chunk).or_default().is_settled = false;
             }
@@ -351,6 +333,7 @@ impl Converter {
     /// See [`wire::coding::CodingReply::Failures`].
     pub fn failures(&self, file: FileId, jobs: &Jobs, state: &State) -> u64 {
         let mut failures = 0;
+        let mut demands = queries::Demands::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
             if self.hurried.contains(&chunk) {
                 if jobs.failures(chunk) < GIVE_UP_AT_FAILURES {
@@ -359,7 +342,7 @@ impl Converter {
                 failures += 1;
             } else if state.chunks().losses().of(chunk).next().is_some()
                 && state.chunks().coded().base_link(chunk).is_none()
-                && matches!(queries::wish_of_chunk(state, chunk), Wish::Coded(_))
+                && matches!(demands.wish(chunk), Wish::Coded(_))
             {
                 failures += 1;
             }
@@ -378,10 +361,12 @@ impl Converter {
             progress.obstacle = Some(Obstacle::Recovery.to_string());
         }
         let views = std::cell::LazyCell::new(|| servers.views());
+        let mut demands = queries::Demands::new(state);
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
-            let to_thaw =
-                link.filter(|link| link.stage == Stage::Thawing || cost::is_unwanted(chunk, *link, state));
+            let to_thaw = link.filter(|link| {
+                link.stage == Stage::Thawing || cost::is_unwanted(*link, demands.wish(chunk), state)
+            });
             // Thaws that the reports lack are no obstacle, as they only delay the next one.
             let is_full = |link, server: &CsView| server.total_bytes > 0 && !thaws::fits(link, server, 0);
             if let Some(link) = to_thaw
@@ -396,6 +381,7 @@ impl Converter {
             progress.requested += u64::from(self.hurried.contains(&chunk));
             match link {
                 Some(link) if link.stage != Stage::Coded || to_thaw.is_some() => progress.pending += 1,
+                Some(_) if demands.lags_behind(chunk, Some(file)) => progress.pending += 1,
                 Some(_) => progress.coded += 1,
                 None if self.hurried.contains(&chunk) => progress.pending += 1,
                 None => progress.small += u64::from(is_small()),
@@ -443,12 +429,26 @@ impl Converter {
             }
         }
         for chunk in [self.begun.next(cx.state), self.todo.next(cx.state)].concat() {
-            if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done {
+            if !jobs.is_busy(chunk)
+                && self.knows_demands(chunk, cx.state)
+                && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done
+            {
+                self.awaits_index.remove(&chunk);
                 self.todo.chunks.remove(&chunk);
                 self.begun.chunks.remove(&chunk);
                 self.hurried.remove(&chunk);
             }
         }
+    }
+
+    /// A conversion can't be taken back, so that of a template's chunk waits for all that was set before its first turn.
+    fn knows_demands(&mut self, chunk: ChunkId, state: &State) -> bool {
+        if queries::knows_demands(state, chunk, state.applied()) {
+            return true;
+        }
+        let awaited = *self.awaits_index.entry(chunk).or_insert(state.applied());
+        queries::knows_demands(state, chunk, awaited)
+            && !queries::Demands::new(state).lags_behind(chunk, None)
     }
 
     fn look(
@@ -481,9 +481,10 @@ impl Converter {
             return self.look_at_replicated(&view, shard.1, world, jobs, scheduler, cx);
         };
         let ConvertTask { order, link, .. } = task;
+        let wish = queries::wish_of_chunk(state, chunk);
         let is_measured = self.seen.get(&chunk).is_none_or(|seen| seen.is_settled);
         let verdict = match order {
-            Order::Attach | Order::Measure => self.verdict(&view, link, cx),
+            Order::Attach | Order::Measure => self.verdict(&view, link, wish, cx),
             _ => Verdict::Keep,
         };
         let step = match (order, verdict) {
@@ -509,7 +510,7 @@ impl Converter {
                 }
             }
             (Order::Measure, _) if is_measured => return Outlook::Done,
-            (Order::Rebase(to), _) if cost::is_unwanted(chunk, link, state) || is_lost(to, world) => {
+            (Order::Rebase(to), _) if cost::is_unwanted(link, wish, state) || is_lost(to, world) => {
                 ChunkStep::GiveUpRebase
             }
             _ => return self.start(&view, task, shard, world, jobs, scheduler, cx),
@@ -562,7 +563,8 @@ impl Converter {
             Order::Seal(base) => {
                 let record = coded.base(base).expect("a link keeps its base");
                 let (encoding, places) = (record.encoding(), places(base, record, registry));
-                if let Verdict::Rebase { gain_percent } = cost::verdict(view, link, false, state) {
+                let wish = queries::wish_of_chunk(state, chunk);
+                if let Verdict::Rebase { gain_percent } = cost::verdict(view, link, wish, false, state) {
                     self.backlog.note_gain(base, gain_percent);
                 }
                 // The cost has decided about a rebase.
@@ -879,7 +881,8 @@ fn is_news(
     let differs =
         |new: u32, old: u32, tolerated: u32| new.abs_diff(old) > if is_final { 0 } else { tolerated };
     let known = state.chunks().coded().data_extents_of(chunk);
-    let verdict = |usage| cost::verdict(&view, Link { usage, ..link }, false, state) == Verdict::Keep;
+    let wish = queries::wish_of_chunk(state, chunk);
+    let verdict = |usage| cost::verdict(&view, Link { usage, ..link }, wish, false, state) == Verdict::Keep;
     differs(usage.extents, link.usage.extents, base.data_extents / 64)
         || differs(usage.base_blocks, link.usage.base_blocks, base.data_blocks / 32)
         || data_extents.is_some_and(|new| known.is_none_or(|old| differs(new, old, base.data_extents / 256)))

@@ -3,8 +3,8 @@
 
 use crate::state::{ChunkView, Link, Sealed, Stage, State, Usage, Wish, config, queries};
 use shards::BLOCK_BYTES;
+use wire::Feature;
 use wire::coding::{EXTENT_BLOCKS, Encoding};
-use wire::{ChunkId, Feature};
 
 /// A rebase must free at least one extent for so many that it writes. With 4+2 that is a twelfth of the chunk in its overlay.
 const WRITTEN_PER_FREED: u64 = 6;
@@ -100,30 +100,21 @@ pub(super) fn min_blocks(state: &State) -> u32 {
 }
 
 /// Whether the files of a chunk ask for something that its base does not give.
-pub(super) fn is_unwanted(chunk: ChunkId, link: Link, state: &State) -> bool {
-    misses_wish(link, || queries::wish_of_chunk(state, chunk), state)
-}
-
-pub(super) fn misses_wish(link: Link, wish: impl FnOnce() -> Wish, state: &State) -> bool {
+pub(super) fn is_unwanted(link: Link, wish: Wish, state: &State) -> bool {
     let is_complete = matches!(link.stage, Stage::Attaching | Stage::Coded);
     state
         .chunks()
         .coded()
         .base(link.base)
         .filter(|_| is_complete)
-        .is_some_and(|record| ![Wish::Unset, Wish::Coded(record.encoding())].contains(&wish()))
+        .is_some_and(|record| ![Wish::Unset, Wish::Coded(record.encoding())].contains(&wish))
 }
 
 /// For a chunk that is not being rebased.
-pub(super) fn verdict(view: &ChunkView, link: Link, is_young: bool, state: &State) -> Verdict {
-    if is_unwanted(view.chunk, link, state) {
+pub(super) fn verdict(view: &ChunkView, link: Link, wish: Wish, is_young: bool, state: &State) -> Verdict {
+    if is_unwanted(link, wish, state) {
         return Verdict::Thaw { is_outgrown: false };
     }
-    verdict_by_cost(view, link, is_young, state)
-}
-
-/// For a chunk whose base is what its files ask for.
-pub(super) fn verdict_by_cost(view: &ChunkView, link: Link, is_young: bool, state: &State) -> Verdict {
     let record = state.chunks().coded().base(link.base).filter(|_| link.stage == Stage::Coded);
     let Some((record, sealed)) = record.and_then(|record| Some((record, record.sealed.as_ref()?))) else {
         return Verdict::Keep;

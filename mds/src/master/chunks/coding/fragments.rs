@@ -7,10 +7,12 @@
 //! - a fragment moves for any other reason only while its base is whole, and one at a time.
 
 use super::balance::Balance;
+use super::base_scan::BaseScan;
 use super::jobs::{Jobs, Task};
 use super::{World, placed};
 use crate::master::chunks::placement::{self, BasePolicy, CsView, Deviation, Missing};
 use crate::master::chunks::risk::{self, Risk};
+use crate::master::chunks::scan_budget::ScanBudget;
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::Servers;
@@ -25,15 +27,13 @@ use wire::coding::{CodingCommand, JobEnd};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId};
 
-const SCAN_PER_TICK: usize = 1000;
-const SCAN_PAUSE: Duration = Duration::from_secs(2);
 const LOOKS_PER_TICK: usize = 128;
 /// Of each urgency. The scan meets the others again.
 const MAX_TODO: usize = 10_000;
 /// A move is given up after so many failures in a row, so that another server is tried.
 const MAX_TRIES: u32 = 2;
 /// A base follows the widest failure domain, and there the lowest `per-domain`, among so many of its chunks.
-const MAX_USERS: usize = 32;
+pub(super) const MAX_USERS: usize = 32;
 
 pub(super) struct RebuildTask {
     on: CsId,
@@ -125,9 +125,8 @@ pub(super) struct Rebuilder {
     /// Bases that a recovery has found, and whose fragments were verified since.
     recovered: SortedSet<ChunkId>,
     balance: Balance,
-    /// The last base that the scan has read, and that was verified for the scrub.
-    scanned: ChunkId,
-    scan_at: Timestamp,
+    scan: BaseScan,
+    /// The last base that was verified for the scrub.
     scrubbed: Option<ChunkId>,
     scrub_at: Timestamp,
     /// Fragments that are on new servers, until the statistics take them.
@@ -142,7 +141,7 @@ impl Rebuilder {
     }
 
     pub fn scan_anew(&mut self) {
-        self.scan_at = Timestamp(0);
+        self.scan.end_pause();
     }
 
     pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
@@ -183,7 +182,7 @@ impl Rebuilder {
         fragments.into_iter().for_each(|id| _ = self.doubted.entry(id).or_insert(false));
     }
 
-    pub fn scan(&mut self, world: &World<'_>, is_calm: bool, cx: &mut Context<'_>) {
+    pub fn scan(&mut self, world: &World<'_>, is_calm: bool, budget: &mut ScanBudget, cx: &mut Context<'_>) {
         let servers = world.servers;
         let (state, now) = (servers.state, servers.now);
         let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
@@ -192,12 +191,11 @@ impl Rebuilder {
             return;
         }
         self.scrub(cx);
-        if now >= self.scan_at {
-            let before = bases.len();
-            bases.extend(state.chunks().coded().bases(self.scanned).take(SCAN_PER_TICK).map(|(id, _)| id));
-            self.scanned = bases.get(before + SCAN_PER_TICK - 1).copied().unwrap_or_default();
-            self.scan_at = if self.scanned == ChunkId(0) { now.after(SCAN_PAUSE) } else { now };
-        }
+        let down_or_leaving = || {
+            let all = world.pool.servers().values();
+            all.filter(|view| view.leaving || !world.fitness(view.cs).serves()).map(|view| view.cs).collect()
+        };
+        bases.extend(self.scan.next(down_or_leaving, budget, state, now));
         if bases.is_empty() {
             return;
         }

@@ -9,6 +9,7 @@
 //! | `backlog` | which rebases go first and faster when they fall behind |
 //! | `thaws` | the space that thaws have taken since the last reports |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
+//! | `base_scan` | how far the scans for such fragments have come |
 //! | `balance` | the space that moves of fragments will free and take |
 //! | `spread` | nothing: it finds the servers of a new base, or says why there are too few |
 //! | `needs`, `requests` | nothing: they answer administrators |
@@ -16,6 +17,7 @@
 mod allowance;
 mod backlog;
 mod balance;
+mod base_scan;
 mod chunks;
 mod cost;
 mod fragments;
@@ -29,6 +31,7 @@ pub use spread::check_encoding;
 
 use super::dependence::Dependence;
 use super::placement::{CsView, Pool};
+use super::scan_budget::ScanBudget;
 use super::scheduler::Scheduler;
 use crate::master::cluster::copy_rates::Copied;
 use crate::master::servers::registry::CsRegistry;
@@ -141,6 +144,7 @@ impl Coding {
         &mut self,
         (pool, may_place): (&Pool, bool),
         scheduler: &mut Scheduler,
+        budget: &mut ScanBudget,
         registry: &CsRegistry,
         is_calm: bool,
         cx: &mut Context<'_>,
@@ -153,8 +157,8 @@ impl Coding {
         }
         let world = World { servers: registry.servers(cx), pool, may_place };
         chunks::note_births(&mut self.jobs, cx);
-        self.converter.scan(registry, cx);
-        self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), cx);
+        self.converter.scan(registry, budget, cx);
+        self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), budget, cx);
         self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
         self.converter.work(&world, &mut self.jobs, scheduler, cx);
     }

@@ -34,6 +34,7 @@ pub struct Bench {
     pub state: State,
     pub registry: CsRegistry,
     pub repair: Repair,
+    scan_budget: ScanBudget,
     pub now: Timestamp,
     /// Fills that were ordered, and how many turns they still take.
     fills: SortedMap<ChunkId, (Epoch, u32)>,
@@ -68,6 +69,7 @@ impl Bench {
             state: State::new(),
             registry: CsRegistry::new(Timestamp(0)),
             repair: Repair::default(),
+            scan_budget: ScanBudget::default(),
             now: Timestamp(0),
             fills: SortedMap::new(),
             fill_turns: 3,
@@ -288,7 +290,6 @@ impl Bench {
             max_forks: self.max_forks,
             balance_margin: self.balance_margin,
             may_place: self.may_place,
-            pace: crate::server::Pace::FULL,
         };
         let random = &mut self.random;
         act(&mut self.repair, &world, &mut || {
@@ -303,7 +304,11 @@ impl Bench {
         self.heartbeats();
         self.seat();
         let scheduler = &mut Scheduler::new(self.limits);
-        let actions = self.with_world(|repair, world, random| repair.step(world, scheduler, random));
+        let mut budget = std::mem::take(&mut self.scan_budget);
+        budget.begin_tick(crate::server::Pace::FULL);
+        let actions =
+            self.with_world(|repair, world, random| repair.step(world, scheduler, &mut budget, random));
+        self.scan_budget = budget;
         let count = actions.len();
         let mut changes = Vec::new();
         for action in actions {

@@ -5,7 +5,6 @@ use super::{KEEP, evacuation, lacks_minimum, lost_learners};
 use crate::master::chunks::placement::{self, Availability, CsView, Deviation, Pool};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
-use crate::server::Pace;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -33,7 +32,6 @@ pub struct World<'a> {
     /// False when too many servers are offline: then an administrator decides. Only returning replicas are filled, and
     /// chunks below their minimum get new ones.
     pub may_place: bool,
-    pub pace: Pace,
 }
 
 /// It changes with the state, and with what the servers are good for.
@@ -54,7 +52,7 @@ pub(super) fn max_forks(state: &State) -> usize {
 }
 
 impl<'a> World<'a> {
-    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool, pace: Pace) -> World<'a> {
+    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool) -> World<'a> {
         let state = servers.state;
         World {
             state,
@@ -67,7 +65,6 @@ impl<'a> World<'a> {
             max_forks: max_forks(state),
             balance_margin: state.cluster().config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
             may_place,
-            pace,
         }
     }
 

@@ -6,6 +6,7 @@ mod losses;
 mod master_paths;
 mod paths;
 mod policies;
+mod setters;
 mod waits;
 
 use crate::master::servers::Servers;
@@ -37,6 +38,7 @@ pub struct HealthWatch {
     pub loops: Loops,
     pub losses: losses::Losses,
     pub policies: Policies,
+    pub attributes: setters::Attributes,
     /// When a server last reported an overdue scrub, and the age of its last pass then.
     late_scrubs: SortedMap<CsId, (Timestamp, Duration)>,
     journal: Journal,

@@ -1,0 +1,81 @@
+//! The one budget of the scans that go through all chunks: those of repair, of erasure coding and of the counts.
+//!
+//! They run at the same time after the loss of a server, so budgets of their own would add up to a long tick. The scans
+//! that had work at the last tick get equal parts. A scan that begins gets what the others leave, and its part from the
+//! next tick on.
+
+use crate::server::Pace;
+use crate::state::State;
+use wire::ChunkId;
+
+/// In the weights of [`crate::state::Chunks::weight_of`].
+const WEIGHT_PER_TICK: usize = 2500;
+/// What a base adds to the weight of a chunk, in a scan that reads the base and what the files ask of it.
+pub const WEIGHT_OF_BASE: usize = 4;
+
+/// The first of these chunks for such a scan, until the budget is used up.
+pub fn take_with_bases(
+    chunks: impl Iterator<Item = ChunkId>,
+    budget: &mut usize,
+    state: &State,
+) -> Vec<ChunkId> {
+    let of_base = |chunk| state.chunks().coded().base_link(chunk).map_or(0, |_| WEIGHT_OF_BASE);
+    let fits = |chunk: &ChunkId| {
+        let left = *budget;
+        *budget = left.saturating_sub(state.chunks().weight_of(*chunk) + of_base(*chunk));
+        left > 0
+    };
+    chunks.take_while(fits).collect()
+}
+
+#[derive(Default)]
+pub struct ScanBudget {
+    part: usize,
+    left: usize,
+    /// The scans that have had work in this tick.
+    busy_scans: usize,
+}
+
+impl ScanBudget {
+    pub fn begin_tick(&mut self, pace: Pace) {
+        let left = pace.scale(WEIGHT_PER_TICK);
+        *self = ScanBudget { part: left / self.busy_scans.max(1), left, busy_scans: 0 };
+    }
+
+    /// Runs a scan, which subtracts the weight of what it reads. It can always read one chunk.
+    pub fn spend<T>(&mut self, scan: impl FnOnce(&mut usize) -> T) -> T {
+        let granted = self.part.min(self.left).max(1);
+        let mut unused = granted;
+        let result = scan(&mut unused);
+        self.left = self.left.saturating_sub(granted - unused);
+        self.busy_scans += usize::from(unused < granted);
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scans_share_a_tick_equally_and_one_alone_has_all_of_it() {
+        let mut budget = ScanBudget::default();
+        let mut tick = |wanted: [usize; 3]| {
+            budget.begin_tick(Pace::FULL);
+            wanted.map(|wanted| {
+                budget.spend(|left| {
+                    let taken = wanted.min(*left);
+                    *left -= taken;
+                    taken
+                })
+            })
+        };
+        let (all, much) = (WEIGHT_PER_TICK, usize::MAX);
+        assert_eq!(tick([0, 0, much]), [0, 0, all]);
+        assert_eq!(tick([much, much, much]), [all, 1, 1]);
+        assert_eq!(tick([much, much, much]), [all / 3; 3]);
+        assert_eq!(tick([10, 0, much]), [10, 0, all / 3]);
+        assert_eq!(tick([0, 0, much]), [0, 0, all / 2]);
+        assert_eq!(tick([0, 0, much]), [0, 0, all]);
+    }
+}
