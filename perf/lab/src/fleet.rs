@@ -46,8 +46,8 @@ struct Shard {
     heartbeat: ShardHeartbeat,
     is_vouched: bool,
     counts: Counts,
-    /// The last base that a chunk was attached to, which stands for the header of each.
-    base: Option<Base>,
+    /// What the headers of the coded chunks name.
+    bases: ByNumber<ChunkId, Base>,
 }
 
 /// What a shard has to report of its chunks.
@@ -79,8 +79,8 @@ impl Shard {
             CodingCommand::Survey(chunks) => {
                 CodingReport::Surveyed(chunks.into_iter().map(|chunk| (chunk, Sequence(0))).collect())
             }
-            CodingCommand::Convert { job, conversion, .. } => {
-                CodingReport::Ended { job, end: self.convert(conversion) }
+            CodingCommand::Convert { job, set, conversion } => {
+                CodingReport::Ended { job, end: self.convert(set.chunk, conversion) }
             }
             CodingCommand::Rebuild { job, .. } => {
                 CodingReport::Ended { job, end: JobEnd::Rebuilt { blocks: 0 } }
@@ -88,7 +88,7 @@ impl Shard {
         })
     }
 
-    fn convert(&mut self, conversion: Conversion) -> JobEnd {
+    fn convert(&mut self, chunk: ChunkId, conversion: Conversion) -> JobEnd {
         let blocks = 16 * DATA_EXTENTS;
         let mut extents = OVERLAY_EXTENTS;
         match conversion {
@@ -102,13 +102,16 @@ impl Shard {
                     digests: vec![0; encoding.fragments()],
                 });
             }
-            Conversion::Attach(placed) => self.base = Some(placed.base),
-            Conversion::Rebase(change) => (self.base, extents) = (Some(change.to.base), 0),
+            Conversion::Attach(placed) => _ = self.bases.insert(chunk, placed.base),
+            Conversion::Rebase(change) => {
+                self.bases.insert(chunk, change.to.base);
+                extents = 0;
+            }
             Conversion::Measure => {}
             other => return JobEnd::Failed(format!("a stand-in can't do {other:?}")),
         }
         JobEnd::Counted(Box::new(Measurement {
-            base: self.base.clone(),
+            base: self.bases.get(&chunk).cloned(),
             usage: OverlayUsage { extents, base_blocks: blocks - extents },
             data_extents: DATA_EXTENTS,
             equal: BlockSet::default(),
@@ -117,8 +120,8 @@ impl Shard {
 
     fn obey(&mut self, command: CsCommand, io: &mut dyn Io) {
         let forks = match command {
-            CsCommand::Fork { to, .. } => vec![to],
-            CsCommand::NewChunks(new) => new.forks.into_iter().map(|(_, to)| to).collect(),
+            CsCommand::Fork { set, to } => vec![(set.chunk, to)],
+            CsCommand::NewChunks(new) => new.forks.into_iter().map(|(set, to)| (set.chunk, to)).collect(),
             CsCommand::Delete { chunks } => {
                 return tell(io, self.dialer.conn(), &CsRequest::Deleted { chunks });
             }
@@ -129,10 +132,15 @@ impl Shard {
             CsCommand::ReportCounts => return self.counts.is_wanted = true,
             _ => return,
         };
+        for (from, to) in &forks {
+            if let Some(base) = self.bases.get(from).cloned() {
+                self.bases.insert(*to, base);
+            }
+        }
         if !forks.is_empty() {
-            let made = forks.iter().map(|to| (*to, Some(Sequence::default()))).collect();
+            let made = forks.iter().map(|(_, to)| (*to, Some(Sequence::default()))).collect();
             tell(io, self.dialer.conn(), &CsRequest::ForksMade(made));
-            self.counts.changed.extend(forks);
+            self.counts.changed.extend(forks.into_iter().map(|(_, to)| to));
         }
     }
 }
@@ -186,7 +194,14 @@ impl Fleet {
             conns.push(dialer.conn());
             self.shards.insert(
                 dialer.conn(),
-                Shard { dialer, server, heartbeat, is_vouched: false, counts: Counts::default(), base: None },
+                Shard {
+                    dialer,
+                    server,
+                    heartbeat,
+                    is_vouched: false,
+                    counts: Counts::default(),
+                    bases: ByNumber::default(),
+                },
             );
         }
         self.servers.push((cs, conns));

@@ -9,10 +9,10 @@ mod rig;
 mod rows;
 mod verdict;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use pstorage_tests::valgrind;
-use rig::Rig;
-use rows::{CODING, LOSS, ROWS, Row};
+use rig::{Rig, Template};
+use rows::{CODED_TEMPLATE, CODING, LOSS, ROWS, Row};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -34,6 +34,9 @@ struct Args {
     /// This process runs under callgrind, and measures a cluster of so many guests.
     #[arg(long, hide = true, requires = "keep")]
     guests: Option<usize>,
+    /// Of the cluster that this process measures.
+    #[arg(long, hide = true, default_value = "replicated")]
+    template: Template,
     /// Only the rows whose names contain one of these.
     filters: Vec<String>,
 }
@@ -43,20 +46,25 @@ impl Args {
         self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter))
     }
 
-    /// The selected rows with their names, in the order in which they run.
-    fn rows(&self) -> Vec<(String, &'static Row)> {
+    /// The selected rows of one cluster with their names, in the order in which they run.
+    fn rows(&self, template: Template) -> Vec<(String, &'static Row)> {
         let all = |state| ROWS.iter().map(move |row| (format!("{state}: {}", row.name), row));
-        let between = CODING.iter().chain([&LOSS]).map(|row| (row.name.into(), row));
-        let rows = all("healthy").chain(between).chain(all("down"));
-        rows.filter(|(name, _)| self.selects(name)).collect()
+        let named = |row: &'static Row| (row.name.into(), row);
+        let between = CODING.iter().chain([&LOSS]).map(named);
+        let mut rows: Vec<_> = match template {
+            Template::Replicated => all("healthy").chain(between).chain(all("down")).collect(),
+            Template::Coded => CODED_TEMPLATE.iter().map(named).collect(),
+        };
+        rows.retain(|(name, _)| self.selects(name));
+        rows
     }
 }
 
 /// Prints the cost of each row on a line.
 fn measure(args: &Args, guests: usize, dir: &Path) {
-    let mut rig = Rig::with_guests(guests);
+    let mut rig = Rig::with_guests(guests, args.template);
     rig.meter.instrument(dir);
-    for (name, row) in args.rows() {
+    for (name, row) in args.rows(args.template) {
         if name.starts_with("down") {
             rig.lose_server();
         }
@@ -66,9 +74,11 @@ fn measure(args: &Args, guests: usize, dir: &Path) {
     }
 }
 
-fn start_measuring(args: &Args, guests: usize, bin: &Path, dir: &Path) -> Result<Child, String> {
-    let mut command = Command::new(bin.join("valgrind"));
+fn start_measuring(args: &Args, guests: usize, template: Template, dir: &Path) -> Result<Child, String> {
+    let template = template.to_possible_value().expect("none is skipped");
+    let mut command = Command::new(valgrind::install()?.join("valgrind"));
     command.args(meter::options(dir)).arg(std::env::current_exe().expect("this program is a file"));
+    command.arg(format!("--template={}", template.get_name()));
     command.arg(format!("--guests={guests}")).arg("--keep").arg(dir).arg("--").args(&args.filters);
     command.stdout(Stdio::piped()).spawn().map_err(|error| format!("starting valgrind: {error}"))
 }
@@ -101,16 +111,16 @@ fn judge(name: &str, growth: Growth, small: Cost, large: Cost) -> bool {
 fn compare(args: &Args, dir: &Path) -> Result<(), String> {
     let guests = if args.small { SMALL_GUESTS } else { FULL_GUESTS };
     let sizes = [guests, guests * FACTOR as usize];
-    let rows = args.rows();
+    let clusters = [Template::Replicated, Template::Coded].map(|template| (template, args.rows(template)));
     let mut results = Vec::new();
-    if !rows.is_empty() {
-        let bin = valgrind::install()?;
-        let children = sizes.map(|guests| start_measuring(args, guests, &bin, dir));
+    let mut unmeasured = None;
+    for (template, rows) in clusters.iter().filter(|(_, rows)| !rows.is_empty()) {
+        let children = sizes.map(|guests| start_measuring(args, guests, *template, dir));
         let [small, large] = children.map(|child| costs_of(child?));
         let costs = small?.into_iter().zip(large?);
+        unmeasured = unmeasured.or(rows.get(costs.len()));
         results.extend(rows.iter().zip(costs).map(|((name, row), costs)| (name.as_str(), row.growth, costs)));
     }
-    let unmeasured = rows.get(results.len());
     if HEAP_ROWS.iter().any(|name| args.selects(name)) {
         let [small, large] = sizes.map(heap::after_cycles);
         let costs = small.into_iter().zip(large);

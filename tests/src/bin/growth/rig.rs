@@ -56,6 +56,13 @@ pub struct Guest {
     pub disk: FileId,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Template {
+    Replicated,
+    /// Each guest then has the attribute `encoding` too, as the drivers set it.
+    Coded,
+}
+
 struct Session {
     host: HostId,
     client: ClientId,
@@ -133,10 +140,18 @@ impl Rig {
         rig
     }
 
-    pub fn with_guests(guests: usize) -> Rig {
+    pub fn with_guests(guests: usize, template: Template) -> Rig {
         let mut rig = Rig::new(|_| ());
+        if template == Template::Coded {
+            rig.set(rig.template, ENCODING, "2+1");
+            (0..CHUNKS).for_each(|_| rig.encode(rig.template));
+        }
         for number in 0..guests {
-            let guest = rig.new_guest();
+            let guest = rig.new_directory();
+            if template == Template::Coded {
+                rig.set(guest.directory, ENCODING, "2+1");
+            }
+            let guest = rig.add_disk(guest);
             rig.set(guest.directory, SNAPSHOT_SCHEDULE, "1d:1");
             rig.guests.push(guest);
             if number % RUNNING_ONE_IN == 0 {

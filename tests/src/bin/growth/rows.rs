@@ -4,7 +4,7 @@ use crate::daemon::{BUSY_DISKS, LOAD, disk_report, usage_report};
 use crate::meter::Events;
 use crate::rig::{Asker, CHUNKS, IDLE, Rig, TOOL};
 use crate::verdict::Growth;
-use wire::coding::CodingRequest;
+use wire::coding::{CodingReply, CodingRequest, Progress};
 use wire::mds_api::{
     AttachmentChange, AuditQuery, AuditRequest, MdsReply, MdsRequest, SnapshotRequest, VolumeReply,
     VolumeRequest,
@@ -67,6 +67,21 @@ pub static CODING: &[Row] = &[
         rig.delete_guest(disk);
         rig.wait(2 * IDLE); // The last scan ends.
     }),
+];
+
+/// They run in a cluster of their own, whose template is coded.
+pub static CODED_TEMPLATE: &[Row] = &[
+    sliced("coded template: the scans", |rig| rig.count(|rig| rig.wait(IDLE + IDLE / 10))),
+    flat("coded template: the progress of a clone", |rig| {
+        let request = CodingRequest::Progress { file: rig.guests[1].disk };
+        let MdsReply::Coding(reply) = rig.count_request(MdsRequest::Coding(Box::new(request))) else {
+            panic!("no progress")
+        };
+        assert!(
+            matches!(*reply, CodingReply::Progress(Progress { coded, .. }) if coded == u64::from(CHUNKS))
+        );
+    }),
+    sliced("coded template: the loss of a server", |rig| rig.count(Rig::lose_server)),
 ];
 
 fn seal(rig: &mut Rig) {
