@@ -89,12 +89,14 @@ impl<'a> Demands<'a> {
         demands
     }
 
-    /// Whether the index lacks a change of this file of the chunk, or one of a directory with many of the others.
+    /// Whether the index lacks a change of this file of the chunk, or of the first file with one of the chunk's demands.
+    /// A round goes from the first file to the last, so that tells of a changed directory until the round has ended.
     pub fn lags_behind(&mut self, chunk: ChunkId, file: Option<FileId>) -> bool {
-        let (chunks, index) = (self.state.chunks(), self.state.demand_index());
-        let has_changed = |file| index.demand_of(file).is_some_and(|known| known != self.of_file(file));
-        chunks.crowd_of(chunk).is_some()
-            && (!index.is_complete() || chunks.sample_of_files(chunk).chain(file).any(has_changed))
+        let index = self.state.demand_index();
+        let Some((crowd, _)) = self.state.chunks().crowd_of(chunk) else { return false };
+        let of_file = file.and_then(|file| Some((file, index.demand_of(file)?)));
+        let mut known = index.demands_among(crowd).chain(of_file);
+        !index.is_complete() || known.any(|(file, demand)| demand != self.of_file(file))
     }
 
     /// Whether a chunk is to be coded, and how. It stays as it is while the demands of its files are not known.

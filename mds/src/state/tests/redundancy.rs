@@ -210,6 +210,18 @@ fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
 }
 
 #[test]
+fn the_index_of_demands_is_known_to_lag_until_it_has_the_last_clone_of_a_changed_directory() {
+    let (mut b, chunk) = with_clones(1100);
+    b.settle_demands(chunk);
+    b.set_at("/archive", ENCODING, "none");
+    let lags = [(); 3].map(|()| {
+        b.state.advance_backlogs();
+        queries::Demands::new(&b.state).lags_behind(chunk, None)
+    });
+    assert_eq!((lags, b.wish_at("/archive/disk")), ([true, true, false], Wish::Replicated));
+}
+
+#[test]
 fn one_clone_among_many_prevents_compression() {
     use wire::property::COMPRESSION;
     let (mut b, chunk) = with_clones(300);
