@@ -1,7 +1,8 @@
 //! The files that share a chunk with many others, as a template's clones do, by their [`Demand`].
 //!
 //! A demand is inherited, so one change of a directory can alter thousands. The index does not follow such changes. It
-//! reads all its files again in rounds, some at each tick, after any log entry that may have changed one. New files go first.
+//! goes round its files, some at each tick, until it has read each since the last log entry that may have changed one.
+//! New files go first.
 //!
 //! Each server keeps the index at its own pace, and only while the cluster uses erasure coding. No log entry reads it.
 
@@ -9,20 +10,27 @@ use super::chunks::first_in_both;
 use super::queries::{self, Demand, Demands};
 use super::{Command, Internal, Op, State};
 use roaring::RoaringTreemap;
+use std::collections::VecDeque;
 use wire::FileId;
 
 /// A round takes 16 s for 20,000 clones with seven snapshots each.
 const FILES_PER_TICK: usize = 500;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    round: u64,
+    next_file: u64,
+}
 
 #[derive(Default)]
 pub(in crate::state) struct DemandIndex {
     files: Vec<(Demand, RoaringTreemap)>,
     /// The files that are new, gone, or have another policy.
     changed: RoaringTreemap,
-    /// The files that this round has yet to read.
-    unread: RoaringTreemap,
-    /// The applied index when this round began, and when the last complete one did.
-    round_began_at: u64,
+    position: Position,
+    /// Log entries that are not yet read, oldest first, each with the position at which all files are read since.
+    goals: VecDeque<(u64, Position)>,
+    /// The last of those entries that is read. `None` until the first round has ended.
     as_of: Option<u64>,
     /// The last entry that may have changed a demand.
     changed_at: u64,
@@ -66,25 +74,43 @@ impl DemandIndex {
         if !queries::uses_coding(state) {
             return DemandIndex::default();
         }
-        if self.as_of.is_some() || !self.unread.is_empty() {
+        let last_goal = self.goals.back().map(|(applied, _)| *applied).or(self.as_of);
+        // The first round reads all files anyway.
+        if last_goal.is_some() {
             self.changed |= changed;
         }
-        if self.unread.is_empty() && !self.has_read(state.applied()) {
-            self.unread = state.chunks().members_of_crowds();
-            self.round_began_at = state.applied();
+        if last_goal < Some(self.changed_at) {
+            let goal = Position { round: self.position.round + 1, ..self.position };
+            self.goals.push_back((state.applied(), goal));
+        }
+        let mut next: Vec<u64> = self.changed.iter().take(FILES_PER_TICK).collect();
+        if !self.goals.is_empty() {
+            next.extend(self.go_on(FILES_PER_TICK - next.len(), state));
         }
         let mut demands = Demands::new(state);
-        let next: Vec<u64> = self.changed.iter().chain(&self.unread).take(FILES_PER_TICK).collect();
         for file in next.into_iter().map(FileId) {
             self.changed.remove(file.0);
-            self.unread.remove(file.0);
             self.enter(file, state.namespace().contains(file).then(|| demands.of_file(file)));
         }
         self.files.retain(|(_, files)| !files.is_empty());
-        if self.unread.is_empty() {
-            self.as_of = Some(self.round_began_at);
+        while let Some(&(applied, _)) = self.goals.front().filter(|(_, goal)| *goal <= self.position) {
+            self.as_of = Some(applied);
+            self.goals.pop_front();
         }
         self
+    }
+
+    /// The next files of the round.
+    fn go_on(&mut self, most: usize, state: &State) -> Vec<u64> {
+        let members = state.chunks().members_of_crowds();
+        let mut rest = members.iter();
+        rest.advance_to(self.position.next_file);
+        let next = rest.by_ref().take(most).collect();
+        self.position = match rest.next() {
+            Some(next_file) => Position { next_file, ..self.position },
+            None => Position { round: self.position.round + 1, next_file: 0 },
+        };
+        next
     }
 
     /// `None`: the file is gone.
@@ -100,7 +126,7 @@ impl DemandIndex {
     }
 }
 
-/// The frequent entries that change no attribute, name or snapshot. One that is missing here only costs a round.
+/// The frequent entries that change the demand of no file but a new or deleted one. One that is missing here only costs a round.
 fn keeps_demands(command: &Command) -> bool {
     use {Internal as I, Op as O};
     match command {
@@ -108,7 +134,10 @@ fn keeps_demands(command: &Command) -> bool {
             op,
             O::OpenSession { .. }
                 | O::SetAttr { .. }
+                | O::Create { .. }
+                | O::Clone { .. }
                 | O::Open { .. }
+                | O::Release { .. }
                 | O::Extend { .. }
                 | O::Allocate { .. }
                 | O::ReturnChunks { .. }

@@ -90,7 +90,7 @@ impl<'a> Demands<'a> {
     }
 
     /// Whether the index lacks a change of this file of the chunk, or of the first file with one of the chunk's demands.
-    /// A round goes from the first file to the last, so that tells of a changed directory until the round has ended.
+    /// The files that a round has read leave their old demand, so a change of all of them shows until the last is read.
     pub fn lags_behind(&mut self, chunk: ChunkId, file: Option<FileId>) -> bool {
         let index = self.state.demand_index();
         let Some((crowd, _)) = self.state.chunks().crowd_of(chunk) else { return false };

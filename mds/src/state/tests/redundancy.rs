@@ -222,6 +222,20 @@ fn the_index_of_demands_is_known_to_lag_until_it_has_the_last_clone_of_a_changed
 }
 
 #[test]
+fn a_change_during_a_round_takes_one_round_and_steady_changes_delay_none() {
+    let (mut b, chunk) = with_clones(1100);
+    b.state.advance_backlogs();
+    b.set_at("/archive/0", ENCODING, "2+2");
+    let applied = b.state.applied();
+    let is_read = [(); 3].map(|()| {
+        b.state.advance_backlogs();
+        b.set_at("/prod", ENCODING, "2+1");
+        queries::knows_demands(&b.state, chunk, applied)
+    });
+    assert_eq!((is_read, b.wish_at("/archive/disk")), ([false, false, true], coded("2+2")));
+}
+
+#[test]
 fn one_clone_among_many_prevents_compression() {
     use wire::property::COMPRESSION;
     let (mut b, chunk) = with_clones(300);
