@@ -3,7 +3,7 @@
 use crate::common::{Cluster, pattern, read, wait_until, write_synced};
 use std::time::{Duration, Instant};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_secs(120);
 /// Longer than the balancer waits for reports.
 const REST: Duration = Duration::from_secs(8);
 

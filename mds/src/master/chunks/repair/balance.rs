@@ -11,8 +11,9 @@
 //! Invariants:
 //! - the two servers of a move differ by more than [`WORTH_IT`] times its size. So every move brings the levels closer (the
 //!   sum of their squared distances from the mean falls), and moves end;
-//! - without copysets, a replica moves from above the mean to below it, and so only once. With them it moves to a
-//!   neighbouring copyset, and leaves them only if its server is full or [`FAR_ABOVE`] the mean;
+//! - without copysets, a replica moves from above the mean to below it, whatever the reports still lack. So it moves only
+//!   once, except for the one with which a server passes the mean. With copysets it moves to a neighbouring one, and leaves
+//!   them only if its server is full or [`FAR_ABOVE`] the mean;
 //! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks;
 //! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose relatives are unknown
 //!   moves only if the source is fuller than the target by the factor that it grows. Otherwise balancing would fill the
@@ -84,6 +85,8 @@ enum Outcome {
     Planned,
     /// There is a move, but not now.
     Busy,
+    /// There may be a move when the reports include the earlier ones.
+    AwaitsReports,
     /// With the number of looks that this counts as.
     Vain(usize),
 }
@@ -130,12 +133,18 @@ impl Balance {
             let is_of_tier = |level: &Level| level.tier == tier;
             if uses_copysets {
                 self.run(planner, &is_of_tier, &is_hungry, Purpose::Feed);
-                if planner.levels.of_tier(tier).any(|(_, level)| may_be_hungry(level) && !level.is_certain())
-                {
-                    continue;
+                let may_be_fed = |level: Level| may_be_hungry(level) && !level.is_certain();
+                if !planner.levels.of_tier(tier).any(|(_, level)| may_be_fed(level)) {
+                    self.run(planner, &is_of_tier, &is_of_tier, Purpose::Level);
                 }
+            } else {
+                // Looks at the other servers would be in vain, and make them rest when the reports show that they can give.
+                let mean = planner.levels.mean(tier);
+                let error = planner.levels.mean_error(tier);
+                let gives = |level: &Level| is_of_tier(level) && level.least_share() > mean + error;
+                let takes = |level: &Level| is_of_tier(level) && level.most_share() < mean - error;
+                self.run(planner, &gives, &takes, Purpose::Level);
             }
-            self.run(planner, &is_of_tier, &is_of_tier, Purpose::Level);
         }
     }
 
@@ -190,6 +199,7 @@ impl Balance {
                     return true;
                 }
                 Outcome::Busy => {}
+                Outcome::AwaitsReports => return false,
                 Outcome::Vain(looks) => vain += looks,
             }
         }
@@ -258,6 +268,7 @@ impl Balance {
             source,
             target,
             mean,
+            mean_error: 0.0,
             least_difference: world.balance_margin * STOP_AT,
             is_neighbour: neighbours.contains(&to),
             sheds: donor.purpose == Purpose::Shed,
@@ -298,7 +309,13 @@ impl Balance {
                 cost.freed = donor.size.stored();
             }
             let is_affordable = !is_known || offer.may_grow(cost);
-            if is_affordable && offer.pays(cost, if is_known { 1.0 } else { donor.size.growth() }) {
+            let growth = if is_known { 1.0 } else { donor.size.growth() };
+            if is_affordable && offer.pays(cost, growth) {
+                // A server that only seems to be on its side of the mean would have to undo the move.
+                let mean_error = planner.levels.mean_error(source.tier);
+                if !(Offer { mean_error, ..offer }).pays(cost, growth) {
+                    return Outcome::AwaitsReports;
+                }
                 planner.add(parts.concat(), &[(from, to.cs)], cost, donor.purpose.priority());
                 return Outcome::Planned;
             }
@@ -323,6 +340,8 @@ struct Offer {
     source: Level,
     target: Level,
     mean: f64,
+    /// The true mean is at most so much higher or lower.
+    mean_error: f64,
     /// For moves that don't cross the mean.
     least_difference: f64,
     /// The chunk stays within copysets.
@@ -332,7 +351,7 @@ struct Offer {
 
 impl Offer {
     fn ends_below_mean(&self, cost: Cost) -> bool {
-        self.target.most + cost.taken / 2.0 <= self.mean * self.target.total
+        self.target.most + cost.taken / 2.0 <= (self.mean - self.mean_error) * self.target.total
     }
 
     fn may_grow(&self, cost: Cost) -> bool {
@@ -350,7 +369,8 @@ impl Offer {
                 is_downhill && target.fits(cost.taken, if may_use_margin { 0.5 } else { 1.0 })
             }
             false => {
-                let crosses_mean = source.least_share() > self.mean && self.ends_below_mean(cost);
+                let crosses_mean =
+                    source.least_share() > self.mean + self.mean_error && self.ends_below_mean(cost);
                 target.fits_rebalancing(0.0) && (crosses_mean || self.is_neighbour && is_downhill)
             }
         };

@@ -1,10 +1,11 @@
 //! How full the servers are, and what a move would change. The *level* of a server is the used share of its space.
 //!
 //! Reports of space are late: until they include a move for certain, its target may hold the replica already and its source
-//! may have deleted it. So a target is judged by the most it may hold, and a source by the least.
+//! may have deleted it. So a target is judged by the most it may hold, and a source by the least. The mean is uncertain too,
+//! because the two servers of a move report it at different times.
 
 use super::World;
-use super::moves::{Flow, Hop};
+use super::moves::{Hop, Moves};
 use crate::master::chunks::placement::{Claim, HUNGRY};
 use shards::sorted::SortedMap;
 use wire::CsId;
@@ -50,18 +51,28 @@ impl Level {
     }
 }
 
+/// Of the servers of a tier, in bytes.
+#[derive(Default)]
+struct Sums {
+    used: f64,
+    total: f64,
+    /// By [`Moves::begun`].
+    freed: f64,
+    taken: f64,
+}
+
 /// Of the servers that are up.
 pub struct Levels {
     servers: SortedMap<CsId, Level>,
-    /// The used and the total bytes of each tier.
-    tiers: SortedMap<u8, (f64, f64)>,
+    tiers: SortedMap<u8, Sums>,
     /// Of each tier.
     occupancies: SortedMap<u8, f64>,
 }
 
 impl Levels {
-    pub fn new(world: &World<'_>, flows: &SortedMap<CsId, Flow>) -> Levels {
-        let mut tiers = SortedMap::<u8, (f64, f64)>::new();
+    pub fn new(world: &World<'_>, moves: &Moves) -> Levels {
+        let flows = moves.flows();
+        let mut tiers = SortedMap::<u8, Sums>::new();
         let there =
             world.servers.values().filter(|view| !view.leaving && world.fitness(view.cs).serves_repair());
         let servers = there.map(|view| {
@@ -69,13 +80,22 @@ impl Levels {
             let (used, total) =
                 (view.total_bytes.saturating_sub(view.free_bytes), view.total_bytes.max(1) as f64);
             let sums = tiers.entry(view.tier).or_default();
-            *sums = (sums.0 + used as f64, sums.1 + total);
+            sums.used += used as f64;
+            sums.total += total;
             let (least, most) =
                 (used.saturating_sub(flow.freed_bytes) as f64, (used + flow.taken_bytes) as f64);
             let floor = view.floor_bytes(Claim::Rebalance) as f64;
             (view.cs, Level { floor, tier: view.tier, least, most, total, margin: view.margin_bytes as f64 })
         });
-        let servers = servers.collect();
+        let servers: SortedMap<CsId, Level> = servers.collect();
+        for hop in moves.begun() {
+            if let Some(from) = servers.get(&hop.from) {
+                tiers.entry(from.tier).or_default().freed += hop.freed_bytes as f64;
+            }
+            if let Some(to) = servers.get(&hop.to) {
+                tiers.entry(to.tier).or_default().taken += hop.taken_bytes as f64;
+            }
+        }
         let occupancies = tiers.keys().map(|tier| (*tier, world.pool.occupancy(*tier))).collect();
         Levels { servers, tiers, occupancies }
     }
@@ -93,7 +113,13 @@ impl Levels {
     }
 
     pub fn mean(&self, tier: u8) -> f64 {
-        self.tiers.get(&tier).map_or(0.0, |(used, total)| used / total)
+        self.tiers.get(&tier).map_or(0.0, |sums| sums.used / sums.total)
+    }
+
+    /// How far the true mean can be from that of the reports, until they include all moves.
+    pub fn mean_error(&self, tier: u8) -> f64 {
+        let error = |sums: &Sums| sums.freed.max(sums.taken) / sums.total;
+        self.tiers.get(&tier).map_or(0.0, error)
     }
 
     /// The mean as it will be when the vacant seats are taken.

@@ -140,8 +140,12 @@ impl Moves {
             let left = |nth| batch.chunks.len() - if nth == 0 { batch.begun } else { 0 };
             batch.hops.iter().enumerate().map(move |(nth, hop)| (hop, left(nth) as u64))
         });
-        let begun = self.running.values().map(|(hop, _)| hop).chain(self.settling.iter().map(|(_, hop)| hop));
-        planned.chain(begun.map(|hop| (hop, 1)))
+        planned.chain(self.begun().map(|hop| (hop, 1)))
+    }
+
+    /// The moves that the reports of one server may include, and those of the other not.
+    pub fn begun(&self) -> impl Iterator<Item = &Hop> {
+        self.running.values().map(|(hop, _)| hop).chain(self.settling.iter().map(|(_, hop)| hop))
     }
 
     pub fn flows(&self) -> SortedMap<CsId, Flow> {

@@ -141,7 +141,7 @@ impl Rebalancer {
         if world.balance_margin <= 0.0 {
             return self.blocked.clear();
         }
-        let (levels, looks) = (Levels::new(world, &self.moves.flows()), LOOKS_PER_TICK * ticks);
+        let (levels, looks) = (Levels::new(world, &self.moves), LOOKS_PER_TICK * ticks);
         let planner = &mut Planner { world, levels, moves: &mut self.moves, launcher, random, looks };
         while let Some(chunk) = planner.look().and_then(|()| self.blocked.pop_first()) {
             unblock(chunk, planner);

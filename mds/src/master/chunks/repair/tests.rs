@@ -54,6 +54,8 @@ pub struct Bench {
     pub replica_bytes: Option<u64>,
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
     pub shared_bytes: SortedMap<CsId, u64>,
+    /// How many turns after each whole second a server reports, if any.
+    pub report_turns: SortedMap<CsId, u64>,
     /// Learners made, by server.
     pub copies_to: SortedMap<CsId, u64>,
     /// Most fills under way at a time, by primary and by learner.
@@ -83,6 +85,7 @@ impl Bench {
             writes: SortedMap::new(),
             replica_bytes: None,
             shared_bytes: SortedMap::new(),
+            report_turns: SortedMap::new(),
             copies_to: SortedMap::new(),
             most_from: SortedMap::new(),
             most_to: SortedMap::new(),
@@ -243,11 +246,11 @@ impl Bench {
 
     /// Each server reports once a second.
     fn heartbeats(&mut self) {
-        if self.now.0 % 1_000_000_000 != 0 {
-            return;
-        }
-        let all: Vec<CsId> = self.state.cluster().cs_list().map(|(cs, _)| cs).collect();
-        for cs in all {
+        let is_due = |cs: &CsId| {
+            self.now.0 % 1_000_000_000 == self.report_turns.get(cs).unwrap_or(&0) * TURN.as_nanos() as u64
+        };
+        let due: Vec<CsId> = self.state.cluster().cs_list().map(|(cs, _)| cs).filter(is_due).collect();
+        for cs in due {
             if self.writes_per_s > 0 {
                 let views =
                     self.state.chunks().on_server(cs, ChunkId(0)).filter_map(|chunk| self.state.chunk(chunk));

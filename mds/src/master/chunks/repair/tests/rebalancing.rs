@@ -141,6 +141,27 @@ fn new_servers_are_filled_within_copysets() {
 }
 
 #[test]
+fn only_new_servers_get_replicas_whenever_the_servers_report() {
+    for seed in 0..60 {
+        let mut rng = shards::sim::Rng::new(seed);
+        // The means are whole replicas, so that no server has to pass them.
+        let (old, added) = [(3, 1), (5, 1), (6, 4)][seed as usize % 3];
+        let (mut b, mut cs) = Bench::of_today(old, 1);
+        b.replica_bytes = Some(400 * MB);
+        b.fill_turns = 1 + rng.below(12) as u32;
+        b.file("disk", &in_turn(&cs, 3, 100 * cs.len() / 3));
+        b.turns(100);
+        let new: Vec<CsId> = (0..added).map(|nth| b.server(100 + nth, "")).collect();
+        cs.extend(&new);
+        b.report_turns = cs.iter().map(|cs| (*cs, rng.below(50))).collect();
+        b.run_until(2000, |b| b.levels().1 - b.levels().0 < 0.03);
+        b.turns(1500);
+        let gained = new.iter().map(|cs| (*cs, b.state.chunks().replica_count(*cs)));
+        assert_eq!(b.copies_to, gained.collect(), "seed {seed}");
+    }
+}
+
+#[test]
 fn the_clones_of_a_template_spread_whether_they_come_at_once_or_one_by_one() {
     for (pause, max_partners) in [(0, 12), (40, 12), (0, 0)] {
         let (mut b, _) = Bench::of_today(24, 1);
