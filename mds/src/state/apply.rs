@@ -48,7 +48,6 @@ impl State {
 
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         self.applied = index;
-        self.demand_index.note_entry(index, command);
         let mut effects = Vec::new();
         let reply = match command {
             Command::Client { client, request, time_ms, op } => {
@@ -96,8 +95,9 @@ impl State {
         self.chunks.count_by_site(self.cluster.two_sites().map(super::TwoSites::of_servers));
         self.sort_sharers();
         self.quotas.advance(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
-        let changed = self.chunks.take_changed_members();
-        self.demand_index = std::mem::take(&mut self.demand_index).advanced(changed, self);
+        let members = self.chunks.take_changed_members();
+        let trees = self.namespace.properties_mut().take_demand_changes();
+        self.demand_index = std::mem::take(&mut self.demand_index).advanced(members, trees, self);
     }
 
     /// Turns a copy of the state into that of a cluster with one metadata server, whose chunks all wait. `committed`: the

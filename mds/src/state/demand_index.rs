@@ -1,15 +1,17 @@
 //! The files that share a chunk with many others, as a template's clones do, by their [`Demand`].
 //!
-//! A demand is inherited, so one change of a directory can alter thousands. The index does not follow such changes. It
-//! goes round its files, some at each tick, until it has read each since the last log entry that may have changed one.
-//! New files go first.
+//! A demand is inherited, so one change of a directory can alter thousands. The files below a small change are read again
+//! at the next tick. After a larger one the index goes round all its files, some at each tick, until it has read each since
+//! that change. New files go first.
 //!
-//! Each server keeps the index at its own pace, and only while the cluster uses erasure coding. No log entry reads it.
+//! Each server keeps the index at its own pace. No log entry reads it.
 
+use super::State;
 use super::chunks::first_in_both;
-use super::queries::{self, Demand, Demands};
-use super::{Command, Internal, Op, State};
+use super::queries::{Demand, Demands};
 use roaring::RoaringTreemap;
+use shards::sorted::SortedSet;
+use std::cell::LazyCell;
 use std::collections::VecDeque;
 use wire::FileId;
 
@@ -24,16 +26,14 @@ struct Position {
 
 #[derive(Default)]
 pub(in crate::state) struct DemandIndex {
-    files: Vec<(Demand, RoaringTreemap)>,
-    /// The files that are new, gone, or have another policy.
+    by_demand: Vec<(Demand, RoaringTreemap)>,
+    /// The files that are new, gone, or may have another demand.
     changed: RoaringTreemap,
     position: Position,
-    /// Log entries that are not yet read, oldest first, each with the position at which all files are read since.
+    /// The last log entries of the ticks with large changes, oldest first, each with the position at which all files are read since.
     goals: VecDeque<(u64, Position)>,
-    /// The last of those entries that is read. `None` until the first round has ended.
+    /// The changes up to this entry are read, or in `changed`. `None` until the first round has ended.
     as_of: Option<u64>,
-    /// The last entry that may have changed a demand.
-    changed_at: u64,
 }
 
 /// A copy of the state is written or checked, and needs no index.
@@ -49,37 +49,38 @@ impl DemandIndex {
         self.as_of.is_some() && self.changed.is_empty()
     }
 
-    /// Whether a complete round has seen all changes up to this log entry.
+    /// Whether it has all changes up to this log entry.
     pub fn has_read(&self, applied: u64) -> bool {
-        self.as_of >= Some(applied.min(self.changed_at))
-    }
-
-    pub fn note_entry(&mut self, applied: u64, command: &Command) {
-        if !keeps_demands(command) {
-            self.changed_at = applied;
-        }
+        self.is_complete() && self.as_of >= Some(applied)
     }
 
     pub fn demand_of(&self, file: FileId) -> Option<Demand> {
-        self.files.iter().find(|(_, files)| files.contains(file.0)).map(|(demand, _)| *demand)
+        self.by_demand.iter().find(|(_, files)| files.contains(file.0)).map(|(demand, _)| *demand)
     }
 
     /// The demands that occur in a crowd, each with its first file there.
     pub fn demands_among(&self, crowd: &RoaringTreemap) -> impl Iterator<Item = (FileId, Demand)> {
-        self.files.iter().filter_map(|(demand, files)| Some((first_in_both(crowd, files)?, *demand)))
+        self.by_demand.iter().filter_map(|(demand, files)| Some((first_in_both(crowd, files)?, *demand)))
     }
 
-    /// The index after the work of one tick. `changed`: see [`super::Chunks::take_changed_members`].
-    pub fn advanced(mut self, changed: RoaringTreemap, state: &State) -> DemandIndex {
-        if !queries::uses_coding(state) {
-            return DemandIndex::default();
-        }
-        let last_goal = self.goals.back().map(|(applied, _)| *applied).or(self.as_of);
+    /// The index after the work of one tick. `members`: see [`super::Chunks::take_changed_members`]. `trees`: the files at
+    /// and below which demands may have changed, if they are known.
+    pub fn advanced(
+        mut self,
+        members: RoaringTreemap,
+        trees: Option<Vec<FileId>>,
+        state: &State,
+    ) -> DemandIndex {
         // The first round reads all files anyway.
-        if last_goal.is_some() {
-            self.changed |= changed;
+        let has_begun = self.as_of.is_some() || !self.goals.is_empty();
+        if has_begun {
+            self.changed |= members;
         }
-        if last_goal < Some(self.changed_at) {
+        if let Some(heirs) = trees.filter(|_| has_begun).and_then(|trees| with_heirs(trees, state)) {
+            for (_, files) in &self.by_demand {
+                self.changed |= &heirs & files;
+            }
+        } else {
             let goal = Position { round: self.position.round + 1, ..self.position };
             self.goals.push_back((state.applied(), goal));
         }
@@ -92,10 +93,13 @@ impl DemandIndex {
             self.changed.remove(file.0);
             self.enter(file, state.namespace().contains(file).then(|| demands.of_file(file)));
         }
-        self.files.retain(|(_, files)| !files.is_empty());
+        self.by_demand.retain(|(_, files)| !files.is_empty());
         while let Some(&(applied, _)) = self.goals.front().filter(|(_, goal)| *goal <= self.position) {
             self.as_of = Some(applied);
             self.goals.pop_front();
+        }
+        if self.goals.is_empty() {
+            self.as_of = Some(state.applied());
         }
         self
     }
@@ -115,46 +119,36 @@ impl DemandIndex {
 
     /// `None`: the file is gone.
     fn enter(&mut self, file: FileId, demand: Option<Demand>) {
-        for (_, files) in self.files.iter_mut().filter(|(known, _)| Some(*known) != demand) {
+        for (_, files) in self.by_demand.iter_mut().filter(|(known, _)| Some(*known) != demand) {
             files.remove(file.0);
         }
         let Some(demand) = demand else { return };
-        match self.files.iter_mut().find(|(known, _)| *known == demand) {
+        match self.by_demand.iter_mut().find(|(known, _)| *known == demand) {
             Some((_, files)) => _ = files.insert(file.0),
-            None => self.files.push((demand, RoaringTreemap::from([file.0]))),
+            None => self.by_demand.push((demand, RoaringTreemap::from([file.0]))),
         }
     }
 }
 
-/// The frequent entries that change the demand of no file but a new or deleted one. One that is missing here only costs a round.
-fn keeps_demands(command: &Command) -> bool {
-    use {Internal as I, Op as O};
-    match command {
-        Command::Client { op, .. } => matches!(
-            op,
-            O::OpenSession { .. }
-                | O::SetAttr { .. }
-                | O::Create { .. }
-                | O::Clone { .. }
-                | O::Open { .. }
-                | O::Release { .. }
-                | O::Extend { .. }
-                | O::Allocate { .. }
-                | O::ReturnChunks { .. }
-                | O::Locks(_)
-                | O::Attachment { .. }
-                | O::Account(_)
-        ),
-        Command::Internal { op, .. } => matches!(
-            op,
-            I::ChangeSets { .. }
-                | I::Deleted { .. }
-                | I::Event { .. }
-                | I::Forked { .. }
-                | I::JournalsAt { .. }
-                | I::Coding(_)
-                | I::SetDrives { .. }
-                | I::Space(_)
-        ),
+/// These files and all whose demands follow theirs. `None` if they are more than a tick can read.
+fn with_heirs(mut unvisited: Vec<FileId>, state: &State) -> Option<RoaringTreemap> {
+    let (namespace, snapshots) = (state.namespace(), state.snapshots());
+    // A directory that is being deleted has no name, but its files still inherit through it.
+    let unnamed = LazyCell::new(|| {
+        let with_parent = |file| Some((namespace.directory_of(file)?, file));
+        SortedSet::from_iter(snapshots.unnamed_in_progress().filter_map(with_parent))
+    });
+    let mut found: RoaringTreemap = unvisited.iter().map(|file| file.0).collect();
+    while let Some(file) = unvisited.pop() {
+        let named = namespace.entries(file, "").map(|(_, entry)| entry);
+        let in_progress = unnamed.range((file, FileId(0))..).take_while(|(parent, _)| *parent == file);
+        let removed = namespace.trash().files_removed_from(file, FileId(0));
+        let frozen = snapshots.roots_of(file).chain(snapshots.frozen_of(file));
+        let heirs = named.chain(in_progress.map(|(_, heir)| *heir)).chain(removed).chain(frozen);
+        unvisited.extend(heirs.filter(|heir| found.insert(heir.0)).take(FILES_PER_TICK));
+        if found.len() > FILES_PER_TICK as u64 {
+            return None;
+        }
     }
+    Some(found)
 }

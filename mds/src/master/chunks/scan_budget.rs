@@ -20,12 +20,7 @@ pub fn take_with_bases(
     state: &State,
 ) -> Vec<ChunkId> {
     let of_base = |chunk| state.chunks().coded().base_link(chunk).map_or(0, |_| WEIGHT_OF_BASE);
-    let fits = |chunk: &ChunkId| {
-        let left = *budget;
-        *budget = left.saturating_sub(state.chunks().weight_of(*chunk) + of_base(*chunk));
-        left > 0
-    };
-    chunks.take_while(fits).collect()
+    state.chunks().spend_on(chunks, budget, of_base)
 }
 
 #[derive(Default)]

@@ -315,9 +315,19 @@ impl Chunks {
 
     /// The first of these chunks, until their weights reach the budget.
     pub fn within_budget(&self, chunks: impl Iterator<Item = ChunkId>, mut budget: usize) -> Vec<ChunkId> {
+        self.spend_on(chunks, &mut budget, |_| 0)
+    }
+
+    /// As [`Chunks::within_budget`], with a further weight for each chunk. It subtracts what it takes from the budget.
+    pub fn spend_on(
+        &self,
+        chunks: impl Iterator<Item = ChunkId>,
+        budget: &mut usize,
+        further_weight: impl Fn(ChunkId) -> usize,
+    ) -> Vec<ChunkId> {
         let fits = |chunk: &ChunkId| {
-            let left = budget;
-            budget = budget.saturating_sub(self.weight_of(*chunk));
+            let left = *budget;
+            *budget = left.saturating_sub(self.weight_of(*chunk) + further_weight(*chunk));
             left > 0
         };
         chunks.take_while(fits).collect()

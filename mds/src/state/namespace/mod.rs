@@ -90,8 +90,14 @@ impl Namespace {
         &self.trash
     }
 
-    pub(in crate::state) fn trash_mut(&mut self) -> &mut Trash {
-        &mut self.trash
+    pub(in crate::state) fn put_in_trash(&mut self, file: FileId, record: Trashed) {
+        self.properties.note_demand_change(file);
+        self.trash.insert(file, record);
+    }
+
+    pub(in crate::state) fn take_from_trash(&mut self, file: FileId) -> Option<Trashed> {
+        self.properties.note_demand_change(file);
+        self.trash.remove(file)
     }
 
     /// Also a file that is being reclaimed, which [`Namespace::inode`] takes for gone.
@@ -576,8 +582,8 @@ impl Namespace {
     /// A name of the file was removed for good. Returns whether it has another one.
     pub(in crate::state) fn note_unlinked(&mut self, file: FileId, now: i64) -> bool {
         let remaining = self.links.remaining_directory(file);
+        self.set_parent(file, remaining.unwrap_or(FileId(0)));
         if let Some(inode) = self.inodes.get_mut(file) {
-            inode.parent = remaining.unwrap_or(FileId(0));
             inode.changed(now);
         }
         remaining.is_some()
@@ -594,8 +600,10 @@ impl Namespace {
     }
 
     fn set_parent(&mut self, file: FileId, parent: FileId) {
-        if let Some(inode) = self.inodes.get_mut(file) {
-            inode.parent = parent;
+        if let Some(inode) = self.inodes.get_mut(file)
+            && std::mem::replace(&mut inode.parent, parent) != parent
+        {
+            self.properties.note_demand_change(file);
         }
     }
 

@@ -56,7 +56,7 @@ pub(in crate::state) fn keep_in_trash(
     {
         let name = name.to_string();
         let used_bytes = attr.allocated_bytes;
-        namespace.trash_mut().insert(file, Trashed { directory, name, removed_ms, expires_ms, used_bytes });
+        namespace.put_in_trash(file, Trashed { directory, name, removed_ms, expires_ms, used_bytes });
     }
 }
 
@@ -100,7 +100,7 @@ pub(in crate::state) fn trash_op(
 
 /// Returns the bytes that the entry has used.
 fn purge(tables: &mut Tables, file: FileId) -> u64 {
-    let Some(record) = tables.namespace.trash_mut().remove(file) else { return 0 };
+    let Some(record) = tables.namespace.take_from_trash(file) else { return 0 };
     drop_if_unused(tables, file);
     record.used_bytes
 }
@@ -123,7 +123,7 @@ fn restore_entry(
     if !tables.namespace.trash().contains(file) || tables.namespace.inode(file)?.is_named(file) {
         return refuse(Status::NotFound, format!("'{name}' is no longer in the trash"));
     }
-    tables.namespace.trash_mut().remove(file);
+    tables.namespace.take_from_trash(file);
     tables.namespace.insert_name(directory, name, file, now);
     tables.namespace.inode_mut(file)?.changed(now);
     // Without a name the file was within reach of all who had it open.

@@ -124,10 +124,7 @@ pub fn compression_of_chunk(state: &State, chunk: ChunkId) -> Option<Compression
 
 /// Whether the demands of all files of a chunk are known, with all changes up to the log entry `applied`.
 pub fn knows_demands(state: &State, chunk: ChunkId, applied: u64) -> bool {
-    let index = state.demand_index();
-    state.chunks().crowd_of(chunk).is_none()
-        || index.is_complete() && index.has_read(applied)
-        || !uses_coding(state)
+    state.chunks().crowd_of(chunk).is_none() || state.demand_index().has_read(applied)
 }
 
 /// Whether any chunk is coded, or may be asked to be.

@@ -77,12 +77,15 @@ impl Bench {
     }
 
     pub(super) fn take(&mut self, path: &str, name: &str) -> Reply {
-        let (owner, id) = (self.at(path), id_of(name));
+        self.take_of(self.at(path), name)
+    }
+
+    pub(super) fn take_of(&mut self, owner: FileId, name: &str) -> Reply {
         self.frozen(FrozenOp::Create(NewSnapshot {
             owner,
             source: owner,
             name: name.into(),
-            id,
+            id: id_of(name),
             created_ms: None,
             every_s: 0,
         }))

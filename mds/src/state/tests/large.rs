@@ -8,7 +8,7 @@ const SERVERS: [CsId; 3] = [CsId(1), CsId(2), CsId(3)];
 
 impl Bench {
     /// An open file with chunks at these places, which get their ids in this order.
-    fn large_file(&mut self, path: &str, indexes: &[u32]) -> FileId {
+    pub(super) fn large_file(&mut self, path: &str, indexes: &[u32]) -> FileId {
         let (parent, name) = self.parent_of(path);
         let (file, lease) = created(self.create(parent, name, FileKind::File));
         self.fill(file, indexes);
@@ -28,7 +28,7 @@ impl Bench {
         }
     }
 
-    fn close(&mut self, file: FileId) {
+    pub(super) fn close(&mut self, file: FileId) {
         self.release(ME, file, self.state.namespace().leases_of_file(file)[0].id, None);
     }
 

@@ -1,11 +1,14 @@
 //! The redundancy of chunks that several files have.
 
-use super::frozen::ME;
+use super::frozen::{ME, id_of};
 use super::*;
 use crate::master::chunks::placement::CsView;
 use crate::report::protection::ProtectionCheck;
+use shards::sim::Rng;
+use wire::FeatureLevel;
 use wire::coding::Encoding;
-use wire::property::{ENCODING, TRASH};
+use wire::mds_api::PosixChange;
+use wire::property::{COMPRESSION, ENCODING, TRASH};
 
 impl Bench {
     pub(super) fn set_policy(&mut self, path: &str, name: &str, value: &str) {
@@ -33,6 +36,16 @@ impl Bench {
             queries::knows_demands(&self.state, chunk, self.state.applied())
         };
         (1..100).find(is_known).expect("a round ends")
+    }
+
+    /// A file of the chunk whose demand is wrong in the index, although that has settled.
+    fn stale_demand(&mut self, chunk: ChunkId) -> Option<FileId> {
+        self.settle_demands(chunk);
+        let mut demands = queries::Demands::new(&self.state);
+        let (crowd, _) = self.state.chunks().crowd_of(chunk).expect("the clones are many");
+        let is_stale =
+            |file: &FileId| self.state.demand_index().demand_of(*file) != Some(demands.of_file(*file));
+        crowd.iter().map(FileId).find(is_stale)
     }
 }
 
@@ -101,7 +114,6 @@ fn a_chunk_is_coded_only_if_that_survives_what_each_file_asks_for() {
 #[test]
 fn a_chunk_is_compressed_if_one_of_its_files_asks_for_that_and_none_objects() {
     use wire::coding::Compression::Lz4;
-    use wire::property::COMPRESSION;
     let mut b = with_archive();
     let wanted = |b: &Bench| queries::compression_of_chunk(&b.state, b.chunk_of(b.at("/archive/disk")).chunk);
     assert_eq!(wanted(&b), None);
@@ -181,7 +193,7 @@ fn the_index_of_demands_misses_no_clone() {
         let clone = format!("/archive/{nth}");
         b.set_at(&clone, ENCODING, "2+2");
         assert!(queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
-        b.settle_demands(chunk);
+        assert_eq!(b.settle_demands(chunk), 1, "one file starts no round");
         assert!(!queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
         assert_eq!(
             (b.wish_at("/archive/disk"), underprotected(&b, &clone)),
@@ -225,11 +237,11 @@ fn the_index_of_demands_is_known_to_lag_until_it_has_the_last_clone_of_a_changed
 fn a_change_during_a_round_takes_one_round_and_steady_changes_delay_none() {
     let (mut b, chunk) = with_clones(1100);
     b.state.advance_backlogs();
-    b.set_at("/archive/0", ENCODING, "2+2");
+    b.set_at("/archive", ENCODING, "2+2");
     let applied = b.state.applied();
-    let is_read = [(); 3].map(|()| {
+    let is_read = ["lz4", "none", "lz4"].map(|compression| {
         b.state.advance_backlogs();
-        b.set_at("/prod", ENCODING, "2+1");
+        b.set_at("/", COMPRESSION, compression);
         queries::knows_demands(&b.state, chunk, applied)
     });
     assert_eq!((is_read, b.wish_at("/archive/disk")), ([false, false, true], coded("2+2")));
@@ -237,7 +249,6 @@ fn a_change_during_a_round_takes_one_round_and_steady_changes_delay_none() {
 
 #[test]
 fn one_clone_among_many_prevents_compression() {
-    use wire::property::COMPRESSION;
     let (mut b, chunk) = with_clones(300);
     b.set_at("/archive", COMPRESSION, "lz4");
     b.settle_demands(chunk);
@@ -247,10 +258,91 @@ fn one_clone_among_many_prevents_compression() {
     assert_eq!(queries::compression_of_chunk(&b.state, chunk), None);
 }
 
+/// Changes a file or directory below the root at random. Many such commands are refused.
+fn stir_demands(b: &mut Bench, template: FileId, rng: &mut Rng) {
+    let namespace = b.state.namespace();
+    let mut pick = |is_fit: &dyn Fn(FileId) -> bool| {
+        let all = namespace.inodes_from(ROOT).map(|(file, _)| file);
+        let fit = Vec::from_iter(all.filter(|file| is_fit(*file)));
+        fit.get(rng.below(fit.len().max(1) as u64) as usize).copied().unwrap_or(ROOT)
+    };
+    let is_live = |file| !b.state.snapshots().is_frozen(file);
+    let [parent, directory] = [(); 2].map(|()| pick(&|file| is_live(file) && namespace.is_directory(file)));
+    let disk = pick(&|file| is_live(file) && !namespace.is_directory(file) && file != template);
+    let trashed = pick(&|file| namespace.trash().contains(file));
+    let root = pick(&|file| namespace.label_of_root(file).is_some());
+    let owner = namespace.directory_of(root).unwrap_or(ROOT);
+    let id = id_of(&namespace.label_of_root(root).unwrap_or("@".into())[1..]);
+    let file = if rng.below(2) == 0 { directory } else { disk };
+    let from_parent = namespace.directory_of(file).unwrap_or(ROOT);
+    let from_name = namespace.name_in(from_parent, file).unwrap_or_default().to_string();
+    let name = format!("n{}", b.index);
+    let op = match rng.below(16) {
+        0 => create(parent, &name, FileKind::Directory),
+        1 | 2 => Op::Clone { file: template, parent, name },
+        3 | 4 => Op::Rename {
+            from_parent,
+            from_name,
+            to_parent: parent,
+            to_name: name,
+            no_replace: false,
+            exchange: false,
+        },
+        5 | 6 => Op::Unlink { parent: from_parent, name: from_name, directory: file == directory },
+        7 => Op::Posix(Box::new(PosixChange::Link { file: disk, parent, name })),
+        8 => Op::Open { file: disk, mode: LeaseMode::Read, reclaim: LeaseId(0) },
+        9 if rng.below(2) == 0 => Op::Trash(Box::new(TrashOp::Purge(vec![trashed]))),
+        9 => Op::Trash(Box::new(TrashOp::Restore(vec![(trashed, parent, name)]))),
+        10 if b.state.namespace().file_count() < 300 => return drop(b.take_of(file, &name)),
+        10 | 11 => return drop(b.frozen(FrozenOp::Delete { file: owner, id })),
+        12 => Op::Frozen(Box::new(FrozenOp::BeginRollback(Box::new(NewRollback::plain(owner, root))))),
+        _ => {
+            let (name, values) = [
+                (ENCODING, ["2+2", "none"]),
+                (ENCODING, ["2+1", "4+2"]),
+                (COMPRESSION, ["lz4", "none"]),
+                (TRASH, ["0", "60"]),
+                (queries::STAGING, ["1", "1"]),
+            ][rng.below(5) as usize];
+            let value = values.get(rng.below(4) as usize).copied();
+            return drop(b.put(file, name, value, rng.below(8) == 0));
+        }
+    };
+    b.ask(ME, op);
+}
+
 #[test]
-fn nothing_waits_for_the_index_when_the_last_encoding_is_gone() {
-    let (mut b, chunk) = with_clones(300);
-    b.put(b.at("/archive"), ENCODING, None, false);
-    b.state.chunks.coded_mut().put_link(chunk, None);
-    assert_eq!((b.settle_demands(chunk), b.wish_at("/archive/disk")), (1, Wish::Unset));
+fn the_index_of_demands_follows_each_kind_of_change() {
+    for seed in 0..12 {
+        let mut rng = Rng::new(seed);
+        let (mut b, chunk) = with_clones(70);
+        b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: [1; 16] }));
+        b.set_at("/", TRASH, "60");
+        let template = b.at("/archive/disk");
+        for step in 0..500 {
+            match queries::snapshots_need_step(&b.state) {
+                true => drop(b.frozen(FrozenOp::Step)),
+                false => stir_demands(&mut b, template, &mut rng),
+            }
+            assert_eq!(b.stale_demand(chunk), None, "seed {seed}, step {step}");
+        }
+    }
+}
+
+#[test]
+fn the_index_of_demands_follows_a_snapshot_that_is_deleted_in_steps() {
+    let (mut b, chunk) = with_clones(0);
+    ["/archive/guests", "/archive/guests/all"].into_iter().for_each(|path| b.make_directory(path));
+    let clones = Vec::from_iter((1..100).map(|nth| format!("/archive/guests/all/{nth}")));
+    clones.iter().for_each(|clone| b.clone_path("/archive/disk", clone));
+    // The first step of the deletion ends with this file.
+    let large = b.large_file("/archive/guests/all/0", &Vec::from_iter(0..3000));
+    b.close(large);
+    b.take("/archive/guests", "old");
+    b.finish_steps();
+    clones.iter().for_each(|clone| _ = b.remove_path(clone));
+    assert_eq!(b.stale_demand(chunk), None);
+    b.drop_snapshot("/archive/guests", "old");
+    assert!(queries::snapshots_need_step(&b.state));
+    assert_eq!(b.stale_demand(chunk), None);
 }

@@ -20,8 +20,7 @@ pub(super) fn add_records(state: &mut State) {
     let (directory, name) = (FileId(7), "a name that is long".into());
     state
         .namespace
-        .trash_mut()
-        .insert(FileId(6), Trashed { directory, name, removed_ms: 8, expires_ms: 9, used_bytes: 10 });
+        .put_in_trash(FileId(6), Trashed { directory, name, removed_ms: 8, expires_ms: 9, used_bytes: 10 });
 }
 
 impl Bench {
