@@ -429,8 +429,8 @@ pub enum Call {
         done: Done<Vec<PendingRequest>>,
     },
     Handover(HandoverCall),
-    Stamp {
-        done: Done<wire::ClusterStamp>,
+    ClusterInfo {
+        done: Done<wire::ClusterInfo>,
     },
     /// Four bytes for each of these whole blocks of an open file: see [`crate::File::checksums`].
     Checksums {
@@ -559,7 +559,7 @@ impl std::fmt::Debug for Call {
             Call::Takeover(_) => "Takeover",
             Call::Pending { .. } => "Pending",
             Call::Handover(_) => "Handover",
-            Call::Stamp { .. } => "Stamp",
+            Call::ClusterInfo { .. } => "ClusterInfo",
             Call::Checksums { .. } => "Checksums",
         };
         f.write_str(name)

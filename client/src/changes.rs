@@ -253,7 +253,7 @@ fn compare_at_rest(
 ) -> Result<Vec<u8>> {
     let coded = old.filter(|old| old.may_have_base(window) || new.may_have_base(window));
     if let Some(old) = coded
-        && new.file.cluster.stamp()?.level.has(Feature::Rebases)
+        && new.file.cluster.cluster_info()?.level.has(Feature::Rebases)
     {
         let bases = || -> Result<_> { Ok(old.bases_at_rest(window)?.zip(new.bases_at_rest(window)?)) };
         while !time_left.is_zero() {

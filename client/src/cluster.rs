@@ -183,7 +183,7 @@ impl Cluster {
     }
 
     /// The cluster's feature level and identity, as last heard.
-    pub fn stamp(&self) -> Result<wire::ClusterStamp> {
+    pub fn cluster_info(&self) -> Result<wire::ClusterInfo> {
         self.call(|done| Call::Stamp { done })
     }
 

@@ -14,7 +14,7 @@ use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Durability, FileHandle, Io, OpId,
 use std::collections::VecDeque;
 use std::io;
 use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_BYTES, SLOTS, SlotContents};
-use wire::recovery::Roster;
+use wire::recovery::CsMembership;
 use wire::{Status, decode, encode};
 
 pub(crate) const ARCHIVE_OP: OpId = OpId(0x04 << 56 | 0x200);
@@ -108,7 +108,13 @@ impl ArchiveFiles {
         Ok(())
     }
 
-    pub fn on_command(&mut self, conn: ConnId, command: ArchiveCommand, roster: &Roster, io: &mut dyn Io) {
+    pub fn on_command(
+        &mut self,
+        conn: ConnId,
+        command: ArchiveCommand,
+        roster: &CsMembership,
+        io: &mut dyn Io,
+    ) {
         self.queue.retain(|(from, _)| *from == conn);
         match self.open(io) {
             Ok(()) if self.queue.len() < MAX_QUEUED => self.queue.push_back((conn, command)),
@@ -118,7 +124,7 @@ impl ArchiveFiles {
         self.advance(roster, io);
     }
 
-    pub fn on_disk(&mut self, result: io::Result<Buf>, roster: &Roster, io: &mut dyn Io) {
+    pub fn on_disk(&mut self, result: io::Result<Buf>, roster: &CsMembership, io: &mut dyn Io) {
         let (conn, step) = self.running.take().expect("only an operation that was begun ends");
         match (step, result) {
             // A file that can't be read counts as partial, and the master clears it.
@@ -167,13 +173,13 @@ impl ArchiveFiles {
         std::mem::take(&mut self.replies)
     }
 
-    fn list(&mut self, conn: ConnId, roster: Option<Roster>) {
+    fn list(&mut self, conn: ConnId, roster: Option<CsMembership>) {
         let slots = self.slots.iter().map(|slot| slot.contents).collect();
         self.replies.push((conn, ArchiveReply::Slots { slots, roster }));
     }
 
     /// Begins commands until one needs the disk.
-    fn advance(&mut self, roster: &Roster, io: &mut dyn Io) {
+    fn advance(&mut self, roster: &CsMembership, io: &mut dyn Io) {
         while self.running.is_none()
             && let Some(&(conn, _)) = self.queue.front()
         {
@@ -185,7 +191,7 @@ impl ArchiveFiles {
             let (_, command) = self.queue.pop_front().expect("it has a front");
             match command {
                 ArchiveCommand::List => self.list(conn, None),
-                ArchiveCommand::ListWithRoster => self.list(conn, Some(roster.clone())),
+                ArchiveCommand::ListWithMembership => self.list(conn, Some(roster.clone())),
                 ArchiveCommand::Write { ref bytes, .. } if !has_space_for(bytes.len(), io) => {
                     self.replies.push((conn, failure(&io::ErrorKind::StorageFull.into())))
                 }
@@ -239,7 +245,7 @@ impl ArchiveFiles {
                 io.punch(slot.file, 0, HEADS_BYTES as u64, ARCHIVE_OP);
                 Some(Step::Punch(number.into(), Cleared::Heads))
             }
-            ArchiveCommand::List | ArchiveCommand::ListWithRoster => None,
+            ArchiveCommand::List | ArchiveCommand::ListWithMembership => None,
         }
     }
 }
@@ -286,9 +292,9 @@ mod tests {
     }
 
     fn run(files: &mut ArchiveFiles, io: &mut TestIo, command: ArchiveCommand) -> ArchiveReply {
-        files.on_command(ConnId(1), command, &Roster::default(), io);
+        files.on_command(ConnId(1), command, &CsMembership::default(), io);
         while let Some((_, result)) = io.complete_next() {
-            files.on_disk(result, &Roster::default(), io);
+            files.on_disk(result, &CsMembership::default(), io);
         }
         files.take_replies().pop().expect("an answer").1
     }
@@ -311,10 +317,10 @@ mod tests {
         for seed in 0..60 {
             let (mut io, mut files) = (TestIo::new(seed), ArchiveFiles::new("shard"));
             (0..2).for_each(|block| _ = run(&mut files, &mut io, append(block)));
-            files.on_command(ConnId(1), append(2), &Roster::default(), &mut io);
+            files.on_command(ConnId(1), append(2), &CsMembership::default(), &mut io);
             for _ in 0..seed % 3 {
                 let (_, result) = io.complete_next().expect("a write");
-                files.on_disk(result, &Roster::default(), &mut io);
+                files.on_disk(result, &CsMembership::default(), &mut io);
             }
             let least = 2 + files.take_replies().len() as u64;
             let mut io = TestIo::with_disk(io.crash(CrashKind::Power, seed), seed);
@@ -332,10 +338,10 @@ mod tests {
             let mut io = TestIo::new(seed);
             let mut files = ArchiveFiles::new("shard");
             (0..2).for_each(|block| _ = run(&mut files, &mut io, append(block)));
-            files.on_command(ConnId(1), ArchiveCommand::Clear { slot: 1 }, &Roster::default(), &mut io);
+            files.on_command(ConnId(1), ArchiveCommand::Clear { slot: 1 }, &CsMembership::default(), &mut io);
             for _ in 0..seed % 4 {
                 let Some((_, result)) = io.complete_next() else { break };
-                files.on_disk(result, &Roster::default(), &mut io);
+                files.on_disk(result, &CsMembership::default(), &mut io);
             }
             let mut io = TestIo::with_disk(io.crash(CrashKind::Power, seed), seed);
             let mut files = ArchiveFiles::new("shard");

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
+use wire::{ClusterId, ClusterInfo, CsId, FeatureLevel};
 
 /// At feature level 1; each level adds one. Trial builds from before 0.1 wrote 1 and 2.
 pub const FORMAT: u32 = 3;
@@ -27,7 +27,7 @@ pub const KIND: Kind = Kind {
 };
 
 /// In a shard's directory: the level and identity that the shard has learned from its cluster.
-pub const STAMP_FILE: &str = "cluster";
+pub const CLUSTER_INFO_FILE: &str = "cluster";
 
 /// The format rises with the level, so that a program that is too old refuses the directory before it opens a store.
 pub const fn format_at(level: FeatureLevel) -> u32 {
@@ -98,14 +98,14 @@ pub struct CacheControl {
 }
 
 impl CsControl {
-    pub fn stamp(&self) -> ClusterStamp {
-        ClusterStamp { level: self.feature_level, id: self.cluster_id }
+    pub fn cluster_info(&self) -> ClusterInfo {
+        ClusterInfo { level: self.feature_level, id: self.cluster_id }
     }
 
     /// Checks for values that make-cs would not write.
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
-        self.stamp().check()?;
+        self.cluster_info().check()?;
         match self {
             CsControl { shards: 0, .. } => Err("no shards".into()),
             CsControl { tier: 4.., .. } => Err(format!("tier {}", self.tier)),
@@ -245,34 +245,36 @@ pub fn read(dir: &Path) -> Result<CsControl, String> {
     KIND.read(dir, CsControl::check)
 }
 
-/// The contents of [`STAMP_FILE`]: level, identity, and the CRC-32 of both.
-pub(crate) fn stamp_text(stamp: ClusterStamp) -> String {
-    let fields = format!("{} {}", stamp.level, stamp.id.map_or_else(|| "-".into(), String::from));
+/// The contents of [`CLUSTER_INFO_FILE`]: level, identity, and the CRC-32 of both.
+pub(crate) fn cluster_info_text(cluster_info: ClusterInfo) -> String {
+    let fields =
+        format!("{} {}", cluster_info.level, cluster_info.id.map_or_else(|| "-".into(), String::from));
     format!("{fields} {:08x}\n", wire::crc(fields.as_bytes()))
 }
 
 /// `None` if the text is damaged.
-pub(crate) fn parse_stamp(text: &[u8]) -> Option<ClusterStamp> {
+pub(crate) fn parse_cluster_info(text: &[u8]) -> Option<ClusterInfo> {
     let mut fields = std::str::from_utf8(text).ok()?.split(' ');
     let level = FeatureLevel(fields.next()?.parse().ok()?);
-    let stamp = ClusterStamp { level, id: fields.next()?.to_string().try_into().ok() };
-    (stamp_text(stamp).as_bytes() == text).then_some(stamp)
+    let cluster_info = ClusterInfo { level, id: fields.next()?.to_string().try_into().ok() };
+    (cluster_info_text(cluster_info).as_bytes() == text).then_some(cluster_info)
 }
 
 /// Copies what the first shard has learned of its cluster to `control.json`, if that is more than the file says.
-pub fn record_stamp(dir: &Path, control: &mut CsControl) -> Result<(), String> {
-    let text = std::fs::read(dir.join(CsControl::shard_dir(0)).join(STAMP_FILE)).unwrap_or_default();
-    let learned = parse_stamp(&text).filter(|stamp| stamp.check().is_ok());
-    let stamp = learned.and_then(|learned| control.stamp().merge(learned)).unwrap_or(control.stamp());
-    if stamp != control.stamp() {
-        let stamped = CsControl {
-            format: format_at(stamp.level),
-            feature_level: stamp.level,
-            cluster_id: stamp.id,
+pub fn record_cluster_info(dir: &Path, control: &mut CsControl) -> Result<(), String> {
+    let text = std::fs::read(dir.join(CsControl::shard_dir(0)).join(CLUSTER_INFO_FILE)).unwrap_or_default();
+    let learned = parse_cluster_info(&text).filter(|cluster_info| cluster_info.check().is_ok());
+    let cluster_info =
+        learned.and_then(|learned| control.cluster_info().merge(learned)).unwrap_or(control.cluster_info());
+    if cluster_info != control.cluster_info() {
+        let with_cluster_info = CsControl {
+            format: format_at(cluster_info.level),
+            feature_level: cluster_info.level,
+            cluster_id: cluster_info.id,
             ..control.clone()
         };
-        shards::control::write(dir, &stamped)?;
-        *control = stamped;
+        shards::control::write(dir, &with_cluster_info)?;
+        *control = with_cluster_info;
     }
     Ok(())
 }
@@ -282,16 +284,16 @@ mod stamp_tests {
     use super::*;
 
     #[test]
-    fn a_stamp_file_has_these_bytes_and_any_flipped_bit_is_found() {
-        let stamp = ClusterStamp { level: FeatureLevel::L2, id: Some(ClusterId([0xab; 16])) };
-        let text = stamp_text(stamp);
+    fn the_cluster_file_has_these_bytes_and_any_flipped_bit_is_found() {
+        let cluster_info = ClusterInfo { level: FeatureLevel::L2, id: Some(ClusterId([0xab; 16])) };
+        let text = cluster_info_text(cluster_info);
         assert_eq!(text, "2 abababababababababababababababab f142dbfd\n");
-        assert_eq!(parse_stamp(text.as_bytes()), Some(stamp));
+        assert_eq!(parse_cluster_info(text.as_bytes()), Some(cluster_info));
         for bit in 0..text.len() * 8 {
             let mut damaged = text.clone().into_bytes();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(parse_stamp(&damaged), None, "bit {bit}");
-            assert_eq!(parse_stamp(&damaged[..bit / 8]), None, "cut at {}", bit / 8);
+            assert_eq!(parse_cluster_info(&damaged), None, "bit {bit}");
+            assert_eq!(parse_cluster_info(&damaged[..bit / 8]), None, "cut at {}", bit / 8);
         }
     }
 }

@@ -168,9 +168,9 @@ fn run(args: &Args) -> Result<(), String> {
     let mut check_memory_at = Instant::now();
     loop {
         std::thread::sleep(Duration::from_millis(50));
-        if control.stamp().level < wire::FeatureLevel::NEWEST
+        if control.cluster_info().level < wire::FeatureLevel::NEWEST
             && Instant::now() >= record_at
-            && let Err(why) = control::record_stamp(&args.dir, &mut control)
+            && let Err(why) = control::record_cluster_info(&args.dir, &mut control)
         {
             tracing::warn!(why, "feature_level_not_recorded");
             record_at = Instant::now() + RECORD_RETRY;
@@ -263,8 +263,8 @@ fn shard_config(
 ) -> CsShardConfig {
     CsShardConfig {
         cluster: control.cluster.clone(),
-        level: control.stamp().level,
-        cluster_id: control.stamp().id,
+        level: control.cluster_info().level,
+        cluster_id: control.cluster_info().id,
         credentials: credentials.clone(),
         cs: control.id,
         shard: ShardIndex(shard),

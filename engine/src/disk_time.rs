@@ -2,7 +2,7 @@
 //! and at least its [`Share`]. Backfills and the rebuilds of fragments follow the [`Turns`] that the disks give them, and
 //! `replication/pace.rs` is a disk's side of that.
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{TimerId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -39,7 +39,7 @@ impl Share {
     pub const ALL: Share = Share { percent: 100, copies: 1 };
 
     pub fn yields(self) -> bool {
-        self.percent < 100 && !on(Sabotage::CopyIgnoresShare)
+        self.percent < 100 && !on(Mutant::CopyIgnoresShare)
     }
 
     /// From the start of a piece that takes this long to the start of the next one on the same disk.

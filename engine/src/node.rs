@@ -15,7 +15,7 @@
 //! | `counts` | the reports of the space that chunks take |
 //! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
-//! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
+//! | `cluster_info`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
 //! Invariants:
 //! - nothing of a connection is handled before its handshake, and nothing of an older connection of a peer after a
@@ -25,6 +25,7 @@
 
 mod accepted;
 mod access;
+mod cluster_info;
 mod coding;
 mod counts;
 mod disk_watch;
@@ -42,7 +43,6 @@ mod progress;
 mod relay;
 mod scrubbing;
 mod session;
-mod stamp;
 
 use crate::archive::{ARCHIVE_OP, ArchiveFiles};
 use crate::budget::Budget;
@@ -202,7 +202,7 @@ pub struct CsShard {
     config: CsShardConfig,
     /// Decides what may be sent and stored. Only rises.
     level: FeatureLevel,
-    stamping: stamp::Stamping,
+    info_record: cluster_info::InfoRecord,
     ledger: ledger::LedgerFile,
     archive: ArchiveFiles,
     drives: drives::DriveReport,
@@ -256,7 +256,7 @@ impl CsShard {
             // Without metadata servers there is nobody to wait for: serve at once.
             early: (!config.mds.is_empty()).then(Vec::new),
             level: config.level,
-            stamping: stamp::Stamping::default(),
+            info_record: cluster_info::InfoRecord::default(),
             ledger: ledger::LedgerFile::default(),
             archive: ArchiveFiles::new(&config.store.dir),
             drives: drives::DriveReport::default(),
@@ -368,7 +368,7 @@ impl CsShard {
 
     #[cold]
     fn start(&mut self, io: &mut dyn Io) {
-        if let Err(why) = self.load_stamp(io) {
+        if let Err(why) = self.load_cluster_info(io) {
             return io.stop(Err(why));
         }
         self.ledger = ledger::LedgerFile::load(&self.config.store.dir, io);
@@ -469,7 +469,7 @@ impl CsShard {
         Dialer::dial(
             io,
             addr,
-            Caller { credentials, cluster, stamp: self.rules.stamp, peer },
+            Caller { credentials, cluster, cluster_info: self.rules.cluster_info, peer },
             Callee::AnyServer,
         )
     }
@@ -523,8 +523,10 @@ impl CsShard {
             self.session.hurry();
         }
         let CsShardConfig { credentials, cluster, .. } = &self.config;
-        self.session
-            .watch_route(io, Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool });
+        self.session.watch_route(
+            io,
+            Caller { credentials, cluster, cluster_info: self.rules.cluster_info, peer: Peer::Tool },
+        );
         let may_dial = self.addr.is_some() && self.stopping_since.is_none();
         let event = self.session.watch(io, &self.config.mds, may_dial);
         self.on_session_event(io, event);
@@ -554,11 +556,11 @@ impl CsShard {
             SessionEvent::Dial(addr) => {
                 let peer = self.me();
                 let CsShardConfig { credentials, cluster, .. } = &self.config;
-                let caller = Caller { credentials, cluster, stamp: self.rules.stamp, peer };
+                let caller = Caller { credentials, cluster, cluster_info: self.rules.cluster_info, peer };
                 self.session.dial(io, addr, caller, self.generation);
             }
-            SessionEvent::Opened(stamp) => {
-                self.stamping.offered = stamp;
+            SessionEvent::Opened(cluster_info) => {
+                self.info_record.offered = cluster_info;
                 self.register(io);
             }
             SessionEvent::Refused { failed, foreign } => {
@@ -980,7 +982,7 @@ impl CsShard {
     fn probe(&mut self, io: &mut dyn Io, probe: &wire::progress::Probe) {
         // Under this shard's name, the connections would replace those that carry its requests.
         let CsShardConfig { credentials, cluster, store, .. } = &self.config;
-        let caller = Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool };
+        let caller = Caller { credentials, cluster, cluster_info: self.rules.cluster_info, peer: Peer::Tool };
         self.progress.probes.begin(io, probe, caller, &store.dir);
     }
 
@@ -1046,7 +1048,9 @@ impl Node for CsShard {
                 self.archive.on_disk(result, self.ledger.roster(), io);
                 self.send_archive_replies(io);
             }
-            Event::Disk { op: stamp::STAMP_OP, result } => self.stamp_written(result.map(drop)),
+            Event::Disk { op: cluster_info::CLUSTER_INFO_OP, result } => {
+                self.cluster_info_written(result.map(drop))
+            }
             Event::Disk { op, result } if op == SCRUB_OP => {
                 if let Err(error) = result {
                     tracing::warn!(%error, "scrub_place_not_saved");

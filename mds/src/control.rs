@@ -17,7 +17,7 @@ use shards::text::{at, none_if_missing};
 use std::net::SocketAddr;
 use std::path::Path;
 use wire::auth::Foundation;
-use wire::{ClusterId, ClusterStamp, FeatureLevel, MdsId};
+use wire::{ClusterId, ClusterInfo, FeatureLevel, MdsId};
 
 /// Keys and password of a new cluster; see [`write_foundation`].
 pub const FOUNDATION: &str = "foundation";
@@ -130,16 +130,16 @@ impl MdsControl {
         }
     }
 
-    pub fn stamp(&self) -> ClusterStamp {
-        ClusterStamp { level: self.feature_level, id: self.cluster_id }
+    pub fn cluster_info(&self) -> ClusterInfo {
+        ClusterInfo { level: self.feature_level, id: self.cluster_id }
     }
 
     /// With the cluster's level and identity. All servers of a first quorum must be given the same.
-    pub fn stamped(self, stamp: ClusterStamp) -> MdsControl {
+    pub fn with_cluster_info(self, cluster_info: ClusterInfo) -> MdsControl {
         MdsControl {
-            format: format_at(stamp.level),
-            feature_level: stamp.level,
-            cluster_id: stamp.id,
+            format: format_at(cluster_info.level),
+            feature_level: cluster_info.level,
+            cluster_id: cluster_info.id,
             ..self
         }
     }
@@ -151,7 +151,7 @@ impl MdsControl {
 
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
-        self.stamp().check()?;
+        self.cluster_info().check()?;
         if self.id.0 == 0 {
             return Err("id 0 is not a metadata server's".into());
         }

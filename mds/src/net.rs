@@ -5,7 +5,7 @@
 //!   the password may ask for a certificate and for nothing else;
 //! - a node that was taken out of the cluster has no connection;
 //! - a peer is what its rights allow, sends only the frames that they allow, and ends no connection of another node
-//!   unless it is an administrator; shards are told the [`RightsRoster`] whenever it changes;
+//!   unless it is an administrator; shards are told the [`RightsTable`] whenever it changes;
 //! - no peer is too old for the cluster's feature level, and clients and shards are told when that rises;
 //! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled, except
 //!   that of a registered shard ([`Net::serves_shard`]);
@@ -37,10 +37,10 @@ use wire::join::{Gate, GateStep};
 use wire::master_route::{PeerHeard, RelayToMaster, RelayedFrom};
 use wire::mds_api::AuditCaller;
 use wire::mds_api::MdsLoad;
-use wire::rights::{Rights, RightsRoster};
+use wire::rights::{Rights, RightsTable};
 use wire::token::{TokenDigest, TokenId};
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
-use wire::{ClientId, ClusterStamp, Frame, Head, Kind, MdsId, NodeId, Status};
+use wire::{ClientId, ClusterInfo, Frame, Head, Kind, MdsId, NodeId, Status};
 
 /// Wait between two attempts to reach another server.
 const RECONNECT: Duration = Duration::from_millis(200);
@@ -65,7 +65,7 @@ const OFFER_CERTIFICATE_FOR: Duration = Duration::from_secs(30);
 /// What the replicated state says about the rights of peers.
 #[derive(Default, PartialEq, Debug)]
 pub struct Roll {
-    pub roster: RightsRoster,
+    pub roster: RightsTable,
     pub tokens: Vec<(TokenId, TokenDigest)>,
     /// The nodes to which metadata servers belong, where that is known.
     pub mds: Vec<(MdsId, NodeId)>,
@@ -98,7 +98,7 @@ struct Conn {
     heard: Timestamp,
     /// Known once the handshake has finished.
     agreed: Option<Agreed>,
-    /// A shard has said that the cluster's stamp is on its disk.
+    /// A shard has said that the cluster's cluster info is on its disk.
     has_recorded: bool,
     /// The connecting side has said that it has the identity, which it lacked in the handshake.
     has_confirmed_identity: bool,
@@ -129,13 +129,14 @@ impl Conn {
     }
 
     fn has_identity(&self) -> bool {
-        self.has_confirmed_identity || self.agreed.as_ref().is_some_and(|agreed| agreed.stamp.id.is_some())
+        self.has_confirmed_identity
+            || self.agreed.as_ref().is_some_and(|agreed| agreed.cluster_info.id.is_some())
     }
 
-    /// Whether it is told of a new stamp. Other metadata servers have it in their logs.
-    fn follows_stamp(&self) -> bool {
+    /// Whether it is told of a new cluster info. Other metadata servers have it in their logs.
+    fn follows_cluster_info(&self) -> bool {
         let understands =
-            self.agreed.as_ref().is_some_and(|agreed| agreed.version >= Kind::ClusterStamp.protocol());
+            self.agreed.as_ref().is_some_and(|agreed| agreed.version >= Kind::ClusterInfo.protocol());
         understands
             && matches!(self.role, Role::Peer(Peer::Client { .. } | Peer::CsShard { .. } | Peer::Tool))
     }
@@ -301,12 +302,12 @@ impl Net {
             tracing::info!(on = rules.encrypts, "encryption");
             self.others_encrypt = false;
         }
-        let is_new_stamp = self.rules.stamp != rules.stamp;
+        let is_new_cluster_info = self.rules.cluster_info != rules.cluster_info;
         self.rules = rules;
         let mut broken = Vec::new();
         for (&conn, entry) in &self.conns {
-            if is_new_stamp && entry.follows_stamp() {
-                io.send(conn, self.rules.stamp.frame().into_raw());
+            if is_new_cluster_info && entry.follows_cluster_info() {
+                io.send(conn, self.rules.cluster_info.frame().into_raw());
             }
             if self.rules.encrypts && self.channel(conn, io) == Channel::Plain {
                 broken.push((conn, "the cluster encrypts from now on".to_string()));
@@ -357,7 +358,7 @@ impl Net {
 
     fn admit(&self, member: Option<&Member>, agreed: Option<&Agreed>) -> Result<(), HandshakeFailed> {
         self.rules.admit(member)?;
-        agreed.map_or(Ok(()), |agreed| check_protocol(self.rules.stamp.level, agreed.version))
+        agreed.map_or(Ok(()), |agreed| check_protocol(self.rules.cluster_info.level, agreed.version))
     }
 
     /// Uses other keys from now on. Peers that these don't trust must connect again, and so must those in the
@@ -453,7 +454,7 @@ impl Net {
         let caller = dialer::Caller {
             credentials: &self.credentials,
             cluster: &self.cluster,
-            stamp: self.rules.stamp,
+            cluster_info: self.rules.cluster_info,
             peer,
         };
         let line = self.lines.get_mut(&id).expect("only known servers are connected to");
@@ -530,10 +531,11 @@ impl Net {
                     }
                 }
                 Kind::Pong => Vec::new(),
-                Kind::ClusterStamp => {
-                    let stamp = wire::decode!(ClusterStamp, &frame.meta);
-                    entry.has_recorded = stamp == Ok(self.rules.stamp);
-                    entry.has_confirmed_identity = stamp.is_ok_and(|stamp| stamp.id.is_some());
+                Kind::ClusterInfo => {
+                    let cluster_info = wire::decode!(ClusterInfo, &frame.meta);
+                    entry.has_recorded = cluster_info == Ok(self.rules.cluster_info);
+                    entry.has_confirmed_identity =
+                        cluster_info.is_ok_and(|cluster_info| cluster_info.id.is_some());
                     Vec::new()
                 }
                 Kind::Identify => {
@@ -566,7 +568,8 @@ impl Net {
         io.encrypt(self.encrypts_lines() || from.certificate.is_some());
         let (credentials, cluster) = (&self.credentials, &self.cluster);
         // Under this server's name, the connection would replace its line.
-        let me = dialer::Caller { credentials, cluster, stamp: self.rules.stamp, peer: Peer::Tool };
+        let me =
+            dialer::Caller { credentials, cluster, cluster_info: self.rules.cluster_info, peer: Peer::Tool };
         self.relays.open(conn, from, me, io);
         Ok(())
     }
@@ -658,14 +661,16 @@ impl Net {
                 if let Some(frame) = send {
                     io.send(conn, frame.encode());
                 }
-                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsRoster::default() {
+                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsTable::default() {
                     io.send(conn, self.roster_frame().into_raw());
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {
                     if let Role::Greeting(acceptor) = std::mem::replace(&mut entry.role, Role::Peer(peer)) {
                         entry.agreed = acceptor.agreed().cloned();
-                        if entry.follows_stamp() && acceptor.shown_stamp() != Some(self.rules.stamp) {
-                            io.send(conn, self.rules.stamp.frame().into_raw());
+                        if entry.follows_cluster_info()
+                            && acceptor.shown_cluster_info() != Some(self.rules.cluster_info)
+                        {
+                            io.send(conn, self.rules.cluster_info.frame().into_raw());
                         }
                     }
                     (entry.member, entry.rights) = (member, rights);
@@ -974,7 +979,7 @@ impl Net {
         self.conns.get(&conn).and_then(|c| c.agreed.as_ref())
     }
 
-    /// Whether the shard at the other end has the cluster's stamp on its disk.
+    /// Whether the shard at the other end has the cluster's cluster info on its disk.
     pub fn has_recorded(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.has_recorded)
     }
@@ -991,7 +996,7 @@ impl Net {
     }
 
     /// Tells each other metadata server once that this one has the identity on its disk.
-    pub fn confirm_identity(&mut self, recorded: ClusterStamp, io: &mut dyn Io) {
+    pub fn confirm_identity(&mut self, recorded: ClusterInfo, io: &mut dyn Io) {
         for conn in self.lines.values().filter(|line| line.peer.is_some()).filter_map(|line| line.conn) {
             if self
                 .conns

@@ -3,7 +3,7 @@
 //! The first shard of a chunk server has [`SLOTS`] files, each for one *generation*: a snapshot of the metadata and the log
 //! behind it. It stores their bytes without understanding them.
 
-use crate::recovery::Roster;
+use crate::recovery::CsMembership;
 use crate::{ClusterId, CsId, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -53,7 +53,7 @@ impl GenerationHead {
 pub enum ArchiveCommand {
     List,
     /// Like List, and the answer has the roster of the shard's ledger.
-    ListWithRoster,
+    ListWithMembership,
     /// Stores whole blocks durably, and after them the head. Bytes that the stored head covers are never overwritten.
     Write {
         slot: u8,
@@ -78,7 +78,7 @@ pub enum ArchiveReply {
     /// The command is done, and the slots hold this.
     Slots {
         slots: Vec<SlotContents>,
-        roster: Option<Roster>,
+        roster: Option<CsMembership>,
     },
     Data(Vec<u8>),
     Failed {

@@ -5,8 +5,8 @@
 use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::auth::Certificate;
 use crate::coding::{CodingCommand, CodingReport, PlacedBase};
-use crate::recovery::{Binding, InventoryPage, Roster};
-use crate::rights::{Rights, RightsRoster};
+use crate::recovery::{Binding, CsMembership, InventoryPage};
+use crate::rights::{Rights, RightsTable};
 use crate::{ChunkId, CsId, Epoch, Grant, LeaseId, NodeId, Sequence, ShardIndex, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -359,7 +359,7 @@ pub enum CsCommand {
         timeout_ms: u32,
     },
     /// Level 3. To be recorded for a recovery of the metadata, like the next one.
-    Roster(Box<Roster>),
+    CsMembership(Box<CsMembership>),
     Bindings(Vec<Binding>),
     /// Level 3. The metadata was recovered: refuse writes under leases below this one, and list all replicas.
     TakeInventory {
@@ -368,7 +368,7 @@ pub enum CsCommand {
     /// Level 3. Report all chunks again.
     ReportAll,
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
-    Rights(RightsRoster),
+    Rights(RightsTable),
     /// Level 4. Before and after Repair: the learner has these chunks, which may share extents with this one.
     Relatives {
         chunk: ChunkId,

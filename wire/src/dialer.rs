@@ -9,7 +9,7 @@ use crate::auth::{Credentials, Member};
 use crate::hello::{Agreed, HandshakeFailed, Initiator, Peer, Rules, Step};
 use crate::master_route::RelayToMaster;
 use crate::progress::LARGE_PING_BYTES;
-use crate::{ClusterStamp, Frame, Head, Kind, Status};
+use crate::{ClusterInfo, Frame, Head, Kind, Status};
 use base::{BufMut, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use std::time::Duration;
 pub struct Caller<'a> {
     pub credentials: &'a Credentials,
     pub cluster: &'a str,
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     pub peer: Peer,
 }
 
@@ -82,7 +82,7 @@ impl Dialer {
         io.send(conn, hello.into_raw());
         Dialer {
             conn,
-            initiator: Box::new(initiator.stamped(caller.stamp)),
+            initiator: Box::new(initiator.with_cluster_info(caller.cluster_info)),
             is_open: false,
             was_answered: false,
             test: PacketTest::None,
@@ -102,7 +102,7 @@ impl Dialer {
     ) -> Dialer {
         let (initiator, hello) =
             Initiator::new(caller.credentials.clone(), caller.cluster, caller.peer, io.nonce());
-        let initiator = initiator.expecting_mds().stamped(caller.stamp);
+        let initiator = initiator.expecting_mds().with_cluster_info(caller.cluster_info);
         let relay = Some(Box::new(Relay { master, initiator, hello, is_asked: false }));
         Dialer { relay, ..Dialer::dial(io, follower, Caller { peer: Peer::Tool, ..caller }, Callee::Mds) }
     }
@@ -185,10 +185,10 @@ impl Dialer {
             io.send(self.conn, relay.hello.into_raw());
             return Dialed::Nothing;
         }
-        // A metadata server may send its stamp right behind its Welcome.
+        // A metadata server may send its cluster info right behind its Welcome.
         let is_welcomed =
             matches!(self.test, PacketTest::SentTo(_)) || self.relay.as_ref().is_some_and(|r| r.is_asked);
-        if is_welcomed && frame.head.kind == Kind::ClusterStamp {
+        if is_welcomed && frame.head.kind == Kind::ClusterInfo {
             return Dialed::Nothing;
         }
         if let (PacketTest::SentTo(peer), Kind::Pong) = (self.test, frame.head.kind) {
@@ -267,8 +267,8 @@ mod tests {
 
     /// Dials node 2, and passes frames until neither side sends any. Returns what the dialer said of each.
     fn shake_hands(io: &mut TestIo, rules: &Rules) -> (Dialer, Vec<Dialed>) {
-        let (credentials, stamp) = (&Credentials::for_test(7, 1), ClusterStamp::default());
-        let caller = Caller { credentials, cluster: "c", stamp, peer: Peer::Tool };
+        let (credentials, cluster_info) = (&Credentials::for_test(7, 1), ClusterInfo::default());
+        let caller = Caller { credentials, cluster: "c", cluster_info, peer: Peer::Tool };
         let mut dialer = Dialer::dial(io, ([10, 0, 0, 1], 2510).into(), caller, Callee::AnyServer);
         let mut acceptor = Acceptor::new(Credentials::for_test(7, 2), "c", Peer::Tool, [2; 32]);
         let mut said = Vec::new();

@@ -10,7 +10,7 @@
 //! | 12..16 | meta_len | bytes of metadata behind the header, at most [`MAX_META_BYTES`] |
 //! | 16..20 | payload_len | bytes of payload behind the metadata, at most [`MAX_PAYLOAD_BYTES`] |
 //! | 20..24 | meta_crc | CRC-32 (IEEE) of the metadata. Payload is covered by per-block CRCs *inside* the metadata, so each payload byte is summed once per hop |
-//! | 24..32 | request | chosen by the asker, repeated in the reply |
+//! | 24..32 | request | chosen by the requester, repeated in the reply |
 //! | 32..40 | chunk | [`ChunkId`] or 0 |
 //! | 40..44 | epoch | [`Epoch`] or 0 |
 //! | 44..48 | offset | byte offset within the chunk |
@@ -100,8 +100,8 @@ pub enum Kind {
     Traces = 26, TracesDone = 27,
     /// Challenge and Proof from protocol 3 on: they also tell the sender's release and cluster.
     Challenge3 = 28, Proof3 = 29,
-    /// A [`crate::ClusterStamp`]. From a metadata server: the cluster's has changed. From a shard: it is on its disk.
-    ClusterStamp = 30,
+    /// A [`crate::ClusterInfo`]. From a metadata server: the cluster's has changed. From a shard: it is on its disk.
+    ClusterInfo = 30,
     // Primary to secondary ([`crate::data`]).
     Forward = 32, Stored = 33, Prepare = 34, Prepared = 35, CommitNote = 36,
     ForwardDiscard = 37,

@@ -24,9 +24,9 @@ use crate::frame::{VERSION, VERSION_OLDEST};
 use crate::mds_api::Release;
 use crate::rights::{Rights, Roles};
 use crate::{
-    ClientId, ClusterStamp, CsId, Feature, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
+    ClientId, ClusterInfo, CsId, Feature, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
 };
-use base::sabotage::{Sabotage, on};
+use base::mutant::{Mutant, on};
 use base::{Channel, ConnId, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -103,7 +103,7 @@ pub struct Challenge {
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct About {
     pub release: Release,
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -131,16 +131,16 @@ pub struct Agreed {
     /// What the other side runs.
     pub release: Release,
     /// What the other side knows of its cluster.
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
 }
 
 impl Agreed {
     fn new(version: u16, about: Option<About>) -> Agreed {
-        let About { mut release, stamp } =
-            about.unwrap_or_else(|| About { release: Release::first(), stamp: ClusterStamp::default() });
+        let About { mut release, cluster_info } = about
+            .unwrap_or_else(|| About { release: Release::first(), cluster_info: ClusterInfo::default() });
         let printable = |c: char| if c.is_ascii_graphic() { c } else { '?' };
         release.version = release.version.chars().take(MAX_VERSION_CHARS).map(printable).collect();
-        Agreed { version, release, stamp }
+        Agreed { version, release, cluster_info }
     }
 }
 
@@ -160,9 +160,9 @@ pub fn check_protocol(level: FeatureLevel, version: u16) -> Result<(), Handshake
 /// Refuses a connection between programs that know different recoveries of their cluster. Only the recovered metadata
 /// servers admit those that lag, which learn the new identity from the master. [`Status::Superseded`] says that this side
 /// is a metadata server that must stop: another server has proved that the cluster went on without it.
-fn check_recovery(ours: (Peer, ClusterStamp), theirs: (Peer, ClusterStamp)) -> Result<(), HandshakeFailed> {
+fn check_recovery(ours: (Peer, ClusterInfo), theirs: (Peer, ClusterInfo)) -> Result<(), HandshakeFailed> {
     let (older, newer, is_ours_older) = match () {
-        _ if on(Sabotage::ObeyLostQuorum) => return Ok(()),
+        _ if on(Mutant::ObeyLostQuorum) => return Ok(()),
         _ if ours.1.is_superseded_by(theirs.1) => (ours.0, theirs.0, true),
         _ if theirs.1.is_superseded_by(ours.1) => (theirs.0, ours.0, false),
         _ => return Ok(()),
@@ -179,7 +179,7 @@ fn check_recovery(ours: (Peer, ClusterStamp), theirs: (Peer, ClusterStamp)) -> R
 }
 
 /// Refuses a connection between two clusters of the same name. The same for both sides.
-fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFailed> {
+fn check_identity(sides: [(Peer, ClusterInfo); 2]) -> Result<(), HandshakeFailed> {
     let foreign = |ids: String| {
         fail(
             Status::WrongCluster,
@@ -187,8 +187,9 @@ fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFaile
         )
     };
     // Level 3 begins only when all metadata servers and clients have the identity.
-    let is_known_to_all = sides.iter().any(|(_, stamp)| stamp.level.has(Feature::RequiredIdentity));
-    match sides.map(|(peer, stamp)| (peer, stamp.id)) {
+    let is_known_to_all =
+        sides.iter().any(|(_, cluster_info)| cluster_info.level.has(Feature::RequiredIdentity));
+    match sides.map(|(peer, cluster_info)| (peer, cluster_info.id)) {
         [(_, Some(one)), (_, Some(other))] if one.compare(other).is_none() => {
             Err(foreign(format!("identities {one} and {other}")))
         }
@@ -302,7 +303,7 @@ pub struct Rules {
     /// Nodes that were removed from the cluster ([`Status::TakenOut`]).
     pub taken_out: BTreeSet<NodeId>,
     /// Peers must support this level ([`Status::Version`]) and be of this cluster ([`Status::WrongCluster`]).
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
 }
 
 impl Rules {
@@ -349,7 +350,7 @@ pub enum Step {
 pub struct Initiator {
     credentials: Credentials,
     hello: Hello,
-    stamp: ClusterStamp,
+    cluster_info: ClusterInfo,
     /// The other side's certificate must have one of these.
     expected: Roles,
     accepted: Option<(Peer, Option<Member>, Agreed)>,
@@ -378,12 +379,12 @@ impl Initiator {
             nonce,
         };
         let frame = message(Kind::Hello, Status::Ok, &hello);
-        let stamp = ClusterStamp::default();
+        let cluster_info = ClusterInfo::default();
         (
             Initiator {
                 credentials,
                 hello,
-                stamp,
+                cluster_info,
                 expected: Roles::SERVER,
                 accepted: None,
                 met_foreign: false,
@@ -393,8 +394,8 @@ impl Initiator {
     }
 
     /// Sets what this side knows of its cluster. Without it, the name of the cluster alone decides.
-    pub fn stamped(self, stamp: ClusterStamp) -> Initiator {
-        Initiator { stamp, ..self }
+    pub fn with_cluster_info(self, cluster_info: ClusterInfo) -> Initiator {
+        Initiator { cluster_info, ..self }
     }
 
     /// Goes on only with a node that may run a metadata server. Without this, one that may run any server will do.
@@ -470,14 +471,15 @@ impl Initiator {
             );
             return Err(fail(Status::Denied, reason));
         }
-        let ours = theirs.is_some().then(|| about(self.stamp));
+        let ours = theirs.is_some().then(|| about(self.cluster_info));
         let agreed = Agreed::new(c.version, theirs);
-        check_protocol(self.stamp.level, agreed.version)?;
-        check_identity([(self.hello.peer, self.stamp), (c.peer, agreed.stamp)])
+        check_protocol(self.cluster_info.level, agreed.version)?;
+        check_identity([(self.hello.peer, self.cluster_info), (c.peer, agreed.cluster_info)])
             .inspect_err(|failed| self.met_foreign = failed.status == Status::WrongCluster)?;
         // A replaced metadata server gets the proof that makes it stop, and no request.
-        let is_replaced = matches!(c.peer, Peer::Mds { .. }) && agreed.stamp.is_superseded_by(self.stamp);
-        let recovery = check_recovery((self.hello.peer, self.stamp), (c.peer, agreed.stamp));
+        let is_replaced =
+            matches!(c.peer, Peer::Mds { .. }) && agreed.cluster_info.is_superseded_by(self.cluster_info);
+        let recovery = check_recovery((self.hello.peer, self.cluster_info), (c.peer, agreed.cluster_info));
         let may_send = recovery.is_ok();
         if !is_replaced {
             recovery?;
@@ -538,9 +540,9 @@ impl Acceptor {
         self.challenged.as_ref().map_or(VERSION_OLDEST, |c| c.version)
     }
 
-    /// The stamp that the Challenge has shown. The cluster's may have changed since.
-    pub fn shown_stamp(&self) -> Option<ClusterStamp> {
-        Some(self.challenged.as_ref()?.about.as_ref()?.stamp)
+    /// The cluster info that the Challenge has shown. The cluster's may have changed since.
+    pub fn shown_cluster_info(&self) -> Option<ClusterInfo> {
+        Some(self.challenged.as_ref()?.about.as_ref()?.cluster_info)
     }
 
     /// `channel`: as this side sees it.
@@ -579,12 +581,14 @@ impl Acceptor {
         rules.admit(member.as_ref())?;
         let (peer, agreed) = (hello.peer, Agreed::new(*version, theirs));
         // The level may have risen since the Hello.
-        check_protocol(rules.stamp.level, agreed.version)?;
-        check_identity([(peer, agreed.stamp), (self.me, rules.stamp)])?;
-        if let Some(member) = member.as_ref().filter(|_| rules.stamp.is_superseded_by(agreed.stamp)) {
+        check_protocol(rules.cluster_info.level, agreed.version)?;
+        check_identity([(peer, agreed.cluster_info), (self.me, rules.cluster_info)])?;
+        if let Some(member) =
+            member.as_ref().filter(|_| rules.cluster_info.is_superseded_by(agreed.cluster_info))
+        {
             check_claim(&member.rights, &peer)?; // Its word is about to stop a metadata server.
         }
-        check_recovery((self.me, rules.stamp), (peer, agreed.stamp))?;
+        check_recovery((self.me, rules.cluster_info), (peer, agreed.cluster_info))?;
         self.agreed = Some(agreed);
         Ok(Step::Finished { send: Some(Frame::bare(Head::new(Kind::Welcome, 0))), peer, member })
     }
@@ -603,8 +607,8 @@ impl Acceptor {
         if hello.cluster != self.cluster {
             return Err(other_cluster(&self.cluster, &hello.cluster));
         }
-        check_protocol(rules.stamp.level, version)?;
-        let about = (version >= WITH_ABOUT).then(|| about(rules.stamp));
+        check_protocol(rules.cluster_info.level, version)?;
+        let about = (version >= WITH_ABOUT).then(|| about(rules.cluster_info));
         let mut transcript = transcript(&hello, version, &self.me, &self.nonce, channel);
         transcript.add(about.as_ref());
         let proof = self.credentials.prove(SERVER, &transcript.parts());
@@ -617,8 +621,8 @@ impl Acceptor {
     }
 }
 
-fn about(stamp: ClusterStamp) -> About {
-    About { release: Release::of_this_program(), stamp }
+fn about(cluster_info: ClusterInfo) -> About {
+    About { release: Release::of_this_program(), cluster_info }
 }
 
 fn malformed(why: String) -> HandshakeFailed {
@@ -751,7 +755,7 @@ mod tests {
         a.on_frame(&hello, Channel::Plain, &Rules::default()).unwrap();
         let borrowed = Credentials::for_test(7, 2).prove(CLIENT, &[b"another hello"]);
         for forged in [None, borrowed, Credentials::for_test(8, 1).prove(CLIENT, &[])] {
-            let about = about(ClusterStamp::default());
+            let about = about(ClusterInfo::default());
             let forged = message(Kind::Proof3, Status::Ok, &Proof3 { proof: forged, about });
             let refused = a.on_frame(&forged, Channel::Plain, &Rules::default()).unwrap_err();
             assert_eq!(refused.status, Status::WrongPassword);
@@ -821,23 +825,28 @@ mod tests {
         assert!(replaces((FENCING_LANE, 5), (3, 4)) && !replaces((FENCING_LANE, 4), (3, 5)));
         assert!(replaces((0, 5), (FENCING_LANE, 4)) && !replaces((3, 5), (FENCING_LANE, 4)));
     }
-    const NONE: ClusterStamp = ClusterStamp { level: FeatureLevel::L1, id: None };
+    const NONE: ClusterInfo = ClusterInfo { level: FeatureLevel::L1, id: None };
 
-    fn new_cluster(n: u8) -> ClusterStamp {
-        ClusterStamp { level: FeatureLevel::L2, ..ClusterStamp::of_new_cluster([n; 16]) }
+    fn new_cluster(n: u8) -> ClusterInfo {
+        ClusterInfo { level: FeatureLevel::L2, ..ClusterInfo::of_new_cluster([n; 16]) }
     }
 
-    fn upgraded(n: u8) -> ClusterStamp {
-        ClusterStamp { level: FeatureLevel::L2, id: Some(crate::ClusterId::of_upgraded_cluster([n; 16])) }
+    fn upgraded(n: u8) -> ClusterInfo {
+        ClusterInfo { level: FeatureLevel::L2, id: Some(crate::ClusterId::of_upgraded_cluster([n; 16])) }
     }
 
     /// Who a side is, the newest protocol that it speaks, and what it knows of its cluster.
-    type Side = (Peer, u16, ClusterStamp);
+    type Side = (Peer, u16, ClusterInfo);
 
-    fn sides((peer, newest, stamp): Side, there: Side) -> (Initiator, Frame, Acceptor, Rules) {
+    fn sides((peer, newest, cluster_info): Side, there: Side) -> (Initiator, Frame, Acceptor, Rules) {
         let (initiator, hello) = Initiator::up_to(newest, Credentials::for_test(7, 2), "pcs1", peer, [1; 32]);
         let acceptor = Acceptor::new(Credentials::for_test(7, 1), "pcs1", there.0, [2; 32]).up_to(there.1);
-        (initiator.stamped(stamp), hello, acceptor, Rules { stamp: there.2, ..Rules::default() })
+        (
+            initiator.with_cluster_info(cluster_info),
+            hello,
+            acceptor,
+            Rules { cluster_info: there.2, ..Rules::default() },
+        )
     }
 
     /// A whole handshake: what initiator and acceptor have learned, and the version in the header of each frame.
@@ -873,9 +882,12 @@ mod tests {
         let ([here, there], _) = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
         assert_eq!(
             here,
-            Agreed { version: VERSION, release: Release::of_this_program(), stamp: new_cluster(2) }
+            Agreed { version: VERSION, release: Release::of_this_program(), cluster_info: new_cluster(2) }
         );
-        assert_eq!(there, Agreed { version: VERSION, release: Release::of_this_program(), stamp: NONE });
+        assert_eq!(
+            there,
+            Agreed { version: VERSION, release: Release::of_this_program(), cluster_info: NONE }
+        );
     }
 
     #[test]
@@ -891,14 +903,14 @@ mod tests {
         let (mut i, hello, mut a, rules) = sides((MOUNT, 2, NONE), (MDS, 3, NONE));
         let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
         let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
-        let raised = Rules { stamp: upgraded(2), ..rules };
+        let raised = Rules { cluster_info: upgraded(2), ..rules };
         assert_eq!(a.on_frame(&proof, SEALED, &raised).unwrap_err().status, Status::Version);
     }
 
     #[test]
     fn after_a_recovery_only_the_recovered_quorum_is_obeyed_and_the_lost_one_learns_it_from_servers() {
         let old = new_cluster(0xff); // Its counter wraps.
-        let new = ClusterStamp { id: old.id.map(|id| id.advanced(5)), ..old };
+        let new = ClusterInfo { id: old.id.map(|id| id.advanced(5)), ..old };
         assert_eq!((old.merge(new), new.merge(old)), (Some(new), Some(new)));
         let status = |(here, ours), (there, theirs)| {
             meet((here, VERSION, ours), (there, VERSION, theirs)).map_or_else(|e| e.status, |_| Status::Ok)
@@ -921,7 +933,7 @@ mod tests {
 
     #[test]
     fn a_peer_of_protocol_3_takes_part_until_level_3() {
-        let raised = ClusterStamp { level: FeatureLevel::L3, ..upgraded(2) };
+        let raised = ClusterInfo { level: FeatureLevel::L3, ..upgraded(2) };
         let (agreed, versions) = meet((CS, 3, upgraded(2)), (MDS, VERSION, upgraded(2))).unwrap();
         assert_eq!((agreed.map(|a| a.version), versions), ([3, 3], vec![2, 3, 3, 2]));
         let refused = meet((CS, 3, upgraded(2)), (MDS, VERSION, raised)).unwrap_err();
@@ -930,7 +942,7 @@ mod tests {
 
     #[test]
     fn from_level_3_on_metadata_servers_and_clients_must_show_the_identity() {
-        let raised = ClusterStamp { level: FeatureLevel::L3, ..upgraded(2) };
+        let raised = ClusterInfo { level: FeatureLevel::L3, ..upgraded(2) };
         for (lacks, knows) in [(MDS, MDS), (MOUNT, MDS), (MOUNT, CS)] {
             assert!(meet((lacks, VERSION, NONE), (knows, VERSION, upgraded(2))).is_ok());
             let status =
@@ -994,7 +1006,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proofs_cover_the_stamps() {
+    fn the_proofs_cover_the_cluster_info() {
         let (mut i, hello, mut a, rules) = sides((CS, 3, upgraded(2)), (MDS, 3, upgraded(2)));
         let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
         let changed =

@@ -158,39 +158,39 @@ impl TryFrom<String> for ClusterId {
 /// What a program knows of its cluster. Servers record it in their directories, and both sides of a connection show it
 /// in the handshake. The default is that of release 0.1, and of a client that has no session yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
-pub struct ClusterStamp {
+pub struct ClusterInfo {
     pub level: FeatureLevel,
     pub id: Option<ClusterId>,
 }
 
-impl ClusterStamp {
-    pub fn of_new_cluster(random: [u8; 16]) -> ClusterStamp {
-        ClusterStamp { level: FeatureLevel::NEWEST, id: Some(ClusterId::of_new_cluster(random)) }
+impl ClusterInfo {
+    pub fn of_new_cluster(random: [u8; 16]) -> ClusterInfo {
+        ClusterInfo { level: FeatureLevel::NEWEST, id: Some(ClusterId::of_new_cluster(random)) }
     }
 
     /// Both together: the level never falls, and an identity is replaced only by that of a later recovery. `None` if they
     /// are of two clusters.
-    pub fn merge(self, other: ClusterStamp) -> Option<ClusterStamp> {
+    pub fn merge(self, other: ClusterInfo) -> Option<ClusterInfo> {
         let id = match self.id.zip(other.id) {
             Some((ours, theirs)) if ours.compare(theirs)?.is_lt() => other.id,
             _ => self.id.or(other.id),
         };
-        Some(ClusterStamp { level: self.level.max(other.level), id })
+        Some(ClusterInfo { level: self.level.max(other.level), id })
     }
 
-    /// Whether the other stamp is of a later recovery of the same cluster.
-    pub fn is_superseded_by(self, other: ClusterStamp) -> bool {
+    /// Whether the other cluster info is of a later recovery of the same cluster.
+    pub fn is_superseded_by(self, other: ClusterInfo) -> bool {
         self.id
             .zip(other.id)
             .is_some_and(|(ours, theirs)| ours.compare(theirs).is_some_and(|order| order.is_lt()))
     }
 
-    /// Whether a metadata server or client that gets this stamp says so: the next level refuses those without it.
+    /// Whether a metadata server or client that gets this cluster info says so: the next level refuses those without it.
     pub fn awaits_confirmation(&self) -> bool {
         self.level == FeatureLevel::L2 && self.id.is_some_and(ClusterId::is_upgraded)
     }
 
-    /// Checks a stamp that was read from a server's directory.
+    /// Checks cluster info that was read from a server's directory.
     pub fn check(&self) -> Result<(), String> {
         match (FeatureLevel::L1..=FeatureLevel::NEWEST).contains(&self.level) {
             true => Ok(()),
@@ -202,9 +202,9 @@ impl ClusterStamp {
         }
     }
 
-    /// As a [`Kind::ClusterStamp`].
+    /// As a [`Kind::ClusterInfo`].
     pub fn frame(&self) -> Frame {
-        let head = Head { flags: flags::ONE_WAY, ..Head::new(Kind::ClusterStamp, 0) };
+        let head = Head { flags: flags::ONE_WAY, ..Head::new(Kind::ClusterInfo, 0) };
         Frame::new(head, &encode!(self), base::Buf::empty())
     }
 }
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::mds_api::{Program, ProgramRole, Release, Versions};
 
-    const STAMP: ClusterStamp = ClusterStamp { level: FeatureLevel::L2, id: Some(ClusterId([5; 16])) };
+    const CLUSTER_INFO: ClusterInfo = ClusterInfo { level: FeatureLevel::L2, id: Some(ClusterId([5; 16])) };
 
     fn versions() -> Versions {
         let release = Release { version: "0.2.0-sample".into(), protocol: 3, level: FeatureLevel::L2 };
@@ -261,14 +261,14 @@ mod tests {
             program(ProgramRole::Cs, 2, Some(Release::first())),
             program(ProgramRole::Client, 3, None),
         ];
-        Versions { stamp: STAMP, programs }
+        Versions { cluster_info: CLUSTER_INFO, programs }
     }
 
     #[test]
     fn what_is_in_the_way_of_a_level_is_named() {
         let why = versions().obstacles(FeatureLevel::L2).unwrap();
         assert!(why.contains(": CS#2 (here) runs 0.1; client 3 (here) is not connected"), "{why}");
-        let ready = Versions { programs: versions().programs[..1].to_vec(), stamp: STAMP };
+        let ready = Versions { programs: versions().programs[..1].to_vec(), cluster_info: CLUSTER_INFO };
         assert_eq!(ready.obstacles(FeatureLevel::L2), None);
         assert!(ready.obstacles(FeatureLevel(3)).is_some());
     }

@@ -50,7 +50,7 @@ pub mod usage;
 pub use data::{BlockCrc, BlockCrcs, DataMeta, Grant, Prepared, Replica, Role, TailEntry};
 pub use frame::{Frame, FrameError, Head, Kind, flags, framing};
 pub use ids::*;
-pub use level::{ClusterId, ClusterStamp, Feature, FeatureLevel};
+pub use level::{ClusterId, ClusterInfo, Feature, FeatureLevel};
 pub use rkyv;
 pub use status::Status;
 pub use trace::{RequestTrace, TraceId, Work};

@@ -23,7 +23,7 @@
 use crate::dialer::{Callee, Caller, Dialed, Dialer};
 use crate::hello::{Peer, Rules, message};
 use crate::{Feature, Frame, Kind, MdsId, Status};
-use base::sabotage::{Sabotage, on};
+use base::mutant::{Mutant, on};
 use base::{Channel, ConnId, Io, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -130,7 +130,7 @@ impl MasterRoute {
         now: Timestamp,
     ) -> bool {
         let can_relay = self.relayed.is_none()
-            && dialer.agreed().is_some_and(|agreed| agreed.stamp.level.has(Feature::MasterRelays));
+            && dialer.agreed().is_some_and(|agreed| agreed.cluster_info.level.has(Feature::MasterRelays));
         let is_needed = master.is_some_and(|master| self.was_unreached(master, UNREACHED_FOR, now));
         self.named = master;
         self.follower = Some(addr).filter(|_| can_relay && is_needed);
@@ -204,7 +204,7 @@ impl MasterRoute {
         let now = io.now();
         self.retired.extract_if(.., |(_, at)| *at <= now).for_each(|(conn, _)| io.close(conn));
         let Some(relayed) = &mut self.relayed else { return };
-        if relayed.probe_at.is_none_or(|at| now < at) || on(Sabotage::StayOnRelay) {
+        if relayed.probe_at.is_none_or(|at| now < at) || on(Mutant::StayOnRelay) {
             return;
         }
         if let Some(failed) = relayed.probe.take() {

@@ -854,7 +854,7 @@ pub enum ClientNote {
     ServeMetrics(Option<Box<SocketAddr>>),
 }
 
-/// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has
+/// The bit in the number of a request which says that its other bits are random, so that no other request of any requester has
 /// this number. The master carries out such a request once, also if it names no session.
 pub const UNIQUE_REQUEST: u64 = 1 << 63;
 

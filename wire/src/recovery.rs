@@ -5,7 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The chunk servers of a cluster. Every shard records it, so that a recovered master knows whom to wait for.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
-pub struct Roster {
+pub struct CsMembership {
     /// Those that have registered and were not removed.
     pub servers: Vec<CsId>,
     pub removed: Vec<CsId>,
@@ -22,7 +22,7 @@ pub struct Binding {
 /// What a shard records for a recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
 pub struct Ledger {
-    pub roster: Roster,
+    pub roster: CsMembership,
     /// The newest ones, oldest first.
     pub bindings: Vec<Binding>,
 }

@@ -101,7 +101,7 @@ pub enum UsageReply {
     },
     // Level 9.
     Records(Box<records::RecordPage>),
-    /// In the order of the request. A file that is gone, or that the asker may not see, has none.
+    /// In the order of the request. A file that is gone, or that the requester may not see, has none.
     Spaces(Vec<crate::space::FileSpace>),
 }
 

@@ -137,16 +137,22 @@ impl Lanes {
     pub fn follow_session(&mut self, io: &mut dyn Io, session: &Session, config: &ClientConfig) {
         self.shared.set_valid_until(session.valid_until());
         let told = &self.own.links.identity;
-        let (client, stamp, encrypts) =
-            (session.client().unwrap_or(told.client), session.stamp(), session.encrypts());
-        if (client, stamp, config.silence, encrypts) == (told.client, told.stamp, told.silence, told.encrypts)
+        let (client, cluster_info, encrypts) =
+            (session.client().unwrap_or(told.client), session.cluster_info(), session.encrypts());
+        if (client, cluster_info, config.silence, encrypts)
+            == (told.client, told.cluster_info, told.silence, told.encrypts)
             && config.credentials.generation() == told.credentials.generation()
             && session.rules().taken_out.len() == told.rules.taken_out.len()
         {
             return;
         }
-        let identity =
-            Identity { client, stamp, rules: session.rules().clone(), encrypts, ..Identity::of(config) };
+        let identity = Identity {
+            client,
+            cluster_info,
+            rules: session.rules().clone(),
+            encrypts,
+            ..Identity::of(config)
+        };
         for lane in 0..self.count() {
             self.send(io, lane, ToLane::Identity(Box::new(identity.clone())));
         }

@@ -2,7 +2,7 @@
 //! it reports how the attempt ended, and the control node decides what follows.
 
 use super::bases::Written;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Timestamp};
 use std::iter::empty;
 use std::sync::Arc;
@@ -244,7 +244,7 @@ impl Attempt {
         }
         // A fragment is asked only for data, so a hole there is a block that its server has lost.
         let is_lost = |crc| {
-            crc == BlockCrc::HOLE && self.route.target != Target::Chunk && !on(Sabotage::TrustAnyFragment)
+            crc == BlockCrc::HOLE && self.route.target != Target::Chunk && !on(Mutant::TrustAnyFragment)
         };
         let blocks = answer.payload.as_chunks::<BLOCK_BYTES>().0;
         for (number, crc) in self.crcs(answer)?.enumerate() {

@@ -11,8 +11,8 @@
 //! - the packing of a compressed base is kept once, for as long as a map names that base.
 
 use super::attempt::{Attempt, End, Target};
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Timestamp};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -148,7 +148,7 @@ fn blocks_of(attempt: &Attempt) -> Range<u32> {
 }
 
 pub(super) fn note_write(attempt: &Attempt) {
-    if let Some(written) = attempt.written.as_ref().filter(|_| !on(Sabotage::ReadBaseAfterWrite)) {
+    if let Some(written) = attempt.written.as_ref().filter(|_| !on(Mutant::ReadBaseAfterWrite)) {
         written.note(blocks_of(attempt));
     }
 }

@@ -20,7 +20,7 @@ use super::slots::Slots;
 use super::table::Table;
 use super::warrant::Shared;
 use crate::config::ClientConfig;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, Timestamp};
 use std::collections::VecDeque;
@@ -34,7 +34,7 @@ use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::progress::{SLOW_FLOOR, overdue_after};
 use wire::relay::Relay;
-use wire::{ChunkId, ClientId, ClusterStamp, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
+use wire::{ChunkId, ClientId, ClusterInfo, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
 
 /// How long a shard that could not be reached is not tried again.
 const DOWN_FOR: Duration = Duration::from_millis(300);
@@ -50,7 +50,7 @@ pub(crate) struct Identity {
     /// Of the newest session.
     pub client: ClientId,
     pub credentials: Credentials,
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     /// Which nodes were revoked.
     pub rules: Rules,
     /// The cluster requires encryption.
@@ -66,7 +66,7 @@ impl Identity {
             cluster: config.cluster.clone(),
             client: ClientId(0),
             credentials: config.credentials.clone(),
-            stamp: ClusterStamp::default(),
+            cluster_info: ClusterInfo::default(),
             rules: Rules::default(),
             encrypts: false,
             silence: config.silence,
@@ -215,7 +215,7 @@ impl Links {
         let attempt = &flight.attempt;
         let end = attempt.check(frame);
         // The mutant's lane knows as little as one that has not made the write.
-        let is_ignored = on(Sabotage::AckAcrossEpochs) && !attempt.job.is_read();
+        let is_ignored = on(Mutant::AckAcrossEpochs) && !attempt.job.is_read();
         if matches!(end, End::Done(_))
             && attempt.lease != LeaseId(0)
             && attempt.route.target != Target::BaseMap
@@ -302,7 +302,7 @@ impl Links {
     /// If the shard was not reached directly, tries to reach it through another replica of the chunk, or any other server.
     fn try_relay(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) {
         if self.detours.is_empty()
-            || !self.identity.stamp.level.has(Feature::Relays)
+            || !self.identity.cluster_info.level.has(Feature::Relays)
             || server.addr.port() == 0
         {
             return;
@@ -341,13 +341,14 @@ impl Links {
         self.connects += 1;
         let generation = self.shared.next_generation();
         let fences = self.unfenced.contains(&addr).then_some(generation);
-        let Identity { cluster, client, credentials, stamp, .. } = &self.identity;
+        let Identity { cluster, client, credentials, cluster_info, .. } = &self.identity;
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
         let relay = via.map(|(_, chunk)| (Relay { cs, addr, client: me }, chunk));
-        let is_test =
-            via.is_none() && self.untested.contains(&addr) && stamp.level.has(Feature::ProgressReports);
+        let is_test = via.is_none()
+            && self.untested.contains(&addr)
+            && cluster_info.level.has(Feature::ProgressReports);
         let me = if via.is_some() || is_test { Peer::Tool } else { me };
-        let caller = Caller { credentials, cluster, stamp: *stamp, peer: me };
+        let caller = Caller { credentials, cluster, cluster_info: *cluster_info, peer: me };
         let mut dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);
         if is_test {
             dialer.test_large_packets();
@@ -375,7 +376,7 @@ impl Links {
         let conns = [self.by_addr.get(&addr).copied(), self.detours.spare(addr)];
         let fences =
             |conn: &ConnId| self.by_conn[conn].fences.is_some_and(|generation| generation > sent.known_by);
-        if conns[0].is_some() && conns.iter().flatten().all(fences) || on(Sabotage::LaneIsNotFenced) {
+        if conns[0].is_some() && conns.iter().flatten().all(fences) || on(Mutant::LaneIsNotFenced) {
             return;
         }
         self.unfenced.insert(addr);
@@ -454,7 +455,7 @@ impl Links {
         let is_overdue =
             |flight: &Flight| waiting_for(after, flight, now).is_some_and(|request| request.cs == cs);
         for id in self.flights.ids(is_overdue) {
-            if let Some(conn) = self.flights[id].conn.filter(|_| !on(Sabotage::KeepOverdueRequests)) {
+            if let Some(conn) = self.flights[id].conn.filter(|_| !on(Mutant::KeepOverdueRequests)) {
                 io.close(conn);
                 self.remove(conn, now, &|| End::Outdated);
             }

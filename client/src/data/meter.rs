@@ -6,8 +6,8 @@
 //! find the bucket ready only borrow from the future.
 
 use shards::Timestamp;
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -165,7 +165,7 @@ impl Meter {
 
     /// The same for a request that has just come.
     pub fn take_if_first(&self, now: Timestamp, bytes: u64) -> bool {
-        on(Sabotage::LaneIgnoresLimits)
+        on(Mutant::LaneIgnoresLimits)
             || self.limits().all(|limit| !limit.has_queue.load(Relaxed)) && self.take(now, bytes)
     }
 

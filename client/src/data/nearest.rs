@@ -10,7 +10,7 @@
 use super::chunks::Chunk;
 use super::table::Table;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ const IN_OTHER_ROOM: u64 = 4;
 #[cold]
 fn distance(cs: CsId, neighbours: &[CsId]) -> u64 {
     let is_near = neighbours.is_empty() || neighbours.binary_search(&cs).is_ok();
-    if is_near || on(Sabotage::ReadAcrossRooms) { IN_ROOM } else { IN_OTHER_ROOM }
+    if is_near || on(Mutant::ReadAcrossRooms) { IN_ROOM } else { IN_OTHER_ROOM }
 }
 
 fn hedge_at(now: Timestamp, usual_ns: u64, len: u32) -> Timestamp {

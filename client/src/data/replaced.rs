@@ -7,7 +7,7 @@
 //! - the control node is the only writer, and notes a chunk before it uses the new map;
 //! - a lane that has missed more entries than are kept takes all maps for replaced.
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -24,7 +24,7 @@ pub(crate) struct Replaced {
 
 impl Replaced {
     pub fn note(&self, index: u32) {
-        if on(Sabotage::LaneKeepsReplacedMap) {
+        if on(Mutant::LaneKeepsReplacedMap) {
             return;
         }
         let indexes = self.indexes.get_or_init(|| Box::new([const { AtomicU32::new(0) }; KEPT]));

@@ -77,7 +77,7 @@ impl Router {
         except: Option<CsId>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if !links.identity.stamp.level.has(Feature::SecondaryReads) {
+        if !links.identity.cluster_info.level.has(Feature::SecondaryReads) {
             return None;
         }
         let recent = match &self.recent {

@@ -18,7 +18,7 @@ use super::bases::Written;
 use super::replaced::Replaced;
 use crate::call::Handle;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
@@ -138,7 +138,7 @@ pub(crate) struct Terms {
 
 impl Terms {
     pub fn hold(&self) -> bool {
-        self.gate.version.load(SeqCst) == self.version || on(Sabotage::LaneIgnoresRecall)
+        self.gate.version.load(SeqCst) == self.version || on(Mutant::LaneIgnoresRecall)
     }
 
     pub fn are(&self, other: &Terms) -> bool {
@@ -295,7 +295,7 @@ impl Claims {
                 let contests = |(at, row): (usize, &Row)| {
                     row.overlaps(blocks, (at == usize::from(own.row)).then_some(own.slot))
                 };
-                return !on(Sabotage::LaneIgnoresClaims) && rows.iter().enumerate().any(contests);
+                return !on(Mutant::LaneIgnoresClaims) && rows.iter().enumerate().any(contests);
             }
         }
         false

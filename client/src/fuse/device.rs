@@ -227,7 +227,7 @@ impl Device {
     }
 
     /// The thread that waits for the [`Reply`] to a request.
-    pub fn asker(&self, unique: u64) -> Option<u32> {
+    pub fn requester(&self, unique: u64) -> Option<u32> {
         self.unanswered().by_number.get(&unique)?.pid()
     }
 

@@ -39,7 +39,7 @@ const MAX_LOOKED_AT: usize = 64;
 struct Submitted {
     file: FileId,
     /// The thread that waits for it; `None` once that was killed.
-    asker: Option<u32>,
+    requester: Option<u32>,
     len: u32,
 }
 
@@ -179,7 +179,7 @@ impl Served {
         let mut body = Body(&self.buffer[START + HEAD_BYTES..START + len]);
         let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
         let file = FileId(head.node);
-        self.submitted.insert(head.unique, Submitted { file, asker: Some(head.pid), len });
+        self.submitted.insert(head.unique, Submitted { file, requester: Some(head.pid), len });
         let request = Request::Read { offset, len: len as usize };
         queue.submit_to_file(by(file, handle), head.unique, request, WriteHow::default());
         Some(())
@@ -202,7 +202,7 @@ impl Served {
             if !queue.is_known_to_reach(by(file, handle), offset.saturating_add(u64::from(len))) {
                 self.peers.wait_for_turn(head.unique);
             }
-            self.submitted.insert(head.unique, Submitted { file, asker: Some(head.pid), len });
+            self.submitted.insert(head.unique, Submitted { file, requester: Some(head.pid), len });
             queue.submit_to_file(by(file, handle), head.unique, Request::Write { offset, data }, how);
         }
         Some(())
@@ -236,19 +236,21 @@ impl Served {
     }
 
     /// The thread that waits for a request of this lane.
-    fn asker(&self, unique: u64) -> Option<u32> {
-        self.submitted.get(&unique).map_or_else(|| self.device.asker(unique), |submitted| submitted.asker)
+    fn requester(&self, unique: u64) -> Option<u32> {
+        self.submitted
+            .get(&unique)
+            .map_or_else(|| self.device.requester(unique), |submitted| submitted.requester)
     }
 
     /// Answers a program that is being killed, so that it does not have to wait; the request goes on without it. False
     /// if nobody waits for the answer any more.
     fn keeps_waiting(&mut self, unique: u64) -> bool {
-        let Some(asker) = self.asker(unique) else { return false };
-        if !is_killed(asker) {
+        let Some(requester) = self.requester(unique) else { return false };
+        if !is_killed(requester) {
             return true;
         }
         if let Some(submitted) = self.submitted.get_mut(&unique) {
-            submitted.asker = None;
+            submitted.requester = None;
         }
         self.device.answer(unique, libc::EINTR, &[]);
         false
@@ -260,7 +262,7 @@ impl Served {
         if !self.interrupted.is_empty() && self.looked_at.elapsed() >= LOOK_AFTER {
             self.looked_at = Instant::now();
             let mut interrupted = std::mem::take(&mut self.interrupted);
-            interrupted.retain(|unique| self.asker(*unique).is_some());
+            interrupted.retain(|unique| self.requester(*unique).is_some());
             due.extend(interrupted.drain(..interrupted.len().min(MAX_LOOKED_AT)));
             self.interrupted = interrupted;
         }

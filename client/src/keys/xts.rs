@@ -6,7 +6,7 @@
 use super::DataKey;
 use aes::Aes256;
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{BLOCK_BYTES, Buf, BufMut};
 
 const AES_BYTES: usize = 16;
@@ -42,7 +42,7 @@ impl Cipher {
     /// The result is a new buffer: a chunk server on this host may see the old one.
     pub fn decrypt(&self, offset: u64, stored: &[u8]) -> Buf {
         self.each_block(offset, stored, |number, from, to| {
-            if shards::is_zero(from) && !on(Sabotage::HoleIsDecrypted) {
+            if shards::is_zero(from) && !on(Mutant::HoleIsDecrypted) {
                 return to.fill(0);
             }
             self.unit(number, from, to, |blocks| self.of_data.decrypt_blocks(blocks));

@@ -13,7 +13,7 @@
 //! - whatever was taken for one guest is released before anything is taken for the next.
 
 use super::{Generation, OwnerClaim};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 
 /// A guest's right to its disk. A front end stores it before the guest's requests run, where its next process finds it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -166,7 +166,7 @@ impl Keeper {
 
     /// The generation that has to end before the guest runs. A reader changes nothing, so its stamps stay valid.
     fn stamped_generation(&self, guest: Guest) -> Option<Generation> {
-        let ends = guest.may_be_stamped && !self.is_read_only && !on(Sabotage::StampStaysValid);
+        let ends = guest.may_be_stamped && !self.is_read_only && !on(Mutant::StampStaysValid);
         guest.standing.generation().filter(|_| ends)
     }
 
@@ -215,7 +215,7 @@ impl Keeper {
         self.guest_ended();
         let standing = match standing {
             Standing::Incoming if self.is_read_only => Standing::New,
-            Standing::Owner(_) if on(Sabotage::KeeperForgetsGeneration) => Standing::New,
+            Standing::Owner(_) if on(Mutant::KeeperForgetsGeneration) => Standing::New,
             standing => standing,
         };
         let has_open_file = matches!(
@@ -260,7 +260,7 @@ impl Keeper {
 
     /// The guest is about to run here for the first time. One without a stamp boots, or has stopped under an old release.
     pub fn guest_arrives(&mut self, stamp: Option<Stamp>) {
-        let is_ignored = std::mem::take(&mut self.ignores_next_stamp) || on(Sabotage::StampIsIgnored);
+        let is_ignored = std::mem::take(&mut self.ignores_next_stamp) || on(Mutant::StampIsIgnored);
         let stamp = stamp.filter(|_| !is_ignored);
         let Some(guest) = &mut self.guest else { return };
         // A disk that a target inherits keeps its generation until now.

@@ -13,7 +13,7 @@ pub(crate) use termination::exit_after;
 
 use crate::error::ClientError;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::Status;
 use wire::mds_api::WaitReason;
@@ -42,9 +42,9 @@ pub enum OnNoSpace {
 
 /// What a write waits for after the master has refused it a chunk, or a chunk server its data. `None`: it fails now.
 pub(crate) fn after_refusal(status: Status, on_no_space: OnNoSpace) -> Option<WaitReason> {
-    let waits_for_space = on_no_space == OnNoSpace::Wait && !on(Sabotage::NeverWaitForSpace);
+    let waits_for_space = on_no_space == OnNoSpace::Wait && !on(Mutant::NeverWaitForSpace);
     match status {
-        Status::TooFewServers if !on(Sabotage::NeverWaitForServers) => Some(WaitReason::TooFewServers),
+        Status::TooFewServers if !on(Mutant::NeverWaitForServers) => Some(WaitReason::TooFewServers),
         Status::NoSpace if waits_for_space => Some(WaitReason::NoSpace),
         Status::QuotaExceeded if waits_for_space => Some(WaitReason::Quota),
         _ => None,

@@ -223,7 +223,7 @@ fn connect(
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare)?;
     tracing::info!(inherited_leases = leases.len(), "cluster_reached");
-    if let Some(identity) = cluster.stamp()?.id {
+    if let Some(identity) = cluster.cluster_info()?.id {
         table.belongs_to(identity)?;
     }
     host.connected(cluster, leases);

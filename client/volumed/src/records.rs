@@ -47,7 +47,7 @@ fn key_of(file: FileId, record: &AttachmentRecord) -> Key {
 
 /// The records of this daemon at or below `top`. There are none below the feature level that has them.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
-    match cluster.stamp()?.level.has(Feature::RecordedOwners) {
+    match cluster.cluster_info()?.level.has(Feature::RecordedOwners) {
         true => read_with(host, top, |request| cluster.mds(request)),
         false => Ok(Records::new()),
     }
@@ -218,7 +218,7 @@ impl Recorder {
 
     fn reconcile(&mut self, waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host) -> Result {
         // A daemon that has lost its directory leaves the records, from which an administrator can attach the disks again.
-        if !cluster.stamp()?.level.has(Feature::RecordedOwners) || !table.is_authoritative() {
+        if !cluster.cluster_info()?.level.has(Feature::RecordedOwners) || !table.is_authoritative() {
             return Ok(());
         }
         let changed: BTreeSet<FileId> = waiters.iter().flat_map(|waiter| &waiter.files).copied().collect();

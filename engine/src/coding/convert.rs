@@ -13,7 +13,7 @@ use super::jobs::{MAX_SUMS, Next, Step, within};
 use super::overlay::{Layer, TOUCHED};
 use super::reads::{held, listing_of};
 use super::table::Table;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 use std::sync::Arc;
 use wire::coding::{BlockSet, JobEnd, Measurement, OverlayUsage, PlacedBase};
@@ -315,7 +315,7 @@ impl Goal {
             Direction::Attach => {
                 // Equal checksums prove nothing, because a guest can choose them.
                 let is_equal =
-                    |nth| overlay.block(part.start + nth) == base.block(nth) || on(Sabotage::TrimUnequal);
+                    |nth| overlay.block(part.start + nth) == base.block(nth) || on(Mutant::TrimUnequal);
                 let equal = runs(part.len(), &|nth| candidates[nth] && !is_gone(nth) && is_equal(nth));
                 equal.iter().for_each(|run| step.change(&within(&blocks, run), None));
             }

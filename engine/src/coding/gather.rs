@@ -7,7 +7,7 @@
 use super::calls::{Answer, Blocks, Calls, Waiter, bytes_of, head_for};
 use super::table::Table;
 use erasure::Code;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{BufMut, Timestamp};
 use std::ops::Range;
@@ -201,7 +201,7 @@ impl Gather {
     fn judge(&self, fragment: usize, answer: Answer) -> Source {
         let count = self.span.blocks.len();
         match (Blocks::of_answer(answer, count), &self.table) {
-            (Ok(blocks), Some(_)) if on(Sabotage::TrustAnyFragment) => {
+            (Ok(blocks), Some(_)) if on(Mutant::TrustAnyFragment) => {
                 Source::Answered(blocks, vec![true; count])
             }
             (Ok(blocks), Some(table)) => {
@@ -296,7 +296,7 @@ fn unpacked(packing: &Packing, blocks: &Range<u32>, stored: &Blocks) -> Blocks {
     let lost = packing.unpack(blocks, &stored.data, |nth| stored.crcs[nth] != BlockCrc::GONE, &mut data);
     let crc = |(block, data): (u32, &[u8])| match packing.has(block) {
         false => BlockCrc::HOLE,
-        true if lost.contains(&block) && !on(Sabotage::HideLostGroups) => BlockCrc::GONE,
+        true if lost.contains(&block) && !on(Mutant::HideLostGroups) => BlockCrc::GONE,
         true => BlockCrc::of(data),
     };
     Blocks {

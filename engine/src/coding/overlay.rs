@@ -11,8 +11,8 @@
 
 use super::calls::{Answer, BLOCK, Blocks, Calls, Waiter, head_for, without_data};
 use super::reads::Reads;
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -212,7 +212,7 @@ impl Overlay {
         match (head.kind, layer.as_ref().filter(|layer| head.kind != Kind::Write && shows(layer))) {
             (Kind::Read, Some(layer)) => reads.begin(calls, conn, frame, layer.clone()),
             (Kind::Read, None) if head.has(flags::BASE_MAP) => calls.refuse(conn, &head, Status::Ok),
-            (Kind::Discard, Some(before)) if !on(Sabotage::DiscardUncoversBase) => {
+            (Kind::Discard, Some(before)) if !on(Mutant::DiscardUncoversBase) => {
                 let mut after = Layer { base: before.base.clone(), visible: before.visible.clone() };
                 after.visible.remove(&blocks);
                 // Replication takes lease 0 for that of a job, which no revocation stops.
@@ -243,7 +243,7 @@ impl Overlay {
             // The job has looked before this record was made.
             (op, None) => op.refuse(calls, Status::Busy),
             (Op::Change(waiter, frame), Some(touched)) => {
-                match touched.intersects(&range(&frame)) && !on(Sabotage::ConvertOverWrites) {
+                match touched.intersects(&range(&frame)) && !on(Mutant::ConvertOverWrites) {
                     true => calls.answer(waiter, Err(TOUCHED)),
                     false => calls.ask_here(waiter, frame),
                 }

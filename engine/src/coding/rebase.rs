@@ -11,7 +11,7 @@ use super::calls::{Answer, Blocks, bytes_of, crcs_of, runs};
 use super::convert::{Convert, was_touched};
 use super::jobs::{Next, Step, within};
 use super::table::Table;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 use std::sync::Arc;
 use wire::coding::{BaseChange, BlockSet, JobEnd, PlacedBase};
@@ -110,7 +110,7 @@ impl Rebase {
             Stage::Opened => {
                 self.old.opened(answers.remove(0));
                 self.new.opened(answers.remove(0));
-                if on(Sabotage::NameBaseBeforeCopy) { self.attach()? } else { self.look(step)? }
+                if on(Mutant::NameBaseBeforeCopy) { self.attach()? } else { self.look(step)? }
             }
             Stage::Resting => self.look(step)?,
             Stage::Looked(piece) => self.gather(step, &piece, &crcs_of(&answers.remove(0)?)?)?,

@@ -8,14 +8,14 @@ use shards::{ConnId, Io};
 use wire::cs_api::Permit;
 use wire::hello::refusal;
 use wire::relay::Relay;
-use wire::rights::{Rights, RightsRoster};
+use wire::rights::{Rights, RightsTable};
 use wire::{Frame, Kind, NodeId, Status, decode};
 
 #[derive(Default)]
 pub(super) struct Access {
-    pub roster: RightsRoster,
+    pub roster: RightsTable,
     /// The roster of the metadata server at the other end of the session, which may not be the master.
-    pub offered: RightsRoster,
+    pub offered: RightsTable,
     permits: Permits,
 }
 
@@ -186,7 +186,7 @@ mod tests {
             Share,
             PutFragment,
         ];
-        let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp, Clock]].concat();
+        let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterInfo, Clock]].concat();
         // Relay is in no list: this one names no session.
         for (rights, allowed) in [
             (TENANT, &of_client[..]),

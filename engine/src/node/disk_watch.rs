@@ -3,7 +3,7 @@
 //! It times completions and not requests: a deep queue or back-pressure makes requests wait on a disk that is well.
 
 use crate::store::DiskSample;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::progress::{DiskState, SLOW_FLOOR, overdue_after};
 
@@ -99,7 +99,7 @@ impl WritebackWatch {
     }
 
     fn is_slow(&self) -> bool {
-        self.slow_windows.are_enough() && self.has_throttled && !on(Sabotage::ExcuseFailingDisk)
+        self.slow_windows.are_enough() && self.has_throttled && !on(Mutant::ExcuseFailingDisk)
     }
 }
 

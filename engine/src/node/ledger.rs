@@ -8,7 +8,7 @@ use crate::replication::Replication;
 use crate::store::Store;
 use shards::{Io, OpId, Timestamp};
 use std::time::Duration;
-use wire::recovery::{Binding, InventoryPage, Ledger, Roster};
+use wire::recovery::{Binding, CsMembership, InventoryPage, Ledger};
 use wire::{ChunkId, decode, encode};
 
 pub(super) const LEDGER_OP: OpId = OpId(0x04 << 56 | 0x180);
@@ -49,12 +49,12 @@ impl LedgerFile {
         LedgerFile { path, ledger: ledger.unwrap_or_default(), ..LedgerFile::default() }
     }
 
-    pub fn roster(&self) -> &Roster {
+    pub fn roster(&self) -> &CsMembership {
         &self.ledger.roster
     }
 
     /// Adds to the roster. A recovered master may know less than this shard, so only a removal takes a server off it.
-    pub fn add_roster(&mut self, told: &Roster) {
+    pub fn add_roster(&mut self, told: &CsMembership) {
         let ours = &mut self.ledger.roster;
         if ours == told {
             return;
@@ -123,9 +123,9 @@ mod tests {
     use shards::sim::TestIo;
     use wire::{CsId, FileId};
 
-    fn roster(servers: &[u32], removed: &[u32]) -> Roster {
+    fn roster(servers: &[u32], removed: &[u32]) -> CsMembership {
         let ids = |ids: &[u32]| ids.iter().copied().map(CsId).collect();
-        Roster { servers: ids(servers), removed: ids(removed) }
+        CsMembership { servers: ids(servers), removed: ids(removed) }
     }
 
     #[test]

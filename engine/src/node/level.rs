@@ -13,7 +13,7 @@ impl CsShard {
         }
         self.replication.set_level(self.level);
         self.coding.set_level(self.level);
-        let never_ran_0_1 = self.rules.stamp.id.is_some_and(|id| !id.is_upgraded());
+        let never_ran_0_1 = self.rules.cluster_info.id.is_some_and(|id| !id.is_upgraded());
         self.replication.set_doubt(match (self.config.accepts_loss, never_ran_0_1) {
             (true, _) => Doubt::Leads,
             (false, false) => Doubt::HaltsForClients,

@@ -5,9 +5,9 @@
 //! - a tick reads [`READS_PER_TICK`] connections at most, and requests pay nothing;
 //! - whether a peer is reported does not depend on its losses, so the master's sums give the true rate.
 
+use shards::mutant::{Mutant, on};
 use shards::node::TcpCounts;
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
 use std::net::IpAddr;
@@ -77,7 +77,7 @@ impl LossWatch {
         }
         let is_chosen =
             peers.len() <= PEERS_PER_SWEEP || io.random() as usize % peers.len() < PEERS_PER_SWEEP;
-        (is_chosen && !peers.is_empty() && !on(Sabotage::HideLostPackets)).then_some(peers)
+        (is_chosen && !peers.is_empty() && !on(Mutant::HideLostPackets)).then_some(peers)
     }
 }
 

@@ -43,7 +43,7 @@ impl CsShard {
             self.session.share_heartbeat(io, self.silence_timeout, self.early.is_none(), figures)
         {
             self.replication.leases_known_at(posted_at);
-            self.follow_stamp(io);
+            self.follow_cluster_info(io);
         }
     }
 
@@ -121,7 +121,7 @@ impl CsShard {
                     let bytes = self.replication.stats.replica_write_bytes;
                     self.session.send(io, 0, &CsRequest::ReplicaWrites { bytes });
                 }
-                Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
+                Ok(CsCommand::CsMembership(roster)) => self.ledger.add_roster(&roster),
                 Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),
                 Ok(CsCommand::TakeInventory { first_lease }) => {
                     self.replication.revoke_below(first_lease);
@@ -147,12 +147,12 @@ impl CsShard {
                 },
                 Err(why) => tracing::error!(%why, "unreadable command of the metadata server"),
             },
-            Kind::ClusterStamp => match decode!(wire::ClusterStamp, &frame.meta) {
-                Ok(stamp) => {
-                    self.stamping.offered = stamp;
-                    self.follow_stamp(io);
+            Kind::ClusterInfo => match decode!(wire::ClusterInfo, &frame.meta) {
+                Ok(cluster_info) => {
+                    self.info_record.offered = cluster_info;
+                    self.follow_cluster_info(io);
                 }
-                Err(why) => tracing::error!(%why, "unreadable stamp of the metadata server"),
+                Err(why) => tracing::error!(%why, "unreadable cluster info of the metadata server"),
             },
             _ => {}
         }
@@ -176,7 +176,7 @@ impl CsShard {
         match reply {
             CsReply::Registered { silence_timeout_ms, revoked } => {
                 self.follow_roster(io);
-                self.follow_stamp(io);
+                self.follow_cluster_info(io);
                 self.silence_timeout = Duration::from_millis(silence_timeout_ms.into());
                 self.replication.revoke(&revoked);
                 self.leases_known();
@@ -218,9 +218,12 @@ impl CsShard {
                 if let Some(certificate) = certificate {
                     self.renew(io, &certificate);
                 }
-                self.follow_stamp(io);
+                self.follow_cluster_info(io);
                 let taken_out = taken_out.into_iter().collect();
-                self.set_rules(io, Rules { encrypts: encrypt, taken_out, stamp: self.rules.stamp });
+                self.set_rules(
+                    io,
+                    Rules { encrypts: encrypt, taken_out, cluster_info: self.rules.cluster_info },
+                );
                 self.replication.set_lease_timeout(Duration::from_millis(lease_timeout_ms.into()));
                 self.leases_known();
                 self.session.set_servers(&mds, &self.config.mds);
@@ -291,7 +294,8 @@ impl CsShard {
 
     /// Sends the inventory once this shard is known to be no old copy, and would refuse the lost master after a restart too.
     pub(super) fn send_inventory(&mut self, io: &mut dyn Io) {
-        let is_due = self.early.is_none() && self.has_recorded_stamp() && self.session.take_inventory_wish();
+        let is_due =
+            self.early.is_none() && self.has_recorded_cluster_info() && self.session.take_inventory_wish();
         let Some(store) = self.store.as_ref().filter(|_| is_due) else { return };
         for page in self.ledger.inventory(&self.replication, store) {
             self.session.send(io, 0, &CsRequest::Inventory(Box::new(page)));

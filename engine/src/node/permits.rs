@@ -13,8 +13,8 @@
 //! - the relay of a client that is no administrator, confined or not, leads to a replica in a permit. A listener of the
 //!   client's own could pass the handshake on, and so get a connection with the rights of this shard's node.
 
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::{CsRequest, MAX_PERMITS, Permit};
@@ -49,7 +49,7 @@ struct Held {
 
 impl Held {
     fn is_valid(&self, now: Timestamp) -> bool {
-        now.since(self.asked_at) < VALID_FOR || on(Sabotage::KeepOldPermits)
+        now.since(self.asked_at) < VALID_FOR || on(Mutant::KeepOldPermits)
     }
 }
 

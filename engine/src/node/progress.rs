@@ -5,7 +5,7 @@ use super::probes::Probes;
 use super::{CsShardConfig, TICK_EVERY};
 use crate::replication::Replication;
 use crate::store::Store;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Progress {
     ) -> Vec<CsRequest> {
         let now = io.now();
         let sample = store.disk_sample(now);
-        if !on(Sabotage::HideHungDisk) {
+        if !on(Mutant::HideHungDisk) {
             self.disk.sample(sample, TICK_EVERY);
         }
         let running_ms = now.since(*self.running_since.get_or_insert(now)).as_millis() as u64;

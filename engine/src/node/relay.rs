@@ -73,7 +73,7 @@ impl Relays {
         };
         tracing::info!(client = ?relay.client, cs = relay.cs.0, addr = %relay.addr, "relay_opened");
         let CsShardConfig { credentials, cluster, .. } = config;
-        let caller = Caller { credentials, cluster, stamp: rules.stamp, peer: relay.client };
+        let caller = Caller { credentials, cluster, cluster_info: rules.cluster_info, peer: relay.client };
         let dialer = Dialer::dial(io, relay.addr, caller, Callee::AnyServer);
         let conn = dialer.conn();
         let onward = Onward::Greeting { dialer, cs: relay.cs, request: frame.head, since: io.now() };

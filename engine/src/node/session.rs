@@ -4,7 +4,7 @@
 use super::RETRY_EVERY;
 use super::heartbeats::Rounds;
 use crate::store::Store;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use wire::dialer::{Caller, Dialed, Dialer};
 use wire::hello::{HandshakeFailed, Rules};
 use wire::identity::{CLOCK_EVERY, clock_report};
 use wire::master_route::MasterRoute;
-use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, Status, decode, encode};
+use wire::{ChunkId, ClusterInfo, Frame, Head, Kind, Status, decode, encode};
 
 /// Longest time between heartbeats: their answers bring the settings of the cluster.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
@@ -53,8 +53,8 @@ const REPORT_DELETED_EVERY: Duration = Duration::from_secs(2);
 pub(super) enum SessionEvent {
     /// Call [`Session::dial`].
     Dial(SocketAddr),
-    /// The handshake has ended, and the metadata server has shown this stamp.
-    Opened(ClusterStamp),
+    /// The handshake has ended, and the metadata server has shown this cluster info.
+    Opened(ClusterInfo),
     /// The handshake has failed. `foreign`: the address of the server, if it belongs to another cluster.
     Refused {
         failed: HandshakeFailed,
@@ -291,7 +291,7 @@ impl Session {
             Dialed::Nothing | Dialed::Proved => {}
             Dialed::Open(_) => {
                 return Some(SessionEvent::Opened(
-                    dialer.agreed().expect("the handshake has finished").stamp,
+                    dialer.agreed().expect("the handshake has finished").cluster_info,
                 ));
             }
             Dialed::Failed(failed)
@@ -394,7 +394,7 @@ impl Session {
     /// Reports of slow replicas are dropped: this shard may have been the one that was cut off.
     pub fn repeat_pending(&mut self, io: &mut dyn Io) {
         self.pending
-            .retain(|_, request| !matches!(request, CsRequest::Slow { .. }) || on(Sabotage::TrustOwnOutage));
+            .retain(|_, request| !matches!(request, CsRequest::Slow { .. }) || on(Mutant::TrustOwnOutage));
         self.pending.iter().for_each(|(id, request)| self.send(io, *id, request));
     }
 
@@ -568,7 +568,7 @@ mod tests {
         let servers = [1, 2, 3].map(|n| SocketAddr::from(([10, 0, 0, n], 2510)));
         let (mut io, mut session) = (TestIo::new(1), Session::default());
         let (credentials, peer) = (&wire::auth::Credentials::Open, wire::hello::Peer::Tool);
-        let caller = Caller { credentials, cluster: "c", stamp: ClusterStamp::default(), peer };
+        let caller = Caller { credentials, cluster: "c", cluster_info: ClusterInfo::default(), peer };
         let dials_in_7_s = [false, false, false, true].map(|is_awaited| {
             let mut dials = 0;
             for _ in 0..70 {

@@ -17,7 +17,7 @@ use crate::disk_time::{Share, Turns, untold_turn};
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -72,7 +72,7 @@ impl Plan {
 
     /// Replaces everything that the learner holds.
     fn whole(learner: &Prepared, allocated: &[Range<u32>]) -> Plan {
-        if learner.last_sequence == Sequence(0) || on(Sabotage::EmptyBeforeBackfill) {
+        if learner.last_sequence == Sequence(0) || on(Mutant::EmptyBeforeBackfill) {
             return Plan::emptied(allocated);
         }
         // Requests wait until the large holes are cleared. Those within a map page are found by the copies.
@@ -94,10 +94,10 @@ impl Plan {
         else {
             return full;
         };
-        if on(Sabotage::CatchUpForgetsUnit) {
+        if on(Mutant::CatchUpForgetsUnit) {
             lacks.pop();
         }
-        if !on(Sabotage::CatchUpIgnoresTail) {
+        if !on(Mutant::CatchUpIgnoresTail) {
             lacks.extend(learner.tail.iter().map(TailEntry::blocks));
         }
         let (copy, clear) = split_held(&merged(lacks), allocated);
@@ -211,7 +211,7 @@ impl Backfill {
                 "backfilling a learner"
             );
             clear.into_iter().for_each(|blocks| reconciliation.clear(blocks, smallvec![to]));
-            if !on(Sabotage::JoinUnfilled) {
+            if !on(Mutant::JoinUnfilled) {
                 let pieces = pieces(copy, cx.pace.piece_blocks(cx.store.is_flash()));
                 self.pieces.extend(pieces.into_iter().map(|blocks| Piece { blocks, to }));
             }
@@ -264,7 +264,7 @@ impl Backfill {
                 cx.agenda.paced.insert(set.chunk);
                 return false;
             }
-            self.is_blocked = flights.overlap(&next.blocks) && !on(Sabotage::FillWithoutLock);
+            self.is_blocked = flights.overlap(&next.blocks) && !on(Mutant::FillWithoutLock);
             if self.is_blocked {
                 return false;
             }

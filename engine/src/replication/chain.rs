@@ -8,8 +8,8 @@
 use super::flights::{Flight, Flights, Peers};
 use super::outbox::Outbox;
 use super::set::secondaries;
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -70,7 +70,7 @@ impl Chains {
 
     /// The primary activates the chunk again, which invalidates earlier halves.
     pub fn forget(&mut self, chunk: ChunkId) {
-        if !on(Sabotage::TakeLatePasses) {
+        if !on(Mutant::TakeLatePasses) {
             self.halves.retain(|(of, ..), _| *of != chunk);
         }
     }

@@ -15,7 +15,7 @@ use super::version::Doubt;
 use super::written::Written;
 use crate::handle::ChunkHandle;
 use crate::store::{Store, StoreError};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Io, Timestamp};
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ pub(super) struct Rules {
 impl Rules {
     /// Whether replicas tell exactly which writes they have.
     pub fn knows_gaps(self) -> bool {
-        self.level.has(Feature::GapTracking) && !on(Sabotage::IgnoreGaps)
+        self.level.has(Feature::GapTracking) && !on(Mutant::IgnoreGaps)
     }
 
     /// The flag for a write to a replica that lacks older data.

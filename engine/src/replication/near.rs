@@ -16,7 +16,7 @@ use super::request::{ClientRequest, answer_read, done_kind, whole_blocks};
 use crate::ranges::overlaps;
 use crate::store::{Done, StoreError};
 use shards::ConnId;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::{BlockCrc, Head, Kind, Sequence, Status, TailEntry, flags};
 
 /// Whether a secondary may answer reads. Kept in memory only, and for one epoch.
@@ -48,7 +48,7 @@ impl Vouching {
 /// and would go on reading from a secondary that has left the set.
 pub(super) fn refuse_marked(mut carried: Vec<ClientRequest>, out: &mut Outbox) -> Vec<ClientRequest> {
     let is_marked =
-        |request: &mut ClientRequest| request.head.has(flags::NEAR) && !on(Sabotage::AckAcrossEpochs);
+        |request: &mut ClientRequest| request.head.has(flags::NEAR) && !on(Mutant::AckAcrossEpochs);
     carried.extract_if(.., is_marked).for_each(|request| request.answer(out, Status::OldEpoch));
     carried
 }
@@ -86,7 +86,7 @@ pub(super) fn read_done(
     // Only the primary knows whether a hole stands for a block of a base.
     let may_hide_base = head.epoch.may_have_base()
         && matches!(&result, Ok(Done::Read { crcs, .. }) if crcs.contains(&BlockCrc::HOLE))
-        && !on(Sabotage::SecondaryReturnsHoles);
+        && !on(Mutant::SecondaryReturnsHoles);
     match result.is_ok() && !is_current || may_hide_base {
         true => cx.out.reply(conn, &head, Kind::ReadDone, Status::NotPrimary),
         false => answer_read(cx, record.map(Chunk::set), conn, head, Sequence(0), result),
@@ -102,9 +102,9 @@ fn may_answer(cx: &Context, secondary: &Secondary, head: &Head, watermark: Seque
         };
         secondary.set.epoch == head.epoch
             && secondary.set.has_in_sync(cx.rules.me)
-            && (is_current || on(Sabotage::TrustAnySecondary))
+            && (is_current || on(Mutant::TrustAnySecondary))
             && !stored.is_torn()
             && !cx.verify.is_damaged(head.chunk)
-            && (!stored.tail.iter().any(is_uncommitted) || on(Sabotage::DirtySecondaryReads))
+            && (!stored.tail.iter().any(is_uncommitted) || on(Mutant::DirtySecondaryReads))
     })
 }

@@ -4,7 +4,7 @@
 
 use crate::disk_time::{Alarm, DiskTime, NEVER, Share, TICK, TURN_TIMER};
 use crate::ranges::COPY_BLOCKS;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Io, Timestamp};
 use std::time::Duration;
 use wire::turn::CopyTurn;
@@ -126,7 +126,7 @@ impl Pace {
 
     /// The percentage of the disk's time that clients leave.
     fn free_percent(&self) -> u32 {
-        if on(Sabotage::CopyTakesOnlyShare) { 0 } else { ((WHOLE - self.clients_part) * 100 / WHOLE) as u32 }
+        if on(Mutant::CopyTakesOnlyShare) { 0 } else { ((WHOLE - self.clients_part) * 100 / WHOLE) as u32 }
     }
 
     // ---- the time of pieces ----

@@ -15,7 +15,7 @@ use super::version::{Footing, Member, Part, Verdict, judge, proven_watermark, ve
 use crate::ranges::merged;
 use crate::store::{DiscardOp, Stamp, WriteOp};
 use shards::Buf;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::compare::Version;
@@ -143,7 +143,7 @@ impl Preparation {
     /// The union of the tails of all complete members.
     pub fn tails(&self, cx: &Context, set: &ReplicaSet, backfill: &Backfill) -> Vec<Range<u32>> {
         let own = cx.store.chunk(set.chunk).into_iter().flat_map(|info| &info.tail);
-        let others = self.of_complete(backfill).filter(|_| !on(Sabotage::ForgetOthersTails));
+        let others = self.of_complete(backfill).filter(|_| !on(Mutant::ForgetOthersTails));
         merged(own.chain(others.flat_map(|(_, answer)| &answer.state.tail)).map(TailEntry::blocks).collect())
     }
 
@@ -155,7 +155,7 @@ impl Preparation {
         flights: &mut Flights,
         backfill: &Backfill,
     ) -> bool {
-        if self.to_fetch.is_none() && cx.rules.knows_gaps() && !on(Sabotage::KeepOlderBlocks) {
+        if self.to_fetch.is_none() && cx.rules.knows_gaps() && !on(Mutant::KeepOlderBlocks) {
             let others: Vec<_> =
                 self.of_complete(backfill).map(|(peer, answer)| (*peer, &answer.holdings)).collect();
             self.to_fetch =

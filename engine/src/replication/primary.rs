@@ -25,7 +25,7 @@ use super::version::{Doubt, Footing, Verdict, version_of};
 use super::{BLOCK, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -596,8 +596,8 @@ impl Primary {
         };
         let locks_it = |flight: &Flight| {
             // A copy only reads local data, so reads may overtake it.
-            !(flight.is_backfill() && on(Sabotage::FillWithoutLock))
-                && (request.writes() || flight.client().is_some() && !on(Sabotage::DirtyReads))
+            !(flight.is_backfill() && on(Mutant::FillWithoutLock))
+                && (request.writes() || flight.client().is_some() && !on(Mutant::DirtyReads))
                 && overlaps(&flight.blocks, &request.blocks)
         };
         is_allowed && !self.flights.values().any(locks_it)
@@ -667,7 +667,7 @@ impl Primary {
             Err(status) => return request.answer(cx.out, status),
         };
         let sequence = Sequence(self.flights.last_sequence() + 1);
-        let committed = if on(Sabotage::EarlyWatermark) { sequence } else { self.flights.committed() };
+        let committed = if on(Mutant::EarlyWatermark) { sequence } else { self.flights.committed() };
         let (head, mut meta, payload) = request.forward(cx.out.next_forward(), &self.set, sequence);
         meta.committed = committed;
         // No chain is used during a backfill: a late one restarts the activation, and with it the backfill.
@@ -849,7 +849,7 @@ impl Primary {
     /// Completes a write if all members have stored it.
     fn try_to_finish(&mut self, cx: &mut Context, sequence: u64) {
         let (flight, chunk) = (self.flights.get_mut(sequence), self.set.chunk);
-        if flight.awaits_store || !flight.waiting.is_empty() && !on(Sabotage::AckBeforeSecondaries) {
+        if flight.awaits_store || !flight.waiting.is_empty() && !on(Mutant::AckBeforeSecondaries) {
             return;
         }
         if let Cargo::Client(write) = &mut flight.cargo

@@ -10,7 +10,7 @@ use super::copy::{self, COPIES_AT_ONCE};
 use super::flights::{CopyReason, Flights, Peers};
 use super::set::ReplicaSet;
 use crate::ranges::{COPY_BLOCKS, pieces, split_held};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 
 /// What is left to send. The last range of a list is next.
@@ -31,7 +31,7 @@ impl Reconciliation {
         allocated: &[Range<u32>],
     ) -> Reconciliation {
         // The backfill sends the tails to a learner.
-        if peers.iter().all(|peer| backfill.has_learner(*peer)) || on(Sabotage::ForgetReconciliation) {
+        if peers.iter().all(|peer| backfill.has_learner(*peer)) || on(Mutant::ForgetReconciliation) {
             return Reconciliation::default();
         }
         let (held, holes) = split_held(tails, allocated);

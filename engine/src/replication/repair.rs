@@ -13,7 +13,7 @@
 
 use crate::ranges::{merged, overlaps};
 use crate::store::LOST;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
 use std::collections::VecDeque;
@@ -202,7 +202,7 @@ impl Repairs {
     pub fn overwritten(&mut self, chunk: ChunkId, blocks: &Range<u32>) {
         if let Some(Job { piece: Some(piece), .. }) = self.jobs.get_mut(&chunk)
             && overlaps(&piece.blocks, blocks)
-            && !on(Sabotage::RepairOverNewer)
+            && !on(Mutant::RepairOverNewer)
         {
             piece.overwritten.push(blocks.clone());
         }
@@ -327,7 +327,7 @@ impl Repairs {
             let is_current = offered(*block) == recorded
                 || recorded == LOST && is_same_version
                 || piece.takes_other_version && is_undecided(block)
-                || on(Sabotage::RepairFromAnybody);
+                || on(Mutant::RepairFromAnybody);
             let is_newer_here = piece.overwritten.iter().any(|written| written.contains(block));
             is_current && offered(*block) != BlockCrc::GONE && !is_newer_here
         };

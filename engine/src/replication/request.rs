@@ -6,7 +6,7 @@ use super::outbox::Outbox;
 use super::set::ReplicaSet;
 use super::{BLOCK, status_of};
 use crate::store::{Done, MAX_CHUNK_BYTES, StoreError};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::ops::Range;
 use wire::data::{collect_crcs, first_mismatch};
@@ -66,7 +66,7 @@ impl ClientRequest {
         let length = if head.kind == Kind::Write { payload.len() as u32 } else { head.length_bytes };
         let mut blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
         let is_over = || meta.lease < largest_lease || cx.leases.is_revoked(meta.lease);
-        if writes && is_over() && (conn, meta.lease) != OF_JOBS && !on(Sabotage::IgnoreRevocation) {
+        if writes && is_over() && (conn, meta.lease) != OF_JOBS && !on(Mutant::IgnoreRevocation) {
             return Err(Status::LeaseLost);
         }
         let body = match head.kind {

@@ -15,7 +15,7 @@ use super::version::Footing;
 use super::{BLOCK, sharing, status_of};
 use crate::handle::ChunkHandle;
 use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
@@ -101,7 +101,7 @@ impl Follower {
         head: &Head,
     ) -> Result<(), Status> {
         let known = chunks.epoch(chunk, cx.store);
-        if head.epoch < known && !on(Sabotage::SkipEpochCheck) {
+        if head.epoch < known && !on(Mutant::SkipEpochCheck) {
             return Err(Status::OldEpoch);
         }
         if chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store) {
@@ -234,7 +234,7 @@ pub(super) fn on_commit_notes(cx: &mut Context, chunks: &mut Chunks, Frame { hea
 /// Stores a write whose announcement and payload have both come.
 pub(super) fn store_chained(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
     let Forward { conn, head, .. } = write;
-    if head.epoch != chunks.epoch(head.chunk, cx.store) && !on(Sabotage::TakeLatePasses) {
+    if head.epoch != chunks.epoch(head.chunk, cx.store) && !on(Mutant::TakeLatePasses) {
         cx.out.reply(conn, &head, Kind::Stored, Status::OldEpoch);
     } else if first_mismatch(&write.payload, &write.meta.crcs).is_some() {
         // The primary has it undamaged, and will send it again.

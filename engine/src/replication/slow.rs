@@ -10,8 +10,8 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::MAX_REPORTED;
 use shards::Timestamp;
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use smallvec::SmallVec;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsRequest};
@@ -87,7 +87,7 @@ impl SlowWatch {
 
     pub fn note_throttling(&mut self, cs: CsId) {
         if let Some(member) = self.members.get_mut(&cs)
-            && !on(Sabotage::BlameThrottling)
+            && !on(Mutant::BlameThrottling)
         {
             member.has_throttled = true;
         }
@@ -113,7 +113,7 @@ impl SlowWatch {
             if std::mem::take(&mut member.has_throttled) {
                 member.slow_windows = 0;
             } else if enough
-                && (takes >= FLOOR || on(Sabotage::DistanceIsSlow))
+                && (takes >= FLOOR || on(Mutant::DistanceIsSlow))
                 && takes.as_micros() as u64 >= FACTOR * others.as_micros() as u64
             {
                 member.slow_windows += 1;
@@ -136,8 +136,7 @@ pub(super) fn review(cx: &mut Context, chunks: &mut Chunks, now: Timestamp) {
     }
     // Writes in flight that some replicas have stored and others have not. Those of a chunk that has lost a member wait
     // for a new set, and say nothing of anybody's speed.
-    for primary in
-        chunks.busy(cx.agenda).filter(|primary| primary.is_active() || on(Sabotage::TrustOwnOutage))
+    for primary in chunks.busy(cx.agenda).filter(|primary| primary.is_active() || on(Mutant::TrustOwnOutage))
     {
         for flight in primary.flights().values() {
             if let Some((began, times)) = flight.client().and_then(|write| write.times.as_ref())

@@ -17,7 +17,7 @@ use super::version::version_of;
 use super::{BLOCK, status_of};
 use crate::scrub::{Piece, Scrubbed, Verified};
 use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
@@ -475,7 +475,7 @@ impl Verify {
 /// Whether the cluster has block repair, and the chunk may have another replica.
 fn may_repair(rules: Rules, set: Option<&ReplicaSet>) -> bool {
     let has_others = |set: &ReplicaSet| set.grant.replicas.iter().any(|r| r.cs != rules.me);
-    rules.level.has(Feature::BlockRepair) && set.is_none_or(has_others) && !on(Sabotage::EmptyBeforeBackfill)
+    rules.level.has(Feature::BlockRepair) && set.is_none_or(has_others) && !on(Mutant::EmptyBeforeBackfill)
 }
 
 fn log_hard_error(out: &mut Outbox, chunk: ChunkId, error: &StoreError) {

@@ -9,7 +9,7 @@
 
 use super::context::Rules;
 use crate::store::{ChunkInfo, Store};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, EMPTY};
 use wire::{ChunkId, CsId, Feature, Sequence};
@@ -117,7 +117,7 @@ pub enum Doubt {
 pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
     if rules.level.has(Feature::ReplicaComparison)
-        && !on(Sabotage::IgnoreVersions)
+        && !on(Mutant::IgnoreVersions)
         && let Some(verdict) = find_outdated(own, footing, others, rules.doubt)
     {
         return verdict;
@@ -127,7 +127,7 @@ pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Ru
         return Verdict::Yield("a large write is incomplete there");
     }
     let is_unchecked =
-        matches!(footing, Footing::Unchecked | Footing::Refuted) && !on(Sabotage::OldestTailWins);
+        matches!(footing, Footing::Unchecked | Footing::Refuted) && !on(Mutant::OldestTailWins);
     let own_rank = (!own.is_torn, sequence_of(own, footing));
     if is_unchecked && in_sync().any(|m| (!m.is_torn, m.complete) > own_rank) {
         return Verdict::Yield("another replica has later writes");

@@ -11,7 +11,7 @@ use super::chunks::{Chunk, Chunks};
 use super::pages::cache::{PageId, Waiter};
 use super::pages::map_number;
 use super::{PAGE_EXTENTS, Parts, bits, has_bit};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::ChunkId;
 use wire::space::{ChunkCount, CountQuery, CountReport, Counted, MAX_COUNTS};
 
@@ -91,7 +91,7 @@ impl Census {
                 self.sweep = Some(id);
                 return;
             }
-            changed.extend((!chunk.is_counted && !on(Sabotage::StartForgetsChanges)).then_some(id));
+            changed.extend((!chunk.is_counted && !on(Mutant::StartForgetsChanges)).then_some(id));
         }
     }
 

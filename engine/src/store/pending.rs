@@ -16,7 +16,7 @@ use super::space::admission::Admission;
 use super::write::fits_journal;
 use super::{Parts, Stamp, bits};
 use crate::ranges::overlaps;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::{BlockCrc, ChunkId, Epoch, Feature, FeatureLevel};
 
 /// The stamp for the record of a clone. `None` if the clone has to wait for a checkpoint.
@@ -82,7 +82,7 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, level: FeatureLevel
         Request::Discard(..) if is_clone && level.has(Feature::PendingDiscards) => {
             let original = chunks.pending.original_of(id).expect("the clone is pending");
             chunks[original].allocated_ranges().iter().any(|blocks| overlaps(blocks, &lock.blocks))
-                && !on(Sabotage::DiscardOverOriginal)
+                && !on(Mutant::DiscardOverOriginal)
         }
         Request::Clone { .. } => is_clone,
         Request::Write(..) | Request::Discard(..) | Request::Delete(..) => is_clone || is_original,

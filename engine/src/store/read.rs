@@ -15,7 +15,7 @@ use super::{CACHE_TIMEOUT_TIMER, Done, EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS,
 use crate::cache::{Cache, Hit, Piece, Version};
 use crate::handle::ChunkHandle;
 use crate::records::Records;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, BufMut, Io, OpId, Timestamp};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -127,7 +127,7 @@ impl OfClone {
     #[cold]
     fn new(chunks: &Chunks, id: ChunkId, blocks: &Range<u32>) -> Option<Box<OfClone>> {
         let overlay = || chunks[id].overlay.range(blocks.clone());
-        if overlay().count() == blocks.len() || on(Sabotage::CloneIgnoresOriginal) {
+        if overlay().count() == blocks.len() || on(Mutant::CloneIgnoresOriginal) {
             return None;
         }
         let newer = overlay().map(|(block, newer)| match &newer.held {
@@ -498,7 +498,7 @@ impl Read {
     fn bad_blocks(&self, run: Run, data: &Buf) -> impl Iterator<Item = u32> {
         let blocks = self.crcs_of(run).iter().zip(data.as_chunks::<BLOCK_BYTES>().0).enumerate();
         blocks
-            .filter(|(_, (crc, bytes))| !crc.matches(*bytes) && !on(Sabotage::TrustDisk))
+            .filter(|(_, (crc, bytes))| !crc.matches(*bytes) && !on(Mutant::TrustDisk))
             .map(move |(n, _)| run.first + n as u32)
     }
 
@@ -521,7 +521,7 @@ impl Read {
 
     #[inline(always)]
     fn take_result(&mut self) -> Result<Done, StoreError> {
-        if self.trouble.is_some() || self.clone.is_some() || on(Sabotage::TrustDisk) {
+        if self.trouble.is_some() || self.clone.is_some() || on(Mutant::TrustDisk) {
             self.amend()?;
         }
         let crcs = std::mem::take(&mut self.crcs);
@@ -539,7 +539,7 @@ impl Read {
             return Err(error);
         }
         let start = self.first_block;
-        if on(Sabotage::TrustDisk) {
+        if on(Mutant::TrustDisk) {
             for (first, part) in &self.parts {
                 let new = part.chunks(BLOCK_BYTES).map(BlockCrc::of);
                 self.crcs

@@ -16,7 +16,7 @@ use super::{
     sharing,
 };
 use crate::ranges::{merged, overlaps};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::extents::{Extent, Listing, MAX_EXTENTS, Version};
 use wire::{BlockCrc, ChunkId, Sequence};
 
@@ -84,7 +84,7 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
         };
         let is_same = |other: &Option<&Chunk>| {
             other.and_then(|other| committed(other, nth)).is_some_and(|(theirs, their_crcs)| {
-                their_crcs == crcs && (theirs.extent == place.extent || on(Sabotage::TrustEqualChecksums))
+                their_crcs == crcs && (theirs.extent == place.extent || on(Mutant::TrustEqualChecksums))
             })
         };
         let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
@@ -116,7 +116,7 @@ fn lent(
 ) -> Option<(Place, Crcs)> {
     let cut = scope.cut_of(relative.chunk);
     let lender = parts.chunks.get(relative.chunk).filter(|lender| lender.written_before <= cut)?;
-    let is_same_version = lender.info.committed == relative.sequence || on(Sabotage::ShareFromAnyVersion);
+    let is_same_version = lender.info.committed == relative.sequence || on(Mutant::ShareFromAnyVersion);
     // A write in progress was admitted as one that needs no new extent.
     let is_written = lender.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
     let (place, crcs) = committed(lender, nth).filter(|_| is_same_version && !is_written)?;

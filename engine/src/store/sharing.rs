@@ -11,7 +11,7 @@ use super::pages::{INDEX_ENTRIES, Place, map_number};
 use super::space::Space;
 use super::{bits, has_bit};
 use crate::handle::ChunkHandle;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::ChunkId;
 
 /// Gives a chunk its own copy of those pages in the mask that are in memory and shared.
@@ -34,10 +34,10 @@ fn copy(chunks: &mut Chunks, space: &mut Space, handle: ChunkHandle, number: u32
     let (chunk, deltas, _) = chunks.with_storage(handle);
     let page = chunk.pages.get_mut(number).expect("the page is in memory");
     page.is_shared = false;
-    if !on(Sabotage::CopyLacksDeltas) {
+    if !on(Mutant::CopyLacksDeltas) {
         deltas.logged_words(shared.0.into()).for_each(|word| page.mark_changed(word.into()));
     }
-    if !on(Sabotage::CopyCountsNothing) {
+    if !on(Mutant::CopyCountsNothing) {
         page.places().for_each(|(_, place)| space.share(place));
     }
 }

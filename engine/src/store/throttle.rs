@@ -15,7 +15,7 @@ use super::disk::Disk;
 use super::write::{pieces, whole_extents};
 use super::writeback::{CHECKPOINT_TIME, Meter};
 use super::{PAGE_BLOCKS, THROTTLE_TIMER, has_bit};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
 use std::ops::Range;
@@ -53,7 +53,7 @@ impl Pressure {
     #[inline]
     pub fn of(disk: &Disk, backlog: &Backlog, meter: &Meter) -> Option<Pressure> {
         // One checkpoint would end such a backlog, also if the journal became full.
-        if !meter.takes_longer(backlog, CHECKPOINT_TIME) || on(Sabotage::NeverThrottle) {
+        if !meter.takes_longer(backlog, CHECKPOINT_TIME) || on(Mutant::NeverThrottle) {
             return None;
         }
         Pressure::with_backlog(disk, backlog, meter)
@@ -124,7 +124,7 @@ impl Throttle {
         if cost.is_zero() {
             return None;
         }
-        let lease = if on(Sabotage::ThrottleAllAlike) { LeaseId(0) } else { lease };
+        let lease = if on(Mutant::ThrottleAllAlike) { LeaseId(0) } else { lease };
         let charged = self.charged.entry(lease).or_default();
         let start = self.share.max(*charged);
         *charged = start + cost;

@@ -6,7 +6,7 @@ use crate::raft::EntryType;
 use crate::raft::log::RaftStore;
 use crate::raft::snapshot::{FileWriter, SnapshotHead, SnapshotMeta};
 use crate::state::State;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, Io};
 use wire::archive::{ArchiveCommand, GenerationHead, MAX_TRANSFER_BYTES};
@@ -122,7 +122,7 @@ impl Feed {
         for entry in source.log.behind(head.last_index).take_while(|e| e.index <= source.state.applied()) {
             assert_eq!(entry.index, head.last_index + 1, "the archive has no gaps");
             let is_command = entry.get_entry_type() == EntryType::EntryNormal
-                && !(on(Sabotage::ArchiveSkipsEntries) && entry.index % 16 == 0);
+                && !(on(Mutant::ArchiveSkipsEntries) && entry.index % 16 == 0);
             segment.entries.push(if is_command { entry.get_data().to_vec() } else { Vec::new() });
             (head.last_index, head.last_term) = (entry.index, entry.term);
             log_bytes += entry.get_data().len() + size_of::<u64>();

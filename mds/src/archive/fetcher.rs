@@ -15,7 +15,7 @@ use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, MAX_TRANSFER_B
 use wire::auth::Credentials;
 use wire::cs_api::{CsCommand, CsRequest};
 use wire::hello::{Acceptor, Peer, Rules, Step, check_claim, makes_room};
-use wire::recovery::Roster;
+use wire::recovery::CsMembership;
 use wire::rights::Roles;
 use wire::{ClusterId, CsId, Feature, Frame, Head, Kind, ShardIndex, decode, encode};
 
@@ -133,7 +133,7 @@ impl Fetcher {
         }
     }
 
-    fn add_roster(&mut self, roster: Roster) {
+    fn add_roster(&mut self, roster: CsMembership) {
         self.named.extend(roster.servers);
         self.removed.extend(roster.removed);
     }
@@ -195,15 +195,15 @@ impl Fetcher {
         match step {
             Ok(Step::Send(challenge)) => io.send(conn, challenge.into_raw()),
             Ok(Step::Finished { send, .. }) => {
-                let stamp = agreed.expect("the handshake has finished").stamp;
-                let ours = self.fetched.copy.as_ref().and_then(|base| base.state.stamp().id);
-                if ours.zip(stamp.id).is_some_and(|(ours, theirs)| ours.compare(theirs).is_none()) {
+                let cluster_info = agreed.expect("the handshake has finished").cluster_info;
+                let ours = self.fetched.copy.as_ref().and_then(|base| base.state.cluster_info().id);
+                if ours.zip(cluster_info.id).is_some_and(|(ours, theirs)| ours.compare(theirs).is_none()) {
                     self.fetched.refusal =
                         Some(format!("CS#{cs} belongs to another cluster of the same name"));
                     return self.close(conn, io);
                 }
-                self.identities.insert(cs, stamp.id);
-                if !stamp.level.has(Feature::MetadataArchive) {
+                self.identities.insert(cs, cluster_info.id);
+                if !cluster_info.level.has(Feature::MetadataArchive) {
                     self.note_answer(cs, io.now());
                     return self.close(conn, io);
                 }
@@ -218,7 +218,9 @@ impl Fetcher {
                 });
                 self.connections.insert(conn, Connection::Open(cs));
                 match &self.reading {
-                    _ if !self.answered.contains(&cs) => command(conn, ArchiveCommand::ListWithRoster, io),
+                    _ if !self.answered.contains(&cs) => {
+                        command(conn, ArchiveCommand::ListWithMembership, io)
+                    }
                     Some(reading) if reading.from.cs == cs => self.ask_for_bytes(io),
                     _ => {}
                 }
@@ -313,7 +315,7 @@ impl Fetcher {
     fn latest_history(&self) -> Option<ClusterId> {
         let shown = || self.identities.values().flatten().copied();
         let followers = |id: &ClusterId| shown().filter(|other| other.compare(*id).is_some()).count();
-        let ours = self.fetched.copy.as_ref().and_then(|base| base.state.stamp().id);
+        let ours = self.fetched.copy.as_ref().and_then(|base| base.state.cluster_info().id);
         let ours = ours.or_else(|| shown().max_by_key(followers))?;
         Some(
             shown().fold(
@@ -356,7 +358,7 @@ impl Fetcher {
     fn finish(&mut self, outcome: Result<(), String>, io: &mut dyn Io) {
         let latest = self.latest_history();
         if let Some(copy) = &self.fetched.copy {
-            let (roster, ours) = (roster(&copy.state), copy.state.stamp().id);
+            let (roster, ours) = (roster(&copy.state), copy.state.cluster_info().id);
             self.add_roster(roster);
             self.fetched.is_superseded = latest.zip(ours).is_some_and(|(latest, ours)| latest != ours);
         }

@@ -28,7 +28,8 @@ pub enum ArchiveError {
 /// Whether a generation has changes that the copy lacks. One of a later recovery always has: the chunk servers follow it.
 pub fn is_newer(head: &GenerationHead, copy: Option<&MetadataCopy>) -> bool {
     let Some(copy) = copy else { return true };
-    let order = copy.state.stamp().id.map_or(Some(Ordering::Greater), |ours| head.history.compare(ours));
+    let order =
+        copy.state.cluster_info().id.map_or(Some(Ordering::Greater), |ours| head.history.compare(ours));
     order.is_some_and(|order| {
         order.then((head.last_term, head.last_index).cmp(&(copy.term, copy.index))).is_gt()
     })
@@ -55,7 +56,7 @@ impl Replay {
     pub fn new(head: GenerationHead, keyring: &Keyring, base: Option<&MetadataCopy>) -> Replay {
         let continues = |base: &&MetadataCopy| {
             base.is_committed()
-                && base.state.stamp().id == Some(head.history)
+                && base.state.cluster_info().id == Some(head.history)
                 && base.index >= head.snapshot_index
         };
         let stage = base.filter(continues).map_or(Stage::Envelope, |base| Stage::Log(Box::new(base.clone())));
@@ -102,9 +103,11 @@ impl Replay {
             return Ok(());
         }
         let (meta, state) = std::mem::take(reader).finish().map_err(ArchiveError::Unreadable)?;
-        state.stamp().check().map_err(ArchiveError::Unreadable)?;
+        state.cluster_info().check().map_err(ArchiveError::Unreadable)?;
         let needs_proof = matches!(self.key, Some((_, Opened::ByNodeKey)));
-        if state.stamp().id != Some(self.head.history) || needs_proof && !self.keyring.is_vouched_by(&state) {
+        if state.cluster_info().id != Some(self.head.history)
+            || needs_proof && !self.keyring.is_vouched_by(&state)
+        {
             return Err(ArchiveError::Forged);
         }
         let waiting = std::mem::take(waiting);

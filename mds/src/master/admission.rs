@@ -12,7 +12,7 @@ use super::cluster::events::COMPLAIN_AGAIN;
 use super::cluster::{nodes, quorum, recovery, upgrade};
 use super::files::{holds, keys, properties};
 use super::waiting::Deadline;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Refusal, queries};
 use std::time::Duration;
 use wire::mds_api::{
@@ -68,18 +68,18 @@ impl Master {
     /// property gets its stored value.
     pub(super) fn admit(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: &mut MdsRequest,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) -> Verdict {
         let state = cx.state;
-        let sender = cx.net.sender(asker.conn);
+        let sender = cx.net.sender(requester.conn);
 
         // Rights precede all that looks at a file, so that no refusal tells of files outside the sender's subtree.
         upgrade::check_level(request, cx)?;
         sender.admit(state, request)?;
-        self.fence_requests.admit(asker.conn, request, state)?;
+        self.fence_requests.admit(requester.conn, request, state)?;
 
         // What the files forbid precedes all waits, so that such a request disturbs no other client.
         queries::check_frozen(state, request)?;
@@ -89,13 +89,13 @@ impl Master {
 
         // The request's own work begins only when no other work is in its way.
         self.check_barriers(request, cx)?;
-        self.delegations.check(asker, request, deadline, &mut self.sessions, cx)?;
+        self.delegations.check(requester, request, deadline, &mut self.sessions, cx)?;
         self.measure_trees(request, cx)?;
-        self.truncate_in_steps(asker, request, cx)?;
+        self.truncate_in_steps(requester, request, cx)?;
 
         // Preconditions need the sizes of the trees, and to know which servers are up.
         self.check_new_master(request, deadline, cx)?;
-        self.check_preconditions(asker, request, cx)?;
+        self.check_preconditions(requester, request, cx)?;
         self.check_old_guests(request, cx)?;
 
         // Last, because a writer's turn is granted for the next log entry.
@@ -111,12 +111,17 @@ impl Master {
         if self.limits.measure(request, cx.state, cx.now()) { Ok(()) } else { wait(Wait::Tick) }
     }
 
-    fn truncate_in_steps(&mut self, asker: Asker, request: &MdsRequest, cx: &mut Context<'_>) -> Verdict {
+    fn truncate_in_steps(
+        &mut self,
+        requester: Requester,
+        request: &MdsRequest,
+        cx: &mut Context<'_>,
+    ) -> Verdict {
         // A truncation that will be refused must not begin.
         if !matches!(request, MdsRequest::SetAttr { .. }) || self.quorum.disks_are_full(cx) {
             return Ok(());
         }
-        let unfinished = self.truncations.advance(asker, request, cx);
+        let unfinished = self.truncations.advance(requester, request, cx);
         unfinished.map_or(Ok(()), |file| wait(Wait::File { file, within: LONG_WORK }))
     }
 
@@ -154,7 +159,7 @@ impl Master {
     /// The checks that only one kind of request has.
     fn check_preconditions(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: &mut MdsRequest,
         cx: &mut Context<'_>,
     ) -> Result<(), Refusal> {
@@ -163,7 +168,7 @@ impl Master {
             MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
             MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
             MdsRequest::Rights(request) => super::cluster::access::check_roles(request, cx.state),
-            MdsRequest::TakeOut { node } => nodes::may_take_out(asker.conn, *node, cx),
+            MdsRequest::TakeOut { node } => nodes::may_take_out(requester.conn, *node, cx),
             MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
             MdsRequest::RemoveMds { id } => quorum::may_remove(*id, cx),
             MdsRequest::OpenSession { .. } => recovery::may_serve(cx),
@@ -175,7 +180,7 @@ impl Master {
                     .locked_against(cx.state.namespace(), *client, *file, *lock)
                     .is_some() =>
             {
-                self.sessions.heard(*client, asker.conn, cx.now());
+                self.sessions.heard(*client, requester.conn, cx.now());
                 Err(Refusal { status: Status::FileBusy, detail: "locked on another host".into() })
             }
             _ => Ok(()),
@@ -209,7 +214,7 @@ impl Master {
         Refusal { status: Status::NoSpace, detail }
     }
 
-    /// An open waits for clients that have the file open. If none of them answers, their sessions may end soon: the asker
+    /// An open waits for clients that have the file open. If none of them answers, their sessions may end soon: the requester
     /// is told so, and can wait. Otherwise those that only look at the file are asked to make way for a writer, and
     /// writers take turns. (If a holder stays, the refusal of the command names it.)
     fn check_holders(&mut self, request: &MdsRequest, deadline: Deadline, cx: &mut Context<'_>) -> Verdict {

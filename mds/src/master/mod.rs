@@ -34,7 +34,7 @@ pub use waiting::Request;
 
 use crate::report::Report;
 use crate::report::counting::Counting;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use chunks::inventory::Inventory;
 use chunks::maintenance::Evacuations;
 use chunks::repair::Repair;
@@ -142,7 +142,9 @@ impl Master {
     }
 
     /// The queries of usage records for which the server has to read its file.
-    pub fn take_usage_reads(&mut self) -> Vec<(Asker, crate::state::usage::Part, files::usage::Selection)> {
+    pub fn take_usage_reads(
+        &mut self,
+    ) -> Vec<(Requester, crate::state::usage::Part, files::usage::Selection)> {
         self.usage.take_reads()
     }
 
@@ -204,10 +206,10 @@ impl Master {
             cx.refuse_waiter(waiter);
         }
         for group in self.sets.drain() {
-            cx.not_master(group.asker);
+            cx.not_master(group.requester);
         }
         for read in self.reads.drain() {
-            cx.not_master(read.asker);
+            cx.not_master(read.requester);
         }
         self.forks.redirect(cx);
         self.freezes.redirect(cx);
@@ -227,39 +229,39 @@ impl Master {
     }
 
     /// A request of an authenticated peer: refused, kept for later, or carried out.
-    pub fn request(&mut self, asker: Asker, request: Request, cx: &mut Context<'_>) {
+    pub fn request(&mut self, requester: Requester, request: Request, cx: &mut Context<'_>) {
         if let Request::Mds(request) = &request {
-            cx.times.begins(asker.conn, &asker.head, request, cx.io.now());
+            cx.times.begins(requester.conn, &requester.head, request, cx.io.now());
         }
         if self.ready && !cluster::lead::witness_must_yield(cx) {
-            self.dispatch(asker, request, cx);
+            self.dispatch(requester, request, cx);
         } else if self.waiting.takes_early() {
-            self.waiting.keep_early(asker, request);
+            self.waiting.keep_early(requester, request);
         } else {
-            cx.refuse(asker, Status::NotReady, "the new master is not ready yet: try again".into());
+            cx.refuse(requester, Status::NotReady, "the new master is not ready yet: try again".into());
         }
     }
 
     fn dispatch_early(&mut self, cx: &mut Context<'_>) {
-        for (asker, request) in self.waiting.take_early() {
-            self.dispatch(asker, request, cx);
+        for (requester, request) in self.waiting.take_early() {
+            self.dispatch(requester, request, cx);
         }
     }
 
-    fn dispatch(&mut self, asker: Asker, request: Request, cx: &mut Context<'_>) {
+    fn dispatch(&mut self, requester: Requester, request: Request, cx: &mut Context<'_>) {
         self.reads.notice_pause(cx.now());
         match request {
             // An answer lets a shard accept writes, although another master may have revoked their leases.
-            Request::Cs(_) if self.reads.is_in_doubt() => self.waiting.keep_early(asker, request),
+            Request::Cs(_) if self.reads.is_in_doubt() => self.waiting.keep_early(requester, request),
             Request::Mds(request) => {
                 cx.times.of_clients += 1;
-                self.on_mds_request(asker, request, Deadline::Fresh, cx);
+                self.on_mds_request(requester, request, Deadline::Fresh, cx);
             }
             Request::Cs(request) => {
                 cx.times.of_cs += 1;
-                self.on_cs_request(asker, request, cx);
+                self.on_cs_request(requester, request, cx);
             }
-            Request::Sets(_) => self.read(asker, request, Deadline::Fresh, cx),
+            Request::Sets(_) => self.read(requester, request, Deadline::Fresh, cx),
         }
     }
 

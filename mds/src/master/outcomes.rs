@@ -33,12 +33,12 @@ impl Master {
         }
     }
 
-    /// The quorum can't take more: the askers try again.
+    /// The quorum can't take more: the requesters try again.
     fn sets_refused(&mut self, cx: &mut Context<'_>) {
         self.repair.changes_lost(cx.state);
         for group in self.sets.drain() {
             let detail = "the metadata servers are overloaded: try again".into();
-            cx.refuse(group.asker, Status::NotReady, detail);
+            cx.refuse(group.requester, Status::NotReady, detail);
         }
     }
 
@@ -49,7 +49,7 @@ impl Master {
         let waiter = self.freezes.waiter_for(waiter, &outcome, cx);
         if let Reply::Wire(MdsReply::Session { client, .. }) = &outcome.reply {
             let conn = match &waiter {
-                Waiter::Client(asker) => Some(asker.conn),
+                Waiter::Client(requester) => Some(requester.conn),
                 _ => None,
             };
             self.sessions.opened(*client, conn, cx.now());
@@ -57,8 +57,8 @@ impl Master {
                 cx.net.serves_session(conn, *client);
             }
         }
-        let asker = if let Waiter::Client(asker) = &waiter { Some(*asker) } else { None };
-        self.limits.applied(index, asker, &outcome, &self.sessions, cx);
+        let requester = if let Waiter::Client(requester) = &waiter { Some(*requester) } else { None };
+        self.limits.applied(index, requester, &outcome, &self.sessions, cx);
         self.space.applied(&outcome.changes, &self.registry, cx);
         self.usage.applied(&outcome.changes, cx.state);
         self.schedules.note_changes(&outcome.changes.schedules);
@@ -70,14 +70,14 @@ impl Master {
             }
             // A refused clone. Programs that use the library repeat theirs on `FileBusy`, so they keep getting that.
             (
-                Waiter::Client(asker),
+                Waiter::Client(requester),
                 Reply::Wire(MdsReply::Failed { status: Status::FileBusy, .. }),
                 [Effect::TellClient { client, note: ClientNote::Settle { .. } }],
             ) if cx.state.level().has(Feature::AbsentWriters)
-                && cx.net.is_tool(asker.conn)
+                && cx.net.is_tool(requester.conn)
                 && self.sessions.is_unheard(*client, cx.now()) =>
             {
-                cx.reply(asker, &super::files::freezes::writer_is_away(*client, cx.state).into())
+                cx.reply(requester, &super::files::freezes::writer_is_away(*client, cx.state).into())
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),
         }
@@ -110,21 +110,21 @@ impl Master {
     fn answer(&mut self, waiter: Waiter, reply: Reply, cx: &mut Context<'_>) {
         match waiter {
             Waiter::Nobody => {}
-            Waiter::Client(asker) => {
+            Waiter::Client(requester) => {
                 let mut reply = reply.into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk));
                 self.add_first_chunk(&mut reply, cx);
                 delegations::add_chunks_of_delegated(&mut reply, &self.registry, cx.state);
-                cx.reply(asker, &reply);
+                cx.reply(requester, &reply);
             }
-            Waiter::Cs { asker, registration } => match (reply, registration) {
+            Waiter::Cs { requester, registration } => match (reply, registration) {
                 (Reply::Wire(MdsReply::Failed { status, detail, .. }), _) => {
-                    cx.refuse(asker, status, detail);
+                    cx.refuse(requester, status, detail);
                 }
                 (_, Some(registration)) => {
                     self.topology.invalidate(); // Its record has changed, even if it is not admitted.
-                    self.finish_register(asker, &registration, cx);
+                    self.finish_register(requester, &registration, cx);
                 }
-                _ => cx.reply_cs(asker, &CsReply::Done),
+                _ => cx.reply_cs(requester, &CsReply::Done),
             },
             Waiter::Sets => {
                 if let Reply::Sets(outcomes) = reply {
@@ -182,12 +182,12 @@ impl Master {
 
     /// Answers with the current sets of all chunks that were asked about.
     fn answer_group(&mut self, group: &Group, cx: &mut Context<'_>) {
-        if group.asker.head.kind == Kind::CsRequest {
-            return self.reply_sets(group.asker, &group.chunks, cx);
+        if group.requester.head.kind == Kind::CsRequest {
+            return self.reply_sets(group.requester, &group.chunks, cx);
         }
         let views = group.chunks.iter().filter_map(|c| cx.state.chunk(*c)).collect();
         let reply = Reply::Maps(views).into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk));
-        cx.reply(group.asker, &reply);
+        cx.reply(group.requester, &reply);
     }
 
     fn carry_out_effect(&mut self, effect: Effect, cx: &mut Context<'_>) {

@@ -8,7 +8,7 @@ use super::cluster::{access, nodes, quorum, upgrade};
 use super::requests::MAX_CHUNKS;
 use super::servers::registry::GRACE;
 use super::waiting::{Awaits, Deadline, Read, Request};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{ChunkView, Reply, config, queries};
 use wire::coding::CodingRequest;
 use wire::cs_api::{CsReply, CsRequest};
@@ -21,15 +21,21 @@ const MAX_ENTRIES: u32 = 4096;
 const MAX_EVENTS: u32 = 1000;
 
 impl Master {
-    pub(super) fn read(&mut self, asker: Asker, request: Request, deadline: Deadline, cx: &mut Context<'_>) {
+    pub(super) fn read(
+        &mut self,
+        requester: Requester,
+        request: Request,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) {
         if let Request::Mds(MdsRequest::KeepAlive { client, generation, counts }) = &request {
-            self.sessions.heard(*client, asker.conn, cx.now());
-            cx.net.shows(asker.conn, *generation);
+            self.sessions.heard(*client, requester.conn, cx.now());
+            cx.net.shows(requester.conn, *generation);
             if let Some(counts) = counts {
                 self.sessions.reported(*client, counts, cx.now());
             }
         }
-        self.reads.push(Read { asker, request: limited(request), deadline });
+        self.reads.push(Read { requester, request: limited(request), deadline });
     }
 
     /// The quorum has confirmed this master for a batch of reads: everything up to `index` was committed before.
@@ -48,28 +54,28 @@ impl Master {
                 && cx.state.snapshots().being_rolled_back().is_some()
                 && let Some(top) = self.freezes.barrier_against(request, cx.state)
             {
-                self.freezes.hold(top, read.asker, request.clone(), read.deadline);
+                self.freezes.hold(top, read.requester, request.clone(), read.deadline);
                 continue;
             }
             match &read.request {
                 Request::Mds(request) => self.serve_read(&read, request, cx),
-                Request::Sets(chunks) => self.reply_sets(read.asker, chunks, cx),
+                Request::Sets(chunks) => self.reply_sets(read.requester, chunks, cx),
                 Request::Cs(CsRequest::MayGiveUp { chunk, epoch }) => {
-                    let Some((cs, _)) = self.registry.shard_at(read.asker.conn) else { continue };
+                    let Some((cs, _)) = self.registry.shard_at(read.requester.conn) else { continue };
                     let servers = self.registry.servers(cx);
                     let verdict = queries::may_give_up(cx.state, cs, *chunk, *epoch, &|cs| {
                         servers.fitness(cs).of_data()
                     });
                     self.repair.may_give_up(*chunk, *epoch, verdict.is_ok(), cx.state);
-                    ancestors::offer_as_donors(*chunk, read.asker.conn, &self.registry, cx);
+                    ancestors::offer_as_donors(*chunk, read.requester.conn, &self.registry, cx);
                     match verdict {
-                        Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
-                        Err(why) => cx.refuse(read.asker, Status::Busy, why.to_string()),
+                        Ok(()) => cx.reply_cs(read.requester, &CsReply::Done),
+                        Err(why) => cx.refuse(read.requester, Status::Busy, why.to_string()),
                     }
                 }
                 &Request::Cs(CsRequest::Permits { node, rights, ref chunks }) => {
                     access::reply_permits(
-                        read.asker,
+                        read.requester,
                         access::Caller { node, rights },
                         chunks,
                         &self.registry,
@@ -87,13 +93,13 @@ impl Master {
                 failed(Status::NotReady, format!("session {client} is being ended"))
             }
             MdsRequest::KeepAlive { client, .. } if cx.state.leases().session_exists(*client) => {
-                leases::tell_unheard_timeout(*client, read.asker.conn, &mut self.sessions, cx);
+                leases::tell_unheard_timeout(*client, read.requester.conn, &mut self.sessions, cx);
                 self.sessions.tell_neighbours(*client, &self.topology, cx);
-                super::cluster::targets::tell_client(*client, read.asker.conn, &mut self.sessions, cx);
+                super::cluster::targets::tell_client(*client, read.requester.conn, &mut self.sessions, cx);
                 MdsReply::Alive {
                     revoked: cx.state.leases().revoked_of(*client),
                     mds: cx.mds_addrs(),
-                    certificate: nodes::newer_certificate(read.asker.conn, cx),
+                    certificate: nodes::newer_certificate(read.requester.conn, cx),
                     silence_timeout_ms: cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32,
                     taken_out: cx.state.cluster().nodes().taken_out().into_iter().collect(),
                 }
@@ -102,17 +108,17 @@ impl Master {
                 failed(Status::StaleHandle, format!("session {client} has ended: open a new one"))
             }
             MdsRequest::StatFs if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                return self.await_reports(read.asker, request, read.deadline, cx);
+                return self.await_reports(read.requester, request, read.deadline, cx);
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
             MdsRequest::Usage(usage) => match **usage {
-                UsageRequest::Spaces { ref files } => super::files::usage::spaces(read.asker, files, cx),
-                UsageRequest::Records(ref query) => match self.usage.query(read.asker, query, cx.state) {
+                UsageRequest::Spaces { ref files } => super::files::usage::spaces(read.requester, files, cx),
+                UsageRequest::Records(ref query) => match self.usage.query(read.requester, query, cx.state) {
                     Some(reply) => reply,
                     None => return,
                 },
                 UsageRequest::Space { .. } if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                    return self.await_reports(read.asker, request, read.deadline, cx);
+                    return self.await_reports(read.requester, request, read.deadline, cx);
                 }
                 UsageRequest::Space { file } => {
                     self.limits.space(file, self.report(cx).fs_stat_at(file), cx.state)
@@ -130,12 +136,14 @@ impl Master {
             }
             MdsRequest::Health => {
                 self.survey(true, cx);
-                MdsReply::Health(Box::new(self.report(cx).health(cx.net.sender(read.asker.conn).is_admin())))
+                MdsReply::Health(Box::new(
+                    self.report(cx).health(cx.net.sender(read.requester.conn).is_admin()),
+                ))
             }
             MdsRequest::Overview => {
                 self.survey(true, cx);
                 MdsReply::Overview(Box::new(
-                    self.report(cx).overview(cx.net.sender(read.asker.conn).is_admin()),
+                    self.report(cx).overview(cx.net.sender(read.requester.conn).is_admin()),
                 ))
             }
             MdsRequest::FileChunks { file } => {
@@ -154,7 +162,7 @@ impl Master {
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::Marks(request) => super::files::marks::list(request, cx.state),
             MdsRequest::Keys(request) => {
-                super::files::keys::answer(request, cx.net.sender(read.asker.conn), cx.state)
+                super::files::keys::answer(request, cx.net.sender(read.requester.conn), cx.state)
             }
             MdsRequest::Salvage(request) => {
                 super::chunks::salvage::answer(request, self.registry.servers(cx))
@@ -162,22 +170,22 @@ impl Master {
             }
             MdsRequest::Fences(_) => MdsReply::KnownHosts(super::clients::hosts::known_hosts(cx.state)),
             MdsRequest::Audit(request) => {
-                super::cluster::audit::search(request, cx.net.sender(read.asker.conn), cx.state)
+                super::cluster::audit::search(request, cx.net.sender(read.requester.conn), cx.state)
             }
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
-            MdsRequest::Rights(request) => access::list(read.asker, request, cx),
-            MdsRequest::UseToken { id, proof } => access::use_token(read.asker, *id, *proof, cx),
+            MdsRequest::Rights(request) => access::list(read.requester, request, cx),
+            MdsRequest::UseToken { id, proof } => access::use_token(read.requester, *id, *proof, cx),
             MdsRequest::ListVolumes { top, after, limit } => {
-                super::clients::volume_list::answer(read.asker, (*top, after, *limit), self, cx)
+                super::clients::volume_list::answer(read.requester, (*top, after, *limit), self, cx)
             }
             MdsRequest::Properties(request) => super::files::properties::answer(request, cx.state),
             // A script may run `rotate-key --finish` as soon as this command has ended.
             MdsRequest::Renew
-                if nodes::is_renewal_pending(read.asker.conn, cx) && !read.deadline.is_over(cx.now()) =>
+                if nodes::is_renewal_pending(read.requester.conn, cx) && !read.deadline.is_over(cx.now()) =>
             {
                 nodes::note_renewals(cx);
                 return self.waiting.park(
-                    read.asker,
+                    read.requester,
                     request.clone(),
                     read.deadline,
                     nodes::RENEWAL_WAIT,
@@ -185,7 +193,7 @@ impl Master {
                     cx,
                 );
             }
-            MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
+            MdsRequest::Renew => nodes::renew(read.requester.conn, cx),
             MdsRequest::GetLicense => {
                 MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))
             }
@@ -194,12 +202,12 @@ impl Master {
             MdsRequest::MayRemoveCs { .. }
                 if self.registry.in_grace(cx.now()) && !read.deadline.is_over(cx.now()) =>
             {
-                return self.await_servers(read.asker, request.clone(), read.deadline, cx);
+                return self.await_servers(read.requester, request.clone(), read.deadline, cx);
             }
             MdsRequest::MayRemoveCs { cs, force } => {
                 match self.removals.may_remove(*cs, *force, self.registry.servers(cx), cx.pace) {
                     Some(verdict) => verdict.map_or_else(MdsReply::from, |()| MdsReply::Done),
-                    None => return self.await_tick(read.asker, request.clone(), read.deadline, cx),
+                    None => return self.await_tick(read.requester, request.clone(), read.deadline, cx),
                 }
             }
             MdsRequest::MayRemoveMds { id } => {
@@ -213,17 +221,17 @@ impl Master {
                 ) && !read.deadline.is_over(cx.now())
                     && self.awaits_space(cx) =>
             {
-                return self.await_reports(read.asker, request, read.deadline, cx);
+                return self.await_reports(read.requester, request, read.deadline, cx);
             }
             MdsRequest::Coding(request) => super::chunks::coding::requests::answer(
                 request,
-                cx.net.sender(read.asker.conn).is_admin(),
+                cx.net.sender(read.requester.conn).is_admin(),
                 self,
                 cx,
             )
             .unwrap_or_else(MdsReply::from),
             MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
-                return self.await_reports(read.asker, request, read.deadline, cx);
+                return self.await_reports(read.requester, request, read.deadline, cx);
             }
             MdsRequest::WhatIf(request) => {
                 crate::report::what_if::answer(request, self.registry.servers(cx), &self.copy_rates)
@@ -236,13 +244,13 @@ impl Master {
                 Some(Reply::Maps(views))
                     if !read.deadline.is_over(cx.now()) && self.awaits_addresses(&views, cx) =>
                 {
-                    return self.await_reports(read.asker, request, read.deadline, cx);
+                    return self.await_reports(read.requester, request, read.deadline, cx);
                 }
                 Some(reply) => reply.into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk)),
                 None => failed(Status::NotSupported, "this server does not know the request".into()),
             },
         };
-        cx.reply(read.asker, &reply);
+        cx.reply(read.requester, &reply);
     }
 
     fn map_of(&self, chunk: ChunkId, cx: &Context<'_>) -> MdsReply {
@@ -261,8 +269,14 @@ impl Master {
     }
 
     /// Parks a read until chunk servers have told their space or addresses.
-    fn await_reports(&mut self, asker: Asker, request: &MdsRequest, deadline: Deadline, cx: &Context<'_>) {
-        self.waiting.park(asker, request.clone(), deadline, GRACE, Awaits::Peers, cx);
+    fn await_reports(
+        &mut self,
+        requester: Requester,
+        request: &MdsRequest,
+        deadline: Deadline,
+        cx: &Context<'_>,
+    ) {
+        self.waiting.park(requester, request.clone(), deadline, GRACE, Awaits::Peers, cx);
     }
 
     /// Whether chunk servers may not have told this new master yet how much space they have.
@@ -274,11 +288,11 @@ impl Master {
 
     /// The current sets. The server deletes chunks that are missing in the answer, and makes empty copies of those that
     /// it lacks. So the request is refused if this state is an old copy: the chunks may have moved since.
-    pub(super) fn reply_sets(&mut self, asker: Asker, chunks: &[ChunkId], cx: &mut Context<'_>) {
+    pub(super) fn reply_sets(&mut self, requester: Requester, chunks: &[ChunkId], cx: &mut Context<'_>) {
         let newest = cx.state.chunks().newest();
         if self.registry.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
             let why = "the metadata is older than the data".to_string();
-            return cx.refuse(asker, Status::NotFound, why);
+            return cx.refuse(requester, Status::NotFound, why);
         }
         let is_unresolved = |chunk: &&ChunkId| {
             cx.state.chunks().is_waiting(**chunk)
@@ -286,7 +300,7 @@ impl Master {
         };
         if let Some(chunk) = chunks.iter().find(is_unresolved) {
             return cx.refuse(
-                asker,
+                requester,
                 Status::NotFound,
                 format!("the recovery knows no replica set of chunk {chunk}"),
             );
@@ -294,11 +308,11 @@ impl Master {
         if let Some(fork) = chunks.iter().find(|chunk| cx.state.chunks().forks().progress(**chunk).is_some())
         {
             // It has no set yet, but this server will be in it.
-            return cx.refuse(asker, Status::NotFound, format!("fork {fork} is not complete"));
+            return cx.refuse(requester, Status::NotFound, format!("fork {fork} is not complete"));
         }
         let views = chunks.iter().filter_map(|chunk| cx.state.chunk(*chunk));
         let sets = views.map(|view| self.registry.chunk_set(&view, cx.state)).collect();
-        let asking = self.registry.shard_at(asker.conn);
+        let asking = self.registry.shard_at(requester.conn);
         let is_withheld = |chunk: &ChunkId| {
             asking.is_some_and(|(cs, _)| {
                 self.archive.withholds(cs, *chunk, cx.state)
@@ -311,7 +325,7 @@ impl Master {
         } else {
             CsReply::PartialSets { sets, withheld }
         };
-        cx.reply_cs(asker, &reply);
+        cx.reply_cs(requester, &reply);
     }
 }
 

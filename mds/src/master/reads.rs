@@ -7,7 +7,7 @@
 //! A master that was suspended is *in doubt*: it asks the quorum even without a read.
 
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ impl<T> Reads<T> {
 
     pub fn notice_pause(&mut self, now: Timestamp) {
         let has_paused = self.ran_at.replace(now).is_some_and(|at| now.since(at) > LONGEST_PAUSE);
-        if has_paused && !on(Sabotage::PausedMasterAnswersServers) {
+        if has_paused && !on(Mutant::PausedMasterAnswersServers) {
             self.doubt = Some(self.next_number);
         }
     }

@@ -12,7 +12,7 @@ use super::clients::delegations;
 use super::cluster::{access, license, upgrade};
 use super::files::limits;
 use super::waiting::{Awaits, Deadline, Parked, Request};
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::queries;
 use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
@@ -33,27 +33,27 @@ const MOST_FILES: u32 = 128;
 impl Master {
     pub(super) fn on_mds_request(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         mut request: MdsRequest,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         // First, because the request may be invalid in the state that it has made. A rollback is answered when it has ended.
-        if let Some(reply) = cx.state.leases().tool_answers().answer_to(asker.head.request)
-            && cx.state.snapshots().request_of_rollback() != Some((ClientId(0), asker.head.request))
+        if let Some(reply) = cx.state.leases().tool_answers().answer_to(requester.head.request)
+            && cx.state.snapshots().request_of_rollback() != Some((ClientId(0), requester.head.request))
         {
-            return cx.reply(asker, &reply);
+            return cx.reply(requester, &reply);
         }
-        match self.admit(asker, &mut request, deadline, cx) {
-            Ok(()) => self.dispatch_admitted(asker, request, deadline, cx),
-            Err(Stop::Refuse(Refusal { status, detail })) => cx.refuse(asker, status, detail),
+        match self.admit(requester, &mut request, deadline, cx) {
+            Ok(()) => self.dispatch_admitted(requester, request, deadline, cx),
+            Err(Stop::Refuse(Refusal { status, detail })) => cx.refuse(requester, status, detail),
             Err(Stop::Wait(wait)) => match wait {
-                Wait::Barrier { top } => self.freezes.hold(top, asker, request, deadline),
+                Wait::Barrier { top } => self.freezes.hold(top, requester, request, deadline),
                 Wait::File { file, within } => {
-                    self.waiting.park(asker, request, deadline, within, Awaits::File(file), cx)
+                    self.waiting.park(requester, request, deadline, within, Awaits::File(file), cx)
                 }
-                Wait::Servers => self.await_servers(asker, request, deadline, cx),
-                Wait::Tick => self.await_tick(asker, request, deadline, cx),
+                Wait::Servers => self.await_servers(requester, request, deadline, cx),
+                Wait::Tick => self.await_tick(requester, request, deadline, cx),
             },
         }
     }
@@ -61,84 +61,84 @@ impl Master {
     /// Only the request itself selects its handler.
     fn dispatch_admitted(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: MdsRequest,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         match request {
             MdsRequest::Refresh { chunk, epoch, unreachable } => {
-                self.refresh(asker, chunk, epoch, unreachable, deadline, cx);
+                self.refresh(requester, chunk, epoch, unreachable, deadline, cx);
             }
-            MdsRequest::MakeRoom { chunk, epoch } => self.on_make_room(asker, chunk, epoch, cx),
+            MdsRequest::MakeRoom { chunk, epoch } => self.on_make_room(requester, chunk, epoch, cx),
             MdsRequest::ReportBadReplica { chunk, epoch, cs } => {
                 tracing::warn!(chunk = chunk.0, cs = cs.0, "bad_replica");
                 let action = SetAction::Damaged { cs, force: false };
-                self.sets.ask(asker, vec![chunk], vec![SetChange { chunk, epoch, action }]);
+                self.sets.ask(requester, vec![chunk], vec![SetChange { chunk, epoch, action }]);
             }
             MdsRequest::Allocate { client, file, lease, first, count } => {
-                self.sessions.heard(client, asker.conn, cx.now());
-                self.allocate(asker, Asked { client, file, lease, first, count }, deadline, cx);
+                self.sessions.heard(client, requester.conn, cx.now());
+                self.allocate(requester, Asked { client, file, lease, first, count }, deadline, cx);
             }
-            MdsRequest::Create { .. } => self.create(asker, &request, cx),
+            MdsRequest::Create { .. } => self.create(requester, &request, cx),
             MdsRequest::Delegate { client, directory, files } => {
-                self.delegate(asker, (client, directory, files), cx);
+                self.delegate(requester, (client, directory, files), cx);
             }
             MdsRequest::Snapshot(ref asked) => match **asked {
                 SnapshotRequest::Create { .. } | SnapshotRequest::Rollback { .. } => {
-                    self.freeze(asker, asked, cx)
+                    self.freeze(requester, asked, cx)
                 }
-                _ => self.mutate_or_read(asker, request, deadline, cx),
+                _ => self.mutate_or_read(requester, request, deadline, cx),
             },
             MdsRequest::Mirror(ref asked) => match **asked {
-                MirrorRequest::Set { contents: Some(_), .. } => self.publish(asker, asked, cx),
-                _ => self.mutate_or_read(asker, request, deadline, cx),
+                MirrorRequest::Set { contents: Some(_), .. } => self.publish(requester, asked, cx),
+                _ => self.mutate_or_read(requester, request, deadline, cx),
             },
             MdsRequest::Rights(_) => {
                 access::note_owners(&self.registry, &self.sessions, cx); // Before a node loses rights.
-                self.mutate_or_read(asker, request, deadline, cx);
+                self.mutate_or_read(requester, request, deadline, cx);
             }
-            MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
+            MdsRequest::LoadLicense { text, renew } => self.load_license(requester, &text, renew, cx),
             MdsRequest::RemoveCs { cs, force } => {
-                if !self.removals.begin(asker, cs, force, self.registry.servers(cx), cx) {
-                    self.await_tick(asker, request, deadline, cx);
+                if !self.removals.begin(requester, cs, force, self.registry.servers(cx), cx) {
+                    self.await_tick(requester, request, deadline, cx);
                 }
             }
             MdsRequest::Maintenance(ref asked) => {
-                if !self.evacuations.on_request(asker, asked, self.registry.servers(cx), cx) {
-                    self.await_tick(asker, request, deadline, cx);
+                if !self.evacuations.on_request(requester, asked, self.registry.servers(cx), cx) {
+                    self.await_tick(requester, request, deadline, cx);
                 }
             }
-            MdsRequest::Hosts(request) => self.on_host_request(asker, request, deadline, cx),
+            MdsRequest::Hosts(request) => self.on_host_request(requester, request, deadline, cx),
             MdsRequest::Fences(request) if *request != FenceRequest::List => {
-                self.fence_requests.on_request(asker, *request, cx)
+                self.fence_requests.on_request(requester, *request, cx)
             }
             MdsRequest::SetConfig { key, value } if key == wire::mds_api::PREFERRED_SITE => {
-                super::sites::set_preferred(asker, value, cx)
+                super::sites::set_preferred(requester, value, cx)
             }
-            MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
+            MdsRequest::CancelRemoval { cs } => removal::cancel(requester, cs, cx),
             MdsRequest::NewAuthority => {
                 let begin = KeyStep::Begin(Box::new(Authority::new(cx.io.nonce())));
-                self.on_mds_request(asker, MdsRequest::ChangeKey(begin), deadline, cx);
+                self.on_mds_request(requester, MdsRequest::ChangeKey(begin), deadline, cx);
             }
-            MdsRequest::Finalize { level } => self.finalize(asker, level, deadline, cx),
+            MdsRequest::Finalize { level } => self.finalize(requester, level, deadline, cx),
             MdsRequest::Waiting { client, files } => {
-                self.health.waits.report(asker, client, files, cx);
-                cx.reply(asker, &MdsReply::Done);
+                self.health.waits.report(requester, client, files, cx);
+                cx.reply(requester, &MdsReply::Done);
             }
             MdsRequest::InRoom { client, room } => {
                 if room.len() <= wire::mds_api::MAX_HOST_NAME_BYTES {
                     self.sessions.set_room(client, room);
                     self.sessions.tell_neighbours(client, &self.topology, cx);
                 }
-                cx.reply(asker, &MdsReply::Done);
+                cx.reply(requester, &MdsReply::Done);
             }
             MdsRequest::Audit(audit) => match *audit {
                 AuditRequest::Declare(caller) => {
-                    cx.declare(asker, &caller);
-                    cx.reply(asker, &MdsReply::Done);
+                    cx.declare(requester, &caller);
+                    cx.reply(requester, &MdsReply::Done);
                 }
-                list @ AuditRequest::List(_) => self.read(asker, Request::Mds(list.into()), deadline, cx),
+                list @ AuditRequest::List(_) => self.read(requester, Request::Mds(list.into()), deadline, cx),
             },
             MdsRequest::Writing { client, mut files } => {
                 let host = cx.state.leases().host_of(client);
@@ -148,117 +148,120 @@ impl Master {
                     files.truncate(wire::mds_api::MAX_WRITING_FILES);
                     self.repair.leads().report(client, room, &files, cx.state, cx.now());
                 }
-                cx.reply(asker, &MdsReply::Done);
+                cx.reply(requester, &MdsReply::Done);
             }
             MdsRequest::Overdue { client, requests, slow } => {
                 self.split.watch(self.registry.servers(cx));
                 for cs in self.progress.client_reports(&requests, &slow, self.registry.servers(cx)) {
                     self.sessions.tell(client, &wire::mds_api::ClientNote::Outdated { cs }, cx);
                 }
-                cx.reply(asker, &MdsReply::Done);
+                cx.reply(requester, &MdsReply::Done);
             }
             MdsRequest::Volumes(request)
                 if !matches!(*request, VolumeRequest::Change { .. } | VolumeRequest::Records { .. }) =>
             {
-                self.volumes.on_request(asker, *request, cx)
+                self.volumes.on_request(requester, *request, cx)
             }
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
-                cx.reply(asker, &MdsReply::Done);
+                cx.reply(requester, &MdsReply::Done);
             }
             MdsRequest::FinishRecovery => {
-                if !self.recovery.finish(asker, deadline.is_over(cx.now()), cx) {
-                    self.await_tick(asker, request, deadline, cx);
+                if !self.recovery.finish(requester, deadline.is_over(cx.now()), cx) {
+                    self.await_tick(requester, request, deadline, cx);
                 }
             }
             MdsRequest::Marks(marks) => match &*marks {
-                MarkRequest::Accept { files } => super::files::marks::accept(asker, files, cx),
-                MarkRequest::SetSalvaged { file } => super::files::marks::set_salvaged(asker, *file, cx),
+                MarkRequest::Accept { files } => super::files::marks::accept(requester, files, cx),
+                MarkRequest::SetSalvaged { file } => super::files::marks::set_salvaged(requester, *file, cx),
                 MarkRequest::List { .. } => {
-                    self.read(asker, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
+                    self.read(requester, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
                 }
             },
             MdsRequest::Salvage(salvage) => match &*salvage {
                 SalvageRequest::Replace(salvaged) => {
-                    super::chunks::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
+                    super::chunks::salvage::replace(requester, salvaged, &self.registry, &self.sessions, cx)
                 }
-                _ => self.read(asker, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
+                _ => self.read(requester, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
             },
             MdsRequest::BackedUp { time_ms } => {
-                cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
+                cx.propose_for_admin(
+                    requester,
+                    Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })),
+                );
             }
-            MdsRequest::Locks(request) => self.on_lock_request(asker, request, deadline, cx),
-            MdsRequest::Owner(request) => self.on_owner_request(asker, *request, deadline, cx),
+            MdsRequest::Locks(request) => self.on_lock_request(requester, request, deadline, cx),
+            MdsRequest::Owner(request) => self.on_owner_request(requester, *request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
                     let is_new = cx.now().since(self.since) < super::clients::volumes::ALL_REPORTED_AFTER;
-                    self.limits.reported(asker, client, interval_ms, files, is_new, cx);
+                    self.limits.reported(requester, client, interval_ms, files, is_new, cx);
                     self.limits.tell_shares(&self.sessions, cx);
                 }
                 UsageRequest::Account { client, files } => {
-                    super::files::usage::account(asker, client, files, cx)
+                    super::files::usage::account(requester, client, files, cx)
                 }
-                _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
+                _ => self.read(requester, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
             },
-            MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
+            MdsRequest::EndAway { file } => self.end_away(requester, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };
                 if self.looks_without_lease(client, file, cx) {
-                    self.sessions.heard(client, asker.conn, cx.now());
-                    self.limits.tell((client, asker.conn), &[file], cx);
-                    return self.read(asker, Request::Mds(open), deadline, cx);
+                    self.sessions.heard(client, requester.conn, cx.now());
+                    self.limits.tell((client, requester.conn), &[file], cx);
+                    return self.read(requester, Request::Mds(open), deadline, cx);
                 }
-                self.on_mds_request(asker, open, deadline, cx);
+                self.on_mds_request(requester, open, deadline, cx);
             }
-            request => self.mutate_or_read(asker, request, deadline, cx),
+            request => self.mutate_or_read(requester, request, deadline, cx),
         }
     }
 
     fn mutate_or_read(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: MdsRequest,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
-        match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
-            Some(command) => self.mutate(asker, &command, cx),
-            None => self.read(asker, Request::Mds(request), deadline, cx),
+        match Command::from_request(requester.head.request, cx.wall_ms(), &request) {
+            Some(command) => self.mutate(requester, &command, cx),
+            None => self.read(requester, Request::Mds(request), deadline, cx),
         }
     }
 
-    pub(super) fn mutate(&mut self, asker: Asker, command: &Command, cx: &mut Context<'_>) {
+    pub(super) fn mutate(&mut self, requester: Requester, command: &Command, cx: &mut Context<'_>) {
         let mut growth = None;
         if let Command::Client { client, op, .. } = command {
-            self.sessions.heard(*client, asker.conn, cx.now());
+            self.sessions.heard(*client, requester.conn, cx.now());
             // What was done already has its first answer.
             if needs_room(op)
                 && self.quorum.disks_are_full(cx)
-                && !cx.state.leases().was_answered(*client, asker.head.request)
+                && !cx.state.leases().was_answered(*client, requester.head.request)
             {
-                return self.refuse_as_full(asker, cx);
+                return self.refuse_as_full(requester, cx);
             }
             match self.limits.admit(op, cx.state) {
                 Ok(admitted) => growth = admitted,
-                Err(_) if cx.state.leases().was_answered(*client, asker.head.request) => {}
-                Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
+                Err(_) if cx.state.leases().was_answered(*client, requester.head.request) => {}
+                Err(refusal) => return cx.refuse(requester, refusal.status, refusal.detail),
             }
         }
-        let attributed = cx.net.sender(asker.conn).attribute(cx.state, command);
-        cx.propose_for(attributed.as_ref().unwrap_or(command), Waiter::Client(asker));
+        let attributed = cx.net.sender(requester.conn).attribute(cx.state, command);
+        cx.propose_for(attributed.as_ref().unwrap_or(command), Waiter::Client(requester));
         let index = cx.consensus.last_index();
         if let Some(growth) = growth.filter(|_| cx.proposals.contains(index)) {
             self.limits.proposed(index, growth);
         }
     }
 
-    fn on_make_room(&mut self, asker: Asker, chunk: ChunkId, epoch: Epoch, cx: &mut Context<'_>) {
+    fn on_make_room(&mut self, requester: Requester, chunk: ChunkId, epoch: Epoch, cx: &mut Context<'_>) {
         // With another set the write may succeed.
         let view = cx.state.chunk(chunk).filter(|view| view.epoch == epoch);
         if view.is_none_or(|view| self.make_room(&view, cx)) {
-            cx.reply(asker, &MdsReply::Done);
+            cx.reply(requester, &MdsReply::Done);
         } else {
-            cx.refuse(asker, Status::NoSpace, "no other chunk server can take the chunk".into());
+            cx.refuse(requester, Status::NoSpace, "no other chunk server can take the chunk".into());
         }
     }
 
@@ -280,41 +283,47 @@ impl Master {
     }
 
     /// Ends the sessions of clients that have a file open and have disconnected, without waiting for their timeout.
-    fn end_away(&mut self, asker: Asker, file: FileId, cx: &mut Context<'_>) {
+    fn end_away(&mut self, requester: Requester, file: FileId, cx: &mut Context<'_>) {
         let clients: Vec<ClientId> =
             cx.state.namespace().leases_of_file(file).iter().map(|l| l.client).collect();
         if let Some(client) = clients.iter().find(|client| !self.sessions.has_left(**client)) {
             let detail = format!("client {client} has the file open, and may still be running");
-            return cx.refuse(asker, Status::FileBusy, detail);
+            return cx.refuse(requester, Status::FileBusy, detail);
         }
         let command = Command::internal(cx.wall_ms(), Internal::ExpireClients { clients });
-        self.mutate(asker, &command, cx);
+        self.mutate(requester, &command, cx);
     }
 
-    fn load_license(&mut self, asker: Asker, text: &str, renew: bool, cx: &mut Context<'_>) {
+    fn load_license(&mut self, requester: Requester, text: &str, renew: bool, cx: &mut Context<'_>) {
         match license::verify(text, cx) {
             Ok(license) => {
                 let op = Op::LoadLicense { license: Box::new(license), renew };
-                let (client, request) = (ClientId(0), asker.head.request);
+                let (client, request) = (ClientId(0), requester.head.request);
                 let command = Command::Client { client, request, time_ms: cx.wall_ms(), op };
-                self.mutate(asker, &command, cx);
+                self.mutate(requester, &command, cx);
             }
-            Err(detail) => cx.refuse(asker, Status::InvalidArgument, detail),
+            Err(detail) => cx.refuse(requester, Status::InvalidArgument, detail),
         }
     }
 
-    fn finalize(&mut self, asker: Asker, level: FeatureLevel, deadline: Deadline, cx: &mut Context<'_>) {
+    fn finalize(
+        &mut self,
+        requester: Requester,
+        level: FeatureLevel,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) {
         let versions = upgrade::versions(&self.registry, &self.sessions, cx);
         match versions.obstacles(level).filter(|_| level > cx.state.level()) {
             Some(_) if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) => {
-                self.await_servers(asker, MdsRequest::Finalize { level }, deadline, cx);
+                self.await_servers(requester, MdsRequest::Finalize { level }, deadline, cx);
             }
-            Some(why) => cx.refuse(asker, Status::NotSupported, why),
+            Some(why) => cx.refuse(requester, Status::NotSupported, why),
             None => match upgrade::spread_identity(level, &self.sessions, cx) {
-                Ok(()) => upgrade::raise_level(asker, level, cx),
-                Err(why) if deadline.is_over(cx.now()) => cx.refuse(asker, Status::NotSupported, why),
+                Ok(()) => upgrade::raise_level(requester, level, cx),
+                Err(why) if deadline.is_over(cx.now()) => cx.refuse(requester, Status::NotSupported, why),
                 Err(_) => self.waiting.park(
-                    asker,
+                    requester,
                     MdsRequest::Finalize { level },
                     deadline,
                     upgrade::IDENTITY_TIMEOUT,
@@ -328,23 +337,23 @@ impl Master {
     /// Lets a request wait until all chunk servers have had time to find this new master: an earlier answer would be wrong.
     pub(super) fn await_servers(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: MdsRequest,
         deadline: Deadline,
         cx: &Context<'_>,
     ) {
-        self.waiting.park(asker, request, deadline, self.registry.grace, Awaits::Peers, cx);
+        self.waiting.park(requester, request, deadline, self.registry.grace, Awaits::Peers, cx);
     }
 
     /// A request has done a part of its work, and goes on at the next tick.
     pub(super) fn await_tick(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: MdsRequest,
         deadline: Deadline,
         cx: &Context<'_>,
     ) {
-        self.waiting.park(asker, request, deadline, LONG_WORK, Awaits::Tick, cx);
+        self.waiting.park(requester, request, deadline, LONG_WORK, Awaits::Tick, cx);
     }
 
     /// Retries requests that wait, after a shard came or went or a session ended.
@@ -354,15 +363,15 @@ impl Master {
     }
 
     pub(super) fn retry(&mut self, parked: Vec<Parked>, cx: &mut Context<'_>) {
-        for Parked { until, asker, request, .. } in parked {
-            self.on_mds_request(asker, request, Deadline::Until(until), cx);
+        for Parked { until, requester, request, .. } in parked {
+            self.on_mds_request(requester, request, Deadline::Until(until), cx);
         }
     }
 
     /// The client could not use the chunk.
     fn refresh(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         chunk: ChunkId,
         epoch: Epoch,
         unreachable: Vec<CsId>,
@@ -373,7 +382,7 @@ impl Master {
         let view = cx.state.chunk(chunk).filter(|v| v.epoch == epoch);
         let Some(view) = view else {
             let request = Request::Mds(MdsRequest::Refresh { chunk, epoch, unreachable });
-            return self.read(asker, request, deadline, cx);
+            return self.read(requester, request, deadline, cx);
         };
         // A complaint counts only if this server can't reach the CS either. A dead primary is dropped without one.
         let servers = self.registry.servers(cx);
@@ -384,7 +393,7 @@ impl Master {
         // If all are gone, nothing is dropped: the first to return becomes primary, whichever it is.
         let change = leave_out(&view, failed.collect(), servers, || &[]);
         if let Some(change) = change.filter(|_| !self.registry.is_old_copy()) {
-            return self.sets.ask(asker, vec![chunk], vec![change]);
+            return self.sets.ask(requester, vec![chunk], vec![change]);
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         if complains && deadline.is_over(now) {
@@ -393,17 +402,17 @@ impl Master {
         }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
-            return self.waiting.park(asker, request, deadline, SECOND_LOOK, Awaits::Peers, cx);
+            return self.waiting.park(requester, request, deadline, SECOND_LOOK, Awaits::Peers, cx);
         }
-        self.read(asker, Request::Mds(request), deadline, cx);
+        self.read(requester, Request::Mds(request), deadline, cx);
     }
 
-    pub(super) fn refuse_as_full(&mut self, asker: Asker, cx: &mut Context<'_>) {
+    pub(super) fn refuse_as_full(&mut self, requester: Requester, cx: &mut Context<'_>) {
         let Refusal { status, detail } = self.complain_of_full_disks(cx);
-        cx.refuse(asker, status, detail);
+        cx.refuse(requester, status, detail);
     }
 
-    fn allocate(&mut self, asker: Asker, asked: Asked, deadline: Deadline, cx: &mut Context<'_>) {
+    fn allocate(&mut self, requester: Requester, asked: Asked, deadline: Deadline, cx: &mut Context<'_>) {
         let Asked { client, file, lease, first, count } = asked;
         // Chunks allocated ahead would count towards a quota.
         let count = count.min(if limits::has_quota(cx.state, file) { 1 } else { MAX_CHUNKS });
@@ -417,7 +426,7 @@ impl Master {
             count,
         ) {
             Ok(missing) => missing,
-            Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
+            Err(refusal) => return cx.refuse(requester, refusal.status, refusal.detail),
         };
         // If the first one exists, it is the one to be written to. That must not fail for want of room for those behind.
         let (count, missing) = match queries::chunk_to_fork(
@@ -436,18 +445,18 @@ impl Master {
                     self.repair.request_waits(&view, cx.now());
                 }
                 let request = Request::Mds(MdsRequest::Map { file, first, count });
-                return self.read(asker, request, deadline, cx);
+                return self.read(requester, request, deadline, cx);
             }
         };
         // A new chunk would get the id of one that exists already.
-        if cx.refuses(asker, self.check_not_old()) {
+        if cx.refuses(requester, self.check_not_old()) {
             return;
         }
         let license = self.license.status();
         // Chunks that a clone needs for itself are not new data: an expired licence does not forbid them.
         if !missing.is_empty() && !license.lets_grow() {
             let detail = format!("the license is {}", license.explained());
-            return cx.refuse(asker, Status::NoSpace, detail);
+            return cx.refuse(requester, Status::NoSpace, detail);
         }
         match allocation::place(
             &mut self.topology,
@@ -461,29 +470,29 @@ impl Master {
             Some(placements) => {
                 let op = Op::Allocate { file, lease, first, count, placements };
                 let command =
-                    Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
-                self.mutate(asker, &command, cx);
+                    Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
+                self.mutate(requester, &command, cx);
             }
             None if !deadline.is_over(cx.now()) && self.registry.in_grace(cx.now()) => {
                 let request = MdsRequest::Allocate { client, file, lease, first, count };
-                self.await_servers(asker, request, deadline, cx);
+                self.await_servers(requester, request, deadline, cx);
             }
             None if self.frees_space(self.topology.pool().servers().keys().copied(), cx) => {
                 // A client waits after this status, and fails the write after `NoSpace`.
                 cx.refuse(
-                    asker,
+                    requester,
                     Status::TooFewServers,
                     "the chunk servers are full, and are freeing space".into(),
                 )
             }
-            None => allocation::refuse(&self.topology, &self.registry, &mut self.events, asker, file, cx),
+            None => allocation::refuse(&self.topology, &self.registry, &mut self.events, requester, file, cx),
         }
     }
 
     /// A directory with the set-group-ID bit passes its group on to new entries, and the bit to directories. A client
     /// that creates and opens a file will write to it: its first chunk is allocated at once if possible.
-    fn create(&mut self, asker: Asker, request: &MdsRequest, cx: &mut Context<'_>) {
-        let Some(mut command) = Command::from_request(asker.head.request, cx.wall_ms(), request) else {
+    fn create(&mut self, requester: Requester, request: &MdsRequest, cx: &mut Context<'_>) {
+        let Some(mut command) = Command::from_request(requester.head.request, cx.wall_ms(), request) else {
             return;
         };
         if let Command::Client {
@@ -513,22 +522,26 @@ impl Master {
                 *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
             }
         }
-        self.mutate(asker, &command, cx);
+        self.mutate(requester, &command, cx);
     }
 
     /// Delegates a directory to a client, with places for the first chunks of the files that it will make.
     fn delegate(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         (client, directory, files): (ClientId, FileId, u32),
         cx: &mut Context<'_>,
     ) {
-        self.sessions.heard(client, asker.conn, cx.now());
+        self.sessions.heard(client, requester.conn, cx.now());
         if (delegations::is_about_to_move(directory, &self.waiting, cx.state)
             || self.freezes.forbids_delegation(directory, cx.state))
-            && !cx.state.leases().was_answered(client, asker.head.request)
+            && !cx.state.leases().was_answered(client, requester.head.request)
         {
-            return cx.refuse(asker, Status::Busy, "another client is moving it, or it has snapshots".into());
+            return cx.refuse(
+                requester,
+                Status::Busy,
+                "another client is moving it, or it has snapshots".into(),
+            );
         }
         let files = files.min(MOST_FILES);
         // A file has no limits until it has a name.
@@ -553,8 +566,8 @@ impl Master {
         let places = places.unwrap_or_default();
         let replicas = places.into_iter().map(|p| p.replicas).collect();
         let op = Op::Delegate { directory, replicas };
-        let command = Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
-        self.mutate(asker, &command, cx);
+        let command = Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
+        self.mutate(requester, &command, cx);
         let index = cx.consensus.last_index();
         if cx.proposals.contains(index) {
             self.delegations.proposed(index, directory, client);

@@ -3,7 +3,7 @@
 use super::Master;
 use super::servers::changes::Change;
 use crate::server::site_reports::news_of_place;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Internal, Site, SiteOp, TwoSites};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,9 +76,9 @@ impl Master {
     }
 }
 
-pub(super) fn set_preferred(asker: Asker, site: String, cx: &mut Context<'_>) {
+pub(super) fn set_preferred(requester: Requester, site: String, cx: &mut Context<'_>) {
     match cx.state.level().require(Feature::Sites) {
-        Ok(()) => cx.propose_for_admin(asker, Internal::Sites(Box::new(SiteOp::Prefer { site }))),
-        Err(missing) => cx.refuse(asker, Status::NotSupported, missing.into()),
+        Ok(()) => cx.propose_for_admin(requester, Internal::Sites(Box::new(SiteOp::Prefer { site }))),
+        Err(missing) => cx.refuse(requester, Status::NotSupported, missing.into()),
     }
 }

@@ -1,6 +1,6 @@
 //! Requests that wait: for the master to be ready, for chunk servers, or for other clients.
 
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::CsRequest;
@@ -21,7 +21,7 @@ pub enum Request {
 
 /// A read that waits for the quorum to confirm the master.
 pub struct Read {
-    pub asker: Asker,
+    pub requester: Requester,
     pub request: Request,
     pub deadline: Deadline,
 }
@@ -56,7 +56,7 @@ pub enum Awaits {
 /// A request that waits for chunk servers, or until other clients have given back a file or directory.
 pub struct Parked {
     pub until: Timestamp,
-    pub asker: Asker,
+    pub requester: Requester,
     pub request: MdsRequest,
     pub awaits: Awaits,
 }
@@ -65,14 +65,14 @@ pub struct Parked {
 pub struct Waiting {
     parked: Vec<Parked>,
     /// What waits until this master is ready. Reports of damage wait until it also knows which chunk servers are up.
-    early: Vec<(Asker, Request)>,
+    early: Vec<(Requester, Request)>,
 }
 
 impl Waiting {
     /// A request that waits again keeps its deadline.
     pub fn park(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: MdsRequest,
         deadline: Deadline,
         wait: Duration,
@@ -83,7 +83,7 @@ impl Waiting {
             Deadline::Fresh => cx.now().after(wait),
             Deadline::Until(end) => end,
         };
-        self.parked.push(Parked { until, asker, request, awaits });
+        self.parked.push(Parked { until, requester, request, awaits });
     }
 
     pub fn parked(&self) -> &[Parked] {
@@ -107,22 +107,22 @@ impl Waiting {
         self.early.len() < MAX_EARLY
     }
 
-    pub fn keep_early(&mut self, asker: Asker, request: Request) {
-        self.early.push((asker, request));
+    pub fn keep_early(&mut self, requester: Requester, request: Request) {
+        self.early.push((requester, request));
     }
 
-    pub fn take_early(&mut self) -> Vec<(Asker, Request)> {
+    pub fn take_early(&mut self) -> Vec<(Requester, Request)> {
         std::mem::take(&mut self.early)
     }
 
     /// A client that still wants an answer asks again.
     pub fn disconnected(&mut self, conn: ConnId) {
-        self.parked.retain(|parked| parked.asker.conn != conn);
+        self.parked.retain(|parked| parked.requester.conn != conn);
     }
 
     /// Sends all to the next master.
     pub fn redirect(self, cx: &mut Context<'_>) {
-        self.parked.into_iter().for_each(|parked| cx.not_master(parked.asker));
-        self.early.into_iter().for_each(|(asker, _)| cx.not_master(asker));
+        self.parked.into_iter().for_each(|parked| cx.not_master(parked.requester));
+        self.early.into_iter().for_each(|(requester, _)| cx.not_master(requester));
     }
 }

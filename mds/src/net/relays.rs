@@ -6,7 +6,7 @@
 //! - that connection is encrypted if the caller's is;
 //! - all relays end when the master changes.
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Io, RawFrame, Timestamp};
 use std::net::SocketAddr;
@@ -49,7 +49,7 @@ impl Relays {
 
     /// The master at this address, if there is room for another relay to it.
     pub fn admit(&self, addr: SocketAddr) -> Result<MdsId, String> {
-        match self.master.filter(|(_, at)| *at == addr && !on(Sabotage::FollowersRelayNothing)) {
+        match self.master.filter(|(_, at)| *at == addr && !on(Mutant::FollowersRelayNothing)) {
             None => Err(format!("this server does not relay to {addr}")),
             Some(_) if self.opening.len() >= MOST_OPENING || self.other_end.len() >= 2 * MOST_RELAYS => {
                 Err("this server relays too many connections to the master".into())

@@ -66,6 +66,6 @@ pub fn decode(file: &[u8]) -> Result<(String, MetadataCopy), String> {
     let mut reader = FileReader::default();
     file[HEADER_BYTES..].chunks(1 << 20).try_for_each(|part| reader.take(part))?;
     let (meta, state) = reader.finish()?;
-    state.stamp().check()?;
+    state.cluster_info().check()?;
     Ok((cluster, MetadataCopy::of_snapshot(meta, state, None, u64_at(file, 24))))
 }

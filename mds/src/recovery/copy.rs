@@ -184,7 +184,8 @@ impl MetadataCopy {
         let peers = vec![MdsPeer { id: me, addr, raft_addr }];
         Recovered {
             snapshot: (FILES[self.slot.map_or(0, |slot| (slot + 1) % FILES.len())], file),
-            control: MdsControl { id: me, bootstrap: false, peers, ..control }.stamped(self.state.stamp()),
+            control: MdsControl { id: me, bootstrap: false, peers, ..control }
+                .with_cluster_info(self.state.cluster_info()),
         }
     }
 }

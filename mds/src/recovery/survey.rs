@@ -15,7 +15,7 @@ use super::orphans::{self, ChunkSizes, Orphan};
 use super::verdict::{Evidence, Testimony, judge, missing_may_matter, newest_by_version};
 use super::witness::WITNESSES;
 use crate::state::{ChunkView, Finding, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State, queries};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use std::collections::VecDeque;
@@ -293,7 +293,7 @@ impl Survey {
             (queries::lacks_binding(state.namespace(), state.chunks(), state.recoveries(), *chunk, *file, *index) || queries::contradicts_binding(state.chunks(), state.recoveries(), *chunk, *file, *index))
                 // An earlier pass has made a hole of a chunk that nobody holds.
                 && (!open.is_serving || is_held(*chunk))
-                && !on(Sabotage::ForgetBindings)
+                && !on(Mutant::ForgetBindings)
         };
         // An id that the copy has given is that of a fork in progress, or of a chunk that was deleted before the copy. The
         // latter must not replace what a rollback has put in its place. If nobody holds it, the two look alike.
@@ -396,7 +396,7 @@ impl Survey {
                 findings.extend(doubts::of_written(view, state));
             }
             if let Some(file) =
-                doubts::may_have_grown(view, state).filter(|_| !on(Sabotage::TrustRestoredSizes))
+                doubts::may_have_grown(view, state).filter(|_| !on(Mutant::TrustRestoredSizes))
             {
                 let end = self.ends.get_or_ask(view.chunk, &resolution.in_sync)?;
                 findings.extend(doubts::of_growth(file, view.index, end, state));
@@ -412,7 +412,7 @@ impl Survey {
             !state.chunks().contains(*chunk)
                 && state.chunks().is_kept(*chunk)
                 && !state.chunks().is_abandoned(*chunk)
-                && !on(Sabotage::DeleteOrphans)
+                && !on(Mutant::DeleteOrphans)
                 && held.epoch != Epoch::OF_FRAGMENTS
                 && held.last_sequence > Sequence(0)
                 && self.ends.get(*chunk) != Some(DataEnd::Bytes(0))

@@ -13,7 +13,7 @@ use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::ChunkReport;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
-use wire::recovery::{Binding, HeldReplica, InventoryPage, Ledger, Roster, change};
+use wire::recovery::{Binding, CsMembership, HeldReplica, InventoryPage, Ledger, change};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -166,7 +166,8 @@ struct Master {
 
 impl Master {
     fn hear(&mut self, cs: u32, replicas: Vec<HeldReplica>, servers: &[u32], bindings: Vec<Binding>) {
-        let roster = Roster { servers: servers.iter().copied().map(CsId).collect(), removed: Vec::new() };
+        let roster =
+            CsMembership { servers: servers.iter().copied().map(CsId).collect(), removed: Vec::new() };
         let page = InventoryPage {
             replicas,
             ledger: Some(Ledger { roster, bindings }),
@@ -461,7 +462,10 @@ fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
             panic!()
         };
         let mds = state.cluster().mds_list().next().unwrap().0;
-        ([client.0, attr.file.0, lease.0, state.chunks().newest().0, cs.0.into(), mds.0], state.stamp())
+        (
+            [client.0, attr.file.0, lease.0, state.chunks().newest().0, cs.0.into(), mds.0],
+            state.cluster_info(),
+        )
     };
     let ((first, first_stamp), (second, second_stamp)) = (ids(NOW_MS), ids(NOW_MS + 600_000));
     assert!(
@@ -470,7 +474,9 @@ fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
             .zip(second)
             .all(|(first, second)| *first > 1000 && second >= first + 10 && second < 1 << 53)
     );
-    assert!(cluster().stamp().is_superseded_by(first_stamp) && first_stamp.is_superseded_by(second_stamp));
+    assert!(
+        cluster().cluster_info().is_superseded_by(first_stamp) && first_stamp.is_superseded_by(second_stamp)
+    );
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Which replicas of a waiting chunk have all acknowledged writes. A pure function; docs/internals/recovery.md has the
 //! reasoning.
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::recovery::HeldReplica;
 use wire::{CsId, Epoch, Role, Sequence};
 
@@ -77,7 +77,7 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
         let (newest, is_contested) = newest_by_version(holders);
         (current, is_uncertain) = (newest, is_uncertain || is_contested);
     }
-    if on(Sabotage::TrustRestoredSets)
+    if on(Mutant::TrustRestoredSets)
         && let Some((primary, _)) = evidence.set.first().filter(|(cs, _)| testimony(*cs) == Testimony::Holds)
     {
         current = vec![*primary];

@@ -1,14 +1,14 @@
 //! What the master has the chunk servers record, so that a recovery can learn what its copy of the metadata lacks.
 
 use crate::state::{ChunkView, State};
-use wire::recovery::{Binding, Roster};
+use wire::recovery::{Binding, CsMembership};
 use wire::{ChunkId, CsId};
 
 /// So many servers record each binding, on two hosts if there are two.
 pub(super) const WITNESSES: usize = 3;
 
-pub fn roster(state: &State) -> Roster {
-    let mut roster = Roster::default();
+pub fn roster(state: &State) -> CsMembership {
+    let mut roster = CsMembership::default();
     for (cs, record) in state.cluster().cs_list() {
         match record.dropped {
             true => roster.removed.push(cs),

@@ -1,7 +1,7 @@
-//! How long the copies of a `what-if` plan take (docs/admin-guide/free-space.md). The asker computes it, because only it
+//! How long the copies of a `what-if` plan take (docs/admin-guide/free-space.md). The requester computes it, because only it
 //! has all pages of the plan.
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
 use wire::CsId;
 use wire::drive::ServerDrives;
@@ -56,7 +56,7 @@ impl DiskRates {
     ) -> DiskRates {
         let measured: BTreeMap<CsId, DiskRate> = measured
             .iter()
-            .filter(|(_, bytes_per_s)| *bytes_per_s > 0 && !on(Sabotage::AssumeCopyRates))
+            .filter(|(_, bytes_per_s)| *bytes_per_s > 0 && !on(Mutant::AssumeCopyRates))
             .map(|&(cs, bytes_per_s)| (cs, DiskRate { bytes_per_s, origin: RateOrigin::Measured }))
             .collect();
         let mut kinds = BTreeMap::<(u8, bool), Vec<CsId>>::new();

@@ -20,7 +20,7 @@ use wire::{CsId, Feature, FileId, MdsId, NodeId};
 const COPY_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 impl Report<'_, '_> {
-    /// `shows_paths`: the asker may learn names of files.
+    /// `shows_paths`: the requester may learn names of files.
     pub fn health(&self, shows_paths: bool) -> Health {
         let counts = self.kept_counts();
         self.judge(&self.raw_stat(false, counts), counts, shows_paths)

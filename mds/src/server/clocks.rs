@@ -10,7 +10,7 @@
 
 use health::ClockOwner;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -131,7 +131,7 @@ impl Clocks {
 
     /// The earliest and the latest time that it may be, while this server's clock shows `wall_ms`.
     pub fn span_ms(&self, wall_ms: u64, now: Timestamp) -> (u64, u64) {
-        if on(Sabotage::TrustOneClock) {
+        if on(Mutant::TrustOneClock) {
             return (wall_ms, wall_ms);
         }
         // The clock may have been set since the last tick.
@@ -146,7 +146,7 @@ impl Clocks {
     pub fn unconfirmed_start_ms(&self, now: Timestamp) -> Option<u64> {
         let is_confirmed = self.of_hosts.is_some()
             || now.since(self.own.first_read) >= SETTLED_AFTER
-            || on(Sabotage::TrustOneClock);
+            || on(Mutant::TrustOneClock);
         (!is_confirmed).then(|| (self.own.span().0 + monotonic_ms(self.own.first_read)).max(0) as u64)
     }
 

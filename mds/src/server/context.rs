@@ -21,7 +21,7 @@ use wire::{ClientId, Feature, FileId, Frame, Head, Kind, MdsId, Status};
 
 /// Where the answer to a request goes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Asker {
+pub struct Requester {
     pub conn: ConnId,
     pub head: Head,
 }
@@ -97,18 +97,21 @@ impl Context<'_> {
     }
 
     /// Who has asked, if the cluster keeps an audit log.
-    pub fn author_of(&self, asker: Asker) -> Option<Author> {
-        self.state.level().has(Feature::Audit).then(|| authors::author_of(asker.conn, self.net, self.state))
+    pub fn author_of(&self, requester: Requester) -> Option<Author> {
+        self.state
+            .level()
+            .has(Feature::Audit)
+            .then(|| authors::author_of(requester.conn, self.net, self.state))
     }
 
-    /// Keeps what an asker says of itself, for its later requests.
-    pub fn declare(&mut self, asker: Asker, caller: &AuditCaller) {
-        self.net.set_caller(asker.conn, authors::shortened(caller));
+    /// Keeps what an requester says of itself, for its later requests.
+    pub fn declare(&mut self, requester: Requester, caller: &AuditCaller) {
+        self.net.set_caller(requester.conn, authors::shortened(caller));
     }
 
-    /// Makes the asker the author of a resize that the holder of the file's lease is about to ask for.
-    pub fn expect_resize(&mut self, asker: Asker, file: FileId, size_bytes: u64) {
-        if let Some(author) = self.author_of(asker) {
+    /// Makes the requester the author of a resize that the holder of the file's lease is about to ask for.
+    pub fn expect_resize(&mut self, requester: Requester, file: FileId, size_bytes: u64) {
+        if let Some(author) = self.author_of(requester) {
             self.proposals.resizes.note(file, size_bytes, author, self.io.now());
         }
     }
@@ -117,13 +120,13 @@ impl Context<'_> {
     /// that waits is the command's author in the audit log.
     pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
         let author = match waiter {
-            Waiter::Client(asker) if may_be_recorded(command) => self
+            Waiter::Client(requester) if may_be_recorded(command) => self
                 .proposals
                 .resizes
                 .take(command, self.state, self.io.now())
-                .or_else(|| self.author_of(asker)),
+                .or_else(|| self.author_of(requester)),
             // A registration brings what `configure-cs` has changed.
-            Waiter::Cs { asker, registration: Some(_) } => self.author_of(asker),
+            Waiter::Cs { requester, registration: Some(_) } => self.author_of(requester),
             _ => None,
         };
         self.propose_by(author.as_ref(), command, waiter)
@@ -192,18 +195,21 @@ impl Context<'_> {
     }
 
     /// Proposes a command that an administrator has asked for.
-    pub fn propose_for_admin(&mut self, asker: Asker, op: Internal) {
-        let (request, time_ms) = (asker.head.request, self.wall_ms());
+    pub fn propose_for_admin(&mut self, requester: Requester, op: Internal) {
+        let (request, time_ms) = (requester.head.request, self.wall_ms());
         let command = match queries::remembers_answer_to(self.state, request) {
             true => Command::Client { client: ClientId(0), request, time_ms, op: Op::Admin(Box::new(op)) },
             false => Command::internal(time_ms, op),
         };
-        self.propose_for(&command, Waiter::Client(asker));
+        self.propose_for(&command, Waiter::Client(requester));
     }
 
     /// Proposes a command that a chunk server has asked for.
-    pub fn propose_for_cs(&mut self, asker: Asker, op: Internal) {
-        self.propose_for(&Command::internal(self.wall_ms(), op), Waiter::Cs { asker, registration: None });
+    pub fn propose_for_cs(&mut self, requester: Requester, op: Internal) {
+        self.propose_for(
+            &Command::internal(self.wall_ms(), op),
+            Waiter::Cs { requester, registration: None },
+        );
     }
 
     /// Proposes a command nobody waits for. If it is lost, the next periodic check proposes it again.
@@ -217,7 +223,7 @@ impl Context<'_> {
     }
 
     /// Redirects a client or chunk server to the master.
-    pub fn not_master(&mut self, asker: Asker) {
+    pub fn not_master(&mut self, requester: Requester) {
         let leader = self.consensus.leader().filter(|id| *id != self.me);
         let master = leader.and_then(|id| self.client_addr_of(id));
         let detail = match (leader, master) {
@@ -225,67 +231,67 @@ impl Context<'_> {
             _ => "no master is elected: the metadata servers have no quorum, or an election is in progress"
                 .to_string(),
         };
-        self.fail(asker, Status::NotMaster, detail, master);
+        self.fail(requester, Status::NotMaster, detail, master);
     }
 
     /// Raft did not take a proposal: another server is the master, or too many proposals are in flight.
     pub fn refuse_waiter(&mut self, waiter: Waiter) {
-        let (Waiter::Client(asker) | Waiter::Cs { asker, .. }) = waiter else { return };
+        let (Waiter::Client(requester) | Waiter::Cs { requester, .. }) = waiter else { return };
         if self.consensus.is_leader() {
             let detail =
                 "the metadata servers are overloaded or are electing a master: try again".to_string();
-            self.refuse(asker, Status::NotReady, detail);
+            self.refuse(requester, Status::NotReady, detail);
         } else {
-            self.not_master(asker);
+            self.not_master(requester);
         }
     }
 
-    pub fn refuse(&mut self, asker: Asker, status: Status, detail: String) {
-        self.fail(asker, status, detail, None);
+    pub fn refuse(&mut self, requester: Requester, status: Status, detail: String) {
+        self.fail(requester, status, detail, None);
     }
 
     /// Passes a refusal on, if there is one. Returns whether there was.
-    pub fn refuses(&mut self, asker: Asker, verdict: Result<(), Refusal>) -> bool {
+    pub fn refuses(&mut self, requester: Requester, verdict: Result<(), Refusal>) -> bool {
         let Err(Refusal { status, detail }) = verdict else { return false };
-        self.refuse(asker, status, detail);
+        self.refuse(requester, status, detail);
         true
     }
 
-    fn fail(&mut self, asker: Asker, status: Status, detail: String, master: Option<SocketAddr>) {
-        if asker.head.kind == Kind::CsRequest {
-            self.reply_cs(asker, &CsReply::Failed { status, detail, master });
+    fn fail(&mut self, requester: Requester, status: Status, detail: String, master: Option<SocketAddr>) {
+        if requester.head.kind == Kind::CsRequest {
+            self.reply_cs(requester, &CsReply::Failed { status, detail, master });
         } else {
-            self.reply(asker, &MdsReply::Failed { status, detail, master });
+            self.reply(requester, &MdsReply::Failed { status, detail, master });
         }
     }
 
-    pub fn reply(&mut self, asker: Asker, reply: &MdsReply) {
-        let confined = self.net.sender(asker.conn).confine(reply);
+    pub fn reply(&mut self, requester: Requester, reply: &MdsReply) {
+        let confined = self.net.sender(requester.conn).confine(reply);
         let reply = confined.as_ref().unwrap_or(reply);
         let status = match reply {
             MdsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
         };
-        debug_assert!(self.net.understands(asker.conn, reply), "{reply:?} to an older peer");
-        self.send_reply(asker, asker.head.reply(Kind::MdsReply, status), &wire::encode!(reply));
+        debug_assert!(self.net.understands(requester.conn, reply), "{reply:?} to an older peer");
+        self.send_reply(requester, requester.head.reply(Kind::MdsReply, status), &wire::encode!(reply));
     }
 
-    pub fn reply_cs(&mut self, asker: Asker, reply: &CsReply) {
+    pub fn reply_cs(&mut self, requester: Requester, reply: &CsReply) {
         let status = match reply {
             CsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
         };
-        debug_assert!(self.net.understands(asker.conn, reply), "{reply:?} to an older peer");
-        self.send_reply(asker, asker.head.reply(Kind::CsReply, status), &wire::encode!(reply));
+        debug_assert!(self.net.understands(requester.conn, reply), "{reply:?} to an older peer");
+        self.send_reply(requester, requester.head.reply(Kind::CsReply, status), &wire::encode!(reply));
     }
 
-    fn send_reply(&mut self, asker: Asker, reply: Head, meta: &[u8]) {
+    fn send_reply(&mut self, requester: Requester, reply: Head, meta: &[u8]) {
         if meta.len() > MAX_META_BYTES {
             let detail = format!("the answer of {} bytes is too long: request less at a time", meta.len());
-            return self.refuse(asker, Status::InvalidArgument, detail);
+            return self.refuse(requester, Status::InvalidArgument, detail);
         }
-        self.times.ended(asker.conn, &asker.head, reply.status, self.io.now());
-        self.net.send(asker.conn, &Frame::new(reply, meta, Buf::empty()), self.io);
+        self.times.ended(requester.conn, &requester.head, reply.status, self.io.now());
+        self.net.send(requester.conn, &Frame::new(reply, meta, Buf::empty()), self.io);
     }
 
     pub fn command_cs(&mut self, conn: ConnId, command: &CsCommand) {

@@ -9,7 +9,7 @@ use super::usage_file::Output;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
 use crate::state::State;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Io, Timestamp};
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ impl Server {
         let mut members: SortedMap<MdsId, SocketAddr> =
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
         members.extend(self.state.cluster().mds_list().map(|(id, record)| (id, record.raft_addr)));
-        if on(Sabotage::KeepPeerAddress) {
+        if on(Mutant::KeepPeerAddress) {
             members.extend(self.config.control.peers.iter().map(|peer| (peer.id, peer.raft_addr)));
         }
         members.retain(|id, _| !self.removed.contains(id));
@@ -104,7 +104,7 @@ impl Server {
         if !self.removed.contains(&self.me) || self.consensus.is_leader() {
             return false;
         }
-        if on(Sabotage::LeaveAtOnce) {
+        if on(Mutant::LeaveAtOnce) {
             return true;
         }
         // While others count on its vote, they send: raft's messages, and pings even if their disks hold those back. That
@@ -119,7 +119,7 @@ impl Server {
     pub(super) fn send_usage(&mut self, output: Option<Output>, io: &mut dyn Io) {
         match output {
             None => {}
-            Some(Output::Reply(asker, reply)) => self.lend(io).1.reply(asker, &reply),
+            Some(Output::Reply(requester, reply)) => self.lend(io).1.reply(requester, &reply),
             Some(Output::ToPeer(to, offset, bytes)) => {
                 let frame = Frame::new(Head::new(Kind::UsagePart, 0), &wire::encode!(&offset), bytes);
                 let others = self.state.cluster().mds_list().map(|(id, _)| id).filter(|id| *id != self.me);

@@ -21,7 +21,7 @@ mod usage;
 mod usage_file;
 
 pub use clocks::MAX_SKEW_MS;
-pub use context::{Asker, Context};
+pub use context::{Context, Requester};
 pub use pace::Pace;
 pub use proposals::Waiter;
 
@@ -41,7 +41,7 @@ use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
 use crate::state::{Author, Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
 use health::ClockOwner;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::service::REMOVED;
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
@@ -126,7 +126,7 @@ impl Server {
             report_clock_at: Timestamp(0),
             fence: fence::Fence::default(),
             site_reports: Default::default(),
-            recorder: Recorder::new(config.control.stamp()),
+            recorder: Recorder::new(config.control.cluster_info()),
             config,
             me,
             consensus,
@@ -367,8 +367,11 @@ impl Server {
             io,
         );
         let encrypts = self.state.cluster().config_number(config::ENCRYPT) != 0;
-        let rules =
-            Rules { encrypts, taken_out: self.state.cluster().nodes().taken_out(), stamp: self.stamp() };
+        let rules = Rules {
+            encrypts,
+            taken_out: self.state.cluster().nodes().taken_out(),
+            cluster_info: self.cluster_info(),
+        };
         let mut events = self.net.set_rules(rules, io);
         let tokens = self.state.cluster().rights().token_digests(io.wall_ms());
         let roll = Roll {
@@ -416,8 +419,8 @@ impl Server {
             self.check_role(io);
             if let (Some(master), mut cx) = self.lend(io) {
                 master.launch(&mut cx);
-                for (asker, part, selection) in master.take_usage_reads() {
-                    let output = self.usage_file.query(asker, part, selection, &self.state, io);
+                for (requester, part, selection) in master.take_usage_reads() {
+                    let output = self.usage_file.query(requester, part, selection, &self.state, io);
                     self.send_usage(output, io);
                 }
             }
@@ -431,7 +434,7 @@ impl Server {
         // By now raft has installed the snapshot that arrived, or does not need it.
         self.inbox.settle(&mut self.log.snapshots, io);
         self.snapshots(io);
-        self.watch_stamp(io)
+        self.watch_cluster_info(io)
     }
 
     fn carry_out(&mut self, batch: Batch, io: &mut dyn Io) -> Result<(), String> {
@@ -617,10 +620,10 @@ impl Server {
         }
         let (author, mut commands) = crate::entry::decode(entry.get_data())
             .map_err(|why| format!("log entry {}: {why}", entry.index))?;
-        if on(Sabotage::FollowersCutBatches) && self.master.is_none() {
+        if on(Mutant::FollowersCutBatches) && self.master.is_none() {
             commands.truncate(1);
         }
-        let author = author.filter(|_| !on(Sabotage::FollowersDropAuthors) || self.master.is_some());
+        let author = author.filter(|_| !on(Mutant::FollowersDropAuthors) || self.master.is_some());
         for command in &commands {
             self.apply_command(&entry, command, author.as_ref(), io);
         }

@@ -1,6 +1,6 @@
 //! Proposals in flight, and who waits for each. There are some only while this server is the master.
 
-use super::Asker;
+use super::Requester;
 use super::authors::Resizes;
 use super::batch::OpenBatch;
 use crate::master::servers::registry::Registration;
@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 /// Who is answered when a proposal has been applied.
 pub enum Waiter {
     Nobody,
-    Client(Asker),
+    Client(Requester),
     /// A chunk server gets `Done`, or is registered.
     Cs {
-        asker: Asker,
+        requester: Requester,
         registration: Option<Box<Registration>>,
     },
     /// The batch of [`crate::master::chunks::sets::SetQueue`] that is in flight.

@@ -1,6 +1,6 @@
 //! Frames of clients, tools and chunk servers: decoded, checked, and passed to the master or redirected to it.
 
-use super::{Asker, Server};
+use super::{Requester, Server};
 use crate::master::Request;
 use crate::raft::log::MAX_COMMAND_BYTES;
 use shards::{Channel, ConnId, Io};
@@ -29,15 +29,15 @@ impl Server {
         };
         if is_secret && self.net.channel(conn, io) == Channel::Plain {
             let detail = "passwords and keys are changed through TLS only".to_string();
-            self.lend(io).1.refuse(Asker { conn, head: frame.head }, Status::NotEncrypted, detail);
+            self.lend(io).1.refuse(Requester { conn, head: frame.head }, Status::NotEncrypted, detail);
             return Ok(());
         }
         if frame.meta.len() > MAX_REQUEST_BYTES {
             let detail = format!("a request of {} bytes is too long", frame.meta.len());
-            self.lend(io).1.refuse(Asker { conn, head: frame.head }, Status::InvalidArgument, detail);
+            self.lend(io).1.refuse(Requester { conn, head: frame.head }, Status::InvalidArgument, detail);
             return Ok(());
         }
-        self.request(Asker { conn, head: frame.head }, Request::Mds(request), io);
+        self.request(Requester { conn, head: frame.head }, Request::Mds(request), io);
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl Server {
                 return Err(format!("shard {at} of a chunk server with {shards} shards"));
             }
         }
-        self.request(Asker { conn, head: frame.head }, Request::Cs(request), io);
+        self.request(Requester { conn, head: frame.head }, Request::Cs(request), io);
         Ok(())
     }
 
@@ -71,7 +71,7 @@ impl Server {
         };
         match request {
             Ok(request @ MdsRequest::AddNode(_)) => {
-                self.request(Asker { conn, head: frame.head }, Request::Mds(request), io);
+                self.request(Requester { conn, head: frame.head }, Request::Mds(request), io);
             }
             other => {
                 tracing::warn!(from = ?self.net.addr_of(conn), ?other, "bad_request");
@@ -82,10 +82,10 @@ impl Server {
         }
     }
 
-    fn request(&mut self, asker: Asker, request: Request, io: &mut dyn Io) {
+    fn request(&mut self, requester: Requester, request: Request, io: &mut dyn Io) {
         match self.lend(io) {
-            (Some(master), mut cx) => master.request(asker, request, &mut cx),
-            (None, mut cx) => crate::master::clients::hosts::answer_as_follower(asker, request, &mut cx),
+            (Some(master), mut cx) => master.request(requester, request, &mut cx),
+            (None, mut cx) => crate::master::clients::hosts::answer_as_follower(requester, request, &mut cx),
         }
     }
 }

@@ -5,11 +5,11 @@
 //! Invariant: no part is believed or passed on unless it has its checksum, hour and offset.
 
 use crate::master::files::usage::Selection;
-use crate::server::Asker;
+use crate::server::Requester;
 use crate::state::State;
 use crate::state::usage::{Part, part};
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, Durability, FileHandle, Io, OpId, OpenHow, Timestamp};
 use std::io;
@@ -27,13 +27,13 @@ const ASK_AGAIN: Duration = Duration::from_secs(10);
 enum Work {
     Write(Part),
     Check(Part),
-    Query(Part, Asker, Selection),
+    Query(Part, Requester, Selection),
     Send(Part, MdsId),
     Punch,
 }
 
 pub enum Output {
-    Reply(Asker, MdsReply),
+    Reply(Requester, MdsReply),
     /// The part at this offset, or without bytes the request for it.
     ToPeer(Option<MdsId>, u64, Buf),
 }
@@ -95,7 +95,7 @@ impl UsageFile {
     }
 
     fn ask_for_missing(&mut self, state: &State, io: &mut dyn Io) -> Option<Output> {
-        if io.now() < self.asking.1 || self.missing.is_empty() || on(Sabotage::UsageStaysMissing) {
+        if io.now() < self.asking.1 || self.missing.is_empty() || on(Mutant::UsageStaysMissing) {
             return None;
         }
         let Some(&offset) = self.missing.range(self.asking.0..).next() else {
@@ -116,18 +116,18 @@ impl UsageFile {
 
     pub fn query(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         part: Part,
         selection: Selection,
         state: &State,
         io: &mut dyn Io,
     ) -> Option<Output> {
-        let refused = self.read(&part, Work::Query(part.clone(), asker, selection), io)?;
-        let Work::Query(part, asker, selection) = refused else { unreachable!("it is the same work") };
+        let refused = self.read(&part, Work::Query(part.clone(), requester, selection), io)?;
+        let Work::Query(part, requester, selection) = refused else { unreachable!("it is the same work") };
         let detail = "too many queries of usage records are running: try again".into();
         let busy = || crate::state::Refusal { status: wire::Status::Busy, detail }.into();
         Some(Output::Reply(
-            asker,
+            requester,
             if self.file.is_some() { busy() } else { selection.page_of_part(&part, None, state) },
         ))
     }
@@ -158,13 +158,13 @@ impl UsageFile {
                 None
             }
             Work::Send(part, to) => intact(&part).map(|bytes| Output::ToPeer(Some(to), part.offset, bytes)),
-            Work::Query(part, asker, selection) => {
+            Work::Query(part, requester, selection) => {
                 let bytes = intact(&part);
                 if bytes.is_none() {
                     self.missing.insert(part.offset);
                     self.asking = (part.offset, Timestamp(0));
                 }
-                Some(Output::Reply(asker, selection.page_of_part(&part, bytes.as_deref(), state)))
+                Some(Output::Reply(requester, selection.page_of_part(&part, bytes.as_deref(), state)))
             }
         }
     }

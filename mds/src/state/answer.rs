@@ -89,7 +89,7 @@ pub enum Effect {
     LimitsChanged {
         below: FileId,
     },
-    /// The command has begun a rollback that needs steps. Its asker is answered when that ends.
+    /// The command has begun a rollback that needs steps. Its requester is answered when that ends.
     RollbackBegun,
     RollbackEnded {
         refusal: Option<Refusal>,
@@ -180,7 +180,7 @@ pub enum SetOutcome {
     Changed,
     /// It was so already; the epoch stays.
     Unchanged,
-    /// The chunk was at another epoch than the asker thought.
+    /// The chunk was at another epoch than the requester thought.
     OtherEpoch,
     /// No in-sync replica would remain: wait for one of them.
     NoneWouldRemain,

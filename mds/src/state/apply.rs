@@ -11,7 +11,7 @@ use crate::state::format::stored::Stored;
 use crate::state::leases::Answer;
 use crate::state::ops::{Committed, NewFile, Rebirth, Tables, nanoseconds, parse_attribute};
 use crate::state::{config, ops, queries};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::FileId;
 use wire::mds_api::MdsReply;
 use wire::{ClientId, ClusterId, FeatureLevel, MdsId};
@@ -25,7 +25,7 @@ const EXTRA_ROUNDS: usize = 9;
 impl State {
     /// Applies a command, and records its changes in the audit log if its entry has an author.
     pub fn apply_by(&mut self, index: u64, command: &Command, author: Option<&Author>) -> Outcome {
-        let Some(author) = author.filter(|_| !self.is_repeated(command) || on(Sabotage::RepeatsAreRecorded))
+        let Some(author) = author.filter(|_| !self.is_repeated(command) || on(Mutant::RepeatsAreRecorded))
         else {
             return self.apply(index, command);
         };

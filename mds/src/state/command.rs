@@ -389,7 +389,7 @@ pub enum Internal {
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct SetChange {
     pub chunk: ChunkId,
-    /// The epoch the asker saw. If the chunk is at a later one, nothing changes and the asker gets the current set.
+    /// The epoch the requester saw. If the chunk is at a later one, nothing changes and the requester gets the current set.
     pub epoch: Epoch,
     pub action: SetAction,
 }

@@ -81,7 +81,7 @@ use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};
 use verify::verify_state;
 use wire::mds_api::{FileAttr, MdsRequest};
-use wire::{ChunkId, ClusterStamp, FeatureLevel, FileId, ROOT};
+use wire::{ChunkId, ClusterInfo, FeatureLevel, FileId, ROOT};
 
 #[derive(Clone)]
 pub struct State {
@@ -182,8 +182,8 @@ impl State {
         self.cluster.level()
     }
 
-    pub fn stamp(&self) -> ClusterStamp {
-        self.cluster.stamp()
+    pub fn cluster_info(&self) -> ClusterInfo {
+        self.cluster.cluster_info()
     }
 
     /// How many chunks have no in-sync replica in each of two sites, by [`Site::index`]. `None` while they are counted.

@@ -15,7 +15,7 @@ use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::space::{ChunkCount, CountReport, Counted, MAX_COUNTS};
-use wire::{ChunkId, ClusterStamp, CsId, Frame, Head, Kind, Sequence, ShardIndex, decode, encode};
+use wire::{ChunkId, ClusterInfo, CsId, Frame, Head, Kind, Sequence, ShardIndex, decode, encode};
 
 pub const CLUSTER: &str = "scale";
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
@@ -152,7 +152,7 @@ pub struct Fleet {
     /// Otherwise each shard sends its own.
     shares_heartbeats: bool,
     client: Option<Dialer>,
-    stamp: ClusterStamp,
+    cluster_info: ClusterInfo,
     requests: u64,
     servers: Vec<(CsId, Vec<ConnId>)>,
     shards: ByNumber<ConnId, Shard>,
@@ -173,7 +173,7 @@ impl Fleet {
             shards_each,
             shares_heartbeats: shares_heartbeats && shards_each > 1,
             client: None,
-            stamp: ClusterStamp::default(),
+            cluster_info: ClusterInfo::default(),
             requests: 0,
             servers: Vec::new(),
             shards: ByNumber::default(),
@@ -182,7 +182,12 @@ impl Fleet {
     }
 
     fn dial(&self, io: &mut dyn Io, peer: Peer) -> Dialer {
-        let caller = Caller { credentials: &Credentials::Open, cluster: CLUSTER, stamp: self.stamp, peer };
+        let caller = Caller {
+            credentials: &Credentials::Open,
+            cluster: CLUSTER,
+            cluster_info: self.cluster_info,
+            peer,
+        };
         Dialer::dial(io, self.master, caller, Callee::Mds)
     }
 
@@ -211,7 +216,7 @@ impl Fleet {
         let dialer = self.client.as_mut().expect("the frame is its own");
         let answer = match dialer.on_frame(io, frame, &Rules::default()) {
             Dialed::Open(_) => {
-                self.stamp = dialer.agreed().expect("it is open").stamp;
+                self.cluster_info = dialer.agreed().expect("it is open").cluster_info;
                 Answer::Connected
             }
             Dialed::Frame(frame) if frame.head.kind == Kind::MdsReply => {

@@ -13,11 +13,11 @@ mod crc;
 pub mod fields;
 pub mod gf256;
 mod in_place;
+pub mod mutant;
 pub mod node;
 pub mod numbers;
 mod plural;
 mod prefetch;
-pub mod sabotage;
 pub mod sorted;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, share_free_buffers, use_arena, use_arena_for_blocks};

@@ -24,8 +24,8 @@ use headers::Headers;
 pub use replay::Attempt;
 use replay::Replay;
 
+use base::mutant::{Mutant, on};
 use base::node::{Durability, FileHandle, Io, OpId, OpenHow};
-use base::sabotage::{Sabotage, on};
 use base::{BLOCK_BYTES, Buf, BufMut, PushInPlace};
 use std::collections::VecDeque;
 use std::io;
@@ -584,7 +584,7 @@ impl Journal {
             self.file,
             offset,
             parts,
-            if on(Sabotage::AckBeforeDurable) { Durability::Buffered } else { Durability::Durable },
+            if on(Mutant::AckBeforeDurable) { Durability::Buffered } else { Durability::Durable },
             OpId(BATCH_OP | self.next.sequence & 0xffff_ffff_ffff),
         );
         self.next.position += bytes;

@@ -2,7 +2,7 @@
 
 use super::format::{BadSuperblock, BatchHeader, JournalError, Place, RING_START, Superblock};
 use super::{Outcome, PayloadCheck, Position, Verify};
-use base::sabotage::{Sabotage, on};
+use base::mutant::{Mutant, on};
 use base::{BLOCK_BYTES, Buf, BufMut};
 use std::collections::VecDeque;
 use std::io;
@@ -151,7 +151,7 @@ impl Replay {
     /// A checkpoint may hold some effects of the records behind it, such as their sequences, and lack their data.
     fn check_end(&self) -> Result<(), JournalError> {
         let durable = self.superblock.as_ref().map_or(0, |s| s.durable);
-        if durable < self.next.sequence || on(Sabotage::TrustJournalEnd) {
+        if durable < self.next.sequence || on(Mutant::TrustJournalEnd) {
             return Ok(());
         }
         let place = RING_START + self.next.position % self.ring_bytes();
@@ -285,7 +285,7 @@ impl Replay {
                 PayloadCheck::Journal => base::crc(&payload) == d.payload_crc,
                 PayloadCheck::Caller => (self.verify)(&d.meta, &payload),
             };
-            if !good && !on(Sabotage::ReplayTornRecords) {
+            if !good && !on(Mutant::ReplayTornRecords) {
                 return Err(format!("payload of record {number} does not match its checksum"));
             }
             let payload_at = RING_START + at % self.ring_bytes() + offset as u64;

@@ -6,7 +6,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::time::TimeValLike;
 use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, mutants, run_caught, scenarios};
-use shards::sabotage::Sabotage;
+use shards::mutant::Mutant;
 use shards::sim_heap::SimAllocator;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -74,9 +74,9 @@ struct Args {
     tenants: bool,
     /// Run with this mutant.
     #[arg(long)]
-    sabotage: Option<String>,
+    mutant: Option<String>,
     /// Search for these mutants, or for all; finding them is success.
-    #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["seed", "campaign", "sabotage"])]
+    #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["seed", "campaign", "mutant"])]
     mutants: Option<Vec<String>>,
     /// Run these scenarios, or all, in place of plans.
     #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["campaign", "mutants"])]
@@ -137,7 +137,7 @@ fn options(args: &Args) -> Result<Options, String> {
         chaos: Duration::from_secs(args.chaos_s),
         faults,
         shrink_runs: if as_it_is { 0 } else { SHRINK_RUNS },
-        sabotage: args.sabotage.as_deref().map(mutants::named).transpose()?,
+        mutant: args.mutant.as_deref().map(mutants::named).transpose()?,
         lanes: args.lanes.map(usize::from),
         servers: args.servers.map(usize::from),
         tenants: args.tenants,
@@ -169,7 +169,7 @@ fn play_scenarios(args: &Args, options: &Options) -> Result<String, String> {
     {
         for seed in args.seed.map_or(many.clone(), |seed| seed..seed + 1) {
             runs += 1;
-            if let Err(why) = scenarios::run(*scenario, seed, options.sabotage) {
+            if let Err(why) = scenarios::run(*scenario, seed, options.mutant) {
                 println!("{name}, seed {seed}: {why}");
                 failed += 1;
             }
@@ -286,7 +286,7 @@ fn cpu_seconds() -> f64 {
 fn find_mutants(names: &[String], args: &Args) -> Result<String, String> {
     let mut wanted = names.iter().map(|name| mutants::named(name)).collect::<Result<Vec<_>, _>>()?;
     if wanted.is_empty() {
-        wanted = if args.quick { mutants::quick().collect() } else { Sabotage::ALL.to_vec() };
+        wanted = if args.quick { mutants::quick().collect() } else { Mutant::ALL.to_vec() };
     }
     let budget = args.seeds.unwrap_or(if args.quick { mutants::QUICK_BUDGET } else { mutants::BUDGET });
     let mut missed = Vec::new();

@@ -49,7 +49,7 @@ impl Cluster {
             keyring.learn(&state);
             for n in self.holders() {
                 for (head, path) in self.generations(n) {
-                    if Some(head.history) != state.stamp().id || head.last_index != state.applied() {
+                    if Some(head.history) != state.cluster_info().id || head.last_index != state.applied() {
                         continue;
                     }
                     let bytes = self.world.disk(self.cs[n].hosts[0]).peek(

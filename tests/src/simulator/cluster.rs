@@ -324,7 +324,8 @@ impl Cluster {
                     }
                 };
                 control.journal_bytes = 1 << 20;
-                let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), self.admin_key());
+                let mut config =
+                    MdsConfig::new(control.with_cluster_info(self.upgrade.cluster_info), self.admin_key());
                 config.foundation = self.foundation();
                 self.place_mds(n, &mut config);
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
@@ -360,8 +361,8 @@ impl Cluster {
     pub(super) fn cs_config(&self, n: usize, shard: u16) -> CsShardConfig {
         CsShardConfig {
             cluster: CLUSTER.into(),
-            level: self.upgrade.stamp.level,
-            cluster_id: self.upgrade.stamp.id,
+            level: self.upgrade.cluster_info.level,
+            cluster_id: self.upgrade.cluster_info.id,
             credentials: self.admin_key(),
             cs: self.cs[n].id,
             shard: ShardIndex(shard),
@@ -763,7 +764,7 @@ impl Cluster {
             self.configure(key, value)?;
         }
         // So that the faults meet copysets and the spreading of forks, for which the defaults need more servers and clones.
-        if (8..=9).contains(&self.cs.len()) && self.upgrade.stamp.level.has(wire::Feature::Copysets) {
+        if (8..=9).contains(&self.cs.len()) && self.upgrade.cluster_info.level.has(wire::Feature::Copysets) {
             self.configure("mds.alloc.max_partners", 4)?;
             self.configure("mds.alloc.max_forks", 1)?;
         }

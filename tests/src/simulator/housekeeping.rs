@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     pub(super) fn set_up_housekeeping(&mut self, seed: u64) -> Result<(), String> {
-        match seed % SEEDS == 6 && self.upgrade.stamp.level.has(Feature::Trash) {
+        match seed % SEEDS == 6 && self.upgrade.cluster_info.level.has(Feature::Trash) {
             true => self.begin_housekeeping(seed),
             false => Ok(()),
         }

@@ -59,7 +59,7 @@ impl Cluster {
 
     pub(super) fn stop_maintenance(&mut self) -> Result<(), String> {
         let has_any = self.newest_state().is_none_or(|state| !state.cluster().maintenance().is_empty());
-        if has_any && self.upgrade.stamp.level.has(Feature::HealthReports) {
+        if has_any && self.upgrade.cluster_info.level.has(Feature::HealthReports) {
             for HostMaintenance { host, .. } in self.hosts_in_maintenance()? {
                 // It is refused if it has just expired.
                 let _ = self

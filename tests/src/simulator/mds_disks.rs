@@ -54,7 +54,7 @@ fn bring_to_rest(
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, shards, 1);
     (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
     let mut cluster = Cluster::new(seed, &shape, options);
-    cluster.upgrade.stamp.level = level;
+    cluster.upgrade.cluster_info.level = level;
     open_alone(&mut cluster)?;
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     let master = (0..3).find(leads).ok_or("there is no master")?;

@@ -114,7 +114,7 @@ pub struct Options {
     /// Most runs spent on finding out which faults a failure needs. 0: none.
     pub shrink_runs: usize,
     /// A deliberate defect, to see whether the checks find it.
-    pub sabotage: Option<shards::sabotage::Sabotage>,
+    pub mutant: Option<shards::mutant::Mutant>,
     /// So many chunk servers instead of those of the plan.
     pub servers: Option<usize>,
     /// Clients have so many lanes, whatever the plan says.
@@ -135,7 +135,7 @@ impl Default for Options {
             encoded: false,
             faults: None,
             shrink_runs: 0,
-            sabotage: None,
+            mutant: None,
             servers: None,
             lanes: None,
             tenants: false,
@@ -296,7 +296,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
 /// Runs a plan that need not be a seed's.
 pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     let _heap = shards::sim_heap::lease();
-    shards::sabotage::choose(options.sabotage);
+    shards::mutant::choose(options.mutant);
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
     let outcome = match &plan.images {
         Some(images) => coding::play(&mut cluster, plan, images, options),

@@ -1,4 +1,4 @@
-//! The search for mutants (shards/base/src/sabotage.rs): the checks must fail with each, in a run that passes without it.
+//! The search for mutants (shards/base/src/mutant.rs): the checks must fail with each, in a run that passes without it.
 //!
 //! The faults of a seed outlast changes of the product, but their timing does not. So the recorded seed is only where the
 //! search begins.
@@ -6,7 +6,7 @@
 use super::late_writes::*;
 use super::stale_copies::*;
 use super::{Options, disasters, hosts, lane_races, locks, mds_disks, near, run_caught, scenarios};
-use shards::sabotage::{Sabotage, Sabotage::*};
+use shards::mutant::{Mutant, Mutant::*};
 use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,7 +38,7 @@ use Runs::*;
 use Speed::*;
 
 /// Where each mutant was found. One that has no line here is looked for in all kinds of plans, from seed 1 on.
-const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
+const RECORDED: &[(Mutant, Speed, Runs, u64)] = &[
     (AckBeforeSecondaries, Quick, Usual, 1),
     (AckBeforeDurable, Quick, Usual, 1),
     (KeepEndedRequests, Quick, Usual, 1),
@@ -223,8 +223,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (DistanceIsSlow, Quick, Scenario(super::sites::scenarios::lead_stays_in_a_room), 1),
 ];
 
-pub fn named(name: &str) -> Result<Sabotage, String> {
-    let all = || Sabotage::ALL.iter().copied();
+pub fn named(name: &str) -> Result<Mutant, String> {
+    let all = || Mutant::ALL.iter().copied();
     all().find(|mutant| <&str>::from(*mutant) == name).ok_or_else(|| {
         format!(
             "there is no mutant {name}; there are: {}",
@@ -234,7 +234,7 @@ pub fn named(name: &str) -> Result<Sabotage, String> {
 }
 
 /// The mutants that CI looks for.
-pub fn quick() -> impl Iterator<Item = Sabotage> {
+pub fn quick() -> impl Iterator<Item = Mutant> {
     RECORDED.iter().filter(|(_, speed, ..)| *speed == Quick).map(|(mutant, ..)| *mutant)
 }
 
@@ -257,13 +257,13 @@ impl fmt::Display for Found {
 }
 
 /// Searches on `jobs` threads, in at most `budget` runs.
-pub fn search(mutant: Sabotage, budget: u64, jobs: usize) -> Result<Found, String> {
+pub fn search(mutant: Mutant, budget: u64, jobs: usize) -> Result<Found, String> {
     let recorded = RECORDED.iter().find(|(of, ..)| *of == mutant);
     let (runs, first) = recorded.map_or((Any, 1), |(_, _, runs, seed)| (*runs, *seed));
     search_from(runs, first, mutant, budget, jobs)
 }
 
-fn search_from(runs: Runs, first: u64, mutant: Sabotage, budget: u64, jobs: usize) -> Result<Found, String> {
+fn search_from(runs: Runs, first: u64, mutant: Mutant, budget: u64, jobs: usize) -> Result<Found, String> {
     let (next, found) = (AtomicU64::new(0), OnceLock::new());
     let try_next = || {
         let n = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < budget)?;
@@ -287,20 +287,20 @@ fn search_from(runs: Runs, first: u64, mutant: Sabotage, budget: u64, jobs: usiz
 }
 
 /// A panic of the product is a failure like others.
-fn run_with(runs: Runs, seed: u64, sabotage: Option<Sabotage>) -> Result<(), String> {
+fn run_with(runs: Runs, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
     if let Scenario(scenario) = runs {
-        return scenarios::run(scenario, seed, sabotage);
+        return scenarios::run(scenario, seed, mutant);
     }
     let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
     let options =
-        Options { harsh, bad_replicas, coding: matches!(runs, Coding), sabotage, ..Options::default() };
+        Options { harsh, bad_replicas, coding: matches!(runs, Coding), mutant, ..Options::default() };
     run_caught(seed, &options).map(drop).map_err(|failure| failure.why)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shards::sabotage::on;
+    use shards::mutant::on;
 
     #[test]
     fn only_a_run_that_fails_because_of_the_mutant_finds_it() {

@@ -2,7 +2,7 @@
 
 use super::campaign::catch_panic;
 use super::{disasters, fences, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
-use shards::sabotage::{Sabotage, choose};
+use shards::mutant::{Mutant, choose};
 
 pub type Scenario = fn(u64) -> Result<(), String>;
 
@@ -145,7 +145,7 @@ pub const ALL: &[(&str, Scenario)] = &[
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.
-pub fn run(scenario: Scenario, seed: u64, mutant: Option<Sabotage>) -> Result<(), String> {
+pub fn run(scenario: Scenario, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
     choose(mutant);
     let outcome = catch_panic(|| scenario(seed));
     choose(None);

@@ -428,7 +428,7 @@ impl Snapshots {
 
 impl Cluster {
     pub(super) fn set_up_snapshots(&mut self, seed: u64) -> Result<(), String> {
-        if seed.is_multiple_of(SNAPSHOT_SEEDS) && self.upgrade.stamp.level >= FeatureLevel::L4 {
+        if seed.is_multiple_of(SNAPSHOT_SEEDS) && self.upgrade.cluster_info.level >= FeatureLevel::L4 {
             self.begin_snapshots(seed, seed.is_multiple_of(LARGE_SEEDS))?;
         }
         Ok(())
@@ -585,7 +585,7 @@ pub fn rollback_meets_a_lost_writer(seed: u64) -> Result<(), String> {
 }
 
 /// A rollback takes many log entries, and with even seeds its master dies after the first. A reader that has seen the top of
-/// the tree rolled back must see all of it so, and the asker is answered only then.
+/// the tree rolled back must see all of it so, and the requester is answered only then.
 pub fn rollback_meets_a_reader(seed: u64) -> Result<(), String> {
     let mut cluster = quiet(seed)?;
     let (admin, reader) = (cluster.admin, cluster.clients[0]);

@@ -10,7 +10,7 @@ use shards::sim::{CrashKind, HostId};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClusterId, ClusterStamp, FeatureLevel};
+use wire::{ClusterId, ClusterInfo, FeatureLevel};
 
 /// The administrator repeats `upgrade --finalize` this often: it is refused while anything is down.
 const FINALIZE_EVERY: Duration = Duration::from_millis(500);
@@ -18,7 +18,7 @@ const FINALIZE: MdsRequest = MdsRequest::Finalize { level: FeatureLevel::NEWEST 
 
 pub(super) struct Upgrade {
     /// What servers are created with.
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     finalize_at: Option<Timestamp>,
     /// They may exit.
     pub intruders: Vec<HostId>,
@@ -27,7 +27,11 @@ pub(super) struct Upgrade {
 impl Default for Upgrade {
     /// A new cluster.
     fn default() -> Upgrade {
-        Upgrade { stamp: ClusterStamp::of_new_cluster([2; 16]), finalize_at: None, intruders: Vec::new() }
+        Upgrade {
+            cluster_info: ClusterInfo::of_new_cluster([2; 16]),
+            finalize_at: None,
+            intruders: Vec::new(),
+        }
     }
 }
 
@@ -38,7 +42,7 @@ pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
     let plan = Plan::of_seed(seed, options.chaos);
     let mut cluster = Cluster::new(seed, &plan.shape, &options);
     let wait = Duration::from_millis(cluster.world.rng().between(1000, 12_000));
-    cluster.upgrade.stamp = ClusterStamp::default();
+    cluster.upgrade.cluster_info = ClusterInfo::default();
     cluster.upgrade.finalize_at = Some(cluster.world.now().after(wait));
     play::play(&mut cluster, &plan, &options)?;
     cluster.run_for(Duration::from_secs(3))?;
@@ -46,12 +50,12 @@ pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
     let MdsReply::Versions(versions) = cluster.ask(MdsRequest::Versions)? else {
         return Err("no versions".into());
     };
-    if versions.stamp.level != FeatureLevel::NEWEST {
+    if versions.cluster_info.level != FeatureLevel::NEWEST {
         return Err(format!("the level has not risen: {versions:?}"));
     }
     // Each shard has recorded the identity, so a chunk server without one is foreign too.
     let other = Some(ClusterId::of_upgraded_cluster([4; 16]));
-    for cluster_id in if has_identity { vec![versions.stamp.id] } else { vec![other, None] } {
+    for cluster_id in if has_identity { vec![versions.cluster_info.id] } else { vec![other, None] } {
         cluster.intrude(cluster_id)?;
     }
     Ok(())

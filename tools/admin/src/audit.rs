@@ -119,7 +119,7 @@ pub fn page(link: &mut MdsLink, query: AuditQuery) -> Result<Page> {
         Err(_) if link.has_answered_below(Feature::Audit.level()) => Err(Error::LevelTooLow {
             what: Feature::Audit.text().into(),
             needed: Feature::Audit.level(),
-            level: link.stamp().level,
+            level: link.cluster_info().level,
         }),
         Err(error) => Err(error),
     }

@@ -20,7 +20,7 @@ fn ask(link: &mut MdsLink, request: CodingRequest) -> Result<CodingReply> {
 
 /// Of the cluster. `None` if no chunk is coded, or the master does not tell.
 pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
-    if !link.stamp().level.has(Feature::ErasureCoding) {
+    if !link.cluster_info().level.has(Feature::ErasureCoding) {
         return None;
     }
     match ask(link, CodingRequest::Stat) {
@@ -31,7 +31,7 @@ pub fn stat(link: &mut MdsLink) -> Option<CodingStat> {
 
 /// Of the cluster. `None` without data, or if the master does not tell.
 pub fn cost(link: &mut MdsLink) -> Option<SpaceCost> {
-    if !link.stamp().level.has(Feature::SpaceCosts) {
+    if !link.cluster_info().level.has(Feature::SpaceCosts) {
         return None;
     }
     match ask(link, CodingRequest::Cost) {

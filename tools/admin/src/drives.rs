@@ -12,7 +12,7 @@ pub type Known = BTreeMap<CsId, ServerDrives>;
 /// After another request on this link, which tells the cluster's level. Empty before `upgrade --finalize`.
 pub fn ask(link: &mut MdsLink) -> Result<Known> {
     let mut known = Known::new();
-    let mut has_more = link.stamp().level.has(Feature::DriveNames);
+    let mut has_more = link.cluster_info().level.has(Feature::DriveNames);
     while has_more {
         let after = known.last_key_value().map_or(CsId(0), |(cs, _)| *cs);
         let MdsReply::Drives(page) = link.ask(&MdsRequest::Drives { after })? else {

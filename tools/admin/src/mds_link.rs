@@ -18,7 +18,7 @@ use wire::mds_api::{
 };
 use wire::rights::{Rights, Roles};
 use wire::token::Token;
-use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, encode};
+use wire::{ChunkId, ClusterInfo, Frame, Head, Kind, NodeId, Status, decode, encode};
 
 const CONNECT: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(10);
@@ -220,13 +220,13 @@ impl MdsLink {
     }
 
     /// The cluster's level and identity at the time of the last answer.
-    pub fn stamp(&self) -> ClusterStamp {
-        self.master.as_ref().map(|line| line.agreed.stamp).unwrap_or_default()
+    pub fn cluster_info(&self) -> ClusterInfo {
+        self.master.as_ref().map(|line| line.agreed.cluster_info).unwrap_or_default()
     }
 
     /// Whether the master has answered the last request, and the cluster is below this level.
     pub fn has_answered_below(&self, level: wire::FeatureLevel) -> bool {
-        self.master.is_some() && self.stamp().level < level
+        self.master.is_some() && self.cluster_info().level < level
     }
 
     /// Whether a master has answered the last request, if only with a refusal.
@@ -441,7 +441,7 @@ impl MdsLink {
                         if Instant::now() < long_until {
                             deadline += asked_at.elapsed();
                         }
-                        let can_relay = self.stamp().level.has(wire::Feature::MasterRelays);
+                        let can_relay = self.cluster_info().level.has(wire::Feature::MasterRelays);
                         if let Some(master) = master.filter(|_| can_relay) {
                             relays.push(Relay { follower: addr, master, since: Instant::now() });
                         }
@@ -566,8 +566,8 @@ impl MdsLink {
         }
         // A command has no session, by which the master would know that its host is fenced.
         if !line.is_declared
-            && line.agreed.stamp.level.has(wire::Feature::HostFences)
-            && request.clone().demand().writes
+            && line.agreed.cluster_info.level.has(wire::Feature::HostFences)
+            && request.clone().permission().writes
         {
             let declare = wire::mds_api::FenceRequest::Declare { host: shards::host::host_name() };
             match self.exchange(&mut line, &declare.into(), request_number())? {
@@ -575,7 +575,8 @@ impl MdsLink {
                 refused => return Ok(refused),
             }
         }
-        if !line.has_caller && line.agreed.stamp.level.has(wire::Feature::Audit) && may_change(request) {
+        if !line.has_caller && line.agreed.cluster_info.level.has(wire::Feature::Audit) && may_change(request)
+        {
             let caller = self.caller.get_or_insert_with(AuditCaller::of_process).clone();
             // If it is refused, so is the request, which gets the better explanation.
             let reply = self.exchange(&mut line, &AuditRequest::Declare(caller).into(), request_number())?;
@@ -597,8 +598,9 @@ impl MdsLink {
                 Kind::MdsReply if frame.head.request == head.request => {
                     return decode!(MdsReply, &frame.meta).map_err(ConnectError::Message);
                 }
-                Kind::ClusterStamp => {
-                    line.agreed.stamp = decode!(ClusterStamp, &frame.meta).map_err(ConnectError::Message)?
+                Kind::ClusterInfo => {
+                    line.agreed.cluster_info =
+                        decode!(ClusterInfo, &frame.meta).map_err(ConnectError::Message)?
                 }
                 Kind::Ping => {
                     let pong = Frame::bare(frame.head.reply(Kind::Pong, Status::Ok));
@@ -643,8 +645,8 @@ fn may_change(request: &MdsRequest) -> bool {
         return false;
     }
     let mut request = request.clone();
-    let demand = request.demand();
-    demand.writes || ![Roles::CLIENT, Roles::SERVER].contains(&demand.roles)
+    let permission = request.permission();
+    permission.writes || ![Roles::CLIENT, Roles::SERVER].contains(&permission.roles)
 }
 
 fn request_number() -> u64 {

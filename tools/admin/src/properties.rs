@@ -80,7 +80,7 @@ impl Change {
             true => Err(Error::LevelTooLow {
                 what: self.known.name.into(),
                 needed: self.known.level(),
-                level: link.stamp().level,
+                level: link.cluster_info().level,
             }),
             false => Ok(()),
         }

@@ -81,7 +81,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             Attribute::parse(&name, &value).map_err(properties::name_them_too).map_err(refused)?;
         let before = wanted;
         if name == PER_DOMAIN && link.has_answered_below(Feature::PerDomain.level()) {
-            link.stamp().level.require(Feature::PerDomain).map_err(|why| refused(why.to_string()))?;
+            link.cluster_info().level.require(Feature::PerDomain).map_err(|why| refused(why.to_string()))?;
         }
         wanted.0.set(attribute);
         if let Attribute::ChunkBytes(bytes) = attribute {
@@ -99,7 +99,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             || Encoding::parse(typed).is_ok_and(|encoding| encoding.level() > Feature::ErasureCoding.level());
         let feature = if is_new { Feature::SmallClusterCodes } else { Feature::ErasureCoding };
         if link.has_answered_below(feature.level()) {
-            link.stamp().level.require(feature)?;
+            link.cluster_info().level.require(feature)?;
         }
     }
     // A node that may not ask for `stat` leaves the choice to the master, which keeps to the file's per-domain.

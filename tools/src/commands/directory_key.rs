@@ -24,7 +24,7 @@ impl Change {
         if wire::attribute::Attribute::canonical(name, "").0 != ENCRYPTION_KEY {
             return Ok(None);
         }
-        link.stamp().level.require(Feature::Encryption)?;
+        link.cluster_info().level.require(Feature::Encryption)?;
         if of.kind != FileKind::Directory {
             return Err(format!(
                 "only a directory can have {ENCRYPTION_KEY}: 'clone --key' encrypts a copy of a file"

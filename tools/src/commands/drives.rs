@@ -70,7 +70,7 @@ pub struct Arguments {
 pub fn list_drives(context: &Context, arguments: &Arguments) -> Outcome {
     let mut link = context.link()?;
     let stat = link.stat(&MdsRequest::ListServices)?;
-    link.stamp().level.require(Feature::DriveNames)?;
+    link.cluster_info().level.require(Feature::DriveNames)?;
     let known = ask(&mut link)?;
     let mut rows =
         table(&["CSID", "STATUS", "HOST", "USE", "DEVICE", "MODEL", "SERIAL", "DIRECTORY", "SMART"]);

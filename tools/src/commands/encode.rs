@@ -99,7 +99,7 @@ impl Subject {
 
 fn is_deleted(link: &mut MdsLink, file: FileId) -> bool {
     // Only a master that answers can tell.
-    let has_answered = |link: &MdsLink| link.stamp().level.has(Feature::ErasureCoding);
+    let has_answered = |link: &MdsLink| link.cluster_info().level.has(Feature::ErasureCoding);
     has_answered(link) && link.ask(&MdsRequest::GetAttr { file }).is_err() && has_answered(link)
 }
 
@@ -107,7 +107,7 @@ pub fn encode(context: &Context, arguments: &Arguments) -> Outcome {
     let (path, mut link) = (&arguments.path, context.link()?);
     let top = link.resolve(path)?;
     if link.has_answered_below(Feature::ErasureCoding.level()) {
-        link.stamp().level.require(Feature::ErasureCoding)?;
+        link.cluster_info().level.require(Feature::ErasureCoding)?;
     }
     let mut subjects = subjects(&mut link, path, &top)?;
     for subject in &mut subjects {

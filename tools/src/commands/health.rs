@@ -83,7 +83,7 @@ pub fn codes(health: &Health) -> String {
 
 /// `None` in a cluster whose feature level has no archive.
 fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
-    link.stamp().level.require(Feature::MetadataArchive).ok()?;
+    link.cluster_info().level.require(Feature::MetadataArchive).ok()?;
     match link.ask(&MdsRequest::ArchiveStat) {
         Ok(MdsReply::ArchiveStat(stat)) => Some(stat),
         _ => None,

@@ -149,7 +149,7 @@ pub(super) fn unfence_one(link: &mut MdsLink, host: &str, force: bool) -> Outcom
              this command on another host, or add --force"
         ));
     }
-    let request = match !force && link.stamp().level.has(Feature::GuestReports) {
+    let request = match !force && link.cluster_info().level.has(Feature::GuestReports) {
         true => FenceRequest::UnfenceUnlessGuests { host: host.into(), by },
         false => FenceRequest::Unfence { host: host.into(), by },
     };

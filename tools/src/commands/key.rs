@@ -56,7 +56,7 @@ pub fn key(context: &Context, action: Action) -> Outcome {
     }
     let (keyring, mut link) = (context.keyring()?, context.link()?);
     link.resolve("/")?;
-    link.stamp().level.require(Feature::Encryption)?;
+    link.cluster_info().level.require(Feature::Encryption)?;
     match action {
         Action::Create { name } => create(context, &mut link, &keyring, &name),
         Action::List => list(context, &mut link, &keyring),

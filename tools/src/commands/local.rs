@@ -413,11 +413,11 @@ fn make_parts(c: &Cluster, mds: u32) -> Outcome {
     for n in 1..=mds {
         peers.push(MdsPeer::at(MdsId(n.into()), free_pair(&mut taken)?)?);
     }
-    let stamp = wire::ClusterStamp::of_new_cluster(shards::host::random_bytes());
+    let cluster_info = wire::ClusterInfo::of_new_cluster(shards::host::random_bytes());
     for peer in &peers {
         let dir = c.dir.join(format!("mds{}", peer.id));
-        let mut control =
-            MdsControl::first_quorum(CLUSTER, random_hex::<16>(), peer.id, &peers).stamped(stamp);
+        let mut control = MdsControl::first_quorum(CLUSTER, random_hex::<16>(), peer.id, &peers)
+            .with_cluster_info(cluster_info);
         control.journal_bytes = MDS_JOURNAL_BYTES;
         mds::control::create(&dir, &control, Some(&foundation))?;
         services::register(&c.context, &dir)?;

@@ -109,7 +109,7 @@ pub(super) fn ask_services(
     mds: &[MdsId],
 ) -> Outcome<(bool, Vec<HostService>)> {
     link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
-    if !link.stamp().level.has(Feature::HostServices) {
+    if !link.cluster_info().level.has(Feature::HostServices) {
         return Ok((true, Vec::new()));
     }
     match link.ask(&HostRequest::Services { host: host.into(), mds: mds.to_vec() }.into())? {

@@ -220,11 +220,11 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         new.nonce.map_or_else(|| stored_nonce(&nonce_path), Ok).map_err(shards::text::at(&nonce_path))?;
     let cs = ask_number(&mut link, nonce)?;
     let mut control = CsControl {
-        format: engine::control::format_at(link.stamp().level),
+        format: engine::control::format_at(link.cluster_info().level),
         service: "cs".into(),
         cluster: cluster.into(),
-        feature_level: link.stamp().level,
-        cluster_id: link.stamp().id,
+        feature_level: link.cluster_info().level,
+        cluster_id: link.cluster_info().id,
         id: cs,
         host_id,
         tier: new.tier,

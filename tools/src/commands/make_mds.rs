@@ -67,7 +67,7 @@ pub(super) fn create_first_mds(
     let cluster = context.cluster()?;
     let peer = MdsPeer::at(MdsId(1), addr)?;
     let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
-        .stamped(wire::ClusterStamp::of_new_cluster(shards::host::random_bytes()));
+        .with_cluster_info(wire::ClusterInfo::of_new_cluster(shards::host::random_bytes()));
     let control = MdsControl { witness: is_witness, ..control };
     let found = |password| super::auth::found(cluster, password, authority);
     let founding = password.map(super::auth::new_digest).transpose()?.map(found);
@@ -161,7 +161,7 @@ pub(super) fn create_added_mds(
     let mut link = context.link_by(bootstrap)?;
     let mut others = link.members()?;
     if is_witness {
-        link.stamp().level.require(wire::Feature::Sites)?;
+        link.cluster_info().level.require(wire::Feature::Sites)?;
     }
     let id = add_member(&mut link, &others, addr, raft_addr)?;
     if let Some(max_count) = max_count {
@@ -176,7 +176,7 @@ pub(super) fn create_added_mds(
         }
     }
     let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others)
-        .stamped(link.stamp());
+        .with_cluster_info(link.cluster_info());
     let control = MdsControl { witness: is_witness, ..control };
     if let Err(why) = mds::control::create(dir, &control, None) {
         let after = match link.ask(&MdsRequest::RemoveMds { id }) {

@@ -168,7 +168,7 @@ fn hosts_of<'a>(clients: impl Iterator<Item = &'a ClientInfo>) -> String {
 }
 
 pub(super) fn risks(link: &mut MdsLink, host: &str, servers: &Servers) -> admin::Result<Vec<String>> {
-    if !link.stamp().level.has(Feature::HostServices) {
+    if !link.cluster_info().level.has(Feature::HostServices) {
         let (stat, health) = ask_with_stat(link)?;
         return Ok(risks_by_counts(&stat, &health, servers));
     }

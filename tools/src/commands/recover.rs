@@ -279,7 +279,7 @@ fn level_note(copy: &MetadataCopy) -> Option<String> {
 
 /// Refuses the backup of an earlier cluster of the same name, as far as the servers of this host tell.
 fn check_identity(context: &Context, copy: &MetadataCopy) -> Outcome {
-    let Some(ours) = copy.state.stamp().id else { return Err("it has no cluster identity".into()) };
+    let Some(ours) = copy.state.cluster_info().id else { return Err("it has no cluster identity".into()) };
     let mut foreign = None;
     for dir in services::noted(context)? {
         let Some(control) = shards::control::peek(&dir)

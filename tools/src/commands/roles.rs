@@ -138,7 +138,9 @@ fn link_for(context: &Context, command: &str) -> Outcome<(MdsLink, Box<RightsLis
     let mut link = context.link()?.sealed();
     match ask_list(&mut link, RightsRequest::List)? {
         Some(list) => Ok((link, list)),
-        None => Err(wire::level::needs_level(command, Feature::NodeRights.level(), link.stamp().level)),
+        None => {
+            Err(wire::level::needs_level(command, Feature::NodeRights.level(), link.cluster_info().level))
+        }
     }
 }
 

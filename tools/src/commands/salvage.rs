@@ -23,7 +23,7 @@ pub struct Arguments {
 pub fn salvage(context: &Context, arguments: &Arguments) -> Outcome {
     let mut link = context.link()?;
     let top = link.resolve(&arguments.path)?.file;
-    link.stamp().level.require(Feature::Salvage)?;
+    link.cluster_info().level.require(Feature::Salvage)?;
     let unreadable = salvage::list(&mut link, top)?;
     let paths = salvage::paths_of(&mut link, &unreadable)?;
     let bar = transfer::progress_bar(unreadable.iter().map(salvage::length_of).sum());

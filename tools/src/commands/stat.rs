@@ -16,7 +16,7 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let sites = admin::sites::stat(&mut link);
     let coding = admin::coding::stat(&mut link);
     let cost = coding.and_then(|_| admin::coding::cost(&mut link));
-    let has_per_domain = link.stamp().level.has(wire::Feature::PerDomain);
+    let has_per_domain = link.cluster_info().level.has(wire::Feature::PerDomain);
     let policy = has_per_domain.then(|| admin::properties::root_policy(&mut link, &s));
     let per_domain = policy.map(|policy| policy.per_domain).filter(|most| *most > 0);
     let extras = Extras { per_domain, trash, coding, cost, sites: sites.as_ref() };

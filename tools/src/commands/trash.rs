@@ -104,7 +104,7 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
 
 /// For `stat`: what the trash holds, unless that is nothing.
 pub fn totals(link: &mut MdsLink) -> Option<TrashTotals> {
-    if !link.stamp().level.has(Feature::Trash) {
+    if !link.cluster_info().level.has(Feature::Trash) {
         return None;
     }
     match ask(link, TrashRequest::Totals) {

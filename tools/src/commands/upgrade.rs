@@ -4,12 +4,12 @@ use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, tables, unexpected_answer};
 use serde_json::json;
 use wire::mds_api::{CsStatus, MdsReply, MdsRequest, Program, ProgramRole, Versions};
-use wire::{ClusterStamp, FeatureLevel};
+use wire::{ClusterInfo, FeatureLevel};
 
 pub fn upgrade(context: &Context, finalize: bool, consent: crate::Consent) -> Outcome {
     let mut link = context.link()?;
     let mut versions = ask_versions(&mut link)?;
-    if finalize && versions.stamp.level < FeatureLevel::NEWEST {
+    if finalize && versions.cluster_info.level < FeatureLevel::NEWEST {
         // A master of release 0.1 does not know the request.
         let obstacles = versions.obstacles(FeatureLevel::NEWEST);
         if let Some(why) = obstacles.filter(|_| link.master_is_older_than(&MdsRequest::Versions)) {
@@ -55,11 +55,11 @@ fn ask_each_server(link: &mut MdsLink) -> Outcome<Versions> {
         place: format!("{}:{}", c.host, c.mount_point),
         release: None,
     });
-    Ok(Versions { stamp: ClusterStamp::default(), programs: mds.chain(cs).chain(clients).collect() })
+    Ok(Versions { cluster_info: ClusterInfo::default(), programs: mds.chain(cs).chain(clients).collect() })
 }
 
 fn can_finalize(versions: &Versions) -> bool {
-    versions.stamp.level < FeatureLevel::NEWEST && versions.obstacles(FeatureLevel::NEWEST).is_none()
+    versions.cluster_info.level < FeatureLevel::NEWEST && versions.obstacles(FeatureLevel::NEWEST).is_none()
 }
 
 fn facts(versions: &Versions) -> serde_json::Value {
@@ -74,16 +74,16 @@ fn facts(versions: &Versions) -> serde_json::Value {
         })
     };
     json!({
-        "feature_level": versions.stamp.level,
+        "feature_level": versions.cluster_info.level,
         "newest_feature_level": FeatureLevel::NEWEST,
-        "cluster_id": versions.stamp.id,
+        "cluster_id": versions.cluster_info.id,
         "can_finalize": can_finalize(versions),
         "programs": versions.programs.iter().map(program).collect::<Vec<_>>(),
     })
 }
 
 fn text(cluster: &str, versions: &Versions) -> String {
-    let (level, newest) = (versions.stamp.level, FeatureLevel::NEWEST);
+    let (level, newest) = (versions.cluster_info.level, FeatureLevel::NEWEST);
     let mut table = tables::table(&["PROGRAM", "VERSION", "MAX_LEVEL", "PLACE"]);
     for p in &versions.programs {
         let (version, level) = match &p.release {
@@ -92,7 +92,7 @@ fn text(cluster: &str, versions: &Versions) -> String {
         };
         table.add_row([p.name(), version, level, p.place.clone()]);
     }
-    let identity = versions.stamp.id.map_or_else(String::new, |id| format!(", identity {id}"));
+    let identity = versions.cluster_info.id.map_or_else(String::new, |id| format!(", identity {id}"));
     let behind = versions.programs.iter().filter(|p| !p.supports(newest)).count();
     let next = match behind {
         _ if level >= newest => "The cluster is at the newest feature level.".to_string(),

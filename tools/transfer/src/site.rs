@@ -95,11 +95,11 @@ impl Site {
     ) -> crate::Result<Site> {
         let mut link = access.link()?;
         link.resolve("/")?;
-        if !link.stamp().level.has(Feature::Transfers) {
+        if !link.cluster_info().level.has(Feature::Transfers) {
             return Err(admin::Error::LevelTooLow {
                 what: format!("'{purpose}'"),
                 needed: Feature::Transfers.level(),
-                level: link.stamp().level,
+                level: link.cluster_info().level,
             }
             .into());
         }
@@ -118,7 +118,7 @@ impl Site {
             name: access.cluster.clone(),
             moves_ciphertext,
             access: access.clone(),
-            level: link.stamp().level.into(),
+            level: link.cluster_info().level.into(),
         })
     }
 
@@ -131,8 +131,8 @@ impl Site {
     pub fn identity(&self) -> crate::Result<String> {
         let mut link = self.access.link()?;
         link.resolve("/")?;
-        self.level.set(link.stamp().level);
-        Ok(link.stamp().id.map_or_else(String::new, |id| shards::text::hex(&id.0)))
+        self.level.set(link.cluster_info().level);
+        Ok(link.cluster_info().id.map_or_else(String::new, |id| shards::text::hex(&id.0)))
     }
 
     /// Has many requests in flight, as the cluster may be far away. Ends at the first error that is no refusal.

@@ -1,4 +1,4 @@
-//! `cargo xtask mutants`: the simulator must find each deliberate defect (shards/base/src/sabotage.rs) within a budget of seeds.
+//! `cargo xtask mutants`: the simulator must find each deliberate defect (shards/base/src/mutant.rs) within a budget of seeds.
 //! The search is in tests/src/simulator/mutants.rs.
 
 use crate::process::{Outcome, run};

@@ -27,7 +27,7 @@ impl Kind {
             | DiscardDone | Sums | SumsDone | Traces | TracesDone | Forward | Stored | Prepare | Prepared | CommitNote
             | ForwardDiscard | Pass | MdsRequest | MdsReply | CsRequest | CsReply | CsCommand | ClientNote | Raft
             | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken => 2,
-            Stamp | Fetch | Fetched | Repair | RepairStarted | Challenge3 | Proof3 | ClusterStamp => 3,
+            Stamp | Fetch | Fetched | Repair | RepairStarted | Challenge3 | Proof3 | ClusterInfo => 3,
             Relay | Relayed | TokenTry | PeersDown => 4,
             Share | Shared => 5,
             PutFragment => 6,
@@ -113,7 +113,7 @@ crate::variant_levels! {
     }
     CsCommand {
         L1: Repair, Delete, Revoke, Fork, Expelled, SilenceTimeout;
-        L3: Roster, Bindings, TakeInventory, ReportAll, Rights;
+        L3: CsMembership, Bindings, TakeInventory, ReportAll, Rights;
         L4: Relatives;
         L5: Coding(inner);
         L7: Archive(inner), FindDataEnds, Fence, ListLost;
@@ -132,7 +132,7 @@ crate::variant_levels! {
     }
 
     // Parts of messages.
-    ArchiveCommand { L7: List, ListWithRoster, Write, Clear, Read; }
+    ArchiveCommand { L7: List, ListWithMembership, Write, Clear, Read; }
     ArchiveReply { L7: Slots, Data, Failed { status }; }
     AuditRequest { L9: Declare, List; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }

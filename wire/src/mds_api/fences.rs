@@ -7,7 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Hosts are named as their clients name them. The case of letters does not count.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum FenceRequest {
-    /// Begins a fence, unless the host has one. Answered by Done; `List` tells when it is complete. `by`: the asker's host.
+    /// Begins a fence, unless the host has one. Answered by Done; `List` tells when it is complete. `by`: the requester's host.
     /// `force`: also if the cluster knows no such host.
     Fence { host: String, by: String, force: bool },
     /// Answered by Done. Refused with `Busy` while the fence is not complete.

@@ -23,7 +23,7 @@ pub enum HostRequest {
     SetExport { file: FileId, export: Export, is_started: bool },
     /// Answered by Unserved.
     Unserved { file: FileId },
-    /// Any metadata server opens a connection to this address, and sends nothing. Answered by Done at once: the asker listens
+    /// Any metadata server opens a connection to this address, and sends nothing. Answered by Done at once: the requester listens
     /// there, and sees for itself whether a firewall is in the way. Level 8, as are the following.
     ConnectBack { to: Box<SocketAddr> },
     /// A metadata server listens at another address, and the next port. Answered by Done.

@@ -39,6 +39,6 @@ pub struct KeyUser {
     pub record: Vec<u8>,
     pub size_bytes: u64,
     pub is_in_snapshot: bool,
-    /// As the asker sees it; empty if it was not asked for.
+    /// As the requester sees it; empty if it was not asked for.
     pub path: String,
 }

@@ -1,12 +1,12 @@
 //! Which programs run in a cluster, as `pstorage upgrade` shows it.
 
 use crate::FeatureLevel;
-use crate::level::ClusterStamp;
+use crate::level::ClusterInfo;
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct Versions {
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     /// All metadata servers, chunk servers and client sessions, whether they are connected or not.
     pub programs: Vec<Program>,
 }

@@ -1,5 +1,5 @@
 //! What the loss or the addition of chunk servers would do, or an encoding. The master keeps nothing between the
-//! requests: each plans some chunks, and the asker passes on what has been planned so far.
+//! requests: each plans some chunks, and the requester passes on what has been planned so far.
 
 use crate::coding::Encoding;
 use crate::{ChunkId, CsId, FileId};

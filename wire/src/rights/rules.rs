@@ -1,7 +1,7 @@
 //! The rights that every kind of frame and every request to the metadata service needs.
 //!
 //! Neither match here has a wildcard, so a new frame or request does not compile until it has its rule. The master
-//! applies a [`Demand`] before it looks at the request (`mds/src/master/cluster/access.rs`), and a shard checks [`Kind::senders`]
+//! applies a [`Permission`] before it looks at the request (`mds/src/master/cluster/access.rs`), and a shard checks [`Kind::senders`]
 //! before it looks at a frame (`engine/src/node/access.rs`).
 
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -35,7 +35,7 @@ impl Kind {
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
-            | ClusterStamp | Share | PutFragment => Roles::CS,
+            | ClusterInfo | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown | UsagePart | Site => Roles::MDS,
             // The master judges the sender by its own handshake.
             RelayToMaster => Roles::EVERY,
@@ -54,7 +54,7 @@ impl Kind {
 
 /// What a request needs. It borrows the file ids in the request, so that a subtree's root can be put in their place.
 #[derive(Debug)]
-pub struct Demand<'a> {
+pub struct Permission<'a> {
     /// The sender needs one of these.
     pub roles: Roles,
     /// It changes files, which a read-only node may not.
@@ -69,9 +69,9 @@ pub struct Demand<'a> {
     pub chunk: Option<ChunkId>,
 }
 
-impl<'a> Demand<'a> {
-    fn of(roles: Roles) -> Demand<'a> {
-        Demand {
+impl<'a> Permission<'a> {
+    fn of(roles: Roles) -> Permission<'a> {
+        Permission {
             roles,
             writes: false,
             session: None,
@@ -81,27 +81,27 @@ impl<'a> Demand<'a> {
         }
     }
 
-    fn reads(file: &'a mut FileId) -> Demand<'a> {
-        Demand::of(Roles::CLIENT).and(file)
+    fn reads(file: &'a mut FileId) -> Permission<'a> {
+        Permission::of(Roles::CLIENT).and(file)
     }
 
-    fn writes(file: &'a mut FileId) -> Demand<'a> {
-        Demand { writes: true, ..Demand::reads(file) }
+    fn writes(file: &'a mut FileId) -> Permission<'a> {
+        Permission { writes: true, ..Permission::reads(file) }
     }
 
-    fn and(mut self, file: &'a mut FileId) -> Demand<'a> {
+    fn and(mut self, file: &'a mut FileId) -> Permission<'a> {
         self.files.push(file);
         self
     }
 
-    fn by(self, session: &ClientId) -> Demand<'a> {
-        Demand { session: Some(*session), ..self }
+    fn by(self, session: &ClientId) -> Permission<'a> {
+        Permission { session: Some(*session), ..self }
     }
 }
 
 impl MdsRequest {
     #[rustfmt::skip]
-    pub fn demand(&mut self) -> Demand<'_> {
+    pub fn permission(&mut self) -> Permission<'_> {
         use MdsRequest as R;
         const CLIENT: Roles = Roles::CLIENT;
         /// Reports on the whole cluster that name no file.
@@ -109,192 +109,192 @@ impl MdsRequest {
         const ADMIN: Roles = Roles::ADMIN;
         match self {
             // The master resolves the path from the sender's root, and hides the counts of files and chunks.
-            R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
-            R::Unreachable { client, .. } | R::Waiting { client, .. } => Demand::of(CLIENT).by(client),
+            R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Permission::of(CLIENT),
+            R::Unreachable { client, .. } | R::Waiting { client, .. } => Permission::of(CLIENT).by(client),
             // The master ignores the files for which the session has no write lease.
-            R::Writing { client, .. } | R::InRoom { client, .. } => Demand::of(CLIENT).by(client),
+            R::Writing { client, .. } | R::InRoom { client, .. } => Permission::of(CLIENT).by(client),
             // The master believes only its own probes.
-            R::Overdue { client, .. } => Demand::of(CLIENT).by(client),
-            R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
+            R::Overdue { client, .. } => Permission::of(CLIENT).by(client),
+            R::KeepAlive { client, .. } | R::CloseSession { client } => Permission::of(CLIENT).by(client),
             // It grants nothing, so the files may be anywhere.
-            R::Adopt { client, .. } => Demand::of(CLIENT).by(client),
+            R::Adopt { client, .. } => Permission::of(CLIENT).by(client),
             R::Release { client, leases } => {
                 let released = leases.iter_mut().map(|lease| &mut lease.file).collect();
-                Demand { released, ..Demand::of(CLIENT).by(client) }
+                Permission { released, ..Permission::of(CLIENT).by(client) }
             }
 
             R::Lookup { parent: file, .. } | R::ResolveFrom { directory: file, .. } | R::GetAttr { file }
             | R::ReadDir { directory: file, .. } | R::ReadLink { file } | R::GetXattr { file, .. }
             | R::ListXattr { file } | R::Map { file, .. } | R::FileChunks { file }
-            | R::RevokeStat { file, .. } | R::ListVolumes { top: file, .. } => Demand::reads(file),
+            | R::RevokeStat { file, .. } | R::ListVolumes { top: file, .. } => Permission::reads(file),
             R::Open { client, file, mode: LeaseMode::Read | LeaseMode::Look, .. }
-            | R::Share { client, file, .. } => Demand::reads(file).by(client),
-            R::Refresh { chunk, .. } | R::MakeRoom { chunk, .. } => Demand { chunk: Some(*chunk), ..Demand::of(CLIENT) },
+            | R::Share { client, file, .. } => Permission::reads(file).by(client),
+            R::Refresh { chunk, .. } | R::MakeRoom { chunk, .. } => Permission { chunk: Some(*chunk), ..Permission::of(CLIENT) },
 
             R::Open { client, file, mode: LeaseMode::Write, .. } | R::SetAttr { client, file, .. }
             | R::Create { client, parent: file, .. } | R::Unlink { client, parent: file, .. }
             | R::SetXattr { client, file, .. } | R::RemoveXattr { client, file, .. }
             | R::Extend { client, file, .. } | R::Allocate { client, file, .. } | R::ReturnChunks { client, file, .. }
             | R::Delegate { client, directory: file, .. }
-            | R::Enter { client, directory: file, .. } => Demand::writes(file).by(client),
-            R::Settle { client, lease } => Demand::writes(&mut lease.file).by(client),
+            | R::Enter { client, directory: file, .. } => Permission::writes(file).by(client),
+            R::Settle { client, lease } => Permission::writes(&mut lease.file).by(client),
             R::Rename { client, from_parent: from, to_parent: to, .. }
-            | R::Clone { client, file: from, parent: to, .. } => Demand::writes(from).and(to).by(client),
+            | R::Clone { client, file: from, parent: to, .. } => Permission::writes(from).and(to).by(client),
             R::Posix(request) => match &mut request.change {
                 PosixChange::Link { file: from, parent: to, .. } | PosixChange::ShareChunks { from, to, .. }
-                | PosixChange::RenameWhiteout { from_parent: from, to_parent: to, .. } => Demand::writes(from).and(to),
+                | PosixChange::RenameWhiteout { from_parent: from, to_parent: to, .. } => Permission::writes(from).and(to),
                 PosixChange::CreateUnnamed { parent: file, .. } | PosixChange::SetImmutable { file, .. }
-                | PosixChange::SetFill { file, .. } => Demand::writes(file),
+                | PosixChange::SetFill { file, .. } => Permission::writes(file),
             }.by(&request.client),
-            R::SetPolicy { file, .. } | R::Revoke { file } | R::EndAway { file } => Demand::writes(file),
+            R::SetPolicy { file, .. } | R::Revoke { file } | R::EndAway { file } => Permission::writes(file),
             R::SetPolicyBelow { directories, .. } => {
-                Demand { writes: true, files: directories.iter_mut().collect(), ..Demand::of(CLIENT) }
+                Permission { writes: true, files: directories.iter_mut().collect(), ..Permission::of(CLIENT) }
             }
             R::Usage(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
-                UsageRequest::Report { client, .. } | UsageRequest::Account { client, .. } => Demand::of(CLIENT).by(client),
-                UsageRequest::Spaces { .. } => Demand::of(CLIENT),
-                UsageRequest::Records(query) => Demand::reads(&mut query.top),
-                UsageRequest::Space { file } => Demand::reads(file),
-                UsageRequest::BusiestFiles => Demand::of(ADMIN),
+                UsageRequest::Report { client, .. } | UsageRequest::Account { client, .. } => Permission::of(CLIENT).by(client),
+                UsageRequest::Spaces { .. } => Permission::of(CLIENT),
+                UsageRequest::Records(query) => Permission::reads(&mut query.top),
+                UsageRequest::Space { file } => Permission::reads(file),
+                UsageRequest::BusiestFiles => Permission::of(ADMIN),
             },
             R::Properties(request) => match &mut **request {
-                PropertyRequest::Get { file } => Demand::reads(file),
-                PropertyRequest::Set { file, .. } => Demand::writes(file),
+                PropertyRequest::Get { file } => Permission::reads(file),
+                PropertyRequest::Set { file, .. } => Permission::writes(file),
             },
 
             R::Snapshot(request) => match &mut **request {
                 SnapshotRequest::List { file } | SnapshotRequest::Unshared { root: file, .. }
-                | SnapshotRequest::Lineage { file, .. } | SnapshotRequest::ListBelow { top: file, .. } => Demand::reads(file),
-                SnapshotRequest::Origins { files } => Demand { files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
-                SnapshotRequest::Create { file, source, .. } => Demand::writes(file).and(source),
-                SnapshotRequest::Rollback { client, file, to } => Demand::writes(file).and(to).by(client),
-                SnapshotRequest::Delete { client, file, .. } => Demand::writes(file).by(client),
+                | SnapshotRequest::Lineage { file, .. } | SnapshotRequest::ListBelow { top: file, .. } => Permission::reads(file),
+                SnapshotRequest::Origins { files } => Permission { files: files.iter_mut().collect(), ..Permission::of(CLIENT) },
+                SnapshotRequest::Create { file, source, .. } => Permission::writes(file).and(source),
+                SnapshotRequest::Rollback { client, file, to } => Permission::writes(file).and(to).by(client),
+                SnapshotRequest::Delete { client, file, .. } => Permission::writes(file).by(client),
             },
             R::Trash(request) => match &mut **request {
-                TrashRequest::Totals => Demand::of(STATUS),
-                TrashRequest::List { root, .. } => Demand::reads(root),
+                TrashRequest::Totals => Permission::of(STATUS),
+                TrashRequest::List { root, .. } => Permission::reads(root),
                 TrashRequest::Restore(entries) => {
                     let files = entries.iter_mut().flat_map(|entry| [&mut entry.file, &mut entry.directory]).collect();
-                    Demand { writes: true, files, ..Demand::of(CLIENT) }
+                    Permission { writes: true, files, ..Permission::of(CLIENT) }
                 }
                 TrashRequest::Purge(files) => {
-                    Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) }
+                    Permission { writes: true, files: files.iter_mut().collect(), ..Permission::of(CLIENT) }
                 }
             },
             R::Locks(request) => match &mut **request {
                 LockRequest::Set { client, file, holding } => {
                     let writes = holding.strongest() == Some(LockKind::Exclusive);
-                    Demand { writes, ..Demand::reads(file).by(client) }
+                    Permission { writes, ..Permission::reads(file).by(client) }
                 }
-                LockRequest::Test { client, file, .. } => Demand::reads(file).by(client),
-                LockRequest::Drop { client, file } => Demand { released: vec![file], ..Demand::of(CLIENT).by(client) },
+                LockRequest::Test { client, file, .. } => Permission::reads(file).by(client),
+                LockRequest::Drop { client, file } => Permission { released: vec![file], ..Permission::of(CLIENT).by(client) },
             },
             R::Owner(request) => match request.action {
-                OwnerAction::Get => Demand::reads(&mut request.file),
+                OwnerAction::Get => Permission::reads(&mut request.file),
                 OwnerAction::Withdraw | OwnerAction::Unchanged(_) => {
-                    Demand { released: vec![&mut request.file], ..Demand::of(CLIENT) }
+                    Permission { released: vec![&mut request.file], ..Permission::of(CLIENT) }
                 }
                 OwnerAction::Join | OwnerAction::Take(_) | OwnerAction::Confirm { .. } | OwnerAction::Offer
                 | OwnerAction::StandBy(_) | OwnerAction::StandByAsTarget(_) | OwnerAction::Arrive
-                | OwnerAction::Inherit(_) => Demand::writes(&mut request.file),
+                | OwnerAction::Inherit(_) => Permission::writes(&mut request.file),
             }.by(&request.client),
 
             R::Mirror(request) => match &mut **request {
-                MirrorRequest::List { directory } => Demand::reads(directory),
-                MirrorRequest::Hold { client, root, .. } => Demand::reads(root).by(client),
+                MirrorRequest::List { directory } => Permission::reads(directory),
+                MirrorRequest::Hold { client, root, .. } => Permission::reads(root).by(client),
                 MirrorRequest::Set { client, directory, contents, .. } => {
-                    contents.iter_mut().fold(Demand::writes(directory), Demand::and).by(client)
+                    contents.iter_mut().fold(Permission::writes(directory), Permission::and).by(client)
                 }
-                MirrorRequest::Stage { client, parent, like, .. } => Demand::writes(parent).and(like).by(client),
-                MirrorRequest::Discard { client, parent, .. } => Demand::writes(parent).by(client),
+                MirrorRequest::Stage { client, parent, like, .. } => Permission::writes(parent).and(like).by(client),
+                MirrorRequest::Discard { client, parent, .. } => Permission::writes(parent).by(client),
             },
 
             R::Hosts(request) => match &mut **request {
                 // Only administrators are told paths.
-                HostRequest::MayStop { .. } => Demand::of(STATUS),
-                HostRequest::Services { .. } | HostRequest::SetMdsAddress { .. } | HostRequest::MdsNodes => Demand::of(ADMIN),
+                HostRequest::MayStop { .. } => Permission::of(STATUS),
+                HostRequest::Services { .. } | HostRequest::SetMdsAddress { .. } | HostRequest::MdsNodes => Permission::of(ADMIN),
                 // A node with such a role can already name any address as that of its server.
-                HostRequest::ConnectBack { .. } => Demand::of(Roles::CS.with(Roles::MDS)),
-                HostRequest::Sites { .. } => Demand::of(STATUS.with(Roles::FENCE)),
-                HostRequest::MetricsPort { client, .. } => Demand::of(CLIENT).by(client),
-                HostRequest::ReplicaWrites => Demand::of(STATUS),
-                HostRequest::SetWitness { .. } => Demand::of(ADMIN),
-                HostRequest::SetExport { file, .. } => Demand::writes(file),
-                HostRequest::Unserved { file } => Demand::reads(file),
+                HostRequest::ConnectBack { .. } => Permission::of(Roles::CS.with(Roles::MDS)),
+                HostRequest::Sites { .. } => Permission::of(STATUS.with(Roles::FENCE)),
+                HostRequest::MetricsPort { client, .. } => Permission::of(CLIENT).by(client),
+                HostRequest::ReplicaWrites => Permission::of(STATUS),
+                HostRequest::SetWitness { .. } => Permission::of(ADMIN),
+                HostRequest::SetExport { file, .. } => Permission::writes(file),
+                HostRequest::Unserved { file } => Permission::reads(file),
             },
 
-            R::Fences(request) => Demand::of(match **request {
+            R::Fences(request) => Permission::of(match **request {
                 FenceRequest::Fence { .. } | FenceRequest::Unfence { .. } | FenceRequest::UnfenceUnlessGuests { .. } => Roles::FENCE,
                 FenceRequest::List => STATUS.with(Roles::FENCE),
                 FenceRequest::Declare { .. } => Roles::EVERY,
             }),
 
-            R::Audit(request) => Demand::of(match **request {
+            R::Audit(request) => Permission::of(match **request {
                 AuditRequest::Declare(_) => Roles::EVERY,
                 // The master leaves out what the sender does not see.
                 AuditRequest::List(_) => CLIENT,
             }),
 
             R::Marks(request) => match &mut **request {
-                MarkRequest::List { top, .. } => Demand::reads(top),
+                MarkRequest::List { top, .. } => Permission::reads(top),
                 // With a mark, a tenant could keep its files out of the administrator's backups and mirrors.
-                MarkRequest::SetSalvaged { .. } => Demand::of(ADMIN),
-                MarkRequest::Accept { files } => Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
+                MarkRequest::SetSalvaged { .. } => Permission::of(ADMIN),
+                MarkRequest::Accept { files } => Permission { writes: true, files: files.iter_mut().collect(), ..Permission::of(CLIENT) },
             },
 
             R::Keys(request) => match &mut **request {
-                KeyRequest::Get { file } => Demand::reads(file),
+                KeyRequest::Get { file } => Permission::reads(file),
                 // The master leaves out the files that the sender does not see.
-                KeyRequest::Users { .. } => Demand::of(CLIENT),
+                KeyRequest::Users { .. } => Permission::of(CLIENT),
                 KeyRequest::Rewrap(records) => {
-                    Demand { writes: true, files: records.iter_mut().map(|(file, _)| file).collect(), ..Demand::of(CLIENT) }
+                    Permission { writes: true, files: records.iter_mut().map(|(file, _)| file).collect(), ..Permission::of(CLIENT) }
                 }
             },
 
             R::Volumes(request) => match &mut **request {
                 // The master leaves out the files that the sender does not see.
-                VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Demand::of(CLIENT).by(client),
-                VolumeRequest::Guests(_) => Demand::of(CLIENT),
-                VolumeRequest::LostOn { file } => Demand::reads(file),
-                VolumeRequest::List { top, .. } | VolumeRequest::Records { top, .. } => Demand::reads(top),
-                VolumeRequest::Grow { file, .. } => Demand::writes(file),
+                VolumeRequest::Report { client, .. } | VolumeRequest::Quarantined { client, .. } => Permission::of(CLIENT).by(client),
+                VolumeRequest::Guests(_) => Permission::of(CLIENT),
+                VolumeRequest::LostOn { file } => Permission::reads(file),
+                VolumeRequest::List { top, .. } | VolumeRequest::Records { top, .. } => Permission::reads(top),
+                VolumeRequest::Grow { file, .. } => Permission::writes(file),
                 VolumeRequest::Change { client, file, change } => {
                     let is_of_reader = *client != ClientId(0) && change.record().is_some_and(|record| record.is_read_only);
-                    Demand { writes: !is_of_reader, ..Demand::reads(file).by(client) }
+                    Permission { writes: !is_of_reader, ..Permission::reads(file).by(client) }
                 }
             },
 
             R::Coding(request) => match &mut **request {
-                CodingRequest::Encode { file } => Demand::writes(file),
-                CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Demand::reads(file),
-                CodingRequest::Failures { file } | CodingRequest::AtRest { file, .. } => Demand::reads(file),
-                CodingRequest::Stat | CodingRequest::Encodings | CodingRequest::Cost => Demand::of(STATUS),
-                CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Demand::of(ADMIN),
+                CodingRequest::Encode { file } => Permission::writes(file),
+                CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Permission::reads(file),
+                CodingRequest::Failures { file } | CodingRequest::AtRest { file, .. } => Permission::reads(file),
+                CodingRequest::Stat | CodingRequest::Encodings | CodingRequest::Cost => Permission::of(STATUS),
+                CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Permission::of(ADMIN),
             },
 
-            R::Renew => Demand::of(Roles::EVERY),
+            R::Renew => Permission::of(Roles::EVERY),
             // So a token never adds a right.
-            R::UseToken { .. } => Demand::of(ADMIN),
-            R::Rights(request) => Demand::of(match **request {
+            R::UseToken { .. } => Permission::of(ADMIN),
+            R::Rights(request) => Permission::of(match **request {
                 RightsRequest::Own => Roles::EVERY,
                 RightsRequest::List | RightsRequest::Change(_) => ADMIN,
             }),
-            R::NewCs { .. } => Demand::of(Roles::CS),
-            R::AddMds { .. } => Demand::of(Roles::MDS),
+            R::NewCs { .. } => Permission::of(Roles::CS),
+            R::AddMds { .. } => Permission::of(Roles::MDS),
             R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions | R::Health | R::Overview
-            | R::ArchiveStat | R::Drives { .. } | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
+            | R::ArchiveStat | R::Drives { .. } | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Permission::of(STATUS),
 
             // These name files anywhere in the cluster.
-            R::WhatIf(_) | R::Salvage(_) => Demand::of(ADMIN),
-            R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Demand::of(ADMIN),
+            R::WhatIf(_) | R::Salvage(_) => Permission::of(ADMIN),
+            R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Permission::of(ADMIN),
             R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes
-            | R::TakeOut { .. } | R::LoadLicense { .. } | R::Finalize { .. } => Demand::of(ADMIN),
-            R::Maintenance(_) => Demand::of(ADMIN),
-            R::Backup { .. } | R::BackedUp { .. } | R::Recovery { .. } | R::FinishRecovery => Demand::of(ADMIN),
+            | R::TakeOut { .. } | R::LoadLicense { .. } | R::Finalize { .. } => Permission::of(ADMIN),
+            R::Maintenance(_) => Permission::of(ADMIN),
+            R::Backup { .. } | R::BackedUp { .. } | R::Recovery { .. } | R::FinishRecovery => Permission::of(ADMIN),
             // Only for a host that has just proved the password or a token, and is no node yet.
-            R::AddNode(_) => Demand::of(Roles::NONE),
+            R::AddNode(_) => Permission::of(Roles::NONE),
         }
     }
 }

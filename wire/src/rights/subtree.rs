@@ -1,7 +1,7 @@
 //! A directory that stands in for the root. The master uses this for confined nodes, and a client for a mount of a
 //! subdirectory: requests that name [`ROOT`] go to the directory, and replies call the directory [`ROOT`].
 
-use super::rules::Demand;
+use super::rules::Permission;
 use crate::mds_api::{MdsReply, MdsRequest};
 use crate::{FileId, ROOT};
 
@@ -16,7 +16,7 @@ impl Subtree {
 
     /// Makes a request mean the subtree. A second call changes nothing.
     pub fn translate_request(self, request: &mut MdsRequest) {
-        let Demand { files, released, .. } = request.demand();
+        let Permission { files, released, .. } = request.permission();
         for file in files.into_iter().chain(released).filter(|file| **file == ROOT) {
             *file = self.0;
         }

@@ -105,7 +105,7 @@ fn audit_samples() -> Vec<Sample> {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    let stamp = ClusterStamp { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
+    let cluster_info = ClusterInfo { level: FeatureLevel::L9, id: Some(ClusterId([5; 16])) };
     let query = CountQuery { chunk: ChunkId(3), original: Some(ChunkId(2)), shared: Some(ChunkId(1)) };
     let counts = vec![Counted { query, count: ChunkCount { held: 4, written: 5, released: 6 } }];
     let report = CountReport { counts, changed: vec![ChunkId(7)], room: 8 };
@@ -133,7 +133,7 @@ pub(super) fn samples() -> Vec<Sample> {
     let mut stored = Head::new(Kind::Stored, 0);
     CopyTurn { wait: Duration::from_micros(64), piece: Duration::from_micros(3) }.put_into(&mut stored);
     [
-        sample("ClusterStamp at level 9", stamp),
+        sample("ClusterInfo at level 9", cluster_info),
         sample("CsRequest::Counts", CsRequest::Counts(Box::new(report))),
         sample(
             "CsRequest::Losses",

@@ -7,7 +7,7 @@ use crate::*;
 
 pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
-        wholes!(Challenge3, Proof3, ClusterStamp),
+        wholes!(Challenge3, Proof3, ClusterInfo),
         variants!(MdsRequest: Versions, Finalize { level }),
         variants!(MdsReply: Versions(_)),
         variants!(ProgramRole: Mds, Cs, Client),
@@ -24,9 +24,9 @@ filled_with! {
 filled_structs! {
     Challenge3 { challenge, about }
     Proof3 { proof, about }
-    About { release, stamp }
-    ClusterStamp { level, id }
+    About { release, cluster_info }
+    ClusterInfo { level, id }
     Release { version, protocol, level }
-    Versions { stamp, programs }
+    Versions { cluster_info, programs }
     Program { role, id, place, release }
 }

@@ -6,7 +6,7 @@ use crate::data::{Holdings, Prepared4};
 use crate::mds_api::*;
 use crate::recovery::*;
 use crate::relay::Relay;
-use crate::rights::{Rights, RightsRoster, Roles};
+use crate::rights::{Rights, RightsTable, Roles};
 use crate::token::{TokenDigest, TokenId};
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -34,7 +34,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsRequest: Backup { id, piece }, BackedUp { time_ms }, Recovery { after }, FinishRecovery),
         variants!(MdsReply: BackupPiece(_), Recovery(_)),
         variants!(CsRequest: Inventory(_)),
-        variants!(CsCommand: Roster(_), Bindings(_), TakeInventory { first_lease }, ReportAll),
+        variants!(CsCommand: CsMembership(_), Bindings(_), TakeInventory { first_lease }, ReportAll),
     ];
     lists.concat()
 }
@@ -53,7 +53,7 @@ filled_structs! {
     Holdings { complete, early, torn }
     Health { status, conditions }
     HealthCondition { code, severity, cause, remedy }
-    Roster { servers, removed }
+    CsMembership { servers, removed }
     Binding { chunk, file, index }
     Ledger { roster, bindings }
     HeldReplica { chunk, epoch, set, last_sequence, version, watermark, largest_lease, is_emptied }
@@ -63,7 +63,7 @@ filled_structs! {
     RecoveryStat { copy_time_ms, is_serving, missing, waiting_chunks, unknown_chunks, files, next }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
-    RightsRoster { reassigned, sessions }
+    RightsTable { reassigned, sessions }
     Permit { chunk, epoch, grant, write_lease }
     RightsInfo { rights, path }
     RightsList { nodes, tokens, password, mds }

@@ -76,10 +76,10 @@ filled_with! {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    let stamp = ClusterStamp { level: FeatureLevel::L7, id: Some(ClusterId([5; 16])) };
+    let cluster_info = ClusterInfo { level: FeatureLevel::L7, id: Some(ClusterId([5; 16])) };
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
-        vec![sample("ClusterStamp at level 7", stamp)],
+        vec![sample("ClusterInfo at level 7", cluster_info)],
         variants!(MdsRequest: Waiting { client, files }),
         variants!(WaitReason: TooFewServers, NoSpace, Quota, Replicas(_), Metadata),
         variants!(CsRequest: ServerHeartbeat { round, shards }),
@@ -88,7 +88,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(CsCommand: Archive(_)),
         variants!(MdsRequest: ArchiveStat),
         variants!(MdsReply: ArchiveStat(_)),
-        variants!(ArchiveCommand: List, ListWithRoster, Write { slot, offset, bytes, head }, Clear { slot }),
+        variants!(ArchiveCommand: List, ListWithMembership, Write { slot, offset, bytes, head }, Clear { slot }),
         variants!(ArchiveCommand: Read { slot, offset, length }),
         variants!(ArchiveReply: Slots { slots, roster }, Data(_), Failed { status, detail }),
         variants!(SlotContents: Empty, Partial, Complete(_)),

@@ -23,10 +23,10 @@ filled_with! {
 }
 
 pub(super) fn samples() -> Vec<Sample> {
-    let stamp = ClusterStamp { level: FeatureLevel::L8, id: Some(ClusterId([5; 16])) };
+    let cluster_info = ClusterInfo { level: FeatureLevel::L8, id: Some(ClusterId([5; 16])) };
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
-        vec![sample("ClusterStamp at level 8", stamp)],
+        vec![sample("ClusterInfo at level 8", cluster_info)],
         variants!(FenceRequest: Fence { host, by, force }, Unfence { host, by }, List, Declare { host }),
         vec![sample("MdsRequest::Fences", MdsRequest::from(FenceRequest::List))],
         variants!(HostRequest: ConnectBack { to }, SetMdsAddress { mds, addr }, MdsNodes),

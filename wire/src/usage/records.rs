@@ -67,7 +67,7 @@ pub struct UsageRecord {
 /// The records of the volumes at or below a path, which need not exist any more.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct RecordQuery {
-    /// The root of the asker's tree. All paths are relative to it, and begin with a slash.
+    /// The root of the requester's tree. All paths are relative to it, and begin with a slash.
     pub top: FileId,
     pub path: String,
     /// The records behind this key are meant. One without a path stands for the beginning of its hour.

@@ -462,7 +462,13 @@ impl Store {
             self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started })
                 .map(drop)
         };
-        if !self.cluster.stamp().map_err(Error::cluster(&target.iqn))?.level.has(Feature::FailedTargets) {
+        if !self
+            .cluster
+            .cluster_info()
+            .map_err(Error::cluster(&target.iqn))?
+            .level
+            .has(Feature::FailedTargets)
+        {
             return set(GATEWAY, state != ExportState::Stopped);
         }
         // The new export is set first, so that a started target has one at all times.

@@ -23,7 +23,7 @@ pub use device::{Cache, Device, check_cache_size};
 use admission::Admission;
 pub use admission::{ADMIT_AT_USES, BLOCK_BYTES};
 use format::Entry;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BlockCrc, FileId, LeaseId};
@@ -134,7 +134,7 @@ impl ReadCache {
     /// A lease was granted: `before` is the newest write lease granted earlier, `now` the newest one with it.
     pub fn granted(&mut self, file: FileId, before: LeaseId, now: LeaseId, lease: LeaseId) {
         let cached = self.files.entry(file).or_default();
-        let same = cached.version == before || on(Sabotage::KeepStaleCache);
+        let same = cached.version == before || on(Mutant::KeepStaleCache);
         if cached.doubted.is_some_and(|doubted| doubted != lease) {
             cached.doubted = None;
         }
@@ -200,7 +200,7 @@ impl ReadCache {
     /// Bytes of the file are about to change: until [`ReadCache::change_ended`] none of their blocks is cached.
     pub fn change_begins(&mut self, file: FileId, bytes: Range<u64>) -> u64 {
         self.last_id += 1;
-        if !on(Sabotage::CacheIgnoresWrites) {
+        if !on(Mutant::CacheIgnoresWrites) {
             self.spoil_fills(file, &bytes);
             self.drop_blocks(file, blocks_of(&bytes));
         }

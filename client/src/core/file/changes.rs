@@ -11,7 +11,7 @@ use super::lending::{Holder, Lending};
 use super::locks::{Blocks, Cancelled, RangeLocks};
 use crate::core::requests::RequestId;
 use crate::data::warrant::{Gate, SLOTS};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -217,7 +217,7 @@ impl Changes {
     /// The file's blocks may change without a write of this client: ends all warrants, and keeps no block.
     pub fn forget_contents(&mut self) {
         self.recall_lanes();
-        if !on(Sabotage::EdgeOutlastsLease) {
+        if !on(Mutant::EdgeOutlastsLease) {
             self.forget_edges(&ALL_BLOCKS);
         }
     }

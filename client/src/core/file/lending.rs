@@ -9,7 +9,7 @@ use super::edges::Edges;
 use super::locks::{Blocks, RangeLocks};
 use crate::data::warrant::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::sync::Arc;
 
@@ -148,7 +148,7 @@ impl Lending {
             return false;
         }
         let Some(claims) = &self.claims else { return true };
-        if on(Sabotage::EdgeIsNotClaimed) && matches!(holder, Holder::Edge(_)) {
+        if on(Mutant::EdgeIsNotClaimed) && matches!(holder, Holder::Edge(_)) {
             return true;
         }
         claims.publish(Writer::CONTROL, blocks).map(|claim| self.held.push((holder, claim))).is_some()

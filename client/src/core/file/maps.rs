@@ -9,7 +9,7 @@
 use super::spares::Spares;
 use crate::core::transfers::Job;
 use crate::data::bases::{Written, WrittenChunks};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -181,7 +181,7 @@ impl Maps {
             slot.known = Known::Chunk(Arc::new(map));
         }
         let may_be_shared =
-            access == Access::Read || access == Access::Fork && !may_fork || on(Sabotage::WriteToShared);
+            access == Access::Read || access == Access::Fork && !may_fork || on(Mutant::WriteToShared);
         let route = match &slot.known {
             _ if slot.holds_up(access) => Route::Wait,
             Known::Chunk(map) if may_be_shared || map.belongs_to(file) => {
@@ -268,7 +268,7 @@ impl Maps {
         spares.retain(|index, _| self.is_hole(*index) && self.lacks(*index));
         for (index, map) in &spares {
             let slot = self.slots.get_mut(index).expect("a spare keeps its slot");
-            match on(Sabotage::WriteToReturnedChunk) {
+            match on(Mutant::WriteToReturnedChunk) {
                 true => slot.known = Known::Chunk(Arc::new(map.clone())),
                 false => slot.in_flight = InFlight::Request,
             }

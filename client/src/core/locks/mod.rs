@@ -17,7 +17,7 @@ use crate::call::{Locked, Unlock};
 use crate::error::{ClientError, Result};
 use crate::ledger::{Kind, Ledger};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -311,7 +311,7 @@ impl Locks {
     /// Ends the wishes that need no request.
     pub fn settle(&mut self, file: FileId, is_sure: bool) -> Vec<(RequestId, Locked)> {
         let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else { return Vec::new() };
-        let is_valid = !locks.is_busy && (is_sure || on(Sabotage::TrustOldLockDelegations));
+        let is_valid = !locks.is_busy && (is_sure || on(Mutant::TrustOldLockDelegations));
         let answers = locks.settle(if let (Told::Delegation(kind), true) = (locks.told, is_valid) {
             Some(kind)
         } else {
@@ -510,7 +510,7 @@ impl Locks {
             Claim::Void => false,
             // A recovery of the metadata changes the version of every file.
             Claim::InDoubt(then) => has_lease && (is_unchanged || then != cluster),
-        } || on(Sabotage::ReclaimLocksAnyway);
+        } || on(Mutant::ReclaimLocksAnyway);
         locks.claim = if survive { Claim::Reclaimed } else { Claim::Void };
         survive
     }

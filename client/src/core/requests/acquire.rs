@@ -150,7 +150,7 @@ impl Acquire {
         }
         // The MDS checks a reclaimed lease by itself.
         let is_unchanged = self.reclaim != LeaseId(0) || opened.written_by == f.coherence.version();
-        if !cx.locks.survive(file, has_lease, is_unchanged, cx.session.stamp().id) {
+        if !cx.locks.survive(file, has_lease, is_unchanged, cx.session.cluster_info().id) {
             loss::lose(cx, file, "another host could write to it when its locks had ended");
             return task.sleep(cx, ASK_AGAIN, Wait::Retry);
         }

@@ -178,7 +178,7 @@ impl Kind for StartCache {
                 return task.ask(cx, request, StartWait::NewIdentity);
             }
             // A read-only node can't make the attribute.
-            Err(why) => cx.session.stamp().id.ok_or(why)?.0,
+            Err(why) => cx.session.cluster_info().id.ok_or(why)?.0,
         };
         done(device(cx.cache).activate(cx.io, identity))
     }

@@ -14,7 +14,7 @@ use crate::core::context::Context;
 use crate::core::file::{File, Pages};
 use crate::core::transfers::BLOCK;
 use crate::error::{ClientError, Result};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, Timestamp};
 use std::time::Duration;
 use strum::IntoStaticStr;
@@ -256,9 +256,7 @@ impl Change {
             Durable::Data => done(()),
             Durable::File => sync::commit_size(cx, task, file, Wait::Size),
             // A file that was lost has forgotten whether its size is committed.
-            Durable::Readable
-                if on(Sabotage::AckBeforeSize) || cx.files.usable(file)?.is_committed_to(end) =>
-            {
+            Durable::Readable if on(Mutant::AckBeforeSize) || cx.files.usable(file)?.is_committed_to(end) => {
                 done(())
             }
             Durable::Readable => {

@@ -8,7 +8,7 @@ use crate::core::context::Context;
 use crate::core::namespace::{Batch, EnteredFile};
 use crate::core::session::unexpected;
 use crate::error::ClientError;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
 use wire::mds_api::{MdsReply, MdsRequest, ReleasedLease};
 use wire::{FileId, LeaseId, Status};
@@ -236,7 +236,7 @@ impl Kind for SyncNames {
     type Wait = SyncWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if on(Sabotage::SyncNamesAtOnce) {
+        if on(Mutant::SyncNamesAtOnce) {
             return done(());
         }
         waits_if(await_entered(cx, self.directory, task.id()), SyncWait::Names)

@@ -13,7 +13,7 @@ use crate::core::file::{Need, OwnerState};
 use crate::core::transfers::{self, BLOCK, Job, MAX_FIND_BYTES};
 use crate::error::Result;
 use shards::Buf;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 use std::time::Duration;
 use strum::IntoStaticStr;
@@ -293,7 +293,7 @@ impl Kind for FindData {
     }
 
     fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        let has_data = !shards::is_zero(&ended.result::<Buf>()?) && !on(Sabotage::DropChunkWithData);
+        let has_data = !shards::is_zero(&ended.result::<Buf>()?) && !on(Mutant::DropChunkWithData);
         if has_data || self.bytes.is_empty() { done(has_data) } else { self.ask(cx, task) }
     }
 

@@ -15,7 +15,7 @@ use crate::data::{LaneCall, Request as LaneRequest};
 use crate::error::{ClientError, Result};
 use crate::owner::ownership_in;
 use crate::posix::PosixCall;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::level::Feature;
@@ -414,7 +414,7 @@ pub fn asked(cx: &mut Context, file: FileId, is_target: bool) {
     let is_target = is_target || cx.policy.hands_over && !cx.session.level().has(Feature::RecordedOwners);
     flock::make_way(cx, file);
     let default = if cx.policy.hands_over { Yields::WhenUnused } else { Yields::Never };
-    let (is_locked, now) = (cx.locks.has_write_lock(file) && !on(Sabotage::TakeFromPausedGuest), cx.io.now());
+    let (is_locked, now) = (cx.locks.has_write_lock(file) && !on(Mutant::TakeFromPausedGuest), cx.io.now());
     let has_lease = |f: &&mut crate::core::file::File| f.lease().is_write() && !f.lease().is_changing();
     let Some(f) = cx.files.get_mut(file).filter(has_lease) else { return };
     if !f.users.has_writers() || f.handover.is_moving() {

@@ -9,7 +9,7 @@ use crate::core::locks::{Asked, Report};
 use crate::core::namespace::Scope;
 use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
 use wire::mds_api::{Holding, LockRequest, RangeLock};
 use wire::mds_api::{MdsReply, MdsRequest};
@@ -150,7 +150,7 @@ impl Kind for TestLock {
 /// Makes the file stay in existence while it is open here, with or without a lease. True: `waiter` is woken when that is
 /// so, or with `NotFound` if the file is gone already.
 pub fn keep(cx: &mut Context, file: FileId, waiter: RequestId) -> bool {
-    let waits = are_shared(cx) && !on(Sabotage::DropFilesOfReaders) && cx.locks.keep(file, waiter);
+    let waits = are_shared(cx) && !on(Mutant::DropFilesOfReaders) && cx.locks.keep(file, waiter);
     if waits {
         settle(cx, file);
     }
@@ -186,7 +186,7 @@ impl Kind for ReportLocks {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         // A file that is being given back has nothing left to write, and its size is ahead in the log.
-        if self.request.is_some() && self.needs_sync && !on(Sabotage::UnlockBeforeSync) {
+        if self.request.is_some() && self.needs_sync && !on(Mutant::UnlockBeforeSync) {
             return task.call(cx, sync::Sync::new(self.file), Wait::Sync);
         }
         resumes(Wait::Sync, Ok(()))

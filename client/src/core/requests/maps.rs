@@ -11,7 +11,7 @@ use crate::core::transfers::{self, back_off};
 use crate::error::{ClientError, Result};
 use crate::wait;
 use shards::Buf;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -343,7 +343,7 @@ pub fn report_writing(cx: &mut Context, loads: &[(FileId, FileCounts)]) {
 }
 
 pub fn leads_moved(cx: &mut Context, file: FileId, maps: Vec<ChunkMap>) {
-    if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Sabotage::IgnoreMovedLeads)) {
+    if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Mutant::IgnoreMovedLeads)) {
         // As after a refresh, no lane may read under an older epoch than that of a write.
         f.maps.learn_newer(file, maps).into_iter().for_each(|index| f.changes.lending().recall_map(index));
     }

@@ -6,9 +6,9 @@ use super::{delegate, release};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::namespace::{Known, Prerequisite};
-use crate::core::session::{Asker, MdsCall, may_undo};
+use crate::core::session::{MdsCall, Requester, may_undo};
 use crate::error::{ClientError, Result};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
 use wire::mds_api::NO_XATTRS;
 use wire::mds_api::{MdsReply, MdsRequest, ReleasedLease};
@@ -108,7 +108,7 @@ impl Kind for Metadata {
 /// Sends a request as it is, whatever is known here.
 pub fn send<W>(cx: &mut Context, task: &Task, request: MdsRequest, wait: W) -> Step<W> {
     cx.counters.stats.mds_requests += 1;
-    cx.session.ask(cx.io, request, Asker::Request(task.id()));
+    cx.session.ask(cx.io, request, Requester::Request(task.id()));
     waits(wait)
 }
 
@@ -118,7 +118,7 @@ fn known(cx: &Context, request: &MdsRequest) -> Option<Known> {
     Some(match request {
         // Another host may have created the name a moment ago, and an `open` must find it.
         MdsRequest::Lookup { parent, .. }
-            if cx.names.recent().delegated(*parent).is_none() && !on(Sabotage::TrustAbsentNames) =>
+            if cx.names.recent().delegated(*parent).is_none() && !on(Mutant::TrustAbsentNames) =>
         {
             Known::IfUnchanged(*parent)
         }
@@ -159,22 +159,22 @@ pub fn answered(cx: &mut Context, number: u64, call: MdsCall, mut result: Result
     if now.since(call.began()) > cx.config.slow_request {
         cx.traces.log_slow_call(number, &call, now);
     }
-    match (call.asker(), call.for_asker(result)) {
-        (Asker::Predecessor, result) => {
+    match (call.requester(), call.for_requester(result)) {
+        (Requester::Predecessor, result) => {
             return cx.session.record().add_first_answer(number, call.request(), result);
         }
-        (Asker::Request(id), result) => cx.requests.wake(id, result),
-        (Asker::Abandoned, Ok(MdsReply::Created { attr, lease: Some(lease), .. })) => {
+        (Requester::Request(id), result) => cx.requests.wake(id, result),
+        (Requester::Abandoned, Ok(MdsReply::Created { attr, lease: Some(lease), .. })) => {
             spawn(cx, ReturnLate { file: attr.file, lease })
         }
-        (Asker::Abandoned, Ok(MdsReply::Delegated(delegated))) => {
+        (Requester::Abandoned, Ok(MdsReply::Delegated(delegated))) => {
             release::give_back(
                 cx,
                 delegated.spare().map(|(file, lease)| ReleasedLease::unchanged(file, lease)).collect(),
             );
             delegate::recalled(cx, delegated.directory.file, delegated.lease);
         }
-        (Asker::Abandoned, _) => {}
+        (Requester::Abandoned, _) => {}
     }
     if call.is_in_ledger() {
         cx.requests.soon(Action::ForgetRequest(number));

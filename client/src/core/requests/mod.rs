@@ -65,7 +65,7 @@ pub use value::{Ended, PathCheck, Payload, Value};
 use self::table::Row;
 use super::context::Context;
 use crate::call::Done;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::FileId;
 
@@ -240,7 +240,7 @@ fn run_steps<K: Kind>(
 
 fn advance(cx: &mut Context, mut row: Row, ended: Ended) -> Option<(Waiter, Ended)> {
     let _subject = shards::faults::working_for(row.request.file().map_or(0, |file| file.0));
-    let is_leaked = on(Sabotage::KeepEndedRequests) && matches!(row.waiter, Waiter::Nobody);
+    let is_leaked = on(Mutant::KeepEndedRequests) && matches!(row.waiter, Waiter::Nobody);
     match row.request.run(cx, &mut row.task, ended) {
         Some(ended) if !is_leaked => Some((row.waiter, ended)),
         _ => {

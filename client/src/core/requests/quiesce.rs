@@ -13,7 +13,7 @@ use super::{Ended, Kind, RequestId, Step, Task, done, waits_if};
 use super::{acquire, release, spares, walk, write};
 use crate::core::actions::Action;
 use crate::core::context::Context;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::FileId;
@@ -86,7 +86,7 @@ pub fn go_on(cx: &mut Context, file: FileId) {
     {
         return;
     }
-    match on(Sabotage::KeepMapsOfClone) {
+    match on(Mutant::KeepMapsOfClone) {
         true => end_pause(cx, file),
         false => acquire::renew(cx, file, LeaseMode::Write, cx.config.busy_wait),
     }

@@ -11,7 +11,7 @@ use crate::core::context::Context;
 use crate::core::file::NOT_OPEN;
 use crate::core::transfers;
 use crate::error::Result;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::mds_api::{MdsRequest, OwnerAction, ReleasedLease};
 use wire::{FileId, LeaseId};
@@ -74,7 +74,7 @@ fn release(cx: &mut Context, files: Vec<FileId>) {
         let Some(lease) = f.lease().id() else { continue };
         f.change_lease().begin_release();
         leases.push(f.handed_in(lease));
-        if f.handover.suspends(lease) && (!f.changes.has_changed() || on(Sabotage::WriterDeniesChange)) {
+        if f.handover.suspends(lease) && (!f.changes.has_changed() || on(Mutant::WriterDeniesChange)) {
             unchanged.push((file, lease));
         }
         cx.cache.closed(file);

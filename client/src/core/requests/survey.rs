@@ -3,7 +3,7 @@
 use super::{Ended, Kind, Request, RequestId, Step, Task, Waiter, done, resumes, waits};
 use crate::call::{PendingRequest, Stats};
 use crate::core::context::Context;
-use crate::core::session::{Asker, MdsCall};
+use crate::core::session::{MdsCall, Requester};
 use crate::data::request::ToLane;
 use std::collections::BTreeMap;
 use strum::IntoStaticStr;
@@ -85,7 +85,7 @@ fn pending(cx: &Context) -> Vec<PendingRequest> {
         servers.entry(cx.transfers.waiter_of(part)).or_insert_with(|| part.describe());
     }
     for call in cx.session.calls() {
-        if let Asker::Request(id) = call.asker() {
+        if let Requester::Request(id) = call.requester() {
             servers.insert(id, describe_call(cx, call));
         }
     }

@@ -8,7 +8,7 @@ use super::{Answer, copy, delegate, loss, release, write};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::error::{ClientError, Result};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::mds_api::MdsRequest;
@@ -67,7 +67,7 @@ impl Kind for Sync {
         if self.cause == Cause::Program {
             f.size.note_flush();
         }
-        if !on(Sabotage::SyncLeavesGathered) {
+        if !on(Mutant::SyncLeavesGathered) {
             write::write_gathered(cx, file);
         }
         let op = task.hold(cx, file)?;

@@ -4,7 +4,7 @@
 use super::{Ended, Kind, Step, Task, done, spawn};
 use super::{acquire, delegate, flock, metadata, sync, write};
 use crate::core::context::Context;
-use crate::core::session::Asker;
+use crate::core::session::Requester;
 use crate::error::ClientError;
 use shards::Timestamp;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Kind for Adopt {
     type Wait = AdoptWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if cx.session.calls().any(|call| call.asker() == Asker::Predecessor) {
+        if cx.session.calls().any(|call| call.requester() == Requester::Predecessor) {
             return task.sleep(cx, LOOK_AGAIN, AdoptWait::RepeatedRequests);
         }
         let keep = cx.files.ids(|f| !f.lease().is_lost());

@@ -17,7 +17,7 @@ use crate::core::file::Pages;
 use crate::core::namespace::Scope;
 use crate::core::session::unexpected;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::ROOT;
@@ -108,7 +108,7 @@ impl Kind for CheckPath {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let checks = checks_for(cx, &self.path);
-        if checks.is_empty() || on(Sabotage::TrustCachedPaths) {
+        if checks.is_empty() || on(Mutant::TrustCachedPaths) {
             return done(PathCheck { is_valid: true, end: None });
         }
         (self.leases, self.unanswered) = (cx.delegations.leases_on(&self.path), checks.len());

@@ -18,7 +18,7 @@ use wire::{ClientId, FileId, Status};
 
 /// Who gets the answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asker {
+pub enum Requester {
     Request(RequestId),
     /// The request has given up. Only the leases in the answer still matter.
     Abandoned,
@@ -38,7 +38,7 @@ enum Execution {
 
 pub struct MdsCall {
     request: MdsRequest,
-    asker: Asker,
+    requester: Requester,
     began: Timestamp,
     sent: Option<Timestamp>,
     execution: Execution,
@@ -52,7 +52,7 @@ pub enum Overdue {
     /// It is sent again, and those who wait on these files and directories fail.
     Continues(Vec<FileId>),
     /// It is sent again, because its answer may bring leases. The one who asked fails.
-    Abandoned(Asker),
+    Abandoned(Requester),
     Fails,
 }
 
@@ -65,8 +65,8 @@ impl MdsCall {
         &self.request
     }
 
-    pub fn asker(&self) -> Asker {
-        self.asker
+    pub fn requester(&self) -> Requester {
+        self.requester
     }
 
     pub fn began(&self) -> Timestamp {
@@ -85,7 +85,7 @@ impl MdsCall {
     pub fn send(&mut self, client: ClientId, now: Timestamp, record: impl FnOnce(&MdsRequest) -> bool) {
         set_client(&mut self.request, client);
         self.sent = Some(now);
-        if !self.is_in_ledger && self.asker != Asker::Abandoned {
+        if !self.is_in_ledger && self.requester != Requester::Abandoned {
             self.is_in_ledger = record(&self.request);
         }
     }
@@ -104,7 +104,7 @@ impl MdsCall {
         let overdue = match must_arrive(&self.request) {
             Some(files) => Overdue::Continues(files),
             None if grants_leases(&self.request) && may_be_done => {
-                Overdue::Abandoned(std::mem::replace(&mut self.asker, Asker::Abandoned))
+                Overdue::Abandoned(std::mem::replace(&mut self.requester, Requester::Abandoned))
             }
             None => return Overdue::Fails,
         };
@@ -112,9 +112,9 @@ impl MdsCall {
         overdue
     }
 
-    /// What the asker is told. A name that is made again may be in its own way, and must not be taken for that of
+    /// What the requester is told. A name that is made again may be in its own way, and must not be taken for that of
     /// another program.
-    pub fn for_asker(&self, result: Result<MdsReply>) -> Result<MdsReply> {
+    pub fn for_requester(&self, result: Result<MdsReply>) -> Result<MdsReply> {
         let may_be_own = self.execution == Execution::PossibleInLastSession
             && matches!(self.request, MdsRequest::Create { .. });
         result.map_err(|why| {
@@ -140,21 +140,27 @@ impl MdsCalls {
         self.last_number = number;
     }
 
-    pub fn add(&mut self, request: MdsRequest, asker: Asker, now: Timestamp) -> u64 {
+    pub fn add(&mut self, request: MdsRequest, requester: Requester, now: Timestamp) -> u64 {
         let number = self.next_number();
-        self.insert(number, request, asker, now);
+        self.insert(number, request, requester, now);
         number
     }
 
     /// Queues a request of the predecessor under its own number.
     pub fn inherit(&mut self, number: u64, request: MdsRequest, now: Timestamp) {
-        let call = self.insert(number, request, Asker::Predecessor, now);
+        let call = self.insert(number, request, Requester::Predecessor, now);
         (call.execution, call.is_in_ledger) = (Execution::Possible, true);
     }
 
-    fn insert(&mut self, number: u64, request: MdsRequest, asker: Asker, began: Timestamp) -> &mut MdsCall {
+    fn insert(
+        &mut self,
+        number: u64,
+        request: MdsRequest,
+        requester: Requester,
+        began: Timestamp,
+    ) -> &mut MdsCall {
         let (execution, has_doubted, is_in_ledger) = (Execution::NotBefore, false, false);
-        let call = MdsCall { request, asker, began, sent: None, execution, has_doubted, is_in_ledger };
+        let call = MdsCall { request, requester, began, sent: None, execution, has_doubted, is_in_ledger };
         self.pending.insert(number, call);
         self.pending.get_mut(&number).expect("just inserted")
     }
@@ -186,7 +192,7 @@ impl MdsCalls {
 
     /// A new session has begun. Returns the requests that must fail in place of being sent in it.
     pub fn session_renewed(&mut self) -> Vec<u64> {
-        self.pending.retain(|_, call| call.asker != Asker::Abandoned);
+        self.pending.retain(|_, call| call.requester != Requester::Abandoned);
         for call in self.pending.values_mut().filter(|call| call.execution == Execution::Possible) {
             call.execution = Execution::PossibleInLastSession;
         }

@@ -24,7 +24,7 @@ mod semantics;
 mod servers;
 mod state;
 
-pub use calls::{Asker, MdsCall};
+pub use calls::{MdsCall, Requester};
 pub use record::SessionRecord;
 pub(crate) use record::{check_level, known_servers};
 pub use semantics::{may_undo, unexpected};
@@ -38,7 +38,7 @@ use super::counters::Counters;
 use super::requests::RequestId;
 use crate::config::{ClientConfig, KEEP_ALIVE};
 use crate::error::{ClientError, Result};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ use wire::hello::{Peer, Rules};
 use wire::master_route::MasterRoute;
 use wire::mds_api::{AuditCaller, AuditRequest, ClientNote, MdsReply, MdsRequest, fenced_text, mds_to_try};
 use wire::rights::Subtree;
-use wire::{ClientId, ClusterStamp, FeatureLevel, FileId, Frame, Head, Kind, LeaseId, Status, encode};
+use wire::{ClientId, ClusterInfo, FeatureLevel, FileId, Frame, Head, Kind, LeaseId, Status, encode};
 
 /// Pause after all servers were tried in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
@@ -106,7 +106,7 @@ pub struct Session {
     calls: MdsCalls,
     record: SessionRecord,
     /// The level and identity of the cluster that has given this client a session. Servers of any other are refused.
-    stamp: ClusterStamp,
+    cluster_info: ClusterInfo,
     /// Which nodes were revoked.
     rules: Rules,
     /// The cluster requires encryption.
@@ -141,9 +141,9 @@ struct Link {
     dialer: Dialer,
     addr: SocketAddr,
     phase: Phase,
-    /// The protocol version, and the stamp that the server has shown.
+    /// The protocol version, and the cluster info that the server has shown.
     version: u16,
-    offered: ClusterStamp,
+    offered: ClusterInfo,
     /// The number of the probe that has no answer yet, and when the last probe was sent.
     probe: Option<u64>,
     probed_at: Timestamp,
@@ -166,7 +166,7 @@ impl Link {
             addr,
             phase,
             version: 0,
-            offered: ClusterStamp::default(),
+            offered: ClusterInfo::default(),
             probe: None,
             probed_at: Timestamp(0),
         }
@@ -192,7 +192,7 @@ impl Session {
             link: None,
             calls: MdsCalls::default(),
             record: SessionRecord::default(),
-            stamp: ClusterStamp { level: FeatureLevel::L1, id: None },
+            cluster_info: ClusterInfo { level: FeatureLevel::L1, id: None },
             rules: Rules::default(),
             encrypts: false,
             subtree: None,
@@ -259,7 +259,7 @@ impl Session {
     fn tell_caller(&mut self, io: &mut dyn Io) {
         let Some(caller) = &self.caller else { return };
         let conn = self.ready_link().map(|link| link.dialer.conn());
-        if on(Sabotage::UserIsDeclaredOnce) && self.caller_told_on.is_some() {
+        if on(Mutant::UserIsDeclaredOnce) && self.caller_told_on.is_some() {
             return;
         }
         if conn != self.caller_told_on && self.level().has(wire::Feature::Audit) {
@@ -277,9 +277,11 @@ impl Session {
     /// numbers and generations were all below these.
     pub fn keep_in(&mut self, record: SessionRecord, first_number: u64, generation: u64) -> bool {
         self.record = record;
-        let Some(StoredSession { client, stamp, lease_timeout }) = self.record.load() else { return false };
+        let Some(StoredSession { client, cluster_info, lease_timeout }) = self.record.load() else {
+            return false;
+        };
         self.state.enter(SessionState::InDoubt { client });
-        (self.stamp, self.lease_timeout, self.generation) = (stamp, lease_timeout, generation);
+        (self.cluster_info, self.lease_timeout, self.generation) = (cluster_info, lease_timeout, generation);
         self.calls.skip_numbers_to(first_number);
         self.servers.expect_master_first();
         true
@@ -293,13 +295,13 @@ impl Session {
         self.fence.as_ref()
     }
 
-    pub fn stamp(&self) -> ClusterStamp {
-        self.stamp
+    pub fn cluster_info(&self) -> ClusterInfo {
+        self.cluster_info
     }
 
     /// The cluster's feature level, which decides what may be sent. It only rises.
     pub fn level(&self) -> FeatureLevel {
-        self.stamp.level
+        self.cluster_info.level
     }
 
     pub fn rules(&self) -> &Rules {
@@ -325,7 +327,7 @@ impl Session {
     }
 
     pub fn valid_until(&self) -> Timestamp {
-        if on(Sabotage::TrustOldLeases) {
+        if on(Mutant::TrustOldLeases) {
             Timestamp(u64::MAX)
         } else {
             self.state.valid_until(self.lease_timeout)
@@ -391,8 +393,8 @@ impl Session {
     }
 
     /// Sends a request when there is a session, and repeats it until it is answered or its time is over.
-    pub fn ask(&mut self, io: &mut dyn Io, request: MdsRequest, asker: Asker) {
-        let number = self.calls.add(request, asker, io.now());
+    pub fn ask(&mut self, io: &mut dyn Io, request: MdsRequest, requester: Requester) {
+        let number = self.calls.add(request, requester, io.now());
         self.send(io, number);
     }
 
@@ -422,7 +424,7 @@ impl Session {
         let Some(link) = self.link.as_ref().filter(|link| link.phase == Phase::Ready) else { return };
         let client = self.state.client().expect("a link is ready only in a session");
         let Some(call) = self.calls.get_mut(number) else { return };
-        if self.stamp.level.protocol() < call.request().protocol()
+        if self.cluster_info.level.protocol() < call.request().protocol()
             && let Some(refusal) = call.request().refusal_by(link.version)
         {
             return self.finish(number, into_result(refusal));
@@ -450,7 +452,11 @@ impl Session {
         let peer =
             self.client().map_or(Peer::Tool, |client| Peer::Client { client, generation: self.generation });
         let (credentials, cluster) = (&env.config.credentials, &env.config.cluster);
-        let dialer = self.route.dial(env.io, addr, Caller { credentials, cluster, stamp: self.stamp, peer });
+        let dialer = self.route.dial(
+            env.io,
+            addr,
+            Caller { credentials, cluster, cluster_info: self.cluster_info, peer },
+        );
         env.counters.stats.mds_connects += 1;
         self.link = Some(Link::new(dialer, addr, Phase::Handshake { since: env.io.now() }));
     }
@@ -530,7 +536,8 @@ impl Session {
             Dialed::Nothing | Dialed::Proved => {}
             Dialed::Open(_) => {
                 let agreed = link.dialer.agreed().expect("the handshake has finished");
-                (link.version, link.offered, link.phase) = (agreed.version, agreed.stamp, Phase::Probing);
+                (link.version, link.offered, link.phase) =
+                    (agreed.version, agreed.cluster_info, Phase::Probing);
                 self.probe(env);
             }
             Dialed::Failed(failed) if link.dialer.is_open() => self.leave_server(env, failed.reason.into()),
@@ -576,13 +583,13 @@ impl Session {
                 // Perhaps of a later version: another server would send the same.
                 Err(why) => tracing::warn!(why, "note_not_understood"),
             },
-            Kind::ClusterStamp => match wire::decode!(ClusterStamp, &frame.meta) {
-                Ok(stamp) => {
-                    link.offered = stamp;
-                    self.follow_stamp(env.io);
+            Kind::ClusterInfo => match wire::decode!(ClusterInfo, &frame.meta) {
+                Ok(cluster_info) => {
+                    link.offered = cluster_info;
+                    self.follow_cluster_info(env.io);
                     self.store();
                 }
-                Err(why) => self.leave_server(env, format!("sent a malformed stamp: {why}").into()),
+                Err(why) => self.leave_server(env, format!("sent a malformed cluster info: {why}").into()),
             },
             other => self.leave_server(env, format!("sent an unexpected {other:?}").into()),
         }
@@ -703,7 +710,7 @@ impl Session {
         }
         let is_renewal = matches!(self.state, SessionState::Lost { .. });
         self.state.enter(SessionState::Valid { client, confirmed: link.probed_at });
-        self.follow_stamp(io);
+        self.follow_cluster_info(io);
         self.servers.found_master();
         if let Some(master) = self.route.found_master(io.now()) {
             tracing::warn!(%master, follower = %addr, "master_relayed");
@@ -720,18 +727,19 @@ impl Session {
 
     /// Takes level and identity from the master that holds the session. Any other server may be left over from an
     /// earlier cluster of the same name.
-    fn follow_stamp(&mut self, io: &mut dyn Io) {
+    fn follow_cluster_info(&mut self, io: &mut dyn Io) {
         let Some(link) = self.ready_link() else { return };
-        let Some(stamp) = self.stamp.merge(link.offered) else { return };
-        if stamp.awaits_confirmation() {
-            io.send(link.dialer.conn(), stamp.frame().into_raw());
+        let Some(cluster_info) = self.cluster_info.merge(link.offered) else { return };
+        if cluster_info.awaits_confirmation() {
+            io.send(link.dialer.conn(), cluster_info.frame().into_raw());
         }
-        self.stamp = stamp;
+        self.cluster_info = cluster_info;
     }
 
     fn store(&self) {
         if let Some(client) = self.client() {
-            let session = StoredSession { client, stamp: self.stamp, lease_timeout: self.lease_timeout };
+            let session =
+                StoredSession { client, cluster_info: self.cluster_info, lease_timeout: self.lease_timeout };
             self.record.store(session, &mds_to_try(self.master().as_slice(), self.servers.addrs()));
         }
     }
@@ -756,7 +764,7 @@ impl Session {
                 let why = if detail.is_empty() { "not the master".into() } else { detail };
                 self.leave_server(env, Failure { why, fatal: None, master });
             }
-            // The refusal of a fence is about the host that the request names as its asker.
+            // The refusal of a fence is about the host that the request names as its requester.
             MdsReply::Failed { status: Status::HostFenced, .. }
                 if !matches!(call.request(), MdsRequest::Fences(_)) =>
             {
@@ -786,7 +794,8 @@ impl Session {
         self.notice_sleep(env);
         self.watch_link(env);
         let (credentials, cluster) = (&env.config.credentials, &env.config.cluster);
-        self.route.tick(env.io, Caller { credentials, cluster, stamp: self.stamp, peer: Peer::Tool });
+        self.route
+            .tick(env.io, Caller { credentials, cluster, cluster_info: self.cluster_info, peer: Peer::Tool });
         if self.link.as_ref().is_none_or(|link| link.phase != Phase::Probing) {
             self.fail_fenced_calls(env.io, u64::MAX);
         }
@@ -842,7 +851,7 @@ impl Session {
             tracing::warn!(request = number, tried = self.tried(), "mds_request_timed_out");
             match self.calls.get_mut(number).expect("just listed").overdue(now) {
                 Overdue::Continues(files) => stalled.extend(files),
-                Overdue::Abandoned(Asker::Request(waiter)) => {
+                Overdue::Abandoned(Requester::Request(waiter)) => {
                     self.events.push_back(SessionEvent::Wake(waiter, Err(why.clone())));
                     self.record.forget_request(number);
                 }

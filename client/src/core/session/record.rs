@@ -6,12 +6,12 @@
 use super::semantics::{is_once_only, set_client};
 use crate::error::Result;
 use crate::ledger::{Kind, Ledger};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClientId, ClusterId, ClusterStamp, Feature, FeatureLevel};
+use wire::{ClientId, ClusterId, ClusterInfo, Feature, FeatureLevel};
 
 const SESSION_WORDS: usize = 6;
 
@@ -30,7 +30,7 @@ pub(crate) fn check_level(ledger: &Ledger) -> std::result::Result<(), String> {
 
 pub struct StoredSession {
     pub client: ClientId,
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     pub lease_timeout: Duration,
 }
 
@@ -55,15 +55,15 @@ impl SessionRecord {
         let session = self.ledger.as_ref()?.only(Kind::Session)?;
         let id = u128::from(session.word(3)) << 64 | u128::from(session.word(4));
         let id = (session.word(2) != 0).then_some(ClusterId(id.to_be_bytes()));
-        let stamp = ClusterStamp { level: FeatureLevel(session.word(1) as u16), id };
+        let cluster_info = ClusterInfo { level: FeatureLevel(session.word(1) as u16), id };
         let lease_timeout = Duration::from_millis(session.word(5));
-        Some(StoredSession { client: ClientId(session.word(0)), stamp, lease_timeout })
+        Some(StoredSession { client: ClientId(session.word(0)), cluster_info, lease_timeout })
     }
 
     /// `servers` begins with the master.
     pub fn store(&self, session: StoredSession, servers: &[SocketAddr]) {
         let Some(ledger) = &self.ledger else { return };
-        let StoredSession { client, stamp: ClusterStamp { level, id }, lease_timeout } = session;
+        let StoredSession { client, cluster_info: ClusterInfo { level, id }, lease_timeout } = session;
         let number = id.map_or(0, |id| u128::from_be_bytes(id.0));
         let timeout_ms = lease_timeout.as_millis() as u64;
         let words =
@@ -84,7 +84,7 @@ impl SessionRecord {
 
     /// The requests that the predecessor had sent.
     pub fn inherited_requests(&self) -> Vec<(u64, MdsRequest)> {
-        let ledger = self.ledger.iter().filter(|_| !on(Sabotage::ForgetFirstAnswers));
+        let ledger = self.ledger.iter().filter(|_| !on(Mutant::ForgetFirstAnswers));
         let records = ledger.flat_map(|ledger| ledger.records(Kind::Request));
         records
             .filter_map(|record| Some((record.key, MdsRequest::decode(record.bytes_after(0)).ok()?)))

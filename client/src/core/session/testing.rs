@@ -36,7 +36,7 @@ impl Session {
     }
 
     pub fn set_level_for_test(&mut self, level: FeatureLevel) {
-        self.stamp.level = level;
+        self.cluster_info.level = level;
     }
 
     pub fn begin_after_for_test(&mut self, server: u64) {

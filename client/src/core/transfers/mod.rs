@@ -18,7 +18,7 @@ use super::requests::{RequestId, fork, loss, maps, spares, spawn};
 use crate::data::attempt::{Attempt, End, Loss, Owner, Report};
 use crate::error::{ClientError, Result};
 use crate::wait;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn begin(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64>, j
         Job::Checksums => (MAX_FIND_BYTES, BLOCK / 4),
         Job::Read | Job::Write(_) => (MAX_IO_BYTES as u64, 1),
     };
-    if !job.is_read() && !on(Sabotage::EdgeOutlastsWrite) {
+    if !job.is_read() && !on(Mutant::EdgeOutlastsWrite) {
         cx.files[file].changes.forget_edges(&(bytes.start / BLOCK..bytes.end / BLOCK));
     }
     let (len, began) = (bytes.end - bytes.start, cx.io.now());
@@ -105,7 +105,7 @@ pub fn adopt(
     let attempt = &mut report.attempt;
     let transfer =
         cx.transfers.add(waiter, attempt.job.is_read().then_some(attempt.len as usize), None, None);
-    if on(Sabotage::RetryEncryptsTwice)
+    if on(Mutant::RetryEncryptsTwice)
         && let (Job::Write(data), Ok(Some(cipher))) = (&mut attempt.job, cx.files[file].cipher())
     {
         *data = cipher.encrypt(offset, data);
@@ -253,7 +253,7 @@ fn probed(cx: &mut Context, id: u64, blocks: &[u8]) {
     }
     let part = answered(cx.transfers, id);
     let holes =
-        blocks.iter().take_while(|has_data| **has_data == 0 || on(Sabotage::DiscardSkipsShared)).count();
+        blocks.iter().take_while(|has_data| **has_data == 0 || on(Mutant::DiscardSkipsShared)).count();
     let bytes = part.len.min((holes * BLOCK_BYTES) as u32);
     part.needs_fork = holes < blocks.len() || holes == 0;
     if bytes == part.len {

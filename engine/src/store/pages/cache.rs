@@ -16,7 +16,7 @@ use crate::store::disk::{Disk, Op};
 use crate::store::space::Space;
 use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError, sharing};
 use shards::journal::Attempt;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, Io};
 use std::collections::{HashMap, VecDeque};
@@ -275,7 +275,7 @@ impl PageCache {
         check(bytes, PageKind::Map, stored.source_pair(), owner, committed).map_err(|bad| bad.text())?;
         let crc = PageCrc::of(bytes);
         let has_crc = stored.crc != PageCrc::UNKNOWN || stored.version.is_some();
-        if has_crc && crc != stored.crc && !on(Sabotage::TrustOldMapPages) {
+        if has_crc && crc != stored.crc && !on(Mutant::TrustOldMapPages) {
             return Err("an older version of it: the disk has lost a write");
         }
         self.insert(chunks, space, (id, number), stored, MapPage::decode(bytes))?;

@@ -5,7 +5,7 @@
 use super::{BODY_AT, CheckpointId, PageKind, seal};
 use crate::store::{EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, offset_in_data};
 use shards::fields::{u32_at, u64_at};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, BufMut};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
@@ -221,7 +221,7 @@ impl MapPage {
 
     /// Whether an extent may contain data. Lost extents count, because other replicas may have their data.
     pub fn may_hold(&self, nth: u32) -> bool {
-        let lost = || !self.is_hole(nth) && !on(Sabotage::LostBlocksAreHoles);
+        let lost = || !self.is_hole(nth) && !on(Mutant::LostBlocksAreHoles);
         self.extents[nth as usize] != 0 || lost()
     }
 

@@ -37,7 +37,7 @@ use pace::BATCH_BLOCKS;
 use scope::Flushes;
 pub(super) use scope::Scope;
 use shards::journal::Position;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use shards::{BLOCK_BYTES, Buf, Durability, Io, Timestamp};
 use std::collections::VecDeque;
@@ -278,7 +278,7 @@ impl Writeback {
     }
 
     fn choose_scope(&self, parts: &Parts, applied_before: Position, options: &Options) -> Scope {
-        if options.takes_all || on(Sabotage::UnboundedCheckpoints) {
+        if options.takes_all || on(Mutant::UnboundedCheckpoints) {
             return Scope::all(applied_before);
         }
         let mut flushes = Flushes {
@@ -286,7 +286,7 @@ impl Writeback {
             wanted: Vec::new(),
             are_expected: parts.io.now() < self.flushes_until,
         };
-        if options.logs_deltas && !on(Sabotage::ForksWaitForBacklog) {
+        if options.logs_deltas && !on(Mutant::ForksWaitForBacklog) {
             let (pending, is_ready) =
                 (&parts.chunks.pending, |clone: &&Cloning| clone.behind <= applied_before);
             let with_original = |id| pending.source_of(id).into_iter().chain([id]).collect();

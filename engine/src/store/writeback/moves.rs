@@ -20,7 +20,7 @@ use crate::store::pages::{Base, MapPage, Place};
 use crate::store::space::Space;
 use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, sharing};
 use shards::journal::Position;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
@@ -225,7 +225,7 @@ impl Moves {
 pub fn leave_base(parts: &mut Parts, (id, nth): ExtentId, written: u16) -> Result<(), StoreError> {
     let Some(from @ Place { extent, base: Some(base) }) = parts.chunks[id].place(nth) else { return Ok(()) };
     let page = parts.chunks.held(id).page(nth);
-    let written = if on(Sabotage::KeepBaseBlocks) { 0 } else { written };
+    let written = if on(Mutant::KeepBaseBlocks) { 0 } else { written };
     let blocks = base.blocks & !written & page.filled_blocks(nth % PAGE_EXTENTS);
     let to = Place { extent, base: (blocks != 0).then_some(Base { blocks, ..base }) };
     page.set_place(nth % PAGE_EXTENTS, Some(to));

@@ -16,7 +16,7 @@ use crate::store::{
     offset_in_data, sharing,
 };
 use shards::PushInPlace;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
 use std::collections::VecDeque;
@@ -169,7 +169,7 @@ impl Planner {
                 let current = chunk.place(nth);
                 let extent = match (last, current) {
                     (Some((of, extent)), _) if of == nth => extent,
-                    (_, Some(from)) if space.is_shared(from.extent) && !on(Sabotage::KeepSharedUnits) => {
+                    (_, Some(from)) if space.is_shared(from.extent) && !on(Mutant::KeepSharedUnits) => {
                         let to = own.map_or_else(|| take(space), Ok)?;
                         copies.push((nth, from, to));
                         to

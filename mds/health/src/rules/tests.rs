@@ -84,7 +84,10 @@ pub fn healthy() -> (ClusterStat, Facts) {
         hosts: (1..=4).map(placed).collect(),
         accepting: Some(4),
         backup: Some(Backup { age: 23 * HOUR, exists: false, max_age: 24 * HOUR }),
-        versions: Some(Versions { stamp: Default::default(), programs: (1..=4).map(program).collect() }),
+        versions: Some(Versions {
+            cluster_info: Default::default(),
+            programs: (1..=4).map(program).collect(),
+        }),
         ..Facts::default()
     };
     (stat, facts)

@@ -5,7 +5,7 @@ use crate::master::clients::sessions::Sessions;
 use crate::master::cluster::events::{COMPLAIN_AGAIN, Events};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::topology::Topology;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Liveness, Placement, room_of};
 use wire::attribute::Policy;
 use wire::mds_api::Severity;
@@ -84,7 +84,7 @@ pub fn refuse(
     topology: &Topology,
     registry: &CsRegistry,
     events: &mut Events,
-    asker: Asker,
+    requester: Requester,
     file: FileId,
     cx: &mut Context<'_>,
 ) {
@@ -93,7 +93,7 @@ pub fn refuse(
     let (servers, views) = (registry.servers(cx), topology.pool().servers());
     let registered = views.len();
     let (wanted, available) = (policy.normal, topology.pool().candidate_count());
-    let from = cx.net.addr_of(asker.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
+    let from = cx.net.addr_of(requester.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
     let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
     // Finding the path takes long in large directories.
     let path = may_complain.then(|| cx.state.path_of(file));
@@ -110,8 +110,8 @@ pub fn refuse(
         cx.log_event("MDS", Severity::Warn, message(path));
     }
     // The path begins above the root of a node with a subtree.
-    let path = path.filter(|_| cx.net.sender(asker.conn).subtree().is_none());
-    cx.refuse(asker, status, message(&path.unwrap_or_else(|| format!("file {file}"))));
+    let path = path.filter(|_| cx.net.sender(requester.conn).subtree().is_none());
+    cx.refuse(requester, status, message(&path.unwrap_or_else(|| format!("file {file}"))));
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::{AncestorView, State, queries};
 use shards::ConnId;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::cs_api::CsCommand;
 use wire::mds_api::Ancestor;
 use wire::{ChunkId, CsId};
@@ -26,7 +26,7 @@ pub fn reachable(views: impl Iterator<Item = AncestorView>, registry: &CsRegistr
 /// The shard at `conn` has damaged blocks that no other replica of the chunk has supplied.
 pub fn offer_as_donors(chunk: ChunkId, conn: ConnId, registry: &CsRegistry, cx: &mut Context<'_>) {
     let ancestors = reachable(queries::ancestors_elsewhere(cx.state, chunk), registry);
-    if !ancestors.is_empty() && !on(Sabotage::RepairIgnoresAncestors) {
+    if !ancestors.is_empty() && !on(Mutant::RepairIgnoresAncestors) {
         cx.command_cs(conn, &CsCommand::Ancestors { chunk, ancestors });
     }
 }

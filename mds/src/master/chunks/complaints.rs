@@ -9,7 +9,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::split::{Screened, SplitWatch};
 use crate::server::Context;
 use crate::state::{ChunkView, SetAction, SetChange, State};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::cell::LazyCell;
 use wire::cs_api::{BEHIND, ChunkReport, EMPTY};
 use wire::mds_api::Severity;
@@ -188,7 +188,7 @@ impl Complaints<'_> {
             || servers.fitness(slow).is_excluded()
             || servers.fitness(slow).admits_taking(takes_us) && !servers.has_bad_link(primary, slow)
             || !cx.state.level().has(Feature::LinkProbes)
-            || on(Sabotage::TrustOwnOutage);
+            || on(Mutant::TrustOwnOutage);
         if let Some(report) = chunks.first().filter(|_| !is_confirmed) {
             self.progress.unreached(report.chunk, &[slow], servers);
         }
@@ -248,7 +248,7 @@ impl Complaints<'_> {
 pub fn joined(primary: CsId, report: ChunkReport, learner: CsId, state: &State) -> Option<SetChange> {
     let ChunkReport { chunk, epoch } = report;
     let is_of_now = |v: &ChunkView| v.epoch == epoch && v.primary() == Some(primary);
-    let view = state.chunk(chunk).filter(|v| is_of_now(v) || on(Sabotage::StaleSetChanges));
+    let view = state.chunk(chunk).filter(|v| is_of_now(v) || on(Mutant::StaleSetChanges));
     view.map(|_| SetChange { chunk, epoch, action: SetAction::Joined { cs: learner } })
 }
 

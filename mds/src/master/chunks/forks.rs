@@ -6,7 +6,7 @@
 use super::repair::Repair;
 use super::sets::leave_out;
 use crate::master::servers::registry::CsRegistry;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{ChunkView, Internal, Reply, queries};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
@@ -23,7 +23,7 @@ const HOLD: Duration = Duration::from_millis(100);
 pub struct Forks(SortedMap<ChunkId, Begun>);
 
 struct Begun {
-    writer: Asker,
+    writer: Requester,
     /// The answer to the writer's Allocate, as of the beginning.
     shared: ChunkView,
     reports: Vec<Report>,
@@ -33,7 +33,7 @@ struct Begun {
 }
 
 pub struct Report {
-    pub asker: Asker,
+    pub requester: Requester,
     pub wants_answer: bool,
     pub cs: CsId,
     pub sequence: Option<Sequence>,
@@ -43,7 +43,7 @@ impl Report {
     fn propose(self, to: ChunkId, cx: &mut Context<'_>) {
         let op = Internal::Forked { cs: self.cs, to, sequence: self.sequence };
         match self.wants_answer {
-            true => cx.propose_for_cs(self.asker, op),
+            true => cx.propose_for_cs(self.requester, op),
             false => cx.propose_own(op),
         }
     }
@@ -51,7 +51,7 @@ impl Report {
 
 impl Forks {
     /// The Allocate of `writer` has begun a fork of this chunk.
-    pub fn hold_answer(&mut self, to: ChunkId, writer: Asker, shared: ChunkView, now: Timestamp) {
+    pub fn hold_answer(&mut self, to: ChunkId, writer: Requester, shared: ChunkView, now: Timestamp) {
         self.0.insert(
             to,
             Begun { writer, shared, reports: Vec::new(), is_reported: false, until: now.after(HOLD) },
@@ -93,7 +93,7 @@ impl Forks {
 
     /// A chunk server reports again when it is back, if it still has the fork.
     pub fn disconnected(&mut self, conn: ConnId) {
-        self.0.values_mut().for_each(|begun| begun.reports.retain(|report| report.asker.conn != conn));
+        self.0.values_mut().for_each(|begun| begun.reports.retain(|report| report.requester.conn != conn));
     }
 
     /// Sends all to the next master.
@@ -104,7 +104,7 @@ impl Forks {
                 .reports
                 .iter()
                 .filter(|report| report.wants_answer)
-                .for_each(|report| cx.not_master(report.asker));
+                .for_each(|report| cx.not_master(report.requester));
         }
     }
 }

@@ -4,7 +4,7 @@ use super::ancestors;
 use crate::master::cluster::archive::Archiving;
 use crate::master::servers::registry::CsRegistry;
 use crate::report::chunk_state::ReportsDue;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::Internal;
 use roaring::RoaringTreemap;
 use shards::sorted::SortedMap;
@@ -31,7 +31,7 @@ pub struct Inventory {
     reported: RoaringTreemap,
     reports_due: ReportsDue,
     /// Reports that have not been processed yet.
-    reports: VecDeque<(Asker, Vec<ChunkReport>)>,
+    reports: VecDeque<(Requester, Vec<ChunkReport>)>,
     /// When to record the journal positions of chunk servers next.
     journals_at: Timestamp,
     deletes_at: Timestamp,
@@ -55,25 +55,25 @@ impl Inventory {
     /// Queues the report of a shard of `cs`.
     pub fn on_report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         cs: CsId,
         chunks: Vec<ChunkReport>,
         registry: &mut CsRegistry,
         cx: &mut Context<'_>,
     ) {
         look_for_newer(cs, &chunks, registry, cx);
-        self.reports.push_back((asker, chunks));
+        self.reports.push_back((requester, chunks));
     }
 
     /// Processes some waiting reports: a new master gets those of all shards at once. An answered shard sends more.
     pub fn read_reports(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         let mut chunks_read = 0;
         while chunks_read < cx.pace.scale(REPORTED_PER_TICK)
-            && let Some((asker, chunks)) = self.reports.pop_front()
+            && let Some((requester, chunks)) = self.reports.pop_front()
         {
             chunks_read += chunks.len();
-            if let Some((cs, _)) = registry.shard_at(asker.conn) {
-                self.report(asker, cs, &chunks, registry, cx);
+            if let Some((cs, _)) = registry.shard_at(requester.conn) {
+                self.report(requester, cs, &chunks, registry, cx);
             }
         }
     }
@@ -81,7 +81,7 @@ impl Inventory {
     /// The chunks that a shard holds. Those it should not hold are deleted.
     fn report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         cs: CsId,
         chunks: &[ChunkReport],
         registry: &CsRegistry,
@@ -91,10 +91,10 @@ impl Inventory {
         self.reported.extend(chunks.iter().filter(known).map(|r| r.chunk.0));
         let strays = cx.state.chunks().strays(cs, chunks);
         if strays.is_empty() || registry.is_old_copy() {
-            return cx.reply_cs(asker, &CsReply::Done);
+            return cx.reply_cs(requester, &CsReply::Done);
         }
         tracing::info!(cs = cs.0, chunks = strays.len(), "cs_has_strays");
-        cx.propose_for_cs(asker, Internal::DeleteStrays { cs, chunks: strays });
+        cx.propose_for_cs(requester, Internal::DeleteStrays { cs, chunks: strays });
     }
 
     pub fn note_journals_soon(&mut self, now: Timestamp) {

@@ -12,7 +12,7 @@ use super::repair::{Repair, evacuation};
 use crate::master::clients::sessions::Sessions;
 use crate::master::servers::changes::Change;
 use crate::master::servers::{Servers, members};
-use crate::server::{Asker, Context, Pace};
+use crate::server::{Context, Pace, Requester};
 use crate::state::{Internal, Maintenance, Refusal, State, no_such_mds, room_of};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
@@ -111,20 +111,20 @@ impl Evacuations {
     /// Returns false if the request has to be tried again.
     pub fn on_request(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: &MaintenanceRequest,
         servers: Servers<'_>,
         cx: &mut Context<'_>,
     ) -> bool {
-        self.carry_out(asker, request, servers, cx).unwrap_or_else(|Refusal { status, detail }| {
-            cx.refuse(asker, status, detail);
+        self.carry_out(requester, request, servers, cx).unwrap_or_else(|Refusal { status, detail }| {
+            cx.refuse(requester, status, detail);
             true
         })
     }
 
     fn carry_out(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: &MaintenanceRequest,
         servers: Servers<'_>,
         cx: &mut Context<'_>,
@@ -132,13 +132,13 @@ impl Evacuations {
         match request {
             MaintenanceRequest::List => {
                 let hosts = servers.state.cluster().maintenance().iter().map(|host| self.progress(host, cx));
-                cx.reply(asker, &MdsReply::Maintenance(hosts.collect()));
+                cx.reply(requester, &MdsReply::Maintenance(hosts.collect()));
             }
             MaintenanceRequest::Check { host, mds } => {
                 let host = find_host(host, mds, servers)?;
                 let Some(risks) = risks(&mut self.scans, &host, true, servers, cx) else { return Ok(false) };
                 let checked = HostMaintenance { risks, ..self.progress(&host, cx) };
-                cx.reply(asker, &MdsReply::Maintenance(vec![checked]));
+                cx.reply(requester, &MdsReply::Maintenance(vec![checked]));
             }
             MaintenanceRequest::Start { host, mds, duration_s, force } => {
                 if !(1..=MAX_MAINTENANCE_S).contains(duration_s) {
@@ -155,7 +155,7 @@ impl Evacuations {
                 }
                 let until_ms = cx.wall_ms() + duration_s * 1000;
                 let host = Box::new(Maintenance { until_ms, ..host });
-                cx.propose_for_admin(asker, Internal::StartMaintenance(host));
+                cx.propose_for_admin(requester, Internal::StartMaintenance(host));
             }
             MaintenanceRequest::Stop { host, force } => {
                 let Maintenance { host, cs, until_ms, .. } = find_in_maintenance(host, servers)?;
@@ -168,7 +168,7 @@ impl Evacuations {
                     ));
                 }
                 cx.propose_for_admin(
-                    asker,
+                    requester,
                     Internal::EndMaintenance { host: host.clone(), until_ms: *until_ms },
                 );
             }

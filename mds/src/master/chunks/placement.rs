@@ -18,7 +18,7 @@ pub use claims::{Claim, Missing};
 pub use copysets::{Seat, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
 use wire::attribute::Policy;
@@ -136,7 +136,7 @@ fn is_crowded(place: &CsView, others: &[&CsView], policy: &Policy) -> bool {
 
 /// Whether `per-domain` forbids a place beside `others`.
 pub fn is_forbidden(place: &CsView, others: &[&CsView], policy: &Policy) -> bool {
-    policy.is_capped() && is_domain_full(place, others, policy) && !on(Sabotage::FillSurvivingRoom)
+    policy.is_capped() && is_domain_full(place, others, policy) && !on(Mutant::FillSurvivingRoom)
 }
 
 /// How many replicas of a chunk these servers can take, with at most `most` in each failure domain.

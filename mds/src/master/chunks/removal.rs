@@ -6,7 +6,7 @@ use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, Claim, CsView};
 use super::repair::Repair;
 use crate::master::servers::Servers;
-use crate::server::{Asker, Context, Pace, Waiter};
+use crate::server::{Context, Pace, Requester, Waiter};
 use crate::state::{
     ChunkView, CodingOp, Command, CsRecord, Internal, Refusal, SetAction, SetChange, queries,
 };
@@ -43,7 +43,7 @@ impl Removals {
     /// Returns false if the request has to be tried again.
     pub fn begin(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         cs: CsId,
         force: bool,
         servers: Servers<'_>,
@@ -55,19 +55,19 @@ impl Removals {
                 None => return false,
                 Some(Ok(())) => {}
                 Some(Err(Refusal { status, detail })) => {
-                    cx.refuse(asker, status, format!("{detail}. {}", state_after_refusal(cs, servers)));
+                    cx.refuse(requester, status, format!("{detail}. {}", state_after_refusal(cs, servers)));
                     return true;
                 }
             }
         }
-        if force && self.drops_more(asker, cs, servers, cx) {
+        if force && self.drops_more(requester, cs, servers, cx) {
             return false;
         }
         let op = match force {
             true => Internal::DropCs { cs, force: true },
             false => Internal::DrainCs { cs, draining: true },
         };
-        cx.propose_for_admin(asker, op);
+        cx.propose_for_admin(requester, op);
         true
     }
 
@@ -89,7 +89,13 @@ impl Removals {
 
     /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
     /// few enough.
-    fn drops_more(&mut self, asker: Asker, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
+    fn drops_more(
+        &mut self,
+        requester: Requester,
+        cs: CsId,
+        servers: Servers<'_>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let known = self.drops.remove(&cs);
         let mut dropping = Dropping { tried_at: servers.now, ..known.unwrap_or_default() };
         if servers.state.applied() >= dropping.index {
@@ -99,7 +105,7 @@ impl Removals {
             if known.is_none() {
                 // It gets no new replicas meanwhile, and is drained if the administrator goes away.
                 let drain = Command::internal(cx.wall_ms(), Internal::DrainCs { cs, draining: true });
-                let _ = cx.propose_by(cx.author_of(asker).as_ref(), &drain, Waiter::Nobody);
+                let _ = cx.propose_by(cx.author_of(requester).as_ref(), &drain, Waiter::Nobody);
             }
             cx.propose_own(step);
             dropping.index = cx.consensus.last_index();
@@ -144,16 +150,16 @@ fn state_after_refusal(cs: CsId, servers: Servers<'_>) -> String {
     }
 }
 
-pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
+pub fn cancel(requester: Requester, cs: CsId, cx: &mut Context<'_>) {
     let refusal = match cx.state.cluster().cs(cs) {
         Some(r) if r.draining => {
-            return cx.propose_for_admin(asker, Internal::DrainCs { cs, draining: false });
+            return cx.propose_for_admin(requester, Internal::DrainCs { cs, draining: false });
         }
         Some(r) if r.dropped => format!("CS#{cs} has been removed: create a new server with make-cs"),
         Some(_) => format!("CS#{cs} is not being removed: there is nothing to cancel"),
         None => no_such(cs),
     };
-    cx.refuse(asker, Status::InvalidArgument, refusal);
+    cx.refuse(requester, Status::InvalidArgument, refusal);
 }
 
 pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {

@@ -5,12 +5,12 @@ use super::ancestors;
 use crate::master::clients::sessions::Sessions;
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{
     ChunkView, Fragment, Internal, Liveness, NO_SERVER, Refusal, Replacement, SalvageOp, queries,
 };
 use shards::ConnId;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::cmp::Reverse;
 use wire::coding::PlacedBase;
 use wire::cs_api::{ChunkReport, CsCommand};
@@ -185,7 +185,7 @@ fn obstacle(chunk: ChunkId, is_online: bool, down: &[CsId], servers: Servers<'_>
 }
 
 pub fn replace(
-    asker: Asker,
+    requester: Requester,
     salvaged: &Salvaged,
     registry: &CsRegistry,
     sessions: &Sessions,
@@ -193,13 +193,13 @@ pub fn replace(
 ) {
     let &Salvaged { chunk, epoch, last_writer, was_online, copy, old_blocks, lost_blocks } = salvaged;
     let (state, servers) = (cx.state, registry.servers(cx));
-    if cx.refuses(asker, check_ready(servers)) {
+    if cx.refuses(requester, check_ready(servers)) {
         return;
     }
     let found = unreadable(chunk, wire::ROOT, servers).filter(|found| found.is_online == was_online);
     let (Some(found), Some(view)) = (found, state.chunk(chunk)) else {
         return cx.refuse(
-            asker,
+            requester,
             Status::Busy,
             "its servers have changed meanwhile: repeat the command".into(),
         );
@@ -213,14 +213,14 @@ pub fn replace(
                 .iter()
                 .for_each(|l| sessions.tell(l.client, &ClientNote::Wanted { file }, cx));
         }
-        return cx.refuse(asker, Status::FileBusy, why);
+        return cx.refuse(requester, Status::FileBusy, why);
     }
     let is_kept =
-        !was_online && state.chunks().coded().base_of(chunk).is_none() && !on(Sabotage::DeleteAbandoned);
+        !was_online && state.chunks().coded().base_of(chunk).is_none() && !on(Mutant::DeleteAbandoned);
     let keepers = if is_kept { keepers(&view, servers) } else { Vec::new() };
     let last_writer = was_online.then_some(last_writer);
     let replacement = Replacement { chunk, epoch, last_writer, copy, old_blocks, lost_blocks, keepers };
-    cx.propose_for_admin(asker, Internal::Salvage(Box::new(SalvageOp::Replace(replacement))));
+    cx.propose_for_admin(requester, Internal::Salvage(Box::new(SalvageOp::Replace(replacement))));
 }
 
 /// A shard has registered, and serves nobody yet: it must refuse clients that still have the maps of abandoned chunks.

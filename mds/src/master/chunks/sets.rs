@@ -5,9 +5,9 @@
 
 use crate::master::chunks::placement::CsView;
 use crate::master::servers::Servers;
-use crate::server::Asker;
+use crate::server::Requester;
 use crate::state::{ChunkView, Cluster, SetAction, SetChange, SetOutcome};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use wire::{ChunkId, CsId, Epoch, Role};
 
@@ -17,7 +17,7 @@ const MAX_BATCH: usize = 4096;
 /// Who gets an answer, and about which chunks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Group {
-    pub asker: Asker,
+    pub requester: Requester,
     /// All chunks it asked about, changed or not.
     pub chunks: Vec<ChunkId>,
     waiting: usize,
@@ -34,10 +34,10 @@ pub struct SetQueue {
 
 impl SetQueue {
     /// Queues changes for somebody who is answered when all are done. `changes` must not be empty.
-    pub fn ask(&mut self, asker: Asker, chunks: Vec<ChunkId>, changes: Vec<SetChange>) {
-        assert!(!changes.is_empty(), "an asker without changes is answered at once");
+    pub fn ask(&mut self, requester: Requester, chunks: Vec<ChunkId>, changes: Vec<SetChange>) {
+        assert!(!changes.is_empty(), "an requester without changes is answered at once");
         self.next_group += 1;
-        let group = Group { asker, chunks, waiting: changes.len() };
+        let group = Group { requester, chunks, waiting: changes.len() };
         self.groups.insert(self.next_group, group);
         self.queued.extend(changes.into_iter().map(|c| (c, Some(self.next_group))));
     }
@@ -99,7 +99,7 @@ pub fn leave_out<'a>(
     let is_gone = |cs: &CsId| servers.fitness(*cs).fails_chunk(view.chunk);
     // Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
     let left: Vec<CsId> = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).collect();
-    if left.is_empty() && on(Sabotage::StaleSiteTakesOver) {
+    if left.is_empty() && on(Mutant::StaleSiteTakesOver) {
         let action = SetAction::Joined { cs: view.with_role(Role::Stale).find(|cs| is_there(*cs))? };
         return Some(SetChange { chunk: view.chunk, epoch: view.epoch, action });
     }
@@ -126,7 +126,7 @@ pub fn leave_out<'a>(
         return None;
     }
     // When a room fails, the next primary would otherwise wait a further timeout for the other replicas in it.
-    if left.len() >= usize::from(view.policy.minimum) && !on(Sabotage::LeaveRoomOneByOne) {
+    if left.len() >= usize::from(view.policy.minimum) && !on(Mutant::LeaveRoomOneByOne) {
         let neighbours = neighbours_of(&lost, view, servers.state.cluster());
         lost.extend(neighbours.into_iter().filter(|cs| is_gone(cs) && !leaves_one_at_risk(*cs)));
     }
@@ -146,7 +146,7 @@ pub fn lead_around(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> Opt
     let primary = view.primary()?;
     let is_spared =
         view.in_sync().filter(|cs| !lost.contains(cs)).count() >= usize::from(view.policy.minimum);
-    if is_spared || lost.iter().all(|cs| servers.reaches(primary, *cs)) || on(Sabotage::WaitBehindLink) {
+    if is_spared || lost.iter().all(|cs| servers.reaches(primary, *cs)) || on(Mutant::WaitBehindLink) {
         return None;
     }
     let reaches_all = |cs: &CsId| {
@@ -184,16 +184,16 @@ mod tests {
     fn changes_gather_while_others_are_in_flight() {
         let mut q = SetQueue::default();
         let head = Head::new(Kind::MdsRequest, 5);
-        q.ask(Asker { conn: ConnId(1), head }, vec![ChunkId(1)], vec![change(1)]);
+        q.ask(Requester { conn: ConnId(1), head }, vec![ChunkId(1)], vec![change(1)]);
         assert_eq!(q.launch().unwrap().len(), 1);
-        q.ask(Asker { conn: ConnId(2), head }, vec![ChunkId(2), ChunkId(3)], vec![change(2), change(3)]);
+        q.ask(Requester { conn: ConnId(2), head }, vec![ChunkId(2), ChunkId(3)], vec![change(2), change(3)]);
         q.push(change(4));
         assert!(q.launch().is_none());
         let (done, own) = q.applied(&[SetOutcome::Changed]);
         assert_eq!((done.len(), own.len()), (1, 0));
         assert_eq!(q.launch().unwrap(), [change(2), change(3), change(4)]);
         let (done, own) = q.applied(&[SetOutcome::Changed; 3]);
-        assert_eq!(done.iter().map(|g| g.asker.conn).collect::<Vec<_>>(), [ConnId(2)]);
+        assert_eq!(done.iter().map(|g| g.requester.conn).collect::<Vec<_>>(), [ConnId(2)]);
         assert_eq!(own, [(ChunkId(4), SetOutcome::Changed)]);
     }
 }

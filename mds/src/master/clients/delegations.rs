@@ -10,7 +10,7 @@ use super::sessions::Sessions;
 use crate::master::admission::{Verdict, Wait, refuse, wait};
 use crate::master::servers::registry::CsRegistry;
 use crate::master::waiting::{Deadline, Waiting};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{ChunkView, State, queries};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
@@ -46,7 +46,7 @@ impl Delegations {
     /// A request about names in a directory that another client holds waits, and that client is asked to give it back.
     pub fn check(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: &MdsRequest,
         deadline: Deadline,
         sessions: &mut Sessions,
@@ -54,7 +54,7 @@ impl Delegations {
     ) -> Verdict {
         let (directories, changes) = self.looks_into(request, cx.state);
         let Some((directory, holder, lease)) =
-            directories.iter().find_map(|d| self.delegate_but(*d, asker.conn, sessions, cx.state))
+            directories.iter().find_map(|d| self.delegate_but(*d, requester.conn, sessions, cx.state))
         else {
             return Ok(());
         };
@@ -153,7 +153,7 @@ impl Delegations {
             .collect()
     }
 
-    /// The client other than the asker that holds a directory, or is about to get it; with the lease once there is one.
+    /// The client other than the requester that holds a directory, or is about to get it; with the lease once there is one.
     fn delegate_but(
         &self,
         directory: FileId,

@@ -1,7 +1,7 @@
 //! Guests that have lost their disks or wait for them, as the disk daemons report them. These reports need no session,
 //! because a fenced host gets none.
 
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::Refusal;
 use shards::{Timestamp, plural};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub struct GuestReports(BTreeMap<Source, (Timestamp, GuestReport)>);
 impl GuestReports {
     pub fn report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         mut report: GuestReport,
         cx: &Context<'_>,
     ) -> Result<VolumeReply, Refusal> {
@@ -34,14 +34,14 @@ impl GuestReports {
             let detail = format!("the names of a host and a daemon have at most {MAX_HOST_NAME_BYTES} bytes");
             return Err(Refusal { status: Status::InvalidArgument, detail });
         }
-        let sender = cx.net.sender(asker.conn);
+        let sender = cx.net.sender(requester.conn);
         for files in [&mut report.lost, &mut report.waiting] {
             files.truncate(MAX_ATTACHMENTS);
             files.retain(|file| sender.sees(cx.state, *file));
             files.shrink_to_fit();
         }
         let is_fenced = cx.state.leases().fences().of(&report.host).is_some();
-        let address = cx.net.addr_of(asker.conn).map(|addr| addr.ip());
+        let address = cx.net.addr_of(requester.conn).map(|addr| addr.ip());
         let source = (report.host.to_ascii_lowercase(), report.daemon.clone(), address);
         if self.0.len() < MAX_REPORTS || self.0.contains_key(&source) {
             self.0.insert(source, (cx.now(), report));

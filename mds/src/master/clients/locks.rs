@@ -3,7 +3,7 @@
 
 use crate::master::Master;
 use crate::master::waiting::{Awaits, Deadline, Request};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Command, Obstacle, queries};
 use std::time::Duration;
 use wire::mds_api::{ClientNote, Holding, LockRequest, MdsRequest};
@@ -14,13 +14,13 @@ const RECALL_WITHIN: Duration = Duration::from_millis(200);
 impl Master {
     pub fn on_lock_request(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         mut request: Box<LockRequest>,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         let client = *request.client();
-        self.sessions.heard(client, asker.conn, cx.now());
+        self.sessions.heard(client, requester.conn, cx.now());
         let wanted = match &*request {
             LockRequest::Set { file, holding: Holding::Locks(locks), .. } => Some((*file, &locks[..])),
             LockRequest::Test { file, lock, .. } => Some((*file, std::slice::from_ref(lock))),
@@ -34,24 +34,24 @@ impl Master {
                 self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
             }
             let request = MdsRequest::Locks(request);
-            return self.waiting.park(asker, request, deadline, RECALL_WITHIN, Awaits::File(file), cx);
+            return self.waiting.park(requester, request, deadline, RECALL_WITHIN, Awaits::File(file), cx);
         }
         if let LockRequest::Set { file, holding, .. } = &*request {
             if cx.refuses(
-                asker,
+                requester,
                 queries::may_hold(cx.state.namespace(), cx.state.leases(), client, *file, holding),
             ) {
                 return;
             }
             // A host that has locks already must be able to give them up.
             if self.quorum.disks_are_full(cx) && !cx.state.leases().holdings().has_holding(client, *file) {
-                return self.refuse_as_full(asker, cx);
+                return self.refuse_as_full(requester, cx);
             }
         }
         let request = MdsRequest::Locks(request);
-        match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
-            Some(command) => self.mutate(asker, &command, cx),
-            None => self.read(asker, Request::Mds(request), deadline, cx),
+        match Command::from_request(requester.head.request, cx.wall_ms(), &request) {
+            Some(command) => self.mutate(requester, &command, cx),
+            None => self.read(requester, Request::Mds(request), deadline, cx),
         }
     }
 }

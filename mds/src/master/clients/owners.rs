@@ -3,7 +3,7 @@
 
 use crate::master::Master;
 use crate::master::waiting::{Awaits, Deadline, Request};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Command, Refusal, State, queries};
 use std::time::Duration;
 use wire::Status;
@@ -15,16 +15,16 @@ const HAND_OVER_WITHIN: Duration = Duration::from_millis(100);
 impl Master {
     pub fn on_owner_request(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         mut request: OwnerRequest,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         let OwnerRequest { client, file, action } = request;
-        self.sessions.heard(client, asker.conn, cx.now());
+        self.sessions.heard(client, requester.conn, cx.now());
         match action {
-            _ if cx.state.leases().was_answered(client, asker.head.request) => {}
-            OwnerAction::Take(claim) => match self.admit_claim(asker, request, claim, deadline, cx) {
+            _ if cx.state.leases().was_answered(client, requester.head.request) => {}
+            OwnerAction::Take(claim) => match self.admit_claim(requester, request, claim, deadline, cx) {
                 Some(claim) => request.action = OwnerAction::Take(claim),
                 None => return,
             },
@@ -41,7 +41,7 @@ impl Master {
                 if let Err(why) =
                     queries::check_inheritance(cx.state.namespace(), cx.state.leases(), client, file)
                 {
-                    return cx.refuse(asker, why.status, why.detail);
+                    return cx.refuse(requester, why.status, why.detail);
                 }
             }
             // So that it releases its lease at once when it closes the file: its process may exit then.
@@ -49,16 +49,16 @@ impl Master {
             _ => {}
         }
         let request = MdsRequest::Owner(Box::new(request));
-        match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
-            Some(command) => self.mutate(asker, &command, cx),
-            None => self.read(asker, Request::Mds(request), deadline, cx),
+        match Command::from_request(requester.head.request, cx.wall_ms(), &request) {
+            Some(command) => self.mutate(requester, &command, cx),
+            None => self.read(requester, Request::Mds(request), deadline, cx),
         }
     }
 
     /// The claim to propose. `None`: the request was refused, or waits.
     fn admit_claim(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: OwnerRequest,
         claim: OwnerClaim,
         deadline: Deadline,
@@ -88,7 +88,7 @@ impl Master {
             claim,
         ) {
             Err(why) if why.status == Status::FileBusy => {
-                self.await_holder(asker, request, why, deadline, cx);
+                self.await_holder(requester, request, why, deadline, cx);
                 return None;
             }
             // The other refusals are final, so they go through the log: a master that was deposed has an old state.
@@ -112,24 +112,24 @@ impl Master {
         let status =
             if self.sessions.is_unheard(holder, now) { Status::HolderAway } else { Status::FileBusy };
         let why = Refusal { status, detail: state.leases().describe_holder(writer) };
-        self.await_holder(asker, request, why, deadline, cx);
+        self.await_holder(requester, request, why, deadline, cx);
         None
     }
 
     /// Lets the request wait for the file's release, or refuses it if it has waited.
     fn await_holder(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: OwnerRequest,
         why: Refusal,
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         if deadline.is_over(cx.now()) {
-            return cx.refuse(asker, why.status, why.detail);
+            return cx.refuse(requester, why.status, why.detail);
         }
         let parked = MdsRequest::Owner(Box::new(request));
-        self.waiting.park(asker, parked, deadline, HAND_OVER_WITHIN, Awaits::File(request.file), cx);
+        self.waiting.park(requester, parked, deadline, HAND_OVER_WITHIN, Awaits::File(request.file), cx);
     }
 }
 

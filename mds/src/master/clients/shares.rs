@@ -6,7 +6,7 @@
 //! Invariant: the shares of the clients that this master knows add up to the limit.
 
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::usage::Throughput;
@@ -60,7 +60,7 @@ impl Shares {
         has_open: &dyn Fn(ClientId, FileId) -> bool,
         now: Timestamp,
     ) -> Throughput {
-        let told = |share| if on(Sabotage::SharesAreWhole) { limit } else { share };
+        let told = |share| if on(Mutant::SharesAreWhole) { limit } else { share };
         let all = self.directories.entry(directory).or_default();
         let is_due =
             all.limit != limit || !all.members.contains_key(&client) || now.since(all.dealt_at) >= DEAL_EVERY;

@@ -2,18 +2,18 @@
 
 use crate::master::Master;
 use crate::report::volumes::{VolumeQuery, page};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use ::metrics::Figures;
 use wire::mds_api::MdsReply;
 use wire::{FileId, ROOT};
 
 pub fn answer(
-    asker: Asker,
+    requester: Requester,
     (top, after, limit): (FileId, &str, u32),
     master: &Master,
     cx: &Context<'_>,
 ) -> MdsReply {
-    let root = match cx.net.sender(asker.conn) {
+    let root = match cx.net.sender(requester.conn) {
         crate::master::cluster::access::Sender::Node(caller) => caller.rights.root,
         _ => ROOT,
     };

@@ -2,7 +2,7 @@
 
 use super::guests::GuestReports;
 use super::hosts::DaemonExports;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Refusal, State, queries};
 use shards::Timestamp;
 use std::collections::BTreeMap;
@@ -37,10 +37,10 @@ struct Daemon {
 }
 
 impl Volumes {
-    pub fn on_request(&mut self, asker: Asker, request: VolumeRequest, cx: &mut Context<'_>) {
+    pub fn on_request(&mut self, requester: Requester, request: VolumeRequest, cx: &mut Context<'_>) {
         let reply = match request {
             VolumeRequest::Report { client, mut volumes, writable } => {
-                let sender = cx.net.sender(asker.conn);
+                let sender = cx.net.sender(requester.conn);
                 let is_seen =
                     |file: &FileId| cx.state.leases().session_exists(client) && sender.sees(cx.state, *file);
                 volumes.truncate(MAX_ATTACHMENTS);
@@ -53,13 +53,13 @@ impl Volumes {
             }
             VolumeRequest::Quarantined { client, mut files } => {
                 files.truncate(MAX_ATTACHMENTS);
-                files.retain(|file| cx.net.sender(asker.conn).sees(cx.state, *file));
+                files.retain(|file| cx.net.sender(requester.conn).sees(cx.state, *file));
                 if cx.state.leases().session_exists(client) {
                     self.quarantined.insert(client, (cx.now(), files));
                 }
                 Ok(VolumeReply::Resizes(Vec::new()))
             }
-            VolumeRequest::Guests(report) => self.guests.report(asker, *report, cx),
+            VolumeRequest::Guests(report) => self.guests.report(requester, *report, cx),
             VolumeRequest::LostOn { file } => {
                 let lost = self.guests.lost().filter(|(its, _)| *its == file);
                 Ok(VolumeReply::LostOn(lost.map(|(_, host)| host.into()).collect()))
@@ -69,11 +69,11 @@ impl Volumes {
             }
             VolumeRequest::List { top, after } => self.list(top, after, cx.state),
             VolumeRequest::Grow { file, size_bytes, id } => {
-                cx.expect_resize(asker, file, size_bytes);
+                cx.expect_resize(requester, file, size_bytes);
                 self.grow(VolumeResize { file, size_bytes, id }, cx.state)
             }
         };
-        cx.reply(asker, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Volumes(Box::new(reply))));
+        cx.reply(requester, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Volumes(Box::new(reply))));
     }
 
     pub fn tick(&mut self, cx: &mut Context<'_>) {

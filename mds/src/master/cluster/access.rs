@@ -8,7 +8,7 @@ mod tests;
 
 use crate::master::clients::sessions::Sessions;
 use crate::master::servers::registry::CsRegistry;
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State, TenantOp, queries};
 use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
@@ -152,22 +152,22 @@ impl Caller {
             subtree.translate_request(request);
         }
         let name = <&str>::from(&*request);
-        let demand = request.demand();
-        if !rights.has(demand.roles) {
-            let needed = demand.roles.with(Roles::ADMIN).names().collect::<Vec<_>>().join("' or '");
+        let permission = request.permission();
+        if !rights.has(permission.roles) {
+            let needed = permission.roles.with(Roles::ADMIN).names().collect::<Vec<_>>().join("' or '");
             let has = rights.roles;
             let why =
                 format!("permission denied: node {node} has the role '{has}', and '{name}' needs '{needed}'");
             return refuse(Status::Denied, why);
         }
         // The state would take it for an administrator, and never revoke its leases.
-        if demand.roles == Roles::CLIENT && state.cluster().nodes().has_forgotten(node) {
+        if permission.roles == Roles::CLIENT && state.cluster().nodes().has_forgotten(node) {
             let why = format!(
                 "permission denied: node {node} is newer than the recovered metadata: run 'auth-node' on its host, and mount again"
             );
             return refuse(Status::Denied, why);
         }
-        if demand.writes && rights.read_only {
+        if permission.writes && rights.read_only {
             return refuse(Status::ReadOnly, format!("permission denied: node {node} is read-only"));
         }
         // What no longer exists is passed on: the state refuses it, or has the answer to a repeated request.
@@ -175,20 +175,20 @@ impl Caller {
             state.cluster().rights().node_of_session(*client) == Some(node)
                 || state.leases().session_is_over(*client)
         };
-        if let Some(client) = demand.session.filter(|client| !is_own(client)) {
+        if let Some(client) = permission.session.filter(|client| !is_own(client)) {
             return refuse(Status::StaleHandle, format!("session {client} has ended"));
         }
-        if let Some(file) = demand
+        if let Some(file) = permission
             .files
             .iter()
             .find(|file| !self.sees(state, ***file) && !state.namespace().was_deleted(***file))
         {
             return refuse(Status::NotFound, format!("file {file} no longer exists"));
         }
-        if let Some(chunk) = demand.chunk.filter(|chunk| !self.sees_chunk(state, *chunk)) {
+        if let Some(chunk) = permission.chunk.filter(|chunk| !self.sees_chunk(state, *chunk)) {
             return refuse(Status::UnknownChunk, format!("chunk {chunk} does not exist (any more)"));
         }
-        drop(demand);
+        drop(permission);
         if Subtree::at(rights.root).is_some() {
             crate::master::files::tenants::check(request, state)?;
         }
@@ -245,7 +245,7 @@ impl Caller {
 
 /// Tells a shard what a confined client may do with those of the chunks that it sees.
 pub fn reply_permits(
-    asker: Asker,
+    requester: Requester,
     client: Caller,
     chunks: &[ChunkId],
     registry: &CsRegistry,
@@ -258,7 +258,7 @@ pub fn reply_permits(
     let lacks_address =
         |view: &ChunkView| view.in_sync().any(|cs| registry.addr_for(cs, view.chunk).is_none());
     if registry.in_grace(cx.now()) && views.iter().any(lacks_address) {
-        return cx.refuse(asker, Status::Busy, "chunk servers are still registering".into());
+        return cx.refuse(requester, Status::Busy, "chunk servers are still registering".into());
     }
     let permit = |view: ChunkView| {
         let mut leases = queries::valid_leases(state, view.file, client.node);
@@ -267,7 +267,7 @@ pub fn reply_permits(
         let grant = view.to_grant(&|cs, chunk| registry.addr_of(cs, chunk));
         Permit { chunk: view.chunk, epoch: view.epoch, grant, write_lease }
     };
-    cx.reply_cs(asker, &CsReply::Permits { permits: views.into_iter().map(permit).collect() });
+    cx.reply_cs(requester, &CsReply::Permits { permits: views.into_iter().map(permit).collect() });
 }
 
 /// Programs of an older release can't read a certificate with the role `fence`.
@@ -287,27 +287,27 @@ pub fn check_roles(request: &RightsRequest, state: &State) -> Result<(), Refusal
 }
 
 /// The answer to [`RightsRequest::Own`] and [`RightsRequest::List`].
-pub fn list(asker: Asker, request: &RightsRequest, cx: &Context<'_>) -> MdsReply {
+pub fn list(requester: Requester, request: &RightsRequest, cx: &Context<'_>) -> MdsReply {
     let state = cx.state;
     let mut list = RightsList { nodes: Vec::new(), tokens: Vec::new(), password: None, mds: cx.mds_addrs() };
     if *request == RightsRequest::List {
         (list.nodes, list.tokens) =
             (queries::describe_nodes(state), queries::describe_tokens(state, cx.wall_ms()));
         list.password = Some(queries::describe_rights(state, state.cluster().rights().password_rights()));
-    } else if let Sender::Node(Caller { node, rights }) = cx.net.sender(asker.conn) {
+    } else if let Sender::Node(Caller { node, rights }) = cx.net.sender(requester.conn) {
         list.nodes.push((node, queries::describe_rights(state, rights)));
     }
     MdsReply::Rights(Box::new(list))
 }
 
 /// Gives a connection the rights of a token. The refusal does not say what is wrong with it, as its sender may be anybody.
-pub fn use_token(asker: Asker, id: TokenId, proof: [u8; 32], cx: &mut Context<'_>) -> MdsReply {
+pub fn use_token(requester: Requester, id: TokenId, proof: [u8; 32], cx: &mut Context<'_>) -> MdsReply {
     let found = queries::rights_by_proof(cx.state, id, proof, cx.wall_ms());
-    let (Some(rights), Sender::Node(Caller { node, .. })) = (found, cx.net.sender(asker.conn)) else {
+    let (Some(rights), Sender::Node(Caller { node, .. })) = (found, cx.net.sender(requester.conn)) else {
         let detail = "the token is unknown, revoked, expired or used up, or its directory was removed".into();
         return Refusal { status: Status::WrongPassword, detail }.into();
     };
-    cx.net.use_token(asker.conn, id, rights);
+    cx.net.use_token(requester.conn, id, rights);
     let nodes = vec![(node, RightsInfo { rights, path: None })];
     MdsReply::Rights(Box::new(RightsList { nodes, tokens: Vec::new(), password: None, mds: cx.mds_addrs() }))
 }

@@ -7,7 +7,7 @@ use crate::master::chunks::placement::Pool;
 use crate::master::servers::registry::{CsRegistry, Registration};
 use crate::server::Context;
 use crate::state::{State, config};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
 use wire::archive::{ArchiveCommand, ArchiveReply, ArchiveStat};
@@ -29,7 +29,7 @@ fn is_on(state: &State) -> bool {
 
 /// The identity under which to archive. A state that is an old copy must not replace the archive of a newer one.
 fn history(state: &State, registry: &CsRegistry) -> Option<ClusterId> {
-    state.stamp().id.filter(|_| state.level().has(Feature::MetadataArchive) && !registry.is_old_copy())
+    state.cluster_info().id.filter(|_| state.level().has(Feature::MetadataArchive) && !registry.is_old_copy())
 }
 
 impl Archiving {
@@ -76,7 +76,7 @@ impl Archiving {
     }
 
     fn allows_deletions_of(&self, index: u64, state: &State) -> bool {
-        !is_on(state) || self.archiver.allows_deletions_of(index) || on(Sabotage::DeleteBeforeArchived)
+        !is_on(state) || self.archiver.allows_deletions_of(index) || on(Mutant::DeleteBeforeArchived)
     }
 
     /// Has a server delete replicas that the state lists for that, once the state is archived.

@@ -10,7 +10,7 @@ use crate::server::Context;
 use crate::server::site_reports::REPORT_LASTS;
 use crate::state::{Site, TwoSites, config};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::MdsId;
@@ -56,7 +56,7 @@ pub fn can_be_in(site: Site, sites: &TwoSites, cx: &Context<'_>) -> bool {
 
 pub fn witness_must_yield(cx: &Context<'_>) -> bool {
     cx.state.cluster().is_witness(cx.me)
-        && !on(Sabotage::WitnessLeads)
+        && !on(Mutant::WitnessLeads)
         && successors(cx).into_iter().any(|id| cx.hears(id))
 }
 

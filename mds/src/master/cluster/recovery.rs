@@ -2,16 +2,16 @@
 
 use crate::master::servers::registry::CsRegistry;
 use crate::recovery::{self, Backups, Reach, Survey};
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{ChunkView, Command, Internal, RecoveryStep, Refusal};
 use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
-use wire::recovery::{Binding, InventoryPage, Roster};
+use wire::recovery::{Binding, CsMembership, InventoryPage};
 use wire::{ChunkId, CsId, Feature, FileId, LeaseId, MdsId, Status};
 
 /// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
-const MAX_ROSTER_IDS: usize = 250_000;
+const MAX_MEMBERSHIP_IDS: usize = 250_000;
 
 #[derive(Default)]
 pub struct Recovery {
@@ -19,7 +19,7 @@ pub struct Recovery {
     /// While a recovery is open.
     survey: Option<Survey>,
     /// The roster with which the last broadcast began, and the shards that it has yet to reach.
-    told: Roster,
+    told: CsMembership,
     untold: Vec<ConnId>,
 }
 
@@ -70,16 +70,16 @@ impl Recovery {
         }
         let roster = recovery::roster(cx.state);
         if let Some(conn) = newcomer {
-            return cx.command_cs(conn, &CsCommand::Roster(Box::new(roster)));
+            return cx.command_cs(conn, &CsCommand::CsMembership(Box::new(roster)));
         }
         if self.untold.is_empty() && roster != self.told {
             (self.told, self.untold) = (roster.clone(), registry.conns().collect());
         }
         if !self.untold.is_empty() {
-            let count = MAX_ROSTER_IDS.div_ceil(1 + roster.servers.len() + roster.removed.len());
+            let count = MAX_MEMBERSHIP_IDS.div_ceil(1 + roster.servers.len() + roster.removed.len());
             let next = self.untold.drain(..count.min(self.untold.len()));
             let mut registered = next.filter(|conn| registry.shard_at(*conn).is_some());
-            cx.command_all(&mut registered, &CsCommand::Roster(Box::new(roster)));
+            cx.command_all(&mut registered, &CsCommand::CsMembership(Box::new(roster)));
         }
     }
 
@@ -87,7 +87,7 @@ impl Recovery {
     pub fn meet_unknown(&mut self, conn: ConnId, cs: CsId, cx: &Context<'_>) {
         // The handshake has compared the identity, if the server has shown one.
         if cx.state.recovery().is_some()
-            && cx.net.agreed(conn).is_some_and(|agreed| agreed.stamp.id.is_some())
+            && cx.net.agreed(conn).is_some_and(|agreed| agreed.cluster_info.id.is_some())
         {
             self.survey.get_or_insert_default().meet_unknown(cs, cx.now());
         }
@@ -108,13 +108,13 @@ impl Recovery {
     }
 
     /// Closes the recovery, unless a server may still bring chunks. Returns false if the request has to wait for the survey.
-    pub fn finish(&mut self, asker: Asker, is_late: bool, cx: &mut Context<'_>) -> bool {
+    pub fn finish(&mut self, requester: Requester, is_late: bool, cx: &mut Context<'_>) -> bool {
         let survey = self.survey.get_or_insert_default();
         match survey.missing(cx.state).first() {
             Some(cs) => {
                 let why =
                     format!("CS#{cs} has not listed its chunks: start it, or remove it (rm-cs -f {cs})");
-                cx.refuse(asker, Status::Busy, why);
+                cx.refuse(requester, Status::Busy, why);
             }
             None if cx.state.chunks().coded().chunks_without_base().next().is_some() => {
                 let why = format!(
@@ -122,20 +122,20 @@ impl Recovery {
                      delete the files that 'recovery' lists as waiting",
                     plural(cx.state.chunks().coded().chunks_without_base().count(), "coded chunk")
                 );
-                cx.refuse(asker, Status::Busy, why);
+                cx.refuse(requester, Status::Busy, why);
             }
             None if survey.is_complete(cx.state) => {
-                cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::Finish)))
+                cx.propose_for_admin(requester, Internal::Recovery(Box::new(RecoveryStep::Finish)))
             }
             None => match outdated_mds(cx) {
                 Some(id) => cx.refuse(
-                    asker,
+                    requester,
                     Status::Busy,
                     format!("MDS#{id} runs an older release: upgrade or remove it"),
                 ),
                 None if is_late => {
                     let why = "the chunks without a file are not all in /lost+found yet: start all chunk servers, and try again";
-                    cx.refuse(asker, Status::Busy, why.into());
+                    cx.refuse(requester, Status::Busy, why.into());
                 }
                 None => return false,
             },

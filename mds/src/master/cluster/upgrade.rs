@@ -7,21 +7,21 @@
 
 use crate::master::clients::sessions::Sessions;
 use crate::master::servers::registry::CsRegistry;
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Internal, Refusal, config};
 use shards::ConnId;
 use shards::sorted::SortedSet;
 use std::time::Duration;
 use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
-use wire::{ClusterId, ClusterStamp, CsId, Feature, FeatureLevel, MdsId, Status};
+use wire::{ClusterId, ClusterInfo, CsId, Feature, FeatureLevel, MdsId, Status};
 
 /// `upgrade --finalize` waits this long for [`spread_identity`].
 pub const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the state has yet to get the level that this server was created with. Proposes that once.
 pub fn awaits_first_level(cx: &mut Context<'_>) -> bool {
-    let ClusterStamp { level, id: Some(id) } = cx.config.control.stamp() else { return false };
+    let ClusterInfo { level, id: Some(id) } = cx.config.control.cluster_info() else { return false };
     if level <= cx.state.level() {
         return false;
     }
@@ -77,7 +77,7 @@ pub fn versions(registry: &CsRegistry, sessions: &Sessions, cx: &Context<'_>) ->
         place: format!("{}:{}", info.host, info.mount_point),
         release: sessions.conn_of(info.client).and_then(release),
     });
-    Versions { stamp: cx.state.stamp(), programs: mds.chain(cs).chain(clients).collect() }
+    Versions { cluster_info: cx.state.cluster_info(), programs: mds.chain(cs).chain(clients).collect() }
 }
 
 /// The connections of a chunk server, if all its shards are registered.
@@ -88,12 +88,12 @@ fn all_shards_of(cs: CsId, registry: &CsRegistry, cx: &Context<'_>) -> Option<Ve
 }
 
 /// Raises the feature level, which every program supports.
-pub fn raise_level(asker: Asker, level: FeatureLevel, cx: &mut Context<'_>) {
+pub fn raise_level(requester: Requester, level: FeatureLevel, cx: &mut Context<'_>) {
     if !level.has(Feature::ClusterIdentity) {
-        return cx.refuse(asker, Status::InvalidArgument, "the feature level can only rise".into());
+        return cx.refuse(requester, Status::InvalidArgument, "the feature level can only rise".into());
     }
     let entry = raise_entry(level, cx);
-    cx.propose_for(&Command::internal(cx.wall_ms(), entry), Waiter::Client(asker));
+    cx.propose_for(&Command::internal(cx.wall_ms(), entry), Waiter::Client(requester));
 }
 
 /// The identity counts only in the first such entry.
@@ -104,13 +104,13 @@ fn raise_entry(level: FeatureLevel, cx: &mut Context<'_>) -> Internal {
 
 /// Says who must still get the identity before the cluster can go to `level`. A cluster at level 1 is given one.
 pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Context<'_>) -> Result<(), String> {
-    let stamp = cx.state.stamp();
-    if level.has(Feature::RequiredIdentity) && stamp.level.is_first() {
+    let cluster_info = cx.state.cluster_info();
+    if level.has(Feature::RequiredIdentity) && cluster_info.level.is_first() {
         let entry = raise_entry(Feature::ClusterIdentity.level(), cx);
         cx.propose_own(entry);
         return Err("the cluster's identity is not committed yet: repeat the command".into());
     }
-    if !level.has(Feature::RequiredIdentity) || !stamp.awaits_confirmation() {
+    if !level.has(Feature::RequiredIdentity) || !cluster_info.awaits_confirmation() {
         return Ok(());
     }
     let all = cx.state.cluster().mds_list().map(|(id, _)| id);
@@ -131,8 +131,8 @@ pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Contex
 
 /// Why a chunk server that shows no identity is not the one that has this number here.
 pub fn why_foreign(conn: ConnId, cs: CsId, cx: &Context<'_>) -> Option<String> {
-    let id = cx.state.stamp().id?;
-    let lacks_it = cx.net.agreed(conn).is_some_and(|agreed| agreed.stamp.id.is_none());
+    let id = cx.state.cluster_info().id?;
+    let lacks_it = cx.net.agreed(conn).is_some_and(|agreed| agreed.cluster_info.id.is_none());
     (lacks_it && !cx.state.cluster().unstamped().contains(&cs)).then(|| {
             format!(
                 "this directory lacks the cluster's identity, which CS#{cs} has recorded: it is of an earlier cluster \

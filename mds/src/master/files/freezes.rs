@@ -12,12 +12,12 @@
 use crate::master::Master;
 use crate::master::clients::sessions::Sessions;
 use crate::master::waiting::{Deadline, Request};
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{
     Author, Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, Refusal,
     State, changed_by, queries,
 };
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{
@@ -45,7 +45,7 @@ pub struct Freezes {
     /// The last snapshot that needed steps, and when they may begin.
     steps_from: ([u8; 16], Timestamp),
     /// Who waits for the last step of a rollback.
-    rollback_asker: Option<Asker>,
+    rollback_requester: Option<Requester>,
 }
 
 /// What has to wait in a tree. Each includes the one before.
@@ -59,7 +59,7 @@ enum Barrier {
 /// A request that waits until the tree below `top` may change again.
 struct Held {
     top: FileId,
-    asker: Asker,
+    requester: Requester,
     request: MdsRequest,
     deadline: Deadline,
 }
@@ -72,9 +72,9 @@ enum Goal {
 struct Attempt {
     goal: Goal,
     is_by_tenant: bool,
-    /// `None` for a schedule, and after the asker has disconnected.
-    asker: Option<(Asker, MdsRequest)>,
-    /// It stays when the asker disconnects, because the snapshot may still be taken.
+    /// `None` for a schedule, and after the requester has disconnected.
+    requester: Option<(Requester, MdsRequest)>,
+    /// It stays when the requester disconnects, because the snapshot may still be taken.
     author: Option<Author>,
     began: Timestamp,
     until: Timestamp,
@@ -125,7 +125,7 @@ fn propose_by(author: Option<&Author>, op: FrozenOp, cx: &mut Context<'_>) -> Op
     cx.propose_by(author, &command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
 }
 
-/// Refuses a snapshot or clone so that the asker repeats it: the writer either returns, or loses its lease.
+/// Refuses a snapshot or clone so that the requester repeats it: the writer either returns, or loses its lease.
 pub fn writer_is_away(client: ClientId, state: &State) -> Refusal {
     let host = state.leases().host_of(client).unwrap_or("a host");
     let detail = format!("a writer on {host} (client {client}) does not answer");
@@ -182,12 +182,17 @@ impl Goal {
 }
 
 impl Attempt {
-    fn new(goal: Goal, is_by_tenant: bool, asker: Option<(Asker, MdsRequest)>, now: Timestamp) -> Attempt {
+    fn new(
+        goal: Goal,
+        is_by_tenant: bool,
+        requester: Option<(Requester, MdsRequest)>,
+        now: Timestamp,
+    ) -> Attempt {
         let (until, phase, round) = (now.after(goal.timeout()), Phase::Preparing, FIRST_ROUND);
         Attempt {
             goal,
             is_by_tenant,
-            asker,
+            requester,
             author: None,
             began: now,
             until,
@@ -313,7 +318,7 @@ impl Attempt {
             return false;
         }
         let drained = cx.consensus.last_index();
-        if obstacles.is_empty() && !on(Sabotage::SlowLogEndsRound) {
+        if obstacles.is_empty() && !on(Mutant::SlowLogEndsRound) {
             self.phase = Phase::Draining { drained };
             return self.advance(Occasion::Entry, sessions, cx);
         }
@@ -363,18 +368,18 @@ impl Attempt {
                 propose(FrozenOp::Begin(new.clone()), cx)
             }
             Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
-            Goal::Rollback { .. } => self.asker.as_ref().and_then(|(asker, request)| {
+            Goal::Rollback { .. } => self.requester.as_ref().and_then(|(requester, request)| {
                 let (client, op) = Op::from_request(request)?;
                 let has_steps = cx.state.level().has(Feature::SteppedRollbacks);
                 let op = if has_steps { in_steps(op, self.is_by_tenant) } else { op };
                 let command =
-                    Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
-                cx.propose(&command, Waiter::Client(*asker)).ok().map(|()| cx.consensus.last_index())
+                    Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
+                cx.propose(&command, Waiter::Client(*requester)).ok().map(|()| cx.consensus.last_index())
             }),
         };
         let Some(index) = index else { return false };
         if matches!(self.goal, Goal::Rollback { .. }) {
-            self.asker = None; // It is answered when the last entry is applied.
+            self.requester = None; // It is answered when the last entry is applied.
         }
         self.phase = Phase::Proposed { index };
         true
@@ -424,9 +429,9 @@ impl Freezes {
             state.snapshots().being_rolled_back().map(|rollback| (rollback.file, Barrier::Everything));
         let all = self.attempts.iter().filter_map(Attempt::barrier).chain(copied).chain(merged);
         let all =
-            all.filter(|(_, barrier)| *barrier == Barrier::Everything || !on(Sabotage::ChangesPassSnapshot));
+            all.filter(|(_, barrier)| *barrier == Barrier::Everything || !on(Mutant::ChangesPassSnapshot));
         all.map(|(top, barrier)| {
-            (top, if on(Sabotage::ReadsPassRollback) { barrier.min(Barrier::Opens) } else { barrier })
+            (top, if on(Mutant::ReadsPassRollback) { barrier.min(Barrier::Opens) } else { barrier })
         })
     }
 
@@ -435,13 +440,16 @@ impl Freezes {
         for effect in &outcome.effects {
             match effect {
                 Effect::RollbackBegun => {
-                    if let Waiter::Client(asker) = std::mem::replace(&mut waiter, Waiter::Nobody) {
-                        self.rollback_asker = Some(asker);
+                    if let Waiter::Client(requester) = std::mem::replace(&mut waiter, Waiter::Nobody) {
+                        self.rollback_requester = Some(requester);
                     }
                 }
                 Effect::RollbackEnded { refusal } => {
                     let reply = refusal.clone().map_or(MdsReply::Done, MdsReply::from);
-                    self.rollback_asker.take().into_iter().for_each(|asker| cx.reply(asker, &reply));
+                    self.rollback_requester
+                        .take()
+                        .into_iter()
+                        .for_each(|requester| cx.reply(requester, &reply));
                 }
                 _ => {}
             }
@@ -491,8 +499,8 @@ impl Freezes {
     }
 
     /// Keeps a request until the barrier of this tree is gone.
-    pub fn hold(&mut self, top: FileId, asker: Asker, request: MdsRequest, deadline: Deadline) {
-        self.held.push(Held { top, asker, request, deadline });
+    pub fn hold(&mut self, top: FileId, requester: Requester, request: MdsRequest, deadline: Deadline) {
+        self.held.push(Held { top, requester, request, deadline });
     }
 
     /// Whether a directory must not be delegated: its holder would keep an attempt waiting, or acknowledge the removal of a
@@ -518,10 +526,10 @@ impl Freezes {
 
     /// A client that still wants an answer asks again.
     pub fn disconnected(&mut self, conn: ConnId) {
-        self.held.retain(|held| held.asker.conn != conn);
-        self.rollback_asker.take_if(|asker| asker.conn == conn);
+        self.held.retain(|held| held.requester.conn != conn);
+        self.rollback_requester.take_if(|requester| requester.conn == conn);
         for attempt in &mut self.attempts {
-            if attempt.asker.take_if(|(asker, _)| asker.conn == conn).is_some() {
+            if attempt.requester.take_if(|(requester, _)| requester.conn == conn).is_some() {
                 attempt.until = Timestamp(0);
             }
         }
@@ -529,44 +537,48 @@ impl Freezes {
 
     /// Sends all to the next master.
     pub fn redirect(self, cx: &mut Context<'_>) {
-        self.held.into_iter().for_each(|held| cx.not_master(held.asker));
-        self.rollback_asker.into_iter().for_each(|asker| cx.not_master(asker));
+        self.held.into_iter().for_each(|held| cx.not_master(held.requester));
+        self.rollback_requester.into_iter().for_each(|requester| cx.not_master(requester));
         self.attempts
             .into_iter()
-            .filter_map(|attempt| attempt.asker)
-            .for_each(|(asker, _)| cx.not_master(asker));
+            .filter_map(|attempt| attempt.requester)
+            .for_each(|(requester, _)| cx.not_master(requester));
     }
 }
 
 impl Master {
     /// A request to create a snapshot, or to roll back.
-    pub fn freeze(&mut self, asker: Asker, request: &SnapshotRequest, cx: &mut Context<'_>) {
+    pub fn freeze(&mut self, requester: Requester, request: &SnapshotRequest, cx: &mut Context<'_>) {
         let goal = match (NewSnapshot::of_request(request), request) {
             (Some(new), _) => Goal::Snapshot(new),
             (None, &SnapshotRequest::Rollback { file, to, .. }) => Goal::Rollback { file, to },
             _ => unreachable!("other requests need no tree at rest"),
         };
-        self.begin_attempt(goal, asker, MdsRequest::Snapshot(Box::new(request.clone())), cx);
+        self.begin_attempt(goal, requester, MdsRequest::Snapshot(Box::new(request.clone())), cx);
     }
 
     /// A request that gives a mirror's copy new contents, which is a rollback too.
-    pub fn publish(&mut self, asker: Asker, request: &MirrorRequest, cx: &mut Context<'_>) {
+    pub fn publish(&mut self, requester: Requester, request: &MirrorRequest, cx: &mut Context<'_>) {
         let &MirrorRequest::Set { directory: file, contents: Some(to), .. } = request else {
             unreachable!("other requests need no tree at rest");
         };
         let rollback = SnapshotRequest::Rollback { client: ClientId(0), file, to };
-        if !cx.refuses(asker, self.limits.admit_rollback(&rollback, cx.state)) {
-            self.begin_attempt(Goal::Rollback { file, to }, asker, request.clone().into(), cx);
+        if !cx.refuses(requester, self.limits.admit_rollback(&rollback, cx.state)) {
+            self.begin_attempt(Goal::Rollback { file, to }, requester, request.clone().into(), cx);
         }
     }
 
-    fn begin_attempt(&mut self, goal: Goal, asker: Asker, request: MdsRequest, cx: &mut Context<'_>) {
+    fn begin_attempt(&mut self, goal: Goal, requester: Requester, request: MdsRequest, cx: &mut Context<'_>) {
         if self.freezes.attempts.len() >= MAX_ATTEMPTS {
-            return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
+            return cx.refuse(
+                requester,
+                Status::FileBusy,
+                "too many snapshots are waiting: try again".into(),
+            );
         }
-        let is_by_tenant = cx.net.sender(asker.conn).is_tenant(cx.state);
-        let attempt = Attempt::new(goal, is_by_tenant, Some((asker, request)), cx.now());
-        self.advance_attempt(Attempt { author: cx.author_of(asker), ..attempt }, Occasion::Tick, cx);
+        let is_by_tenant = cx.net.sender(requester.conn).is_tenant(cx.state);
+        let attempt = Attempt::new(goal, is_by_tenant, Some((requester, request)), cx.now());
+        self.advance_attempt(Attempt { author: cx.author_of(requester), ..attempt }, Occasion::Tick, cx);
     }
 
     pub fn begin_scheduled(&mut self, new: NewSnapshot, is_by_tenant: bool, cx: &mut Context<'_>) {
@@ -599,8 +611,8 @@ impl Master {
         }
         let barred: Vec<FileId> = self.freezes.barriers(cx.state).map(|(top, _)| top).collect();
         let free: Vec<Held> = self.freezes.held.extract_if(.., |held| !barred.contains(&held.top)).collect();
-        for Held { asker, request, deadline, .. } in free {
-            self.on_mds_request(asker, request, deadline, cx);
+        for Held { requester, request, deadline, .. } in free {
+            self.on_mds_request(requester, request, deadline, cx);
         }
     }
 
@@ -608,18 +620,18 @@ impl Master {
         for (client, file) in attempt.readers {
             self.sessions.tell(client, &ClientNote::LookAgain { file }, cx);
         }
-        if let (Goal::Snapshot(new), Some((asker, _)), Some(holder)) =
-            (&attempt.goal, &attempt.asker, attempt.absent)
+        if let (Goal::Snapshot(new), Some((requester, _)), Some(holder)) =
+            (&attempt.goal, &attempt.requester, attempt.absent)
             && queries::check_new_snapshot(cx.state.namespace(), cx.state.snapshots(), new).is_ok()
         {
-            return cx.reply(*asker, &writer_is_away(holder, cx.state).into());
+            return cx.reply(*requester, &writer_is_away(holder, cx.state).into());
         }
-        match (attempt.goal, attempt.asker) {
+        match (attempt.goal, attempt.requester) {
             // The state tells what has become of it, once the quorum has confirmed this master.
-            (Goal::Snapshot(_), Some((asker, request))) => {
-                self.read(asker, Request::Mds(request), Deadline::Fresh, cx)
+            (Goal::Snapshot(_), Some((requester, request))) => {
+                self.read(requester, Request::Mds(request), Deadline::Fresh, cx)
             }
-            (Goal::Rollback { .. }, Some((asker, _))) => cx.refuse_waiter(Waiter::Client(asker)),
+            (Goal::Rollback { .. }, Some((requester, _))) => cx.refuse_waiter(Waiter::Client(requester)),
             (Goal::Snapshot(new), None) if new.every_s != 0 => self.scheduled_ended(&new, attempt.absent, cx),
             (_, None) => {}
         }

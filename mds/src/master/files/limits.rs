@@ -7,7 +7,7 @@
 use super::tree_sizes::TreeSizes;
 use crate::master::clients::sessions::Sessions;
 use crate::master::clients::shares::Shares;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree, queries};
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
@@ -335,11 +335,11 @@ impl LimitWatch {
         self.promised.push((index, growth));
     }
 
-    /// A command was applied, and `asker` is about to get its answer.
+    /// A command was applied, and `requester` is about to get its answer.
     pub fn applied(
         &mut self,
         index: u64,
-        asker: Option<Asker>,
+        requester: Option<Requester>,
         outcome: &Outcome,
         sessions: &Sessions,
         cx: &mut Context<'_>,
@@ -377,10 +377,10 @@ impl LimitWatch {
             Reply::Maps(views) => views.first().map(|view| view.file).filter(|file| has_quota(state, *file)),
             _ => None,
         };
-        if let Some((asker, file)) = asker.zip(file) {
+        if let Some((requester, file)) = requester.zip(file) {
             let mut holders = state.namespace().leases_of_file(file).iter().map(|lease| lease.client);
-            let client = holders.find(|client| sessions.conn_of(*client) == Some(asker.conn));
-            self.tell((client.unwrap_or_default(), asker.conn), &[file], cx);
+            let client = holders.find(|client| sessions.conn_of(*client) == Some(requester.conn));
+            self.tell((client.unwrap_or_default(), requester.conn), &[file], cx);
         }
         self.tell_shares(sessions, cx);
     }
@@ -441,14 +441,14 @@ impl LimitWatch {
 
     pub fn reported(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         client: ClientId,
         interval_ms: u32,
         mut files: Vec<(FileId, FileCounts)>,
         is_new_master: bool,
         cx: &mut Context<'_>,
     ) {
-        let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+        let (state, sender) = (cx.state, cx.net.sender(requester.conn));
         files.truncate(MAX_FILES);
         files.retain(|(file, _)| sender.sees(state, *file));
         let per_s = |count: &mut u64| *count = count.saturating_mul(1000).div_ceil(interval_ms.max(1).into());
@@ -471,12 +471,12 @@ impl LimitWatch {
         // The last shares hold until all busy clients have reported.
         limits.retain(|(_, limits)| !is_new_master || limits.shares.is_empty());
         // Whatever this master knows of: the last limit may have been removed under another one.
-        self.send((client, asker.conn), limits, cx);
+        self.send((client, requester.conn), limits, cx);
         if state.leases().session_exists(client) {
             files.truncate(BUSIEST_FILES);
             self.reports.insert(client, (cx.now(), files));
         }
-        cx.reply(asker, &MdsReply::Done);
+        cx.reply(requester, &MdsReply::Done);
     }
 
     /// Per second, if it is among the busiest files of a client that has it open.

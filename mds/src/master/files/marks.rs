@@ -1,6 +1,6 @@
 //! Lists marks, sets those of restored files, and removes those that somebody accepts.
 
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Internal, MARK_XATTR, Op, Refusal, State, queries};
 use shards::plural;
 use wire::mds_api::{MARKS_PER_PAGE, MarkRequest, MdsReply, Severity, doubt};
@@ -14,30 +14,30 @@ pub fn list(request: &MarkRequest, state: &State) -> MdsReply {
 }
 
 /// A file that has a mark keeps it.
-pub fn set_salvaged(asker: Asker, file: FileId, cx: &mut Context<'_>) {
+pub fn set_salvaged(requester: Requester, file: FileId, cx: &mut Context<'_>) {
     if cx.state.namespace().marks().contains(file) {
-        return cx.reply(asker, &MdsReply::Done);
+        return cx.reply(requester, &MdsReply::Done);
     }
     let value = vec![doubt::SALVAGED];
     let op = Op::SetXattr { file, name: MARK_XATTR.into(), value, create_only: false, replace_only: false };
     let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
-    cx.propose_for(&command, Waiter::Client(asker));
+    cx.propose_for(&command, Waiter::Client(requester));
 }
 
 /// Uses log entries of level 1, because a recovery marks files at any level.
-pub fn accept(asker: Asker, files: &[FileId], cx: &mut Context<'_>) {
+pub fn accept(requester: Requester, files: &[FileId], cx: &mut Context<'_>) {
     let marked: Vec<FileId> =
         files.iter().copied().filter(|file| cx.state.namespace().marks().contains(*file)).collect();
-    let is_confined = cx.net.sender(asker.conn).subtree().is_some();
-    if cx.refuses(asker, check(&marked, is_confined, cx.state)) {
+    let is_confined = cx.net.sender(requester.conn).subtree().is_some();
+    if cx.refuses(requester, check(&marked, is_confined, cx.state)) {
         return;
     }
-    let Some(&first) = marked.first() else { return cx.reply(asker, &MdsReply::Done) };
+    let Some(&first) = marked.first() else { return cx.reply(requester, &MdsReply::Done) };
     for &file in &marked {
         let op = Op::RemoveXattr { file, name: MARK_XATTR.into() };
         let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
-        if cx.propose_by(cx.author_of(asker).as_ref(), &command, Waiter::Nobody).is_err() {
-            return cx.refuse_waiter(Waiter::Client(asker));
+        if cx.propose_by(cx.author_of(requester).as_ref(), &command, Waiter::Nobody).is_err() {
+            return cx.refuse_waiter(Waiter::Client(requester));
         }
     }
     let message = match marked.len() - 1 {
@@ -48,7 +48,10 @@ pub fn accept(asker: Asker, files: &[FileId], cx: &mut Context<'_>) {
             plural(more, "other file")
         ),
     };
-    cx.propose_for_admin(asker, Internal::Event { system: "MDS".into(), severity: Severity::Info, message });
+    cx.propose_for_admin(
+        requester,
+        Internal::Event { system: "MDS".into(), severity: Severity::Info, message },
+    );
 }
 
 fn check(files: &[FileId], is_confined: bool, state: &State) -> Result<(), Refusal> {

@@ -5,7 +5,7 @@ use crate::master::chunks::placement::{Availability, Claim, CsView, Pool, domain
 use crate::master::chunks::repair::Repair;
 use crate::server::{Context, MAX_SKEW_MS, Waiter};
 use crate::state::{ChunkView, Command, Op, State, TrashOp, config, queries};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Timestamp, plural};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const PARTS_PER_STEP: u64 = 200;
 
 /// Deletes some of the entries whose time is over. An open recovery may still need them.
 pub fn expire(cx: &mut Context<'_>) {
-    let until_ms = cx.earliest_ms() + if on(Sabotage::TrashExpiresEarly) { 60_000 } else { 0 };
+    let until_ms = cx.earliest_ms() + if on(Mutant::TrashExpiresEarly) { 60_000 } else { 0 };
     let was_overdue =
         |start_ms: u64| cx.state.namespace().trash().has_expired(start_ms.saturating_sub(MAX_OVERDUE_MS));
     if cx.state.namespace().trash().has_expired(until_ms)

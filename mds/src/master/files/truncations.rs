@@ -3,7 +3,7 @@
 //! Invariant: between two steps the file is a prefix of what it was, and its writer waits for the answer. So a new master
 //! goes on when the request is repeated.
 
-use crate::server::{Asker, Context, Waiter};
+use crate::server::{Context, Requester, Waiter};
 use crate::state::{Command, Op, queries};
 use shards::sorted::SortedMap;
 use wire::FileId;
@@ -17,11 +17,16 @@ pub struct Truncations {
 
 impl Truncations {
     /// Proposes the next step if the request needs one. Returns the file if the request has to wait.
-    pub fn advance(&mut self, asker: Asker, request: &MdsRequest, cx: &mut Context<'_>) -> Option<FileId> {
+    pub fn advance(
+        &mut self,
+        requester: Requester,
+        request: &MdsRequest,
+        cx: &mut Context<'_>,
+    ) -> Option<FileId> {
         let &MdsRequest::SetAttr { client, file, ref change } = request else { return None };
         let size_bytes = change.size_bytes?;
         // A repetition must not cut off what was written since.
-        if cx.state.leases().was_answered(client, asker.head.request)
+        if cx.state.leases().was_answered(client, requester.head.request)
             || !queries::may_truncate(cx.state, client, file)
         {
             return None;
@@ -30,7 +35,7 @@ impl Truncations {
             let size_bytes = Some(queries::truncation_step(cx.state, file, size_bytes)?);
             let op = Op::SetAttr { file, change: AttrChange { size_bytes, ..change.clone() } };
             let command = Command::Client { client, request: 0, time_ms: cx.wall_ms(), op };
-            if cx.propose_by(cx.author_of(asker).as_ref(), &command, Waiter::Nobody).is_ok() {
+            if cx.propose_by(cx.author_of(requester).as_ref(), &command, Waiter::Nobody).is_ok() {
                 self.steps.insert(file, cx.consensus.last_index());
             }
         }

@@ -2,7 +2,7 @@
 //! closes past hours, lets old ones expire, and answers queries.
 
 use crate::master::servers::registry::CsRegistry;
-use crate::server::Asker;
+use crate::server::Requester;
 use crate::server::{Context, Waiter};
 use crate::state::usage::{Figures, Part};
 use crate::state::{ALL_INDEXES, Changes, Command, Internal, NameWalk, Op, Refusal, SpaceOp, State, config};
@@ -36,18 +36,18 @@ pub struct UsageWatch {
     /// The log index of the last entry that closes or expires.
     proposed: u64,
     /// Queries whose part has to be read from the file.
-    reads: Vec<(Asker, Part, Selection)>,
+    reads: Vec<(Requester, Part, Selection)>,
 }
 
 /// Which records a query means.
 pub struct Selection {
-    /// The path of the asker's root, without a final slash.
+    /// The path of the requester's root, without a final slash.
     root: String,
     /// Likewise. It and the key are absolute.
     path: String,
     after: RecordKey,
     end_hour: u32,
-    /// An older file that is gone was of whoever had the asker's path before.
+    /// An older file that is gone was of whoever had the requester's path before.
     oldest: FileId,
 }
 
@@ -146,7 +146,7 @@ impl UsageWatch {
     }
 
     /// `None`: the answer follows when the server has read a part.
-    pub fn query(&mut self, asker: Asker, query: &RecordQuery, state: &State) -> Option<MdsReply> {
+    pub fn query(&mut self, requester: Requester, query: &RecordQuery, state: &State) -> Option<MdsReply> {
         let selection = match Selection::new(query, state) {
             Ok(selection) => selection,
             Err(refusal) => return Some(refusal.into()),
@@ -159,13 +159,13 @@ impl UsageWatch {
         // The first part of an hour that can have the path.
         let part = usages.part_after(&selection.first_in(part.hour)).unwrap_or(part);
         let Some(bytes) = usages.bytes_of(part) else {
-            self.reads.push((asker, part.clone(), selection));
+            self.reads.push((requester, part.clone(), selection));
             return None;
         };
         Some(selection.page_of_part(part, Some(&bytes), state))
     }
 
-    pub fn take_reads(&mut self) -> Vec<(Asker, Part, Selection)> {
+    pub fn take_reads(&mut self) -> Vec<(Requester, Part, Selection)> {
         std::mem::take(&mut self.reads)
     }
 }
@@ -247,7 +247,7 @@ impl Selection {
         let next = match self.position(&last.path) {
             Ordering::Equal => RecordKey { path: last.path[self.root.len()..].into(), ..last },
             Ordering::Less if last.path < self.path => RecordKey { hour: last.hour, ..RecordKey::default() },
-            // Such as `/a.raw` behind `/a`. It is not the asker's, and must not be named.
+            // Such as `/a.raw` behind `/a`. It is not the requester's, and must not be named.
             Ordering::Less => RecordKey {
                 hour: last.hour,
                 path: format!("{}/", &self.path[self.root.len()..]),
@@ -264,19 +264,19 @@ fn reply(page: RecordPage) -> MdsReply {
 }
 
 /// Proposes what a client has done with the volumes that it may see. Its session makes a repetition count once.
-pub fn account(asker: Asker, client: ClientId, files: Vec<(FileId, Activity)>, cx: &mut Context<'_>) {
-    let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+pub fn account(requester: Requester, client: ClientId, files: Vec<(FileId, Activity)>, cx: &mut Context<'_>) {
+    let (state, sender) = (cx.state, cx.net.sender(requester.conn));
     let is_seen = |file: FileId| {
         sender.sees(state, file) || state.namespace().was_deleted(file) && sender.subtree().is_none()
     };
     let seen = files.into_iter().take(MAX_FILES).filter(|(file, _)| is_seen(*file));
     let op = Op::Account(seen.map(|(file, activity)| (file, Figures::of_activity(activity))).collect());
-    let command = Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
-    cx.propose_for(&command, Waiter::Client(asker));
+    let command = Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
+    cx.propose_for(&command, Waiter::Client(requester));
 }
 
-pub fn spaces(asker: Asker, files: &[FileId], cx: &Context<'_>) -> MdsReply {
-    let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+pub fn spaces(requester: Requester, files: &[FileId], cx: &Context<'_>) -> MdsReply {
+    let (state, sender) = (cx.state, cx.net.sender(requester.conn));
     let space = |file: &FileId| {
         if sender.sees(state, *file) { state.namespace().space_of(*file) } else { Default::default() }
     };

@@ -1,6 +1,6 @@
 //! Records the drives that chunk servers report, and lists them.
 
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Internal, State};
 use wire::cs_api::CsReply;
 use wire::drive::{MAX_SERVERS_PER_PAGE, ServerDrives};
@@ -8,13 +8,13 @@ use wire::mds_api::MdsReply;
 use wire::{CsId, Feature};
 
 /// Servers repeat their reports, so only a change goes into the log.
-pub fn on_report(asker: Asker, cs: CsId, report: ServerDrives, cx: &mut Context<'_>) {
+pub fn on_report(requester: Requester, cs: CsId, report: ServerDrives, cx: &mut Context<'_>) {
     let known = cx.state.cluster().drives().of(cs);
     let drives = report.merged_with(known);
     if known == Some(&drives) || !cx.state.level().has(Feature::DriveNames) {
-        return cx.reply_cs(asker, &CsReply::Done);
+        return cx.reply_cs(requester, &CsReply::Done);
     }
-    cx.propose_for_cs(asker, Internal::SetDrives { cs, drives: Box::new(drives) });
+    cx.propose_for_cs(requester, Internal::SetDrives { cs, drives: Box::new(drives) });
 }
 
 pub fn list(after: CsId, state: &State) -> MdsReply {

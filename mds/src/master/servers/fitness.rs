@@ -8,7 +8,7 @@ use super::Servers;
 use super::registry::CsRegistry;
 use crate::master::chunks::placement::Availability;
 use crate::state::Liveness::{self, Active, Inactive, Offline};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::{ChunkId, CsId};
 
@@ -57,7 +57,7 @@ impl Fitness<'_> {
         match out_of_use {
             None => Active,
             Some(time) if time < self.servers.offline_after => Inactive,
-            Some(_) if self.in_maintenance() && !on(Sabotage::RebuildInMaintenance) => Inactive,
+            Some(_) if self.in_maintenance() && !on(Mutant::RebuildInMaintenance) => Inactive,
             Some(_) => Offline,
         }
     }
@@ -69,7 +69,7 @@ impl Fitness<'_> {
 
     /// Whether the server's data can be counted on (`Active`), is waited for (`Inactive`) or is given up (`Offline`).
     pub fn of_data(self) -> Liveness {
-        self.after(self.away_for().max(self.stalled_for().filter(|_| !on(Sabotage::StalledServerIsUp))))
+        self.after(self.away_for().max(self.stalled_for().filter(|_| !on(Mutant::StalledServerIsUp))))
     }
 
     pub fn serves(self) -> bool {

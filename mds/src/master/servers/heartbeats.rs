@@ -5,28 +5,28 @@
 
 use super::registry::CsRegistry;
 use crate::master::cluster::nodes;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::config;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::ShardIndex;
 use wire::auth::Certificate;
 use wire::cs_api::{CsReply, Load, ShardHeartbeat, Space};
 
 pub fn of_shard(
-    asker: Asker,
+    requester: Requester,
     space: Space,
     load: Load,
     generation: u32,
     registry: &mut CsRegistry,
     cx: &mut Context<'_>,
 ) {
-    cx.net.shows(asker.conn, generation);
-    registry.heartbeat(asker.conn, space, load, cx.now());
-    cx.reply_cs(asker, &settings(nodes::newer_certificate(asker.conn, cx), cx));
+    cx.net.shows(requester.conn, generation);
+    registry.heartbeat(requester.conn, space, load, cx.now());
+    cx.reply_cs(requester, &settings(nodes::newer_certificate(requester.conn, cx), cx));
 }
 
 pub fn of_server(
-    asker: Asker,
+    requester: Requester,
     round: u64,
     shards: &[ShardHeartbeat],
     registry: &mut CsRegistry,
@@ -34,9 +34,9 @@ pub fn of_server(
 ) {
     let settings_crc = wire::crc(&wire::encode!(&settings(None, cx)));
     let vouch = |heartbeat: &ShardHeartbeat| -> Option<ShardIndex> {
-        let conn = registry.sibling(asker.conn, heartbeat.shard)?;
+        let conn = registry.sibling(requester.conn, heartbeat.shard)?;
         let (session, last_command) = cx.net.shard_session(conn)?;
-        let lacks_commands = heartbeat.last_command < last_command && !on(Sabotage::VouchWithoutCommands);
+        let lacks_commands = heartbeat.last_command < last_command && !on(Mutant::VouchWithoutCommands);
         if heartbeat.session != session || lacks_commands || heartbeat.settings_crc != settings_crc {
             return None;
         }
@@ -46,7 +46,7 @@ pub fn of_server(
         nodes::newer_certificate(conn, cx).is_none().then_some(heartbeat.shard)
     };
     let shards = shards.iter().filter_map(vouch).collect();
-    cx.reply_cs(asker, &CsReply::Vouched { round, shards });
+    cx.reply_cs(requester, &CsReply::Vouched { round, shards });
 }
 
 fn settings(certificate: Option<Box<Certificate>>, cx: &Context<'_>) -> CsReply {

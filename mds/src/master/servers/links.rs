@@ -12,7 +12,7 @@ use super::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::State;
 use health::{BadLink, LinkFault};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl Link {
                 self.fault = Some(Fault { kind, since: earlier.map_or(now, |fault| fault.since), last: now });
                 self.passes = 0;
             }
-            Outcome::Passed if !on(Sabotage::LinkStaysBroken) => self.passes += 1,
+            Outcome::Passed if !on(Mutant::LinkStaysBroken) => self.passes += 1,
             Outcome::Passed | Outcome::Unclear => {}
         }
         self.fault.is_some() && self.passes < PASSES
@@ -194,7 +194,7 @@ impl<'a> Servers<'a> {
         let is_recent = |at: &Timestamp| self.now.since(*at) < self.registry.silence_timeout * 2;
         !self.reaches(primary, other)
             && self.registry.links.reached_at.get(&primary).is_some_and(is_recent)
-            && !on(Sabotage::WaitBehindLink)
+            && !on(Mutant::WaitBehindLink)
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Topology {
     caught_up_at: Timestamp,
 }
 
-fn stamp(servers: Servers<'_>) -> (u64, Vec<CsId>) {
+fn cluster_info(servers: Servers<'_>) -> (u64, Vec<CsId>) {
     let hosts = servers.state.cluster().maintenance();
     (servers.registry.version(), hosts.iter().flat_map(|host| &host.cs).copied().collect())
 }
@@ -61,7 +61,7 @@ impl Topology {
     /// Reads all servers if one has changed.
     pub fn catch_up(&mut self, servers: Servers<'_>) {
         let state = servers.state;
-        let now = Some(stamp(servers));
+        let now = Some(cluster_info(servers));
         if self.read_at == now {
             return;
         }
@@ -93,7 +93,7 @@ impl Topology {
     /// For the simulator: the invariant holds, unless the pool knows that it has to catch up.
     pub fn is_right(&self, state: &State, registry: &CsRegistry) -> bool {
         let servers = Servers::new(state, registry, self.caught_up_at);
-        let is_due = self.read_at != Some(stamp(servers)) || registry.in_grace(servers.now);
+        let is_due = self.read_at != Some(cluster_info(servers)) || registry.in_grace(servers.now);
         is_due || self.pool.agrees_with(&servers.pool())
     }
 

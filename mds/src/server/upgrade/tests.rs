@@ -11,7 +11,7 @@ use wire::auth::Credentials;
 use wire::cs_api::{CsReply, CsRequest, Space};
 use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode};
+use wire::{ClusterInfo, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode};
 
 use wire::frame::VERSION;
 
@@ -69,21 +69,21 @@ struct Quorum {
 }
 
 impl Quorum {
-    fn new(stamp: ClusterStamp) -> Quorum {
+    fn new(cluster_info: ClusterInfo) -> Quorum {
         let mut world = World::new(1);
         let addr = |n: u8| SocketAddr::from(([10, 0, 0, n], 2510));
         let peers = [1, 2, 3].map(|n: u8| MdsPeer::at(MdsId(n.into()), addr(n)).expect("a good port"));
         let hosts = peers.map(|peer| world.add_host("mds", peer.addr.ip()));
         let mut quorum = Quorum { world, peers, hosts, callers: 0 };
-        (0..3).for_each(|n| quorum.start(n, stamp));
+        (0..3).for_each(|n| quorum.start(n, cluster_info));
         quorum.world.run_for(Duration::from_secs(10));
         quorum
     }
 
-    fn start(&mut self, n: usize, stamp: ClusterStamp) {
+    fn start(&mut self, n: usize, cluster_info: ClusterInfo) {
         let mut control = MdsControl::first_quorum("c", "00".repeat(16), self.peers[n].id, &self.peers);
         control.journal_bytes = 1 << 20;
-        let mut config = MdsConfig::new(control.stamped(stamp), Credentials::Open);
+        let mut config = MdsConfig::new(control.with_cluster_info(cluster_info), Credentials::Open);
         (config.snapshot_entries, config.keep_entries) = (1, 0);
         self.world.start(self.hosts[n], MdsNode::new(config));
     }
@@ -93,11 +93,11 @@ impl Quorum {
         self.hosts.iter().position(is_master).expect("a master")
     }
 
-    fn connect(&mut self, me: Peer, protocol: u16, stamp: ClusterStamp) -> HostId {
+    fn connect(&mut self, me: Peer, protocol: u16, cluster_info: ClusterInfo) -> HostId {
         self.callers += 1;
         let host = self.world.add_host("caller", IpAddr::from([10, 0, 1, self.callers]));
         let (greeting, hello) = Initiator::up_to(protocol, Credentials::Open, "c", me, [1; 32]);
-        let (to, greeting) = (self.peers[self.master()].addr, greeting.stamped(stamp));
+        let (to, greeting) = (self.peers[self.master()].addr, greeting.with_cluster_info(cluster_info));
         let caller =
             Caller { to, greeting, hello, conn: None, is_welcome: false, refused: None, got: Vec::new() };
         self.world.start(host, caller);
@@ -106,7 +106,7 @@ impl Quorum {
     }
 
     fn tool(&mut self, protocol: u16) -> HostId {
-        self.connect(Peer::Tool, protocol, ClusterStamp::default())
+        self.connect(Peer::Tool, protocol, ClusterInfo::default())
     }
 
     fn caller(&self, host: HostId) -> &Caller {
@@ -136,8 +136,8 @@ impl Quorum {
     }
 
     /// Connects as the only shard of CS#1.
-    fn register(&mut self, protocol: u16, stamp: ClusterStamp) -> (HostId, CsReply) {
-        let host = self.connect(SHARD, protocol, stamp);
+    fn register(&mut self, protocol: u16, cluster_info: ClusterInfo) -> (HostId, CsReply) {
+        let host = self.connect(SHARD, protocol, cluster_info);
         let request = CsRequest::Register {
             cs: CsId(1),
             shard: ShardIndex(0),
@@ -165,10 +165,10 @@ impl Quorum {
         }
     }
 
-    fn stamp(&mut self) -> ClusterStamp {
+    fn cluster_info(&mut self) -> ClusterInfo {
         let tool = self.tool(VERSION);
         let MdsReply::Versions(versions) = self.ask(tool, &MdsRequest::Versions) else { panic!("refused") };
-        versions.stamp
+        versions.cluster_info
     }
 
     /// The newest version among a server's snapshot files, and whether it has replaced its control file.
@@ -182,7 +182,7 @@ impl Quorum {
 
 #[test]
 fn the_level_rises_only_when_all_can_follow_and_then_keeps_old_programs_out() {
-    let mut q = Quorum::new(ClusterStamp::default());
+    let mut q = Quorum::new(ClusterInfo::default());
     let (old_tool, old_client, new_client) = (q.tool(2), q.open_session(2), q.open_session(3));
     q.ask(old_tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
     let down = (q.master() + 1) % 3;
@@ -195,22 +195,25 @@ fn the_level_rises_only_when_all_can_follow_and_then_keeps_old_programs_out() {
     }
     assert!(!why.contains("speaks3"), "{why}");
 
-    q.start(down, ClusterStamp::default());
+    q.start(down, ClusterInfo::default());
     q.ask(old_client, &MdsRequest::CloseSession { client: wire::ClientId(1) });
     q.world.run_for(Duration::from_secs(3));
-    q.register(2, ClusterStamp::default());
+    q.register(2, ClusterInfo::default());
     let why = q.finalize().unwrap_err();
     assert!(why.contains(": CS#1 (h) runs 0.1. "), "{why}");
     assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(8, false); 3], "release 0.1 reads all files");
 
-    let (shard, _) = q.register(3, ClusterStamp::default());
+    let (shard, _) = q.register(3, ClusterInfo::default());
     assert_eq!(q.finalize(), Ok(()));
-    let stamp = q.stamp();
-    assert!(stamp.level == L2 && stamp.id.is_some_and(|id| id.is_upgraded()), "{stamp:?}");
+    let cluster_info = q.cluster_info();
+    assert!(
+        cluster_info.level == L2 && cluster_info.id.is_some_and(|id| id.is_upgraded()),
+        "{cluster_info:?}"
+    );
     for host in [new_client, shard] {
         assert_eq!(
-            q.last(host, Kind::ClusterStamp).map(|meta| decode!(ClusterStamp, &meta)),
-            Some(Ok(stamp))
+            q.last(host, Kind::ClusterInfo).map(|meta| decode!(ClusterInfo, &meta)),
+            Some(Ok(cluster_info))
         );
     }
     assert!(q.caller(old_tool).conn.is_none(), "its connection is closed");
@@ -222,70 +225,71 @@ fn the_level_rises_only_when_all_can_follow_and_then_keeps_old_programs_out() {
 
     // Level and identity are in the state: they stay even if no control file has them, and if it is repeated.
     q.hosts.into_iter().for_each(|host| q.world.crash(host, CrashKind::Power));
-    (0..3).for_each(|n| q.start(n, ClusterStamp::default()));
+    (0..3).for_each(|n| q.start(n, ClusterInfo::default()));
     q.world.run_for(Duration::from_secs(10));
-    assert_eq!((q.finalize(), q.stamp()), (Ok(()), stamp));
+    assert_eq!((q.finalize(), q.cluster_info()), (Ok(()), cluster_info));
 }
 
 #[test]
 fn a_chunk_server_may_lack_the_identity_only_until_it_has_recorded_it() {
-    let mut q = Quorum::new(ClusterStamp::default());
+    let mut q = Quorum::new(ClusterInfo::default());
     let tool = q.tool(3);
     q.ask(tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
-    q.register(3, ClusterStamp::default());
+    q.register(3, ClusterInfo::default());
     assert_eq!(q.finalize(), Ok(()));
-    let stamp = q.stamp();
-    // It has crashed before the stamp was on its disk.
-    let (shard, reply) = q.register(3, ClusterStamp::default());
+    let cluster_info = q.cluster_info();
+    // It has crashed before the cluster info was on its disk.
+    let (shard, reply) = q.register(3, ClusterInfo::default());
     assert!(matches!(reply, CsReply::Registered { .. }), "{reply:?}");
-    q.send(shard, Kind::ClusterStamp, &encode!(&stamp));
+    q.send(shard, Kind::ClusterInfo, &encode!(&cluster_info));
     q.world.run_for(Duration::from_millis(700));
-    let (_, reply) = q.register(3, ClusterStamp::default());
+    let (_, reply) = q.register(3, ClusterInfo::default());
     assert!(matches!(reply, CsReply::Failed { status: Status::WrongCluster, .. }), "{reply:?}");
     assert!(q.caller(shard).conn.is_some(), "the real one is not expelled");
-    assert!(matches!(q.register(3, stamp).1, CsReply::Registered { .. }));
+    assert!(matches!(q.register(3, cluster_info).1, CsReply::Registered { .. }));
 }
 
 #[test]
 fn a_new_cluster_begins_at_the_newest_level_and_a_foreign_server_stays_outside_its_quorum() {
-    let stamp = ClusterStamp::of_new_cluster([2; 16]);
-    let mut q = Quorum::new(stamp);
-    assert_eq!(q.stamp(), stamp);
+    let cluster_info = ClusterInfo::of_new_cluster([2; 16]);
+    let mut q = Quorum::new(cluster_info);
+    assert_eq!(q.cluster_info(), cluster_info);
     let other = (q.master() + 1) % 3;
-    for foreign in [ClusterStamp::of_new_cluster([4; 16]), ClusterStamp::default()] {
+    for foreign in [ClusterInfo::of_new_cluster([4; 16]), ClusterInfo::default()] {
         q.world.crash(q.hosts[other], CrashKind::Process);
         q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
         q.start(other, foreign);
         q.world.run_for(Duration::from_secs(5));
         let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
         assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
-        assert_eq!(q.stamp(), stamp);
+        assert_eq!(q.cluster_info(), cluster_info);
     }
 }
 
 #[test]
 fn an_upgraded_cluster_reaches_level_3_when_all_have_its_identity_and_then_keeps_foreign_ones_out() {
-    let mut q = Quorum::new(ClusterStamp::default());
+    let mut q = Quorum::new(ClusterInfo::default());
     let (client, tool) = (q.open_session(VERSION), q.tool(VERSION));
     q.send(tool, Kind::MdsRequest, &encode!(&MdsRequest::Finalize { level: FeatureLevel::L3 }));
     q.world.run_for(Duration::from_secs(2));
-    let stamp = q.stamp();
-    assert_eq!((stamp.level, q.last(tool, Kind::MdsReply)), (L2, None), "the client would be locked out");
-    q.send(client, Kind::ClusterStamp, &encode!(&stamp));
+    let cluster_info = q.cluster_info();
+    assert_eq!(
+        (cluster_info.level, q.last(tool, Kind::MdsReply)),
+        (L2, None),
+        "the client would be locked out"
+    );
+    q.send(client, Kind::ClusterInfo, &encode!(&cluster_info));
     q.world.run_for(Duration::from_secs(2));
     assert_eq!(q.last(tool, Kind::MdsReply).map(|meta| decode!(MdsReply, &meta)), Some(Ok(MdsReply::Done)));
-    assert_eq!(q.stamp(), ClusterStamp { level: FeatureLevel::L3, ..stamp });
+    assert_eq!(q.cluster_info(), ClusterInfo { level: FeatureLevel::L3, ..cluster_info });
 
-    let mount = q.connect(
-        Peer::Client { client: wire::ClientId(1), generation: 9 },
-        VERSION,
-        ClusterStamp::default(),
-    );
+    let mount =
+        q.connect(Peer::Client { client: wire::ClientId(1), generation: 9 }, VERSION, ClusterInfo::default());
     assert_eq!(q.caller(mount).refused.as_ref().map(|(status, _)| *status), Some(Status::WrongCluster));
     let other = (q.master() + 1) % 3;
     q.world.crash(q.hosts[other], CrashKind::Process);
     q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
-    q.start(other, ClusterStamp::default());
+    q.start(other, ClusterInfo::default());
     q.world.run_for(Duration::from_secs(5));
     let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
     assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
@@ -293,9 +297,9 @@ fn an_upgraded_cluster_reaches_level_3_when_all_have_its_identity_and_then_keeps
 
 #[test]
 fn a_directory_with_the_state_of_another_cluster_is_refused() {
-    let mut q = Quorum::new(ClusterStamp::of_new_cluster([2; 16]));
+    let mut q = Quorum::new(ClusterInfo::of_new_cluster([2; 16]));
     q.world.crash(q.hosts[0], CrashKind::Process);
-    q.start(0, ClusterStamp::of_new_cluster([4; 16]));
+    q.start(0, ClusterInfo::of_new_cluster([4; 16]));
     q.world.run_for(Duration::from_secs(5));
     let why = q.world.stopped(q.hosts[0]).cloned().expect("it has exited").unwrap_err();
     assert!(why.contains("the files of two servers were mixed"), "{why}");

@@ -16,7 +16,7 @@ use crate::state::table::Table;
 use crate::state::verify::{ROW_HAS_CHUNK, Report, require};
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeSet;
 use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, Sequence};
 
@@ -72,7 +72,7 @@ impl Ancestry {
             std::iter::successors(self.descents.get(&chunk), |descent| self.descents.get(&descent.original));
         line.take_while(|descent| descent.sequence != UNPROVEN).map(|descent| {
             let is_unchanged =
-                self.is_unchanged(namespace, descent.original) || on(Sabotage::TrustRewrittenAncestor);
+                self.is_unchanged(namespace, descent.original) || on(Mutant::TrustRewrittenAncestor);
             (descent.original, (!is_unchanged).then_some(descent.sequence))
         })
     }

@@ -48,7 +48,7 @@ use index::ReplicaIndex;
 use losses::Losses;
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use sharers::Sharers;
 use std::cmp::Reverse;
 use wire::attribute::Policy;
@@ -480,7 +480,7 @@ impl Chunks {
         self.counts.remove(chunk);
         self.end_ancestor(chunk);
         let ChunkRecord { replicas, .. } = self.records.remove(chunk)?;
-        if !on(Sabotage::DeletedChunkStaysIndexed) {
+        if !on(Mutant::DeletedChunkStaysIndexed) {
             self.index.update(chunk, Some(&replicas), None);
         }
         self.history.remove(chunk);

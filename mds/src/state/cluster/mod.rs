@@ -32,7 +32,7 @@ use base::cow::CowMap;
 use events::EventLog;
 use nodes::Nodes;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,7 +40,7 @@ use std::time::Duration;
 use wire::auth::Certificate;
 use wire::license::SignedLicense;
 use wire::mds_api::{CsStatus, MdsReply, Setting, Severity, setting_number};
-use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel, MdsId, NodeId, ShardIndex, Status};
+use wire::{ClusterId, ClusterInfo, CsId, FeatureLevel, MdsId, NodeId, ShardIndex, Status};
 
 /// Whether a CS is up, as far as the master knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +107,7 @@ pub fn no_such_mds(id: MdsId) -> String {
 
 #[derive(Clone)]
 pub struct Cluster {
-    stamp: ClusterStamp,
+    cluster_info: ClusterInfo,
     /// Chunk servers from before the cluster had an identity that have not recorded it yet. Any other chunk server
     /// without the identity is of another cluster.
     unstamped: SortedSet<CsId>,
@@ -198,11 +198,11 @@ impl Cluster {
 
     /// The cluster's feature level: decides which commands may be proposed.
     pub fn level(&self) -> FeatureLevel {
-        self.stamp().level
+        self.cluster_info().level
     }
 
-    pub fn stamp(&self) -> ClusterStamp {
-        self.stamp
+    pub fn cluster_info(&self) -> ClusterInfo {
+        self.cluster_info
     }
 
     /// Chunk servers that may register without showing the cluster's identity.
@@ -306,12 +306,12 @@ impl Cluster {
 
     /// `id` becomes the cluster's identity unless it has one.
     pub(in crate::state) fn set_level(&mut self, level: FeatureLevel, id: ClusterId) {
-        assert!(level > self.stamp.level, "the feature level falls to {level}");
-        if self.stamp.id.is_none() {
+        assert!(level > self.cluster_info.level, "the feature level falls to {level}");
+        if self.cluster_info.id.is_none() {
             self.unstamped = self.cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs).collect();
-            self.stamp.id = Some(id);
+            self.cluster_info.id = Some(id);
         }
-        self.stamp.level = level;
+        self.cluster_info.level = level;
     }
 
     pub(in crate::state) fn note_stamped(&mut self, servers: &[CsId]) {
@@ -382,7 +382,7 @@ impl Cluster {
     }
 
     pub(in crate::state) fn set_mds(&mut self, id: MdsId, record: MdsRecord) {
-        if !on(Sabotage::MdsNumberIsReused) {
+        if !on(Mutant::MdsNumberIsReused) {
             self.next_mds = self.next_mds.max(id.0 + 1);
         }
         self.mds.insert(id, record);
@@ -517,7 +517,7 @@ impl Cluster {
     /// Gives a recovered cluster an identity that is so much later, and skips numbers that the lost servers may have given.
     /// Returns the number of the next chunk server.
     pub(in crate::state) fn skip_lost_history(&mut self, elapsed_ms: u64, skipped: u64) -> CsId {
-        self.stamp.id = self.stamp.id.map(|id| id.advanced(elapsed_ms));
+        self.cluster_info.id = self.cluster_info.id.map(|id| id.advanced(elapsed_ms));
         self.maintenance.clear();
         self.next_cs = (u64::from(self.next_cs) + skipped).min(MOST_CS.into()) as u32;
         self.next_mds += skipped;

@@ -12,7 +12,7 @@ use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Sma
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sorted::SortedSet;
-use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
+use wire::{ClusterId, ClusterInfo, CsId, FeatureLevel};
 
 #[derive(Archive, Serialize, Deserialize)]
 pub(in crate::state) struct LevelRow {
@@ -24,7 +24,7 @@ pub(in crate::state) struct LevelRow {
 pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster {
     let Small { revoked: _, cs, mds, config, believed_timeout_ms, membership, license } = small;
     Cluster {
-        stamp: ClusterStamp::default(),
+        cluster_info: ClusterInfo::default(),
         unstamped: SortedSet::new(),
         cs,
         next_cs: counters.next_cs,
@@ -48,7 +48,8 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
 pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
     match block {
         Block::Level(row) => {
-            cluster.stamp = ClusterStamp { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
+            cluster.cluster_info =
+                ClusterInfo { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
             cluster.unstamped = row.unstamped.into_iter().collect();
         }
         Block::Journals(rows) => cluster.note_journals(&rows),
@@ -72,7 +73,7 @@ pub(in crate::state) fn write(
     sections: &mut Sections,
 ) {
     let Cluster {
-        stamp,
+        cluster_info,
         unstamped,
         cs,
         next_cs,
@@ -101,8 +102,9 @@ pub(in crate::state) fn write(
         license,
         ..std::mem::take(small)
     };
-    if let Some(id) = stamp.id {
-        let row = LevelRow { level: stamp.level.0, id: id.0, unstamped: unstamped.into_iter().collect() };
+    if let Some(id) = cluster_info.id {
+        let row =
+            LevelRow { level: cluster_info.level.0, id: id.0, unstamped: unstamped.into_iter().collect() };
         sections.add(Order::Level, once(Block::Level(Box::new(row))));
     }
     if rights != RightsTable::default() {

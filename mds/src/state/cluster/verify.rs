@@ -8,7 +8,7 @@ use wire::{CsId, Feature, NodeId};
 
 pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     let level = cluster.level();
-    let is_stamped = cluster.stamp.id.is_some() == level.has(Feature::ClusterIdentity);
+    let is_stamped = cluster.cluster_info.id.is_some() == level.has(Feature::ClusterIdentity);
     require!(report, is_stamped, "a cluster has an identity from level 2 on", "level {level}");
     for (cs, record) in cluster.cs_list() {
         require!(report, cs.0 < cluster.next_cs, ID_WAS_GIVEN, "CS#{cs}");

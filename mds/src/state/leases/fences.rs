@@ -3,7 +3,7 @@
 use crate::state::answer::{Refusal, refuse};
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::mds_api::fenced_text;
 use wire::{LeaseId, Status};
 
@@ -43,7 +43,7 @@ impl Fences {
     }
 
     pub fn check_new_session(&self, host: &str) -> Result<(), Refusal> {
-        if on(Sabotage::FencedHostOpensSessions) { Ok(()) } else { self.check(host) }
+        if on(Mutant::FencedHostOpensSessions) { Ok(()) } else { self.check(host) }
     }
 
     pub(in crate::state) fn set(&mut self, host: &str, fence: Fence) {

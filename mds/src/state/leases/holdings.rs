@@ -10,7 +10,7 @@ use crate::state::format::{Block, FEW_ROWS, Order, Sections, of_map, stored};
 use crate::state::verify::{Report, require};
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeSet;
 use wire::mds_api::{Holding, RangeLock};
 use wire::{ClientId, FileId};
@@ -70,7 +70,7 @@ impl Holdings {
                         return Some(Obstacle::Lock(holder.client, *lock));
                     }
                 }
-                Holding::Delegation(_) if on(Sabotage::IgnoreLockDelegations) => {}
+                Holding::Delegation(_) if on(Mutant::IgnoreLockDelegations) => {}
                 Holding::Delegation(kind) => {
                     if wanted.iter().any(|wanted| wanted.kind.excludes(*kind)) {
                         delegates.push(holder.client);

@@ -34,7 +34,7 @@ use base::cow::{CowMap, CowSet};
 use claimants::Claimants;
 use holdings::Holdings;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::cs_api::MOST_REVOKED;
 use wire::mds_api::{ClientInfo, Generation, LeaseMode, MdsReply};
 use wire::{ClientId, FileId, LeaseId, Status};
@@ -447,7 +447,7 @@ impl Leases {
             self.claimants.end_suspension(file);
         }
         if let Some(session) =
-            self.sessions.get_mut(&client).filter(|_| !on(Sabotage::ClosedFileStaysInSession))
+            self.sessions.get_mut(&client).filter(|_| !on(Mutant::ClosedFileStaysInSession))
         {
             session.files.remove(&file);
         }

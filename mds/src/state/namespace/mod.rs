@@ -34,7 +34,7 @@ use crate::state::table::Table;
 use base::cow::{CowMap, CowSet};
 use inode::used_bytes;
 use marks::Marks;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use smol_str::SmolStr;
 use std::ops::Bound::{Excluded, Unbounded};
 use wire::attribute::Policy;
@@ -559,7 +559,7 @@ impl Namespace {
     pub(in crate::state) fn remove_name(&mut self, directory: FileId, name: &str, now: i64) -> i64 {
         let file = self.names.remove(&(directory, SmolStr::new(name))).expect("the caller has looked it up");
         self.name_index.update(directory, file, None);
-        self.count_name(directory, file, if on(Sabotage::RemovedNameStaysCounted) { 0 } else { -1 }, now)
+        self.count_name(directory, file, if on(Mutant::RemovedNameStaysCounted) { 0 } else { -1 }, now)
     }
 
     fn count_name(&mut self, directory: FileId, file: FileId, change: i32, now: i64) -> i64 {

@@ -16,7 +16,7 @@ use crate::state::chunks::{BaseRecord, Chunks, Fragment, Link, NO_SERVER, Rebase
 use crate::state::cluster::Cluster;
 use crate::state::queries::{chunk_view, line_of};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::{ChunkId, CsId, Epoch, Feature};
 
 /// A log entry. It does nothing if the state has moved on since the master looked.
@@ -185,7 +185,7 @@ fn rebase_step(tables: &mut Tables, chunk: ChunkId, rebase: Rebase, step: &Chunk
             if base == rebase.to || base == link.base && rebase.is_given_up =>
         {
             let mut ended = vec![chunk];
-            if on(Sabotage::FreeOldBaseEarly) {
+            if on(Mutant::FreeOldBaseEarly) {
                 ended = coded.users_of(rebase.to).collect();
             }
             for chunk in ended {

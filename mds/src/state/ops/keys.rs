@@ -28,7 +28,7 @@ pub(super) fn inherit_key(
     let key = (inode.kind() == FileKind::File).then(|| key_for_new_files(namespace, directory)).flatten();
     let Some((_, record)) = key else { return };
     // A recovery may use file numbers again, and gives the cluster a new identity.
-    let cluster = cluster.stamp().id.map_or([0; 16], |id| id.0);
+    let cluster = cluster.cluster_info().id.map_or([0; 16], |id| id.0);
     let salt =
         [&cluster[..], &namespace.next_id().0.to_le_bytes(), &now.to_le_bytes()].concat().try_into().ok();
     let record = KeyRecord { salt, wrapped: None, ..record }.encode();

@@ -8,7 +8,7 @@ use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, LeaseRecord, Namespace};
 use crate::state::queries::{check_not_mirror_copy, refuse_while_suspended, standby_against, suspension};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
 use wire::{ClientId, Feature, FileId, LeaseId, Status};
 
@@ -110,7 +110,7 @@ fn check_reclaim(
     let inode = namespace.inode(file)?;
     let last = inode.last_writer;
     let was_himself = inode.extras.as_ref().is_some_and(|extras| extras.reclaimed == lease);
-    if lease != LeaseId(0) && last > lease && !was_himself && !on(Sabotage::ReclaimAnyway) {
+    if lease != LeaseId(0) && last > lease && !was_himself && !on(Mutant::ReclaimAnyway) {
         if suspension(namespace, leases, file)
             .is_some_and(|former| [former.version, former.reclaimed].contains(&lease))
         {

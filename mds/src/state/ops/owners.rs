@@ -23,7 +23,7 @@ use crate::state::queries::{
     suspension,
 };
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, OwnerAction, OwnerClaim};
 use wire::{ClientId, Feature, FileId, LeaseId, Status};
 
@@ -81,7 +81,7 @@ pub(in crate::state) fn owner_op(
             tables.leases.claimants_mut().overtake(file, client, current);
             tables.leases.claimants_mut().remove_standby(file, client);
             tables.leases.set_reservation(file, None);
-            if advance && !on(Sabotage::HandoverKeepsGeneration) {
+            if advance && !on(Mutant::HandoverKeepsGeneration) {
                 tables.leases.advance_generation(file);
             }
         }
@@ -123,7 +123,7 @@ pub(super) fn note_writer(leases: &mut Leases, client: ClientId, file: FileId, i
             assert_eq!(reserver, client, "file {file} is reserved for another session");
             leases.set_reservation(file, None);
         }
-        None if is_renewal || on(Sabotage::WriterKeepsGeneration) => {}
+        None if is_renewal || on(Mutant::WriterKeepsGeneration) => {}
         None => leases.end_generation(file),
     }
 }

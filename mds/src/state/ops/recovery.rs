@@ -300,7 +300,7 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     tables.chunks.set_replicas(chunk, epoch, Replicas::new(&set));
     if epoch.may_have_base() {
         // The copy may be older than the cluster's level.
-        let id = tables.cluster.stamp().id.expect("a recovered cluster has an identity");
+        let id = tables.cluster.cluster_info().id.expect("a recovered cluster has an identity");
         raise_level(
             tables.namespace,
             tables.chunks,

@@ -21,7 +21,7 @@ use crate::state::queries::{
     check_rollback, describe_lease, leases_within, locked_within, path_below, reserved_within,
 };
 use crate::state::snapshots::{Job, Merge, NewRollback, Snapshots};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::encryption::KEY_XATTR;
 use wire::mds_api::{FileKind, LeaseMode};
 use wire::{ChunkId, FileId, LeaseId, Status};
@@ -200,10 +200,10 @@ pub(in crate::state) fn restore_inode(
         inode.changed(now);
     }
     // Also if nothing differs: a writer that was cut off must not repeat writes that have not arrived yet.
-    if inode.kind() == FileKind::File && !on(Sabotage::RollbackKeepsVersion) {
+    if inode.kind() == FileKind::File && !on(Mutant::RollbackKeepsVersion) {
         inode.set_version(version);
     }
-    if !on(Sabotage::RollbackKeepsGeneration) {
+    if !on(Mutant::RollbackKeepsGeneration) {
         tables.leases.end_generation(live);
     }
     tables.namespace.update_inode(live, |old| *old = inode).expect("it has a name");

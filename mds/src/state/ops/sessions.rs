@@ -13,7 +13,7 @@ use crate::state::answer::{Effect, Refusal};
 use crate::state::cluster::Cluster;
 use crate::state::config;
 use crate::state::namespace::LeaseRecord;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::collections::BTreeSet;
 use wire::mds_api::{LeaseMode, MdsReply};
 use wire::{ClientId, FileId};
@@ -39,7 +39,7 @@ pub(in crate::state) fn end_session(tables: &mut Tables, client: ClientId, revok
         ended.extend(tables.leases.end_lease(tables.namespace, client, file).map(|lease| (lease, client)));
         drop_if_unused(tables, file);
     }
-    if revoke && !on(Sabotage::KeepSilentLeases) {
+    if revoke && !on(Mutant::KeepSilentLeases) {
         tables.leases.note_revoked(ended, tables.effects);
     }
     discard_abandoned(tables);
@@ -61,7 +61,7 @@ pub(in crate::state) fn adopt(
     for file in all {
         let own = tables.namespace.leases_of_file(file).iter().find(|lease| lease.client == client).copied();
         let Some(LeaseRecord { id, mode, .. }) = own else { continue };
-        let is_fenced = mode == LeaseMode::Write && !on(Sabotage::PredecessorIsNotFenced);
+        let is_fenced = mode == LeaseMode::Write && !on(Mutant::PredecessorIsNotFenced);
         if is_fenced {
             // Under no session: the new process must not take this for the loss of its file.
             fenced.push((id, ClientId(0)));

@@ -9,7 +9,7 @@ use crate::state::command::{SetAction, SetChange};
 use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
 use crate::state::snapshots::Snapshots;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId, Epoch, Role};
 
@@ -34,7 +34,7 @@ pub(in crate::state) fn change_set(tables: &mut Tables, change: &SetChange) -> S
 fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
     let Tables { namespace, chunks, snapshots, cluster, effects, .. } = tables;
     let Some(view) = chunk_view(namespace, chunks, snapshots, change.chunk) else { return SetOutcome::Gone };
-    if view.epoch != change.epoch && !on(Sabotage::StaleSetChanges) {
+    if view.epoch != change.epoch && !on(Mutant::StaleSetChanges) {
         return SetOutcome::OtherEpoch;
     }
     if view.primary().is_none() {
@@ -102,7 +102,7 @@ fn try_change(tables: &mut Tables, change: &SetChange) -> SetOutcome {
                 replicas.iter_mut().filter(|r| r.0 == *cs).for_each(|r| r.1 = Role::InSync)
             }
             Some(Role::InSync) => return SetOutcome::Unchanged,
-            Some(Role::Stale) if on(Sabotage::StaleSiteTakesOver) => {
+            Some(Role::Stale) if on(Mutant::StaleSiteTakesOver) => {
                 chunks.history_mut().forget_in_sync_until(change.chunk, *cs);
                 replicas.iter_mut().for_each(|r| r.1 = if r.0 == *cs { Role::InSync } else { Role::Stale })
             }

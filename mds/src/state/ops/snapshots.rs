@@ -14,7 +14,7 @@ use crate::state::namespace::{Body, Inode, Namespace};
 use crate::state::queries::{check_snapshot_now, leases_within, shown_in};
 use crate::state::snapshots::{Copying, Job, NewRollback, NewSnapshot, Snapshots, Taken};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::FileId;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply};
 
@@ -151,7 +151,7 @@ fn freeze(
         Body::Symlink { .. } | Body::Special(_) => {}
     }
     let copy = namespace.create(inode);
-    if let Some(runs) = namespace.runs_of(copy).filter(|_| !on(Sabotage::SnapshotSharesNothing)) {
+    if let Some(runs) = namespace.runs_of(copy).filter(|_| !on(Mutant::SnapshotSharesNothing)) {
         chunks.share_with_copy(file, copy, runs);
     }
     namespace.copy_space(file, copy);

@@ -31,7 +31,7 @@ impl<'a> VolumeScope<'a> {
     /// Below `top`.
     pub fn path_of(&self, file: FileId) -> String {
         let Some(prefix) = &self.prefix else { return String::new() };
-        // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
+        // Without the prefix it is too long to be shown whole, or a hard link whose path the requester may not learn.
         self.state.namespace().unmasked_path_of(file).strip_prefix(prefix).unwrap_or("…").into()
     }
 }

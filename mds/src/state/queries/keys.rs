@@ -50,7 +50,7 @@ pub fn check_rollback_keys(state: &State, file: FileId, to: FileId) -> Result<()
     }
 }
 
-/// A page of those that the asker `sees`. Paths begin at its `root`.
+/// A page of those that the requester `sees`. Paths begin at its `root`.
 pub fn key_users(
     state: &State,
     (name, after, paths): (Option<&str>, FileId, u32),

@@ -10,7 +10,7 @@ use crate::state::leases::{Leases, Obstacle};
 use crate::state::namespace::{LeaseRecord, Namespace};
 use crate::state::recovery::Recoveries;
 use crate::state::snapshots::Snapshots;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::mds_api::{
     FileKind, Holding, LeaseMode, LockKind, LockRequest, MAX_LOCKS, MdsReply, OwnerClaim, Ownership,
     RangeLock,
@@ -161,7 +161,7 @@ pub fn check_claim(
 ) -> Result<(), Refusal> {
     ownership(namespace, leases, recoveries, file)?;
     check_generation(namespace, leases, file, judged_claim(leases, client, file, claim))?;
-    match leases.holdings().write_locked_by(client, file).filter(|_| !on(Sabotage::TakeFromPausedGuest)) {
+    match leases.holdings().write_locked_by(client, file).filter(|_| !on(Mutant::TakeFromPausedGuest)) {
         Some(holder) => {
             let host = leases.host_of(holder).unwrap_or("a client");
             refuse(Status::Busy, format!("locked for writing on {host} (client {holder})"))

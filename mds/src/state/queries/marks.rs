@@ -31,7 +31,7 @@ pub fn list_marks(state: &State, top: FileId, after: FileId) -> Result<Vec<Marke
     let describe = |file| {
         let (doubts, former_bytes) = mark_of(state.namespace(), file);
         let path = state.namespace().unmasked_path_of(file);
-        // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
+        // Without the prefix it is too long to be shown whole, or a hard link whose path the requester may not learn.
         let path = if file == top { "" } else { path.strip_prefix(&above).unwrap_or("…") }.into();
         let is_in_snapshot = state.snapshots().is_frozen(file) && !state.snapshots().is_frozen(top);
         MarkedFile { file, path, is_in_snapshot, doubts, former_bytes }

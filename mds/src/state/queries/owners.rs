@@ -3,7 +3,7 @@
 use crate::state::answer::{Refusal, refuse};
 use crate::state::leases::{Leases, Standby, Suspension};
 use crate::state::namespace::Namespace;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::mds_api::{LeaseMode, OwnerClaim, Ownership};
 use wire::{ClientId, FileId, Status};
 
@@ -39,7 +39,7 @@ pub fn standbys(leases: &Leases, file: FileId) -> impl Iterator<Item = Standby> 
 /// announced target, else the first that came.
 pub fn first_standby(leases: &Leases, file: FileId) -> Option<ClientId> {
     let rank = |standby: &Standby| (matches!(standby.claim, OwnerClaim::Successor(_)), !standby.is_announced);
-    let first = standbys(leases, file).min_by_key(rank).filter(|_| !on(Sabotage::StandbyIsUnprotected));
+    let first = standbys(leases, file).min_by_key(rank).filter(|_| !on(Mutant::StandbyIsUnprotected));
     first.map(|standby| standby.client)
 }
 

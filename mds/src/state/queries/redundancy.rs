@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::state::chunks::Chunks;
 use crate::state::namespace::{DEFAULT_POLICY, Namespace};
 use crate::state::snapshots::Snapshots;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
@@ -99,7 +99,7 @@ impl Redundancy {
         };
         let is_too_weak = coded_as.is_some_and(|encoding| encoding.parity < self.min_parity)
             || matches!(self.encoding, Wish::Coded(_)) && self.domains_of_encoding < self.min_domains;
-        if is_too_weak && !on(Sabotage::CodeForAnyFile) { Wish::Replicated } else { self.encoding }
+        if is_too_weak && !on(Mutant::CodeForAnyFile) { Wish::Replicated } else { self.encoding }
     }
 }
 

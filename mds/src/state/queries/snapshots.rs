@@ -10,7 +10,7 @@ use crate::state::answer::{ChunkView, Refusal, refuse};
 use crate::state::leases::Leases;
 use crate::state::namespace::{Body, LeaseRecord, Namespace};
 use crate::state::snapshots::{NewSnapshot, Snapshots, Taken};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::attribute::Attribute;
 use wire::mds_api::{
     FileKind, LeaseMode, MAX_SNAPSHOTS, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply,
@@ -155,7 +155,7 @@ pub fn against_snapshot(
         held.extend(namespace.leases_of_file(shown_in).iter().map(|lease| (shown_in, *lease)));
     }
     held.retain(|(_, lease)| lease.mode == LeaseMode::Write);
-    if on(Sabotage::SnapshotAwaitsOneWriter) {
+    if on(Mutant::SnapshotAwaitsOneWriter) {
         held.truncate(1);
     }
     held.retain(|(_, lease)| !lease.settled);

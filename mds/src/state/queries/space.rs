@@ -6,7 +6,7 @@
 
 use crate::state::namespace::StoredSpace;
 use crate::state::{Stage, State, Usage};
-use base::sabotage::{Sabotage, on};
+use base::mutant::{Mutant, on};
 use smallvec::SmallVec;
 use std::ops::Range;
 use wire::extents::EXTENT_BYTES;
@@ -147,7 +147,7 @@ impl<'a> Disk<'a> {
         let chunks = self.state.chunks();
         let stored = chunks.count_of(query.chunk);
         let is_current = stored.is_some_and(|stored| {
-            let has_original = stored.has_original_of(query) || on(Sabotage::CountIgnoresOriginal);
+            let has_original = stored.has_original_of(query) || on(Mutant::CountIgnoresOriginal);
             (!needs_written || has_original || query.original.is_none())
                 && (!needs_released || stored.has_shared_of(query))
         });

@@ -28,7 +28,7 @@ use crate::state::namespace::{Footprint, Namespace};
 use crate::state::snapshots::Snapshots;
 use crate::state::verify::{Report, require};
 use accounts::{Accounts, Charge, Sums};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use snapshots::{SnapshotUsage, holder_of};
 use walk::Walk;
 use wire::property::QUOTA;
@@ -209,9 +209,9 @@ impl Quotas {
     fn charged_bytes(&self, namespace: &Namespace, snapshots: &Snapshots, file: FileId) -> Option<u64> {
         let inode = namespace.get(file)?;
         match snapshots.is_frozen(file) {
-            true if on(Sabotage::SnapshotsAreFree) => None,
+            true if on(Mutant::SnapshotsAreFree) => None,
             true => snapshots.is_tenants_snapshot(file).then(|| self.snapshots.held_by(file)),
-            false if on(Sabotage::TrashIsFree) && namespace.trash().contains(file) => None,
+            false if on(Mutant::TrashIsFree) && namespace.trash().contains(file) => None,
             false => Some(Footprint::of(inode).bytes()),
         }
     }

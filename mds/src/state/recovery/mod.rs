@@ -15,7 +15,7 @@ use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::Namespace;
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::net::SocketAddr;
 use wire::{ChunkId, CsId, FileId, LeaseId, MdsId, Status};
 
@@ -158,7 +158,7 @@ impl Recoveries {
 
     pub(in crate::state) fn finish(&mut self) {
         self.open = None;
-        if !on(Sabotage::FinishedRecoveryListsFiles) {
+        if !on(Mutant::FinishedRecoveryListsFiles) {
             self.changed_files.clear();
         }
     }

@@ -29,7 +29,7 @@ use crate::state::answer::{Refusal, refuse};
 use crate::state::namespace::Namespace;
 use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use successors::Successors;
 use wire::attribute::Policy;
 use wire::mds_api::SnapshotRequest;
@@ -331,7 +331,7 @@ impl Snapshots {
 
     /// An inode is gone, which may have been frozen.
     pub(in crate::state) fn forget_inode(&mut self, file: FileId) {
-        if !on(Sabotage::DeletedInodeStaysFrozen)
+        if !on(Mutant::DeletedInodeStaysFrozen)
             && let Some(origin) = self.origins.remove(&file)
         {
             self.successors.forget(file, origin);

@@ -820,7 +820,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
     check("record", samples);
     for state in states {
         let again = restored(&state);
-        assert_eq!((again.digest(), again.stamp(), again.cluster().unstamped()), (state.digest(), state.stamp(), state.cluster().unstamped()));
+        assert_eq!((again.digest(), again.cluster_info(), again.cluster().unstamped()), (state.digest(), state.cluster_info(), state.cluster().unstamped()));
     }
 }
 

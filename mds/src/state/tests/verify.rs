@@ -5,7 +5,7 @@ use super::*;
 use crate::state::chunks::{ChunkRecord, Fork, Member, Replicas};
 use crate::state::leases::OwnerRecord;
 use crate::state::snapshots::FrozenRows;
-use shards::sabotage::{Sabotage, choose};
+use shards::mutant::{Mutant, choose};
 use shards::sim::Rng;
 use wire::mds_api::{Generation, PosixChange};
 
@@ -117,12 +117,12 @@ fn a_mutant_in_each_part_is_found_there() {
     let delete = Op::Frozen(Box::new(FrozenOp::Delete { file: b.at("/d"), id: frozen::id_of("s") }));
     let steps = [RecoveryStep::Uncertain(vec![ROOT]), RecoveryStep::Serve, RecoveryStep::Finish];
     for (mutant, part, start, ops) in [
-        (Sabotage::RemovedNameStaysCounted, Part::Namespace, &b.state, vec![unlink.clone()]),
-        (Sabotage::DeletedChunkStaysIndexed, Part::Chunks, &b.state, vec![unlink]),
-        (Sabotage::ClosedFileStaysInSession, Part::Leases, &b.state, vec![release]),
-        (Sabotage::DeletedInodeStaysFrozen, Part::Snapshots, &b.state, vec![delete]),
-        (Sabotage::MdsNumberIsReused, Part::Cluster, &b.state, vec![Op::AddMds { addr, raft_addr: addr }]),
-        (Sabotage::FinishedRecoveryListsFiles, Part::Recovery, &recovered, steps.map(step).into()),
+        (Mutant::RemovedNameStaysCounted, Part::Namespace, &b.state, vec![unlink.clone()]),
+        (Mutant::DeletedChunkStaysIndexed, Part::Chunks, &b.state, vec![unlink]),
+        (Mutant::ClosedFileStaysInSession, Part::Leases, &b.state, vec![release]),
+        (Mutant::DeletedInodeStaysFrozen, Part::Snapshots, &b.state, vec![delete]),
+        (Mutant::MdsNumberIsReused, Part::Cluster, &b.state, vec![Op::AddMds { addr, raft_addr: addr }]),
+        (Mutant::FinishedRecoveryListsFiles, Part::Recovery, &recovered, steps.map(step).into()),
     ] {
         for chosen in [Some(mutant), None] {
             let mut state = start.clone();

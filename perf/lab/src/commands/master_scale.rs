@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use wire::auth::Credentials;
 use wire::mds_api::{CsStatus, FileKind, MdsReply, MdsRequest};
-use wire::{ClusterStamp, MdsId, ROOT};
+use wire::{ClusterInfo, MdsId, ROOT};
 
 const SERVERS_OF_HOST: u32 = 12;
 /// Servers that start at once.
@@ -204,7 +204,7 @@ pub fn main(args: Args) -> Result<(), String> {
             let mut world = World::new(1);
             let peer = MdsPeer::at(MdsId(1), ([10, 0, 0, 1], 2510).into())?;
             let control = MdsControl::first_quorum(CLUSTER, "00".repeat(16), peer.id, &[peer]);
-            let control = control.stamped(ClusterStamp::of_new_cluster([1; 16]));
+            let control = control.with_cluster_info(ClusterInfo::of_new_cluster([1; 16]));
             let master = MdsNode::new(MdsConfig::new(control, Credentials::Open));
             let hosts = [("mds", peer.addr.ip()), ("fleet", [10, 0, 0, 2].into())];
             let [mds, fleet] = hosts.map(|(name, ip)| world.add_host(name, ip));

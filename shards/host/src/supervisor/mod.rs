@@ -78,7 +78,7 @@ enum State {
 }
 
 struct Upgrade {
-    asker: Link,
+    requester: Link,
     program: File,
     began: Instant,
     phase: Phase,
@@ -233,7 +233,7 @@ impl Supervisor {
         if let Some(upgrade) = self.upgrade.take_if(|upgrade| matches!(upgrade.phase, Phase::TakingOver)) {
             self.program = upgrade.program;
             tracing::info!(pid = self.serving.pid(), "upgraded");
-            upgrade.asker.say("serving", &self.serving.pid().to_string());
+            upgrade.requester.say("serving", &self.serving.pid().to_string());
         }
     }
 
@@ -242,23 +242,23 @@ impl Supervisor {
         let Some((socket, _)) = self.door.as_ref().and_then(|door| door.accept().ok()) else { return };
         let is_allowed = door::is_root_or(&socket, nix::unistd::geteuid().as_raw());
         let _ = socket.set_read_timeout(Some(Duration::from_secs(2)));
-        let asker = Link(socket);
+        let requester = Link(socket);
         if !is_allowed {
-            return asker.say("failed", "only root and the user who has mounted it may do that");
+            return requester.say("failed", "only root and the user who has mounted it may do that");
         }
-        let request = asker.receive().ok().filter(|request| request.name == "upgrade");
+        let request = requester.receive().ok().filter(|request| request.name == "upgrade");
         let Some(program) = request.and_then(|mut request| request.files.pop()) else {
-            return asker.say("failed", "its supervisor does not understand the request");
+            return requester.say("failed", "its supervisor does not understand the request");
         };
         if self.upgrade.is_some() || self.state != State::Serving || self.is_ending {
-            return asker.say("failed", "its serving process is being replaced or ended: try again");
+            return requester.say("failed", "its serving process is being replaced or ended: try again");
         }
         match launch(self.name, &program, "upgrade", &self.start, &self.kept) {
             Ok(process) => {
                 let phase = Phase::Preparing(process);
-                self.upgrade = Some(Upgrade { asker, program, began: Instant::now(), phase });
+                self.upgrade = Some(Upgrade { requester, program, began: Instant::now(), phase });
             }
-            Err(why) => asker.say("failed", &why),
+            Err(why) => requester.say("failed", &why),
         }
     }
 
@@ -288,14 +288,14 @@ impl Supervisor {
     }
 
     fn fail_upgrade(&mut self, why: &str) {
-        let Some(Upgrade { asker, phase, .. }) = self.upgrade.take() else { return };
+        let Some(Upgrade { requester, phase, .. }) = self.upgrade.take() else { return };
         tracing::warn!(why, "upgrade_failed");
         if let Phase::Preparing(mut process) | Phase::HandingOver(mut process) = phase {
             process.signal(Signal::SIGKILL);
             self.dying.push(process);
         }
         let goes_on = if self.is_ending { "" } else { ". The old program goes on" };
-        asker.say("failed", &format!("{why}{goes_on}"));
+        requester.say("failed", &format!("{why}{goes_on}"));
     }
 
     fn waits_in_vain(&self) -> bool {

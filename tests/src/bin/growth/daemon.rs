@@ -131,8 +131,12 @@ impl Node for Daemon {
         match event {
             Event::Start => {
                 let credentials = &Credentials::Open;
-                let caller =
-                    Caller { credentials, cluster: CLUSTER, stamp: Default::default(), peer: Peer::Tool };
+                let caller = Caller {
+                    credentials,
+                    cluster: CLUSTER,
+                    cluster_info: Default::default(),
+                    peer: Peer::Tool,
+                };
                 self.dialer = Some(Dialer::dial(io, self.master, caller, Callee::Mds));
             }
             Event::Message(Order::Ask(request)) => self.awaited = Some(self.ask(&request, io)),

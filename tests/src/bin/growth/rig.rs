@@ -22,7 +22,7 @@ use wire::coding::{CodingReply, CodingRequest, CodingStage};
 use wire::mds_api::*;
 use wire::property::{ENCODING, IOPS_LIMIT, PropertyRequest, QUOTA};
 use wire::schedule::SNAPSHOT_SCHEDULE;
-use wire::{ChunkId, ClientId, ClusterStamp, DEFAULT_CHUNK_BYTES, FileId, LeaseId, MdsId, ROOT};
+use wire::{ChunkId, ClientId, ClusterInfo, DEFAULT_CHUNK_BYTES, FileId, LeaseId, MdsId, ROOT};
 
 const MASTER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 2510);
 /// With three replicas, the loss of one touches every chunk, and no repair ends that state.
@@ -46,8 +46,8 @@ const DAY_MS: i64 = 86_400_000;
 const SET_BACK_MS: i64 = 10 * DAY_MS + 80_000_000;
 
 /// An index into the sessions. The daemons follow the tool.
-pub type Asker = usize;
-pub const TOOL: Asker = 0;
+pub type Requester = usize;
+pub const TOOL: Requester = 0;
 
 #[derive(Clone)]
 pub struct Guest {
@@ -80,7 +80,7 @@ pub struct Rig {
     pub top: FileId,
     pub guests: Vec<Guest>,
     /// Those of the guests that run, each with its daemon.
-    pub running: Vec<(Asker, Guest)>,
+    pub running: Vec<(Requester, Guest)>,
     /// For names and ids.
     serial: u64,
     skipped_days: i64,
@@ -108,8 +108,10 @@ impl Rig {
         let mut world = World::new(1);
         let peer = MdsPeer::at(MdsId(1), MASTER).expect("the next port exists");
         let control = MdsControl::first_quorum(CLUSTER, "00".repeat(16), peer.id, &[peer]);
-        let mut config =
-            MdsConfig::new(control.stamped(ClusterStamp::of_new_cluster([1; 16])), Credentials::Open);
+        let mut config = MdsConfig::new(
+            control.with_cluster_info(ClusterInfo::of_new_cluster([1; 16])),
+            Credentials::Open,
+        );
         configure(&mut config);
         let (master, meter) = (world.add_host("mds", MASTER.ip()), Meter::default());
         world.start(master, Metered::new(MdsNode::new(config), &meter, false));
@@ -202,7 +204,7 @@ impl Rig {
     }
 
     /// Waits for the guest's first snapshot, so that a chunk of its own is one that it has written since.
-    fn run_guest(&mut self, daemon: Asker, number: usize) {
+    fn run_guest(&mut self, daemon: Requester, number: usize) {
         let guest = self.guests[number].clone();
         while self.snapshots_of(guest.directory).is_empty() {
             self.wait(AFTERMATH);
@@ -261,8 +263,8 @@ impl Rig {
         self.world.run_for(time);
     }
 
-    pub fn client(&self, asker: Asker) -> ClientId {
-        self.sessions[asker].client
+    pub fn client(&self, requester: Requester) -> ClientId {
+        self.sessions[requester].client
     }
 
     pub fn serial(&mut self) -> u64 {
@@ -270,16 +272,16 @@ impl Rig {
         self.serial
     }
 
-    fn order(&mut self, asker: Asker, order: Order) -> MdsReply {
-        self.world.message::<Daemon>(self.sessions[asker].host, order);
-        match receive(&mut self.world, &self.sessions[asker].replies) {
+    fn order(&mut self, requester: Requester, order: Order) -> MdsReply {
+        self.world.message::<Daemon>(self.sessions[requester].host, order);
+        match receive(&mut self.world, &self.sessions[requester].replies) {
             MdsReply::Failed { status, detail, .. } => panic!("a request has failed ({status:?}): {detail}"),
             reply => reply,
         }
     }
 
-    pub fn ask_as(&mut self, asker: Asker, request: MdsRequest) -> MdsReply {
-        self.order(asker, Order::Ask(Box::new(request)))
+    pub fn ask_as(&mut self, requester: Requester, request: MdsRequest) -> MdsReply {
+        self.order(requester, Order::Ask(Box::new(request)))
     }
 
     pub fn ask(&mut self, request: MdsRequest) -> MdsReply {
@@ -354,8 +356,8 @@ impl Rig {
         self.ask(MdsRequest::Unlink { client, parent: self.top, name: guest.name, directory: true });
     }
 
-    pub fn open(&mut self, asker: Asker, file: FileId) -> LeaseId {
-        let reply = self.ask_as(asker, daemon::open(self.client(asker), file));
+    pub fn open(&mut self, requester: Requester, file: FileId) -> LeaseId {
+        let reply = self.ask_as(requester, daemon::open(self.client(requester), file));
         let MdsReply::Opened { lease, .. } = reply else { panic!("no lease") };
         lease
     }
@@ -366,12 +368,14 @@ impl Rig {
     }
 
     /// Fills a hole, or forks a shared chunk.
-    pub fn allocate(&mut self, asker: Asker, file: FileId, lease: LeaseId, first: u32) -> ChunkId {
-        let request = MdsRequest::Allocate { client: self.client(asker), file, lease, first, count: 1 };
+    pub fn allocate(&mut self, requester: Requester, file: FileId, lease: LeaseId, first: u32) -> ChunkId {
+        let request = MdsRequest::Allocate { client: self.client(requester), file, lease, first, count: 1 };
         // As a client does, it asks again while the fork waits for a server that is down.
         let until = self.world.now().after(SETTLE);
         loop {
-            let MdsReply::Maps { chunks } = self.ask_as(asker, request.clone()) else { panic!("no maps") };
+            let MdsReply::Maps { chunks } = self.ask_as(requester, request.clone()) else {
+                panic!("no maps")
+            };
             if chunks[0].belongs_to(file) {
                 return chunks[0].chunk;
             }
@@ -433,7 +437,7 @@ impl Rig {
 
     pub fn change_attachment(
         &mut self,
-        daemon: Asker,
+        daemon: Requester,
         file: FileId,
         how: fn(AttachmentRecord) -> AttachmentChange,
     ) {
@@ -536,8 +540,8 @@ impl Rig {
     }
 }
 
-fn host_name(asker: Asker) -> String {
-    format!("host{asker}")
+fn host_name(requester: Requester) -> String {
+    format!("host{requester}")
 }
 
 fn listed(reply: MdsReply) -> Vec<SnapshotInfo> {

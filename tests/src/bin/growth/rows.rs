@@ -2,7 +2,7 @@
 
 use crate::daemon::{BUSY_DISKS, LOAD, disk_report, usage_report};
 use crate::meter::Events;
-use crate::rig::{Asker, CHUNKS, IDLE, Rig, TOOL};
+use crate::rig::{CHUNKS, IDLE, Requester, Rig, TOOL};
 use crate::verdict::Growth;
 use wire::coding::{CodingReply, CodingRequest, Progress};
 use wire::mds_api::{
@@ -258,7 +258,7 @@ fn scheduled_ms(rig: &mut Rig) -> u64 {
 }
 
 /// With its disks.
-fn first_daemon(rig: &Rig) -> (Asker, Vec<FileId>) {
+fn first_daemon(rig: &Rig) -> (Requester, Vec<FileId>) {
     let first = rig.running[0].0;
     (first, rig.running.iter().filter(|(daemon, _)| *daemon == first).map(|(_, guest)| guest.disk).collect())
 }

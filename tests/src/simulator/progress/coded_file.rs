@@ -157,7 +157,7 @@ impl CodedFile {
 fn refused_servers(guest: &mut Guest) -> Result<Vec<CsId>, String> {
     let mut refused = Vec::new();
     for cs in Vec::from_iter(guest.cluster.cs.iter().map(|cs| cs.id)) {
-        let request = HostRequest::MayStop { host: "asker".into(), cs: vec![cs], mds: Vec::new() };
+        let request = HostRequest::MayStop { host: "requester".into(), cs: vec![cs], mds: Vec::new() };
         let MdsReply::Hosts(reply) = guest.cluster.ask(request.into())? else {
             return Err("may-stop is not answered".into());
         };

@@ -135,7 +135,7 @@ fn requests(cluster: &Cluster) -> client::Result<()> {
     assert!(all.contains(&Property { name, value: (1024 * MIB).to_string(), inherited: false }), "{all:?}");
 
     let MdsReply::Versions(versions) = cluster.mds(MdsRequest::Versions)? else { panic!("no versions") };
-    assert!(versions.stamp.level >= FeatureLevel::L6 && versions.stamp.id.is_some());
+    assert!(versions.cluster_info.level >= FeatureLevel::L6 && versions.cluster_info.id.is_some());
     assert_eq!((MdsRequest::Health.protocol(), MdsRequest::Health.level()), (4, FeatureLevel::L1));
     assert_eq!((const { Kind::PutFragment.protocol() }, FeatureLevel::L6.protocol()), (6, 7));
     Ok(())

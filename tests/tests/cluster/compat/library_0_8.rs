@@ -19,7 +19,7 @@ pub fn use_the_library(dir: &Path, name: &str) -> client::Result<()> {
     let etc = dir.join("etc");
     assert_eq!(setup::clusters_of_host(&etc), [name]);
     let cluster = Cluster::connect(setup::load(&etc, name).expect("the cluster is known"))?;
-    assert!(cluster.stamp()?.level >= FeatureLevel::L8);
+    assert!(cluster.cluster_info()?.level >= FeatureLevel::L8);
     cluster.mkdir("/kept", 0o700)?;
     Volume::create(&cluster, DISK, MIB)?.close()?;
     guests(&cluster)?;

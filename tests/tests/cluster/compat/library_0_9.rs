@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 /// `dir` has the cluster's `etc`.
 pub fn use_the_library(dir: &Path, name: &str) -> client::Result<()> {
     let cluster = Cluster::connect(setup::load(&dir.join("etc"), name).expect("the cluster is known"))?;
-    assert!(cluster.stamp()?.level >= FeatureLevel::L9);
+    assert!(cluster.cluster_info()?.level >= FeatureLevel::L9);
     cluster.declare_user();
     cluster.mkdir("/audited", 0o700)?;
     let volume = Volume::create(&cluster, DISK, MIB)?;

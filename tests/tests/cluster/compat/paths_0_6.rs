@@ -62,7 +62,7 @@ exported! {
     shards::posts: Posts;
     shards::ring: Guest Mailbox Pulse RingConfig RunError RunningShard Tenant replace_file replace_secret
         set_low_water spawn spawn_beside try_ring;
-    shards::sabotage: Sabotage choose on;
+    shards::mutant: Mutant choose on;
     shards::service: OLD_COPY REMOVED ServiceManager ended start_log start_server_log;
     shards::shared_frames: AREA_BYTES Marker SharedFrames;
     shards::shared_memory: Mapping anonymous_file;
@@ -73,7 +73,7 @@ exported! {
     shards::tap: Tap TapConfig loopback_up;
     shards::text: Civil at cause hex none_if_missing parse_day parse_size read_if_there unhex;
     shards::tls: Channel FIRST_BYTE RECORD_BYTES Tls;
-    wire: BLOCK_BYTES BlockCrc BlockCrcs ChunkId ClientId ClusterId ClusterStamp CsId DEFAULT_CHUNK_BYTES DataMeta
+    wire: BLOCK_BYTES BlockCrc BlockCrcs ChunkId ClientId ClusterId ClusterInfo CsId DEFAULT_CHUNK_BYTES DataMeta
         Epoch FeatureLevel FileId Frame FrameError Grant Head Kind LeaseId MAX_IO_BYTES MdsId NodeId Prepared ROOT
         Replica RequestTrace Role SILENCE_TIMEOUT Sequence ShardIndex Status TailEntry TraceId Work check_cluster_name
         check_location crc crc_of decode encode flags framing parse_cluster_name rkyv shard_of;
@@ -101,7 +101,7 @@ exported! {
     wire::ids: ChunkId ClientId CsId Epoch FileId LeaseId MdsId NodeId ROOT Sequence ShardIndex check_cluster_name
         check_location parse_cluster_name shard_of;
     wire::join: AskSalt Gate GateStep Joiner SaltReply ask_salt read_salt;
-    wire::level: ClusterId ClusterStamp FeatureLevel needs_level;
+    wire::level: ClusterId ClusterInfo FeatureLevel needs_level;
     wire::license: License LicenseStatus MAX_BYTES SignedLicense date size_text;
     wire::mds_api: ACCESS_ACL_XATTR AttrChange ChangedDirectory ChunkCounts ChunkMap ChunkState ChunkStory
         ClientCounts ClientInfo ClientLoad ClientNote ClusterStat CsInfo CsStatus CsStory DEFAULT_ACL_XATTR Delegated
@@ -118,11 +118,11 @@ exported! {
     wire::name: MAX_BYTES from_bytes is_escaped is_valid to_bytes;
     wire::property: BANDWIDTH_BURST BANDWIDTH_LIMIT ENCODING IOPS_BURST IOPS_LIMIT KNOWN Known NONE Property
         PropertyRequest QUOTA QUOTA_USED TRASH known;
-    wire::recovery: BackupPiece Binding ChangedFile HeldReplica InventoryPage Ledger RecoveryStat Roster;
+    wire::recovery: BackupPiece Binding ChangedFile HeldReplica InventoryPage Ledger RecoveryStat CsMembership;
     wire::recovery::change: CHUNK_GONE REBOUND SHARED UNCERTAIN WAITING WRITTEN;
     wire::relay: Relay;
-    wire::rights: Rights RightsRoster Roles Subtree;
-    wire::rights::rules: Demand;
+    wire::rights: Rights RightsTable Roles Subtree;
+    wire::rights::rules: Permission;
     wire::schedule: Rule SNAPSHOT_SCHEDULE rules;
     wire::status: Status;
     wire::token: Token TokenDigest TokenId;

@@ -243,7 +243,7 @@ fn ask_records(link: &mut MdsLink, top: FileId, after: FileId) -> Result<by_file
 
 /// Whether the cluster of the last answer tells own, shared and snapshots' bytes.
 fn counts_space(link: &MdsLink) -> bool {
-    link.stamp().level.has(Feature::SpaceCounts)
+    link.cluster_info().level.has(Feature::SpaceCounts)
 }
 
 /// Empty below the feature level that counts.

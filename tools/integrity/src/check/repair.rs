@@ -18,7 +18,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn repair_chunk(link: &mut MdsLink, map: &mut ChunkMap, verdict: &Verdict) -> Vec<String> {
     let mut told = Vec::new();
     let mut to_backfill = verdict.outdated.clone();
-    if link.stamp().level.has(Feature::ReplicaComparison) {
+    if link.cluster_info().level.has(Feature::ReplicaComparison) {
         for (cs, window) in verdict.damaged.iter().filter(|(cs, _)| !verdict.outdated.contains(cs)) {
             told.push(repair_blocks(link, map, *cs, window).unwrap_or_else(|why| format!("CS#{cs}: {why}")));
         }

@@ -57,7 +57,7 @@ fn ask(link: &mut MdsLink, request: SalvageRequest) -> Result<UnreadablePage> {
 }
 
 fn ancestors_of(link: &mut MdsLink, chunk: ChunkId) -> Result<Vec<(Ancestor, Option<PlacedBase>)>> {
-    if !link.stamp().level.has(Feature::Ancestry) {
+    if !link.cluster_info().level.has(Feature::Ancestry) {
         return Ok(Vec::new());
     }
     match link.ask(&MdsRequest::Salvage(Box::new(SalvageRequest::Ancestors { chunk })))? {

@@ -140,8 +140,9 @@ pub struct LocalCs {
 impl LocalCs {
     pub fn find(setup: &Setup, roster: &Roster, cs: CsId) -> Outcome<LocalCs> {
         let info = roster.server(cs)?.clone();
-        let is_it =
-            |control: &CsControl| control.id == cs && roster.is_ours(&control.cluster, control.stamp());
+        let is_it = |control: &CsControl| {
+            control.id == cs && roster.is_ours(&control.cluster, control.cluster_info())
+        };
         if let Some((dir, control)) = of_host(setup)?.into_iter().find(|(_, control)| is_it(control)) {
             let journal_dir = control.journal_dir.clone();
             return Ok(LocalCs { info, dir: Some(dir), control: Some(control), journal_dir });

@@ -141,10 +141,10 @@ fn is_stopped_here(cs: CsId, roster: &Roster) -> bool {
 fn server_in(dir: &Path, roster: &Roster) -> Option<Held> {
     dir.join(shards::control::FILE).symlink_metadata().ok().filter(|found| found.is_file())?;
     if let Ok(cs) = engine::control::read(dir) {
-        return (roster.is_ours(&cs.cluster, cs.stamp()) && !roster.is_removed(cs.id))
+        return (roster.is_ours(&cs.cluster, cs.cluster_info()) && !roster.is_removed(cs.id))
             .then_some(Held::Data(cs.id));
     }
-    let mds = MdsControl::load(dir).ok().filter(|mds| roster.is_ours(&mds.cluster, mds.stamp()))?;
+    let mds = MdsControl::load(dir).ok().filter(|mds| roster.is_ours(&mds.cluster, mds.cluster_info()))?;
     roster.stat.mds.iter().any(|info| info.mds == mds.id).then_some(Held::Metadata(mds.id))
 }
 

@@ -165,7 +165,7 @@ impl Disk {
         };
         let device = self.device.path.clone();
         let dir = self.server_dir();
-        let is_ours = may.roster.is_ours(&control.cluster, control.stamp());
+        let is_ours = may.roster.is_ours(&control.cluster, control.cluster_info());
         let is_listed = services::is_listed(&setup.context, &dir)?;
         let refusal = match (is_ours, may.wipe) {
             (false, _) if is_listed => Refusal::HoldsNeighbour(device, control.id, control.cluster.clone()),

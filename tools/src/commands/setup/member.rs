@@ -157,7 +157,7 @@ pub fn revoke(setup: &Setup, node: &NodeInfo) -> Outcome {
 pub fn end_maintenance(setup: &Setup, host: &str) -> Outcome {
     let link = &mut setup.context.link()?;
     let stat = link.stat(&MdsRequest::ClusterStat)?;
-    if link.stamp().level < MdsRequest::Maintenance(Box::new(MaintenanceRequest::List)).level() {
+    if link.cluster_info().level < MdsRequest::Maintenance(Box::new(MaintenanceRequest::List)).level() {
         return Ok(());
     }
     for found in maintenance::ask(link, MaintenanceRequest::List)? {

@@ -58,7 +58,7 @@ impl NetworkCheck {
         listeners: [Option<TcpListener>; 2],
         ports: &str,
     ) -> Outcome {
-        if !roster.stamp.level.has(Feature::HostAddresses) {
+        if !roster.cluster_info.level.has(Feature::HostAddresses) {
             return Ok(());
         }
         let mut link = setup.context.link()?;

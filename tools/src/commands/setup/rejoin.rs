@@ -87,8 +87,8 @@ impl Rejoin {
         let mut missing = Vec::new();
         for (dir, cs) in stopped {
             let control = engine::control::read(&dir).ok();
-            let is_there =
-                control.is_some_and(|found| found.id == cs && roster.is_ours(&found.cluster, found.stamp()));
+            let is_there = control
+                .is_some_and(|found| found.id == cs && roster.is_ours(&found.cluster, found.cluster_info()));
             if is_there
                 && !services::is_listed(&setup.context, &dir)?
                 && !fstab.iter().any(|entry| dir.starts_with(&entry.dir))

@@ -200,7 +200,7 @@ fn forget_clients(setup: &Setup, host: &str, is_revoked: bool) -> Outcome {
     }
     // Without a key to revoke, only the fence keeps the host out.
     if is_revoked
-        && link.stamp().level.has(Feature::HostFences)
+        && link.cluster_info().level.has(Feature::HostFences)
         && crate::commands::host::await_fence(link, host)?.fence.is_some()
     {
         let request = FenceRequest::Unfence { host: host.into(), by: shards::host::host_name() };

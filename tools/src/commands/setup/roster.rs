@@ -13,14 +13,14 @@ use wire::mds_api::{
     ClusterStat, CsInfo, CsStatus, HostReply, HostRequest, MdsReply, MdsRequest, NodeInfo, RightsRequest,
 };
 use wire::rights::Rights;
-use wire::{ClusterStamp, CsId, Feature, MdsId};
+use wire::{ClusterInfo, CsId, Feature, MdsId};
 
 const REGISTERED_WITHIN: Duration = Duration::from_secs(180);
 
 pub struct Roster {
     /// With the chunk servers that were removed.
     pub stat: Box<ClusterStat>,
-    pub stamp: ClusterStamp,
+    pub cluster_info: ClusterInfo,
     pub drives: Known,
     pub rights: Rights,
     /// The root's.
@@ -44,7 +44,7 @@ impl Roster {
         } else {
             stat.default_policy.into()
         };
-        Ok(Roster { stat, stamp: link.stamp(), drives: drives::ask(link)?, rights, policy })
+        Ok(Roster { stat, cluster_info: link.cluster_info(), drives: drives::ask(link)?, rights, policy })
     }
 
     pub fn server(&self, cs: CsId) -> Result<&CsInfo, Refusal> {
@@ -63,9 +63,9 @@ impl Roster {
         self.server(cs).is_ok_and(|info| info.status == CsStatus::Active)
     }
 
-    /// Whether a control file with this name and stamp belongs to this cluster.
-    pub fn is_ours(&self, cluster: &str, stamp: ClusterStamp) -> bool {
-        cluster == self.stat.cluster && stamp.merge(self.stamp).is_some()
+    /// Whether a control file with this name and cluster info belongs to this cluster.
+    pub fn is_ours(&self, cluster: &str, cluster_info: ClusterInfo) -> bool {
+        cluster == self.stat.cluster && cluster_info.merge(self.cluster_info).is_some()
     }
 
     pub fn data_dir(&self, cs: CsId) -> Option<PathBuf> {
@@ -100,7 +100,7 @@ pub fn nodes_of(link: &mut MdsLink, host: &str) -> Outcome<Vec<NodeInfo>> {
 
 /// The metadata servers that have last run on these nodes, as far as the cluster knows.
 pub fn mds_on(link: &mut MdsLink, nodes: &[NodeInfo]) -> Outcome<Vec<MdsId>> {
-    if !link.stamp().level.has(Feature::HostAddresses) {
+    if !link.cluster_info().level.has(Feature::HostAddresses) {
         return Ok(Vec::new());
     }
     let MdsReply::Hosts(reply) = link.ask(&HostRequest::MdsNodes.into())? else { return unexpected_answer() };

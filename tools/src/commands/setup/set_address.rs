@@ -150,7 +150,7 @@ pub(super) fn check_mds(setup: &Setup, mds: &LocalMds, ip: IpAddr, roster: Optio
     if others.is_empty() {
         return Ok(()); // A master records its own address.
     }
-    mds.control.stamp().level.require(Feature::HostAddresses)?;
+    mds.control.cluster_info().level.require(Feature::HostAddresses)?;
     let key = Credentials::load(&setup.context.etc, &setup.cluster)?;
     let rights =
         roster.map(|roster| roster.rights).or(key.certificate().map(|certificate| certificate.rights()));

@@ -137,7 +137,7 @@ pub struct Layout {
 impl Layout {
     /// `None` for any other cluster.
     pub fn ask(link: &mut MdsLink, roster: &Roster) -> Outcome<Option<Layout>> {
-        if !roster.stamp.level.has(Feature::Sites) {
+        if !roster.cluster_info.level.has(Feature::Sites) {
             return Ok(None);
         }
         let stat = admin::sites::ask(link, false)?;
@@ -237,7 +237,7 @@ impl Layout {
     /// Waits until the server of this host has told where it runs, so that the advice counts it.
     pub fn with_this_host(link: &mut MdsLink, has_mds: bool) -> Option<Layout> {
         // A roster waits for the chunk servers of a new master, which no other cluster should do here.
-        link.stamp()
+        link.cluster_info()
             .level
             .has(Feature::Sites)
             .then(|| admin::sites::ask(link, false).ok()?.preferred)

@@ -187,7 +187,7 @@ pub(crate) fn with_cluster<T>(
 ) -> Outcome<T> {
     let mut link = context.link()?;
     link.resolve(path)?;
-    link.stamp().level.require(wire::Feature::Snapshots)?;
+    link.cluster_info().level.require(wire::Feature::Snapshots)?;
     let mut config = client::setup::load(&context.etc, context.cluster()?)?;
     config.mount_point = "snapshot".into();
     let cluster =

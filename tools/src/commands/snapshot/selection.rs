@@ -29,7 +29,7 @@ impl Selection {
     /// Their paths are whole ones. Without `recursive` their removed files are not looked for.
     pub fn find(&self, link: &mut MdsLink, path: &str, name: Option<&str>) -> Outcome<Vec<ListedSnapshot>> {
         let top = link.resolve(path)?.file;
-        link.stamp().level.require(if self.recursive {
+        link.cluster_info().level.require(if self.recursive {
             Feature::SnapshotTrees
         } else {
             Feature::Snapshots

@@ -36,7 +36,7 @@ pub fn announce(context: &Context, Announce { path, host, cancel, .. }: &Announc
     let host = host.clone().unwrap_or_else(shards::host::host_name);
     let mut link = context.link()?;
     let file = operations::resolve_file(&mut link, path)?.file;
-    let is_recorded = link.stamp().level.has(Feature::RecordedOwners);
+    let is_recorded = link.cluster_info().level.has(Feature::RecordedOwners);
     let facts = json!({ "path": path, "host": host, "announced": is_recorded && !cancel });
     if !is_recorded {
         return context.tell(facts, "Until 'pstorage upgrade --finalize', mounts need no announcement.");
@@ -142,7 +142,7 @@ impl Takeover<'_> {
 pub fn take_over(context: &Context, daemon: &Daemon, top: &str, host: &str) -> Outcome {
     let mut link = context.link()?;
     let file = link.resolve(top)?.file;
-    link.stamp().level.require(Feature::RecordedOwners).map_err(|why| why.to_string())?;
+    link.cluster_info().level.require(Feature::RecordedOwners).map_err(|why| why.to_string())?;
     check_known(&mut link, host)?;
     let recorded = volumes::records(&mut link, file, host)?;
     let served = crate::attached::list(&mut link, file)?;

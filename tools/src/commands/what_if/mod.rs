@@ -154,7 +154,7 @@ pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
     let added = targets::added(&arguments.add)?;
     let mut link = context.link()?;
     let (stat, health) = super::health::ask_with_stat(&mut link)?;
-    link.stamp().level.require(Feature::WhatIf)?;
+    link.cluster_info().level.require(Feature::WhatIf)?;
     let loss = targets::lost(&arguments.lose, &stat)?;
     let MdsReply::Config { settings } = link.ask(&MdsRequest::GetConfig)? else { return unexpected_answer() };
     let setting = |key: &str| settings.iter().find(|s| s.key == key).map(|s| s.value);

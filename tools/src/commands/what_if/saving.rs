@@ -104,7 +104,7 @@ fn comparison(sum: &SavingPage, bytes: u64) -> String {
 pub(super) fn what_if(context: &Context, choice: Choice, path: &str) -> Outcome {
     let mut link = context.link()?;
     let stat = link.stat(&MdsRequest::ClusterStat)?;
-    link.stamp().level.require(Feature::SpaceCosts)?;
+    link.cluster_info().level.require(Feature::SpaceCosts)?;
     let attr = link.resolve(path)?;
     let present = Policy::of(attr.replicas, &properties::of(&mut link, attr.file)?);
     let (encoding, per_domain) = match choice {

@@ -27,7 +27,7 @@ pub struct Estimate {
 
 pub fn disk_rates(link: &mut MdsLink, stat: &ClusterStat) -> Outcome<DiskRates> {
     let mut measured = Vec::new();
-    if link.stamp().level.has(Feature::CopyRates) {
+    if link.cluster_info().level.has(Feature::CopyRates) {
         let WhatIfReply::Rates(rates) = ask(link, WhatIfRequest::Rates)? else { return unexpected_answer() };
         measured = rates;
     }

@@ -5,8 +5,8 @@
 use super::format::Words;
 use crate::store::pages::{CheckpointId, MapPage, PageKind, map_number, slot_and_page};
 use crate::store::{bits, has_bit};
+use shards::mutant::{Mutant, on};
 use shards::numbers::ByNumber;
-use shards::sabotage::{Sabotage, on};
 use shards::sorted::{Entry, SortedMap, SortedSet};
 
 /// Memory of a map page's entry, and of each of its words.
@@ -166,7 +166,7 @@ impl Table {
     /// Brings a page up to date that was read from disk.
     pub fn apply(&mut self, number: u64, page: &mut MapPage) {
         match self.get(number) {
-            Some(deltas) if deltas.version == page.written.0 as u32 && !on(Sabotage::IgnoreDeltas) => {
+            Some(deltas) if deltas.version == page.written.0 as u32 && !on(Mutant::IgnoreDeltas) => {
                 deltas.words.iter().for_each(|(word, value)| page.load_word((*word).into(), *value));
                 page.saved_by(deltas.checkpoint);
             }

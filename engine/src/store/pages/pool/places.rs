@@ -5,7 +5,7 @@
 
 use super::sparse::Sparse;
 use super::{Block, Pair};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::ops::Range;
 
 /// `maps` gets its space in steps of so many pairs, and has at least one step to spare.
@@ -125,11 +125,11 @@ impl Places {
     pub fn checkpoint_committed(&mut self) {
         for block in std::mem::take(&mut self.releasing) {
             let pair = block.pair().0;
-            if on(Sabotage::ReuseSourcePages) && !self.is_used(block) {
+            if on(Mutant::ReuseSourcePages) && !self.is_used(block) {
                 continue;
             }
             self.uses.update(pair.into(), |uses| uses.blocks[block.place()] -= 1);
-            if on(Sabotage::ReuseSourcePages) && self.holder(block.pair()).is_none() {
+            if on(Mutant::ReuseSourcePages) && self.holder(block.pair()).is_none() {
                 self.uses.set(pair.into(), Uses::default());
             }
             if self.uses.get(pair.into()) == Uses::default() {

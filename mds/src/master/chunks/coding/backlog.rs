@@ -2,7 +2,7 @@
 //! overdue rebase gets a share of the disks' time. Overlays therefore grow only until that share is enough.
 
 use shards::ConnId;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use wire::ChunkId;
 
@@ -60,7 +60,7 @@ impl Backlog {
     /// Of the jobs that make this base or take chunks there. `None` if they trickle.
     pub fn share_percent(&self, base: ChunkId, most_percent: u64) -> Option<u8> {
         let percent = (*self.shares.get(&base)?).min(most_percent).min(100);
-        (percent > TRICKLE_PERCENT && !on(Sabotage::RebasesOnlyTrickle)).then_some(percent as u8)
+        (percent > TRICKLE_PERCENT && !on(Mutant::RebasesOnlyTrickle)).then_some(percent as u8)
     }
 
     pub fn end_rebase(&mut self, base: ChunkId) {

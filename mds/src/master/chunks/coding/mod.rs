@@ -36,7 +36,7 @@ use super::scheduler::Scheduler;
 use crate::master::cluster::copy_rates::Copied;
 use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{BaseRecord, Refusal, State};
 use chunks::Converter;
 use fragments::Rebuilder;
@@ -197,7 +197,7 @@ impl Coding {
 
     pub fn on_report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         report: CodingReport,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
@@ -208,14 +208,14 @@ impl Coding {
             }
             CodingReport::Locate { chunk } => {
                 let base = cx.state.chunks().coded().base_of(chunk).map(|(base, _)| base);
-                return locate(asker, base, registry, cx);
+                return locate(requester, base, registry, cx);
             }
             CodingReport::LocateBase { chunk, base } => {
                 let base = cx.state.chunks().coded().may_read(chunk, base).then_some(base);
-                return locate(asker, base, registry, cx);
+                return locate(requester, base, registry, cx);
             }
             CodingReport::Suspect { fragment } => self.rebuilder.suspect(fragment, &self.jobs, cx.state),
-            CodingReport::Ended { job, end } => match self.jobs.end(job, asker.conn) {
+            CodingReport::Ended { job, end } => match self.jobs.end(job, requester.conn) {
                 Some((chunk, Task::Convert(task))) => {
                     self.converter.ended(chunk, task, end, &mut self.jobs, &self.found, cx)
                 }
@@ -225,17 +225,17 @@ impl Coding {
                 None => {} // Another master has given it, or this one has given it up.
             },
         }
-        cx.reply_cs(asker, &CsReply::Done);
+        cx.reply_cs(requester, &CsReply::Done);
     }
 }
 
 /// It needs no word of the quorum: a base never changes, and its places are hints.
-fn locate(asker: Asker, base: Option<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
+fn locate(requester: Requester, base: Option<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
     let placed = base.and_then(|base| placed(base, cx.state, registry));
     let lacks_address = placed.iter().flat_map(|placed| &placed.places).any(|place| place.addr.port() == 0);
     match lacks_address && registry.in_grace(cx.now()) {
         // The shard keeps the places that it has.
-        true => cx.reply_cs(asker, &CsReply::Done),
-        false => cx.reply_cs(asker, &CsReply::Base(placed.map(Box::new))),
+        true => cx.reply_cs(requester, &CsReply::Done),
+        false => cx.reply_cs(requester, &CsReply::Base(placed.map(Box::new))),
     }
 }

@@ -8,7 +8,7 @@
 
 use super::pool::Filter;
 use super::{Claim, CsView, Deviation, Pool, Random, is_forbidden};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
 use wire::attribute::Policy;
@@ -36,7 +36,7 @@ impl BasePolicy {
         // No write waits for a fragment.
         let policy = &Policy { minimum: 0, ..*policy };
         BasePolicy {
-            data: if on(Sabotage::FragmentsBeyondParity) {
+            data: if on(Mutant::FragmentsBeyondParity) {
                 *policy
             } else {
                 policy.for_fragments(encoding.parity)

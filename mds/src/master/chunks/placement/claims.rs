@@ -6,7 +6,7 @@
 
 use super::pool::Filter;
 use super::{CsView, Pool, Random, are_together, choose, is_domain_full};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use wire::CsId;
 use wire::attribute::Policy;
 
@@ -33,7 +33,7 @@ impl CsView {
         match claim {
             Claim::BelowMinimum => 0,
             Claim::Rebase => self.margin_bytes / 2,
-            _ if on(Sabotage::RepairFillsCluster) => self.margin_bytes,
+            _ if on(Mutant::RepairFillsCluster) => self.margin_bytes,
             Claim::NewData => self.margin_bytes,
             Claim::Repair => self.margin_bytes + step / 2,
             Claim::Rebalance => self.margin_bytes + step,

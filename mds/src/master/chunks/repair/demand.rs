@@ -6,7 +6,7 @@
 use super::lacks_minimum;
 use crate::state::ChunkView;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::ChunkId;
@@ -20,7 +20,7 @@ pub struct Demand(SortedMap<ChunkId, Timestamp>);
 impl Demand {
     /// Returns whether the chunk has become more urgent.
     pub fn note(&mut self, view: &ChunkView, now: Timestamp) -> bool {
-        lacks_minimum(view) && !on(Sabotage::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()
+        lacks_minimum(view) && !on(Mutant::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()
     }
 
     pub fn includes(&self, view: &ChunkView) -> bool {

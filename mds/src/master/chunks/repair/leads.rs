@@ -13,7 +13,7 @@ mod writer;
 use super::World;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome, Stage, State, config, queries};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::mds_api::LeaseMode;
@@ -122,7 +122,7 @@ impl Leads {
             if most == 0 {
                 continue;
             }
-            let room = written.room.clone().filter(|_| !on(Sabotage::LeadIgnoresRoom));
+            let room = written.room.clone().filter(|_| !on(Mutant::LeadIgnoresRoom));
             let change = |chunk| change_for(chunk, host, room.as_deref(), &self.doubts, consent, world);
             let found = written.go_on(file, host, &mut looks, most, &change, world);
             *moves += found.len();
@@ -238,7 +238,7 @@ fn change_for(
     let coded = state.chunks().coded();
     let is_converting = coded.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded)
         || coded.rebase_of(chunk).is_some();
-    if is_converting || state.chunks().is_shared(chunk) && !on(Sabotage::LeadOfSharedMoves) {
+    if is_converting || state.chunks().is_shared(chunk) && !on(Mutant::LeadOfSharedMoves) {
         return None;
     }
     let view = state.chunk(chunk)?;

@@ -23,7 +23,7 @@ use crate::master::chunks::scheduler::Priority;
 use crate::master::files::trash;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
@@ -93,7 +93,7 @@ impl Rebalancer {
         else {
             return false;
         };
-        if on(Sabotage::NeverMakeRoom) {
+        if on(Mutant::NeverMakeRoom) {
             return false;
         }
         self.moves.promote(view.chunk, Priority::Drain);

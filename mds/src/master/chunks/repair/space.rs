@@ -11,7 +11,7 @@ use crate::master::chunks::placement::{Claim, CsView};
 use crate::state::{ChunkView, SetAction, SetChange};
 use roaring::RoaringTreemap;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
@@ -69,7 +69,7 @@ pub struct FreeSpace {
 impl FreeSpace {
     /// Whether the recent copies to a server leave room for another one.
     pub fn admits(&self, server: &CsView, claim: Claim) -> bool {
-        server.room_for(claim) > self.taken.bytes_on(server.cs) || on(Sabotage::RepairFillsCluster)
+        server.room_for(claim) > self.taken.bytes_on(server.cs) || on(Mutant::RepairFillsCluster)
     }
 
     pub fn copy_begins(&mut self, chunk: ChunkId, from: CsId, to: CsId, world: &World<'_>) {
@@ -144,6 +144,6 @@ fn can_spare(view: &ChunkView, cs: CsId, world: &World<'_>) -> bool {
         && view.with_role(Role::Learner).next().is_none()
         // An overlay frees next to nothing, and guards a whole base.
         && world.state.chunks().coded().base_link(view.chunk).is_none()
-        && !on(Sabotage::KeepDuplicates)
-        && !on(Sabotage::RepairFillsCluster)
+        && !on(Mutant::KeepDuplicates)
+        && !on(Mutant::RepairFillsCluster)
 }

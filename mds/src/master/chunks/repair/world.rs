@@ -7,7 +7,7 @@ use crate::master::servers::registry::CsRegistry;
 use crate::master::servers::{Fitness, Servers};
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, State, config, queries};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::mds_api::FailureDomain;
@@ -100,7 +100,7 @@ impl<'a> World<'a> {
     /// What the link from the chunk's primary makes of a server: one behind a broken link is like one that is down.
     pub(super) fn by_link(&self, view: &ChunkView, cs: CsId) -> Liveness {
         match view.primary().and_then(|primary| self.at_present().unreachable_for(primary, cs)) {
-            Some(_) if on(Sabotage::ReplaceUnreachable) => Liveness::Active,
+            Some(_) if on(Mutant::ReplaceUnreachable) => Liveness::Active,
             Some(time) if time < self.offline_after && !self.is_leaving(cs) => Liveness::Inactive,
             Some(_) => Liveness::Offline,
             None => Liveness::Active,
@@ -141,7 +141,7 @@ impl<'a> World<'a> {
 
     /// Whether a chunk may get a replica on a new server. No pause holds up writes.
     pub(super) fn may_add_replica(&self, view: &ChunkView) -> bool {
-        self.may_place || lacks_minimum(view) && !on(Sabotage::PauseBlocksWrites)
+        self.may_place || lacks_minimum(view) && !on(Mutant::PauseBlocksWrites)
     }
 
     /// What a chunk needs next, apart from a new place that it may not get.

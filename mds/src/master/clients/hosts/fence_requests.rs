@@ -1,6 +1,6 @@
 //! Requests about fences, and the refusal of requests from fenced hosts (docs/internals/fencing.md).
 
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{FenceOp, Internal, Refusal, State, queries};
 use shards::ConnId;
 use shards::sorted::SortedMap;
@@ -39,8 +39,8 @@ impl FenceRequests {
     }
 
     /// Takes any request but `List`, which is a read.
-    pub fn on_request(&mut self, asker: Asker, request: FenceRequest, cx: &mut Context<'_>) {
-        if cx.refuses(asker, check_names(&request, cx.state)) {
+    pub fn on_request(&mut self, requester: Requester, request: FenceRequest, cx: &mut Context<'_>) {
+        if cx.refuses(requester, check_names(&request, cx.state)) {
             return;
         }
         let op = match request {
@@ -49,12 +49,12 @@ impl FenceRequests {
                 FenceOp::End { host, by }
             }
             FenceRequest::Declare { host } => {
-                self.declared.insert(asker.conn, host);
-                return cx.reply(asker, &MdsReply::Done);
+                self.declared.insert(requester.conn, host);
+                return cx.reply(requester, &MdsReply::Done);
             }
             FenceRequest::List => unreachable!("a read waits for the quorum"),
         };
-        cx.propose_for_admin(asker, Internal::Fence(Box::new(op)));
+        cx.propose_for_admin(requester, Internal::Fence(Box::new(op)));
     }
 }
 

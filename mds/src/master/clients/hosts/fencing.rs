@@ -7,7 +7,7 @@
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::{FenceOp, Internal, State};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::collections::BTreeSet;
@@ -70,7 +70,7 @@ impl Fencing {
             self.deadlines.insert(number, deadline);
             if now > deadline
                 || self.is_known(number, registry, state, now)
-                || on(Sabotage::FenceIgnoresSilentServers)
+                || on(Mutant::FenceIgnoresSilentServers)
             {
                 cx.propose_own(Internal::Fence(Box::new(FenceOp::Complete { host: host.clone(), number })));
             }

@@ -6,10 +6,10 @@
 use crate::master::chunks::dependence::DependenceScans;
 use crate::master::chunks::maintenance::risks;
 use crate::master::servers::Servers;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Maintenance, Refusal, no_such_mds};
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::mds_api::{MAX_HOST_NAME_BYTES, STOP_GRANT_S};
@@ -35,7 +35,7 @@ impl StopGrants {
     /// Returns the risks, and grants the stop if there are none. `None`: not all is checked yet.
     pub fn ask(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         host: &str,
         cs: &[CsId],
         mds: &[MdsId],
@@ -62,9 +62,9 @@ impl StopGrants {
         {
             return Ok(Some(Vec::new()));
         }
-        let holder = (host.to_string(), cx.net.addr_of(asker.conn).map(|addr| addr.ip()));
+        let holder = (host.to_string(), cx.net.addr_of(requester.conn).map(|addr| addr.ip()));
         let others =
-            || self.grants.iter().filter(|grant| grant.holder != holder && !on(Sabotage::ForgetStopGrants));
+            || self.grants.iter().filter(|grant| grant.holder != holder && !on(Mutant::ForgetStopGrants));
         let down = Maintenance {
             host: host.into(),
             cs: distinct(cs.iter().chain(others().flat_map(|grant| &grant.cs))),
@@ -72,7 +72,7 @@ impl StopGrants {
             until_ms: 0,
         };
         let stopping: Vec<String> = others().map(|grant| grant.holder.0.clone()).collect();
-        let shows_paths = cx.net.sender(asker.conn).is_admin();
+        let shows_paths = cx.net.sender(requester.conn).is_admin();
         let Some(mut risks) = risks(&mut self.scans, &down, shows_paths, servers, cx) else {
             return Ok(None);
         };

@@ -16,7 +16,7 @@ pub use grants::StopGrants;
 use crate::master::Master;
 use crate::master::chunks::maintenance::find_host;
 use crate::master::waiting::Deadline;
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use crate::state::{Command, Maintenance, Op, Refusal, State, queries, set_export};
 use services::Services;
 use wire::mds_api::{Export, HostReply, HostRequest, MAX_EXPORTS, MAX_HOST_NAME_BYTES, MdsReply, MdsRequest};
@@ -25,7 +25,7 @@ use wire::{ClientId, FileId, Status};
 impl Master {
     pub fn on_host_request(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         request: Box<HostRequest>,
         deadline: Deadline,
         cx: &mut Context<'_>,
@@ -36,12 +36,12 @@ impl Master {
             HostRequest::MayStop { .. } | HostRequest::Services { .. }
                 if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) =>
             {
-                return self.await_servers(asker, MdsRequest::Hosts(request), deadline, cx);
+                return self.await_servers(requester, MdsRequest::Hosts(request), deadline, cx);
             }
             HostRequest::MayStop { host, cs, mds } => {
-                match self.stop_grants.ask(asker, host, cs, mds, servers, cx) {
+                match self.stop_grants.ask(requester, host, cs, mds, servers, cx) {
                     Ok(Some(risks)) => Ok(HostReply::Risks(risks)),
-                    Ok(None) => return self.await_tick(asker, MdsRequest::Hosts(request), deadline, cx),
+                    Ok(None) => return self.await_tick(requester, MdsRequest::Hosts(request), deadline, cx),
                     Err(refusal) => Err(refusal),
                 }
             }
@@ -63,9 +63,9 @@ impl Master {
                     Err(refusal) => Err(refusal),
                 }
             }
-            HostRequest::ConnectBack { to } => return addresses::connect_back(asker, **to, cx),
+            HostRequest::ConnectBack { to } => return addresses::connect_back(requester, **to, cx),
             HostRequest::SetMdsAddress { mds, addr } => {
-                return addresses::set_mds_address(asker, *mds, **addr, cx);
+                return addresses::set_mds_address(requester, *mds, **addr, cx);
             }
             HostRequest::Sites { probes } => {
                 if *probes {
@@ -75,11 +75,11 @@ impl Master {
             }
             &HostRequest::SetWitness { mds, is_witness } => {
                 let op = crate::state::SiteOp::SetWitness { mds, is_witness };
-                return cx.propose_for_admin(asker, crate::state::Internal::Sites(Box::new(op)));
+                return cx.propose_for_admin(requester, crate::state::Internal::Sites(Box::new(op)));
             }
             &HostRequest::MetricsPort { client, port } => {
-                self.targets.client_reports(client, asker.conn, port, &mut self.sessions, cx);
-                return cx.reply(asker, &MdsReply::Done);
+                self.targets.client_reports(client, requester.conn, port, &mut self.sessions, cx);
+                return cx.reply(requester, &MdsReply::Done);
             }
             HostRequest::ReplicaWrites => {
                 Ok(HostReply::ReplicaWrites(self.replica_writes.rates(&self.registry, cx.now())))
@@ -94,14 +94,14 @@ impl Master {
                 match check_export(*file, export, *is_started, cx.state) {
                     Ok(()) => {
                         let op = Op::SetProperty(Box::new(set_export(*file, export, *is_started)));
-                        let (client, request, time_ms) = (ClientId(0), asker.head.request, cx.wall_ms());
-                        return self.mutate(asker, &Command::Client { client, request, time_ms, op }, cx);
+                        let (client, request, time_ms) = (ClientId(0), requester.head.request, cx.wall_ms());
+                        return self.mutate(requester, &Command::Client { client, request, time_ms, op }, cx);
                     }
                     Err(refusal) => Err(refusal),
                 }
             }
         };
-        cx.reply(asker, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Hosts(Box::new(reply))));
+        cx.reply(requester, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Hosts(Box::new(reply))));
     }
 }
 

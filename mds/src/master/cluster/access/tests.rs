@@ -122,8 +122,10 @@ impl Bench {
         let (host, peer) = (world.add_host("mds", MDS.ip()), MdsPeer::at(MdsId(1), MDS).unwrap());
         let mut control = MdsControl::first_quorum("pcs1", "00".repeat(16), peer.id, &[peer]);
         control.journal_bytes = 4 << 20;
-        let mut config =
-            MdsConfig::new(control.stamped(ClusterStamp { level, ..Bench::stamp() }), key.clone());
+        let mut config = MdsConfig::new(
+            control.with_cluster_info(ClusterInfo { level, ..Bench::cluster_info() }),
+            key.clone(),
+        );
         let (authority, founder) = (Authority::new([1; 32]), key.certificate().unwrap().clone());
         config.foundation =
             Some(Box::new(Foundation { cluster: "pcs1".into(), authority, password: password(), founder }));
@@ -134,8 +136,8 @@ impl Bench {
         bench
     }
 
-    fn stamp() -> ClusterStamp {
-        ClusterStamp::of_new_cluster([2; 16])
+    fn cluster_info() -> ClusterInfo {
+        ClusterInfo::of_new_cluster([2; 16])
     }
 
     fn next(&mut self) -> u32 {
@@ -171,8 +173,10 @@ impl Bench {
 
     fn connect(&mut self, key: &Credentials, me: Peer) -> Result<HostId, Status> {
         let (greeting, mut frame) = Initiator::new(key.clone(), "pcs1", me, [1; 32]);
-        let (line, mut greeting) =
-            (self.dial(), greeting.stamped(ClusterStamp { level: FeatureLevel::L2, ..Bench::stamp() }));
+        let (line, mut greeting) = (
+            self.dial(),
+            greeting.with_cluster_info(ClusterInfo { level: FeatureLevel::L2, ..Bench::cluster_info() }),
+        );
         loop {
             let answer = self.send(line, frame).expect("an answer");
             match greeting
@@ -427,12 +431,12 @@ fn a_confined_node_is_told_of_any_other_file_that_it_is_gone() {
     let mut tried = 0;
     for mut request in all_requests() {
         // Each place for a file in turn has one from outside.
-        let places = request.demand().files.len();
+        let places = request.permission().files.len();
         for outside in 0..places {
-            let files = request.demand().files.into_iter().enumerate();
+            let files = request.permission().files.into_iter().enumerate();
             files.for_each(|(at, file)| *file = if at == outside { other } else { ROOT });
             let mut bytes = encode!(&request).into_vec();
-            if let Some(client) = request.demand().session {
+            if let Some(client) = request.permission().session {
                 let at = bytes.windows(8).position(|found| found == client.0.to_le_bytes()).unwrap();
                 bytes[at..at + 8].copy_from_slice(&tenant.id.0.to_le_bytes());
             }

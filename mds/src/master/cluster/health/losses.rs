@@ -5,7 +5,7 @@
 
 use health::PacketLoss;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl History {
     fn is_lossy(&self) -> bool {
         let is_bad = |counts: &&Counts| counts.per_mille() >= BAD_PER_MILLE;
         let lasts = self.windows.iter().filter(is_bad).count() >= MIN_BAD_WINDOWS;
-        (lasts || on(Sabotage::BlameBurstOfLosses))
+        (lasts || on(Mutant::BlameBurstOfLosses))
             && self.windows[..RECENT_WINDOWS].iter().any(|counts| is_bad(&counts))
             && self.total().lost >= MIN_LOST
     }

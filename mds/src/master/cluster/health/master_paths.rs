@@ -4,7 +4,7 @@
 use crate::master::servers::{Servers, members};
 use crate::net::LINE_ANSWERS_WITHIN;
 use crate::server::Context;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::net::{IpAddr, SocketAddr};
@@ -98,7 +98,7 @@ impl MasterPaths {
 
     fn is_reached(&self, ip: IpAddr, now: Timestamp) -> bool {
         self.reached_at.get(&ip).is_some_and(|at| now.since(*at) < REACHING_LASTS)
-            && !on(Sabotage::IgnoreReachedServers)
+            && !on(Mutant::IgnoreReachedServers)
     }
 
     /// Chunk servers without a session, on hosts that other chunk servers reach, and their addresses.
@@ -114,7 +114,7 @@ impl MasterPaths {
             self.heard_at.get(&mds).is_some_and(|at| {
                 cx.now().since(*at) < HEARING_LASTS
                     && at.since(cx.net.heard_at(mds)) > LINE_ANSWERS_WITHIN
-                    && !on(Sabotage::IgnorePeersHeard)
+                    && !on(Mutant::IgnorePeersHeard)
             })
         };
         let silent = cx.state.cluster().mds_list().filter(|(mds, _)| !cx.hears(*mds));

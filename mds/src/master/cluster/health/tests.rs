@@ -22,7 +22,7 @@ use wire::mds_api::{
 };
 use wire::progress::{PathState, ProbeReport};
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, LeaseId, MdsId, ROOT, Role,
+    ChunkId, ClientId, ClusterInfo, CsId, Epoch, FileId, Frame, Head, Kind, LeaseId, MdsId, ROOT, Role,
     ShardIndex, decode, encode,
 };
 
@@ -186,7 +186,7 @@ fn on_host(host: u8) -> Place {
 
 struct Cluster {
     world: World,
-    stamp: ClusterStamp,
+    cluster_info: ClusterInfo,
     peers: Vec<MdsPeer>,
     mds: Vec<HostId>,
     tool: HostId,
@@ -197,12 +197,12 @@ struct Cluster {
 
 impl Cluster {
     fn new(mds: u8, cs: u8) -> Cluster {
-        Cluster::at(ClusterStamp::of_new_cluster([1; 16]), mds, cs)
+        Cluster::at(ClusterInfo::of_new_cluster([1; 16]), mds, cs)
     }
 
     /// A healthy cluster with replicas 3:2, the session [`CLIENT`], and a file of one chunk.
-    fn at(stamp: ClusterStamp, mds: u8, cs: u8) -> Cluster {
-        let mut c = Cluster::at_first(stamp, mds);
+    fn at(cluster_info: ClusterInfo, mds: u8, cs: u8) -> Cluster {
+        let mut c = Cluster::at_first(cluster_info, mds);
         (1..=cs).for_each(|n| c.add_cs(on_host(n)));
         c.create("file", FileKind::File, "");
         c.expect(&[]);
@@ -210,13 +210,13 @@ impl Cluster {
     }
 
     /// Without chunk servers and files.
-    fn at_first(stamp: ClusterStamp, mds: u8) -> Cluster {
+    fn at_first(cluster_info: ClusterInfo, mds: u8) -> Cluster {
         let mut world = World::new(1);
         let peer = |n: u8| MdsPeer::at(MdsId(n.into()), SocketAddr::from(([10, 0, 0, n], 2510))).unwrap();
         let peers: Vec<MdsPeer> = (1..=mds).map(peer).collect();
         let mds = peers.iter().map(|peer| world.add_host("mds", peer.addr.ip())).collect();
         let tool = world.add_host("tool", IpAddr::from([10, 0, 2, 1]));
-        let mut c = Cluster { world, stamp, peers, mds, tool, cs: Vec::new(), starts: 0 };
+        let mut c = Cluster { world, cluster_info, peers, mds, tool, cs: Vec::new(), starts: 0 };
         (0..c.mds.len()).for_each(|n| c.start_mds(n));
         c.run(5);
         c.start_script(tool, Peer::Tool, VERSION, None);
@@ -234,8 +234,10 @@ impl Cluster {
     fn start_mds(&mut self, n: usize) {
         let mut control = MdsControl::first_quorum("c", "00".repeat(16), self.peers[n].id, &self.peers);
         control.journal_bytes = 8 << 20;
-        self.world
-            .start(self.mds[n], MdsNode::new(MdsConfig::new(control.stamped(self.stamp), Credentials::Open)));
+        self.world.start(
+            self.mds[n],
+            MdsNode::new(MdsConfig::new(control.with_cluster_info(self.cluster_info), Credentials::Open)),
+        );
     }
 
     fn master(&self) -> usize {
@@ -247,7 +249,7 @@ impl Cluster {
         let (greeting, hello) = Initiator::up_to(protocol, Credentials::Open, "c", me, [1; 32]);
         let script = Script {
             to: self.peers[self.master()].addr,
-            greeting: greeting.stamped(self.stamp),
+            greeting: greeting.with_cluster_info(self.cluster_info),
             hello,
             conn: ConnId(0),
             is_welcome: false,
@@ -589,8 +591,8 @@ fn a_replica_behind_a_broken_link_is_waited_for_until_the_offline_timeout() {
 #[test]
 fn broken_paths_and_the_repair_that_keeps_trying_them() {
     // At this level links are not probed.
-    let stamp = ClusterStamp { level: wire::FeatureLevel::L8, ..ClusterStamp::of_new_cluster([1; 16]) };
-    let mut c = Cluster::at(stamp, 1, 3);
+    let cluster_info = ClusterInfo { level: wire::FeatureLevel::L8, ..ClusterInfo::of_new_cluster([1; 16]) };
+    let mut c = Cluster::at(cluster_info, 1, 3);
     // One reset connection is no broken path, and neither is a replica that answers with errors.
     let (chunk, servers) = c.chunk();
     c.order(servers[0], Order::Tell(suspect(chunk.clone(), servers[1], "connection reset")));
@@ -669,7 +671,7 @@ fn what_chunk_servers_report_of_their_disks() {
 
 #[test]
 fn a_cluster_that_is_being_set_up_logs_no_warning() {
-    let mut c = Cluster::at_first(ClusterStamp::of_new_cluster([1; 16]), 3);
+    let mut c = Cluster::at_first(ClusterInfo::of_new_cluster([1; 16]), 3);
     let warnings = |c: &mut Cluster| {
         c.run(10);
         let MdsReply::Events { events, .. } = c.ask(MdsRequest::Events { after: 0, limit: 999 }) else {
@@ -735,7 +737,7 @@ fn maintenance_backups_and_versions() {
     c.expect(&[]);
 
     // At level 1 no backup can be recorded, and older programs take part.
-    let mut c = Cluster::at(ClusterStamp::default(), 1, 3);
+    let mut c = Cluster::at(ClusterInfo::default(), 1, 3);
     c.world.set_wall_offset_ms(c.mds[0], 25 * HOUR_MS);
     c.restart_cs(CsId(2), Place { protocol: 2, ..on_host(2) });
     assert!(c.expect(&[MixedVersions]).conditions[0].cause.ends_with(", 0.1 (CS#2)"));

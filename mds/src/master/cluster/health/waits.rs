@@ -1,6 +1,6 @@
 //! Files whose reads or writes wait, as their clients report them.
 
-use crate::server::{Asker, Context};
+use crate::server::{Context, Requester};
 use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,14 @@ pub struct Waits {
 
 impl Waits {
     /// The whole list of a client.
-    pub fn report(&mut self, asker: Asker, client: ClientId, mut files: Vec<WaitingFile>, cx: &Context<'_>) {
-        let sender = cx.net.sender(asker.conn);
+    pub fn report(
+        &mut self,
+        requester: Requester,
+        client: ClientId,
+        mut files: Vec<WaitingFile>,
+        cx: &Context<'_>,
+    ) {
+        let sender = cx.net.sender(requester.conn);
         files.truncate(MAX_WAITING_FILES);
         files.retain(|waiting| sender.sees(cx.state, waiting.file));
         match files.is_empty() || !cx.state.leases().session_exists(client) {

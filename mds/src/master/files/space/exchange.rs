@@ -5,7 +5,7 @@
 
 use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
-use crate::server::Asker;
+use crate::server::Requester;
 use crate::server::{Context, Waiter};
 use crate::state::queries::space::count_query;
 use crate::state::{Command, Internal, SpaceOp, StoredCount};
@@ -25,7 +25,7 @@ const MAX_WANTED: usize = 4 * MAX_COUNTS;
 
 /// A report that is not answered yet.
 struct Pending {
-    asker: Asker,
+    requester: Requester,
     cs: CsId,
     changed: Vec<ChunkId>,
     room: usize,
@@ -50,7 +50,7 @@ fn counter(chunk: ChunkId, servers: Servers<'_>) -> Option<(CsId, ConnId)> {
 impl Exchange {
     pub fn on_report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         cs: CsId,
         report: CountReport,
         registry: &CsRegistry,
@@ -67,7 +67,7 @@ impl Exchange {
         let counts = valid.into_iter().map(|counted| (counted.query.chunk, StoredCount::new(counted)));
         let counts: Vec<_> =
             counts.filter(|(chunk, count)| chunks.count_of(*chunk) != Some(*count)).collect();
-        let pending = Pending { asker, cs, changed, room: MAX_COUNTS.min(room as usize), counts };
+        let pending = Pending { requester, cs, changed, room: MAX_COUNTS.min(room as usize), counts };
         match pending.counts.is_empty() {
             true => self.answer(pending, registry, cx),
             false => self.unproposed.push(pending),
@@ -105,14 +105,14 @@ impl Exchange {
 
     fn answer(
         &mut self,
-        Pending { asker, cs, changed, room, .. }: Pending,
+        Pending { requester, cs, changed, room, .. }: Pending,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
         let servers = registry.servers(cx);
         let is_its = |chunk: &ChunkId| counter(*chunk, servers).is_some_and(|(other, _)| other == cs);
         let mut chunks: Vec<ChunkId> = changed.into_iter().filter(is_its).collect();
-        let mut wanted = self.wanted.remove(&asker.conn).unwrap_or_default();
+        let mut wanted = self.wanted.remove(&requester.conn).unwrap_or_default();
         chunks.iter().for_each(|chunk| _ = wanted.remove(chunk));
         // The shard counts the last ones first, and those are what guests have written.
         let spare = room.saturating_sub(chunks.len());
@@ -120,11 +120,11 @@ impl Exchange {
         let queries = chunks.into_iter().filter_map(|chunk| count_query(cx.state, chunk)).collect();
         let has_more = !wanted.is_empty();
         if has_more {
-            self.wanted.insert(asker.conn, wanted);
+            self.wanted.insert(requester.conn, wanted);
         }
         let servers = registry.server_count() as u32;
         let pause_ms = (servers * PAUSE_MS_PER_SERVER).clamp(*PAUSE_MS.start(), *PAUSE_MS.end());
-        cx.reply_cs(asker, &CsReply::Count(Box::new(CountOrder { queries, has_more, pause_ms })));
+        cx.reply_cs(requester, &CsReply::Count(Box::new(CountOrder { queries, has_more, pause_ms })));
     }
 
     pub fn want(
@@ -152,6 +152,6 @@ impl Exchange {
 
     pub fn redirect(self, cx: &mut Context<'_>) {
         let all = self.unproposed.into_iter().chain(self.proposed.into_iter().map(|(_, pending)| pending));
-        all.for_each(|pending| cx.not_master(pending.asker));
+        all.for_each(|pending| cx.not_master(pending.requester));
     }
 }

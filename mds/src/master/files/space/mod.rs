@@ -12,8 +12,8 @@ mod exchange;
 mod sums;
 
 use crate::master::servers::registry::CsRegistry;
-use crate::server::Asker;
 use crate::server::Context;
+use crate::server::Requester;
 use crate::state::{Changes, State};
 use shards::ConnId;
 use wire::space::CountReport;
@@ -28,13 +28,13 @@ pub struct SpaceWatch {
 impl SpaceWatch {
     pub fn on_report(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         cs: CsId,
         report: CountReport,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) {
-        self.exchange.on_report(asker, cs, report, registry, cx);
+        self.exchange.on_report(requester, cs, report, registry, cx);
     }
 
     pub fn applied(&mut self, changes: &Changes, registry: &CsRegistry, cx: &mut Context<'_>) {

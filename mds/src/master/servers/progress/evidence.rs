@@ -7,7 +7,7 @@
 
 use health::Cause;
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::mem::discriminant;
 use std::time::Duration;
 use wire::progress::{PathState, ProbeReport, SLOW_FACTOR, SLOW_FLOOR, overdue_after};
@@ -92,8 +92,7 @@ impl Answers {
         let time_us = |report: &ProbeReport| {
             let is_prompt =
                 |us: &u32| u128::from(*us) <= overdue_after(silence).as_micros() && !report.disk.stalls;
-            let write_us =
-                report.write_us.filter(is_prompt).or(on(Sabotage::BlameCommonStall).then_some(0))?;
+            let write_us = report.write_us.filter(is_prompt).or(on(Mutant::BlameCommonStall).then_some(0))?;
             Some(write_us.max(report.disk.service_us))
         };
         let times: Option<Vec<u32>> = self.witnesses.iter().map(time_us).collect();
@@ -152,7 +151,7 @@ impl Evidence {
 
     fn proves(&self, cause: Cause, answers: &Answers, silence: Duration, now: Timestamp) -> bool {
         match cause {
-            Cause::LosesPackets { .. } => self.rounds >= ROUNDS_OF_LOSS && !on(Sabotage::TrustSmallPings),
+            Cause::LosesPackets { .. } => self.rounds >= ROUNDS_OF_LOSS && !on(Mutant::TrustSmallPings),
             Cause::DiskHangs => {
                 self.rounds >= ROUNDS && answers.suspect.as_ref().is_some_and(|own| own.disk.hangs)
             }

@@ -16,7 +16,7 @@ use crate::master::clients::sessions::Sessions;
 use crate::server::Context;
 use evidence::{Answers, Evidence, Finding};
 use round::Round;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl ProgressWatch {
     /// overdue, so in an idle cluster nothing else would have a closed port probed.
     pub fn unreached(&mut self, chunk: ChunkId, named: &[CsId], servers: Servers<'_>) {
         let Servers { state, registry, now, .. } = servers;
-        if !state.level().has(Feature::ProgressReports) || on(Sabotage::IgnoreUnreached) {
+        if !state.level().has(Feature::ProgressReports) || on(Mutant::IgnoreUnreached) {
             return;
         }
         for cs in named.iter().take(MAX_OVERDUE).filter(|cs| registry.is_heard(**cs, now)) {
@@ -142,7 +142,7 @@ impl ProgressWatch {
         });
         let tells_of_own_outage = registry.has_just_returned(primary, now)
             && others.iter().all(|cs| servers.reaches(primary, *cs))
-            && !on(Sabotage::TrustOwnOutage);
+            && !on(Mutant::TrustOwnOutage);
         (is_in_doubt || tells_of_own_outage)
             && others.iter().all(|cs| *cs != primary && servers.fitness(*cs).may_witness())
     }

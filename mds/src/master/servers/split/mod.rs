@@ -14,7 +14,7 @@ use crate::master::cluster::lead::{self, Lead};
 use crate::server::Context;
 use crate::state::{ChunkView, Internal, Site, SiteOp, State, TwoSites, config};
 use round::{Finding, Round};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub struct SplitWatch {
 /// The site that has won a split, or else the one that lacks fewer chunks.
 pub fn favoured_site(state: &State) -> Option<Site> {
     let better = || {
-        let missing = state.missing_in_sites().filter(|_| !on(Sabotage::StaleSiteWins))?;
+        let missing = state.missing_in_sites().filter(|_| !on(Mutant::StaleSiteWins))?;
         Site::BOTH.into_iter().find(|site| missing[site.index()] < missing[site.other().index()])
     };
     state.cluster().two_sites()?.lost().map(Site::other).or_else(better)
@@ -108,7 +108,7 @@ impl SplitWatch {
     /// The chunk's primary can't reach these replicas.
     pub fn screen(&mut self, view: &ChunkView, suspects: &[CsId], servers: Servers<'_>) -> Screened {
         let cluster = servers.state.cluster();
-        let sites = cluster.two_sites().filter(|sites| sites.lost().is_none() && !on(Sabotage::SplitByChunk));
+        let sites = cluster.two_sites().filter(|sites| sites.lost().is_none() && !on(Mutant::SplitByChunk));
         let (Some(sites), Some(primary)) = (sites, view.primary()) else { return Screened::Counts };
         let serves = |cs: &CsId| servers.fitness(*cs).serves_chunk(view.chunk);
         let is_across = |cs: &CsId| sites.are_apart(primary, *cs);
@@ -157,7 +157,7 @@ impl SplitWatch {
             let winner = match finding {
                 _ if self.failed_rounds < ROUNDS
                     || sites.lost().is_some()
-                    || on(Sabotage::SplitStaysUndecided) =>
+                    || on(Mutant::SplitStaysUndecided) =>
                 {
                     None
                 }

@@ -4,7 +4,7 @@ use crate::master::servers::Servers;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::state::{Site, TwoSites};
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use shards::{ConnId, Timestamp};
 use wire::cs_api::CsCommand;
 use wire::progress::{PathState, Probe, ProbeReport};
@@ -105,7 +105,7 @@ impl Round {
         let is_awaited =
             |prober: &Prober| prober.paths.is_none() && servers.fitness(prober.cs).answers_master();
         let is_over = servers.now.since(self.began) >= servers.registry.silence_timeout * ENDS_WITHIN;
-        let is_certain = finding == Finding::Connected && !on(Sabotage::OneLinkSplits);
+        let is_certain = finding == Finding::Connected && !on(Mutant::OneLinkSplits);
         (is_certain || is_over || !self.probers.iter().any(is_awaited)).then_some(finding)
     }
 }
@@ -119,7 +119,7 @@ fn judge(probers: &[Prober]) -> Finding {
     let fails = |path: &PathState| matches!(path, PathState::Unreachable | PathState::Loses { .. });
     let all_fail = |paths: &[PathState]| !paths.is_empty() && paths.iter().all(fails);
     let across = Site::BOTH.map(|site| paths(site, true));
-    if on(Sabotage::OneLinkSplits) && across.iter().flatten().any(fails) {
+    if on(Mutant::OneLinkSplits) && across.iter().flatten().any(fails) {
         return Finding::Split { is_broken: [false; 2] };
     }
     if across.iter().flatten().any(|path| matches!(path, PathState::Works { .. })) {

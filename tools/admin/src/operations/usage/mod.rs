@@ -164,7 +164,7 @@ fn ask(link: &mut MdsLink, query: &RecordQuery) -> Result<RecordPage> {
         Err(_) if link.has_answered_below(needed) => Err(Error::LevelTooLow {
             what: "keeping usage records".into(),
             needed,
-            level: link.stamp().level,
+            level: link.cluster_info().level,
         }),
         Err(error) => Err(error),
     }

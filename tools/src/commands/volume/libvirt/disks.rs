@@ -190,7 +190,7 @@ impl Written {
             Some((_, attachment)) => link.resolve("/").map(|_| attachment.file())?,
             None => operations::resolve_file(&mut link, &self.path)?.file,
         };
-        Ok(link.stamp().level.has(wire::Feature::WriterGenerations).then_some((link, file)))
+        Ok(link.cluster_info().level.has(wire::Feature::WriterGenerations).then_some((link, file)))
     }
 
     /// The daemon judges a vhost-user guest too. The hook tells it of its own attachments when it makes them.

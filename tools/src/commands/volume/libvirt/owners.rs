@@ -56,7 +56,7 @@ pub fn await_unfenced(link: &mut MdsLink) -> Outcome {
 pub fn await_free(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
     let path = &wanted.entry.path;
     let file = operations::resolve_file(link, path)?.file;
-    if !link.stamp().level.has(Feature::WriterGenerations) {
+    if !link.cluster_info().level.has(Feature::WriterGenerations) {
         return Ok(());
     }
     await_no_obstacle(BUSY_WAIT, || {
@@ -93,7 +93,7 @@ pub fn forget_lost_hosts(link: &mut MdsLink, wanted: &Wanted) -> Outcome {
 /// Lets a mount with `handover=announced` open the image while the source has it, or ends that.
 pub fn announce_on_mount(disk: &Written, is_coming: bool) -> Outcome {
     let Ok(Some((mut link, file))) = disk.find() else { return Ok(()) };
-    if link.stamp().level.has(Feature::RecordedOwners) {
+    if link.cluster_info().level.has(Feature::RecordedOwners) {
         let host = shards::host::host_name();
         let change = if is_coming {
             AttachmentChange::Announce { host }
@@ -107,7 +107,7 @@ pub fn announce_on_mount(disk: &Written, is_coming: bool) -> Outcome {
 
 /// None below the feature level at which daemons report them.
 fn hosts_that_lost(link: &mut MdsLink, file: FileId) -> Outcome<Vec<String>> {
-    if !link.stamp().level.has(Feature::GuestReports) {
+    if !link.cluster_info().level.has(Feature::GuestReports) {
         return Ok(Vec::new());
     }
     let MdsReply::Volumes(reply) = link.ask(&VolumeRequest::LostOn { file }.into())? else {

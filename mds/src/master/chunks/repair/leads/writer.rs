@@ -4,7 +4,7 @@
 //! the wait for the next one, so the lead comes to rest between hosts whose turns are shorter than [`MEMORY`].
 
 use shards::Timestamp;
-use shards::sabotage::{Sabotage, on};
+use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use wire::ClientId;
 
@@ -51,7 +51,7 @@ impl Writer {
 
     /// Whether the lead should follow the client, which runs on `host`.
     pub fn has_lasted(&self, host: &str) -> bool {
-        let is_followed = self.followed.as_deref() == Some(host) || on(Sabotage::LeadFlaps);
+        let is_followed = self.followed.as_deref() == Some(host) || on(Mutant::LeadFlaps);
         let doublings = if is_followed { 0 } else { self.changes_of_host };
         let wait = FIRST_WAIT_REPORTS.saturating_mul(2u32.saturating_pow(doublings));
         self.turn.as_ref().is_some_and(|turn| turn.reports > wait)

@@ -4,7 +4,7 @@
 /// A defect. Each breaks a guarantee that docs/internals/ describes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Sabotage {
+pub enum Mutant {
     /// A primary acknowledges a write before the secondaries have it.
     AckBeforeSecondaries,
     /// Journals report writes as done before they are durable.
@@ -371,27 +371,27 @@ pub enum Sabotage {
     UserIsDeclaredOnce,
 }
 
-impl Sabotage {
-    pub const ALL: &'static [Sabotage] = <Sabotage as strum::VariantArray>::VARIANTS;
+impl Mutant {
+    pub const ALL: &'static [Mutant] = <Mutant as strum::VariantArray>::VARIANTS;
 }
 
 #[cfg(debug_assertions)]
 mod chosen {
-    use super::Sabotage;
+    use super::Mutant;
     use std::cell::Cell;
 
     thread_local! {
-        static CHOSEN: Cell<Option<Sabotage>> = const { Cell::new(None) };
+        static CHOSEN: Cell<Option<Mutant>> = const { Cell::new(None) };
     }
 
     /// Selects the defect for this thread, on which a simulated world runs.
-    pub fn choose(defect: Option<Sabotage>) {
+    pub fn choose(defect: Option<Mutant>) {
         CHOSEN.set(defect);
     }
 
     /// Whether this defect is active.
     #[inline]
-    pub fn on(defect: Sabotage) -> bool {
+    pub fn on(defect: Mutant) -> bool {
         CHOSEN.get() == Some(defect)
     }
 }
@@ -402,12 +402,12 @@ pub use chosen::{choose, on};
 /// Whether this defect is active.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
-pub const fn on(_: Sabotage) -> bool {
+pub const fn on(_: Mutant) -> bool {
     false
 }
 
 /// Panics if a defect is asked for: a search that finds none would look like a weak check.
 #[cfg(not(debug_assertions))]
-pub fn choose(defect: Option<Sabotage>) {
+pub fn choose(defect: Option<Mutant>) {
     assert!(defect.is_none(), "a release build has no mutants");
 }

@@ -1,0 +1,127 @@
+//! How a shard learns the level and identity of its cluster, and records them in `shard-NNN/cluster`.
+//!
+//! Invariants:
+//! - a shard takes cluster info only from a master that has registered it, so a server of another cluster stays as it is;
+//! - the master hears that the cluster info is recorded only when it is durable: from then on it requires the identity.
+
+use super::CsShard;
+use super::peers::LinkEvent;
+use crate::control::{CLUSTER_INFO_FILE, cluster_info_text, parse_cluster_info};
+use shards::sorted::SortedSet;
+use shards::{ConnId, Io, OpId};
+use std::net::SocketAddr;
+use wire::ClusterInfo;
+use wire::hello::check_protocol;
+
+pub(super) const CLUSTER_INFO_OP: OpId = OpId(0x04 << 56 | 0x100);
+
+#[derive(Default)]
+pub(super) struct InfoRecord {
+    /// What the metadata server at the other end of the session has shown.
+    pub offered: ClusterInfo,
+    recorded: ClusterInfo,
+    writing: Option<ClusterInfo>,
+    /// The session on which the master was told of `recorded`.
+    confirmed_on: Option<ConnId>,
+    /// Metadata servers that have proved to be of another cluster of the same name.
+    foreign: SortedSet<SocketAddr>,
+}
+
+impl CsShard {
+    fn cluster_info_path(&self) -> String {
+        format!("{}/{CLUSTER_INFO_FILE}", self.config.store.dir)
+    }
+
+    /// Adds what this shard has recorded to what `control.json` says.
+    pub(super) fn load_cluster_info(&mut self, io: &mut dyn Io) -> Result<(), String> {
+        let path = self.cluster_info_path();
+        let configured = ClusterInfo { level: self.config.level, id: self.config.cluster_id };
+        // The master tells the cluster info again, so a file that can't be read does no harm.
+        let own =
+            io.get_blob(&path).ok().flatten().and_then(|text| parse_cluster_info(&text)).unwrap_or_default();
+        let Some(cluster_info) = configured.merge(own) else {
+            return Err(format!(
+                "{path} names another cluster than control.json: the directories of two servers were mixed. Nothing \
+                 was changed. Put back this server's own, or replace the server (rm-cs -f, make-cs)"
+            ));
+        };
+        cluster_info.check().map_err(|why| format!("{path}: {why}: start a newer pstorage-csd"))?;
+        (self.level, self.rules.cluster_info, self.info_record.recorded) =
+            (cluster_info.level, cluster_info, cluster_info);
+        Ok(())
+    }
+
+    /// Takes the cluster info that the master has shown, records it, and tells the master when that is done. A write that has
+    /// failed is repeated by the next call.
+    pub(super) fn follow_cluster_info(&mut self, io: &mut dyn Io) {
+        let Some(session) = self.session.conn().filter(|_| self.session.is_registered()) else { return };
+        self.info_record.foreign.clear();
+        let merged = self
+            .rules
+            .cluster_info
+            .merge(self.info_record.offered)
+            .filter(|cluster_info| cluster_info.check().is_ok());
+        let cluster_info = merged.unwrap_or(self.rules.cluster_info);
+        if cluster_info != self.rules.cluster_info {
+            tracing::info!(level = %cluster_info.level, id = ?cluster_info.id, "feature_level_raised");
+            let is_recovered = self.rules.cluster_info.is_superseded_by(cluster_info);
+            (self.level, self.rules.cluster_info) = (cluster_info.level, cluster_info);
+            // Peers that are too old for the level learn why when they connect again.
+            self.accepted.close_known(io, |version| check_protocol(cluster_info.level, version).is_err());
+            if is_recovered {
+                self.close_all_peers(io);
+            }
+            self.apply_level(io);
+        }
+        if cluster_info != self.info_record.recorded {
+            if self.info_record.writing.is_none() {
+                self.info_record.writing = Some(cluster_info);
+                io.put_blob(
+                    &self.cluster_info_path(),
+                    cluster_info_text(cluster_info).into_bytes(),
+                    CLUSTER_INFO_OP,
+                );
+            }
+        } else if self.info_record.offered.id.is_some_and(|id| id.is_upgraded())
+            && self.info_record.confirmed_on.replace(session) != Some(session)
+        {
+            io.send(session, cluster_info.frame().into_raw());
+        }
+    }
+
+    pub(super) fn cluster_info_written(&mut self, result: std::io::Result<()>) {
+        let cluster_info = self.info_record.writing.take().expect("only a write that was begun ends");
+        match result {
+            Ok(()) => (self.info_record.recorded, self.info_record.confirmed_on) = (cluster_info, None),
+            Err(error) => {
+                tracing::warn!(%error, file = self.cluster_info_path(), "feature_level_not_recorded")
+            }
+        }
+    }
+
+    pub(super) fn has_recorded_cluster_info(&self) -> bool {
+        self.info_record.recorded == self.rules.cluster_info
+    }
+
+    /// Clients and other shards may still obey the quorum that a recovery has replaced. The next handshake tells.
+    fn close_all_peers(&mut self, io: &mut dyn Io) {
+        self.accepted.close_known(io, |_| true);
+        for addr in self.links.dialled() {
+            self.on_link_event(io, addr, Some(LinkEvent::Reconnect));
+        }
+    }
+
+    /// The metadata server at `addr` belongs to another cluster. One that is left over from an earlier cluster must not
+    /// stop this server, so it exits only if that holds for most of those that it knows.
+    pub(super) fn met_foreign(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
+        self.info_record.foreign.insert(addr);
+        let known = self.session.known(&self.config.mds);
+        if 2 * known.iter().filter(|addr| self.info_record.foreign.contains(addr)).count() > known.len() {
+            io.stop(Err(format!(
+                "this chunk server does not belong to the cluster '{}' at {addr}: {why}. Nothing was changed. Correct \
+                 bs.list; or, if this server's cluster is gone, delete its directory and create a new one (make-cs)",
+                self.config.cluster
+            )));
+        }
+    }
+}
