@@ -34,29 +34,20 @@ use rkyv::{Archive, Deserialize, Serialize};
 #[serde(transparent)]
 pub struct FeatureLevel(pub u16);
 
+/// The release of [`FeatureLevel::OLDEST`], from which a running cluster can be upgraded.
+pub const OLDEST_RELEASE: &str = "0.9";
+
 impl FeatureLevel {
-    /// Release 0.1, protocol 2.
-    pub const L1: FeatureLevel = FeatureLevel(1);
-    /// Protocol 3.
-    pub const L2: FeatureLevel = FeatureLevel(2);
-    /// Protocol 4.
-    pub const L3: FeatureLevel = FeatureLevel(3);
-    /// Protocol 5.
-    pub const L4: FeatureLevel = FeatureLevel(4);
-    /// Protocol 6.
-    pub const L5: FeatureLevel = FeatureLevel(5);
-    /// Release 0.6, protocol 7, which has the messages of protocol 6. Chunk servers record forks in their journals.
-    pub const L6: FeatureLevel = FeatureLevel(6);
-    /// Release 0.7, protocol 8.
-    pub const L7: FeatureLevel = FeatureLevel(7);
-    /// Release 0.8, protocol 9.
-    pub const L8: FeatureLevel = FeatureLevel(8);
     /// Release 0.9, protocol 10.
     pub const L9: FeatureLevel = FeatureLevel(9);
+    /// Release 0.10, protocol 11.
+    pub const L10: FeatureLevel = FeatureLevel(10);
+    /// The lowest level at which this program takes part in a cluster: that of the release before it.
+    pub const OLDEST: FeatureLevel = FeatureLevel::L9;
     /// The level of the last release. Nothing is added to it, or to those below it.
     pub const RELEASED: FeatureLevel = FeatureLevel::L9;
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L9;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L10;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1

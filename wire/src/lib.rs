@@ -12,6 +12,7 @@
 #[macro_use]
 mod codec;
 pub mod archive;
+pub mod ask;
 pub mod attribute;
 pub mod auth;
 pub mod cache_file;
@@ -28,6 +29,7 @@ pub mod hello;
 pub mod identity;
 pub mod ids;
 pub mod join;
+pub mod legacy;
 pub mod level;
 pub mod license;
 pub mod master_route;

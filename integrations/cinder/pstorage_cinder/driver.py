@@ -72,7 +72,7 @@ def why_unfit(file: File) -> str | None:
 class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
     """Thin raw volumes, with the cluster's own snapshots and clones."""
 
-    VERSION = "0.9.0"
+    VERSION = "0.10.0"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

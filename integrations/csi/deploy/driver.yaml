@@ -116,7 +116,7 @@ spec:
             matchLabels: {app: pstorage-csi-controller}
       containers:
         - name: driver
-          image: localhost/pstorage-csi:0.9.0
+          image: localhost/pstorage-csi:0.10.0-dev
           args: ["--endpoint=unix:///csi/csi.sock", --root=/var/lib/pstorage-csi/cluster]
           livenessProbe:
             exec: {command: [pstorage-csi, "--endpoint=unix:///csi/csi.sock", --probe]}
@@ -170,7 +170,7 @@ spec:
         - operator: Exists
       containers:
         - name: driver
-          image: localhost/pstorage-csi:0.9.0
+          image: localhost/pstorage-csi:0.10.0-dev
           args:
             - --endpoint=unix:///csi/csi.sock
             - --root=/var/lib/pstorage-csi/cluster

@@ -1,0 +1,1 @@
+//! The requests to the master, each with the type of its reply.
