@@ -184,7 +184,7 @@ impl Cluster {
 
     /// The cluster's feature level and identity, as last heard.
     pub fn cluster_info(&self) -> Result<wire::ClusterInfo> {
-        self.call(|done| Call::Stamp { done })
+        self.call(|done| Call::ClusterInfo { done })
     }
 
     pub fn stats(&self) -> Result<Stats> {

@@ -5,7 +5,7 @@
 //!   the password may ask for a certificate and for nothing else;
 //! - a node that was taken out of the cluster has no connection;
 //! - a peer is what its rights allow, sends only the frames that they allow, and ends no connection of another node
-//!   unless it is an administrator; shards are told the [`RightsTable`] whenever it changes;
+//!   unless it is an administrator; shards are told the [`RightsUpdate`] whenever it changes;
 //! - no peer is too old for the cluster's feature level, and clients and shards are told when that rises;
 //! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled, except
 //!   that of a registered shard ([`Net::serves_shard`]);
@@ -37,7 +37,7 @@ use wire::join::{Gate, GateStep};
 use wire::master_route::{PeerHeard, RelayToMaster, RelayedFrom};
 use wire::mds_api::AuditCaller;
 use wire::mds_api::MdsLoad;
-use wire::rights::{Rights, RightsTable};
+use wire::rights::{Rights, RightsUpdate};
 use wire::token::{TokenDigest, TokenId};
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
 use wire::{ClientId, ClusterInfo, Frame, Head, Kind, MdsId, NodeId, Status};
@@ -65,7 +65,7 @@ const OFFER_CERTIFICATE_FOR: Duration = Duration::from_secs(30);
 /// What the replicated state says about the rights of peers.
 #[derive(Default, PartialEq, Debug)]
 pub struct Roll {
-    pub roster: RightsTable,
+    pub roster: RightsUpdate,
     pub tokens: Vec<(TokenId, TokenDigest)>,
     /// The nodes to which metadata servers belong, where that is known.
     pub mds: Vec<(MdsId, NodeId)>,
@@ -661,7 +661,7 @@ impl Net {
                 if let Some(frame) = send {
                     io.send(conn, frame.encode());
                 }
-                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsTable::default() {
+                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsUpdate::default() {
                     io.send(conn, self.roster_frame().into_raw());
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {

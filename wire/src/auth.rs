@@ -269,7 +269,7 @@ pub struct Member {
     pub authority: [u8; 32],
     /// The newest generation of the cluster's keys that the peer knows.
     pub generation: u32,
-    /// As its certificate names them. Servers ask [`crate::rights::RightsTable`].
+    /// As its certificate names them. Servers ask [`crate::rights::RightsUpdate`].
     pub rights: Rights,
 }
 

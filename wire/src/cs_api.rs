@@ -6,7 +6,7 @@ use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::auth::Certificate;
 use crate::coding::{CodingCommand, CodingReport, PlacedBase};
 use crate::recovery::{Binding, CsMembership, InventoryPage};
-use crate::rights::{Rights, RightsTable};
+use crate::rights::{Rights, RightsUpdate};
 use crate::{ChunkId, CsId, Epoch, Grant, LeaseId, NodeId, Sequence, ShardIndex, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -368,7 +368,7 @@ pub enum CsCommand {
     /// Level 3. Report all chunks again.
     ReportAll,
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
-    Rights(RightsTable),
+    Rights(RightsUpdate),
     /// Level 4. Before and after Repair: the learner has these chunks, which may share extents with this one.
     Relatives {
         chunk: ChunkId,

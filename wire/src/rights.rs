@@ -2,7 +2,7 @@
 //!
 //! [`Rights`] are signed with the node's certificate ([`crate::auth`]). A certificate that names none, and every peer in
 //! a cluster without a password, has all of them. The metadata servers can replace the rights of a node whose old
-//! certificate is still valid ([`RightsTable`]). [`rules`] says which rights each frame and request needs.
+//! certificate is still valid ([`RightsUpdate`]). [`rules`] says which rights each frame and request needs.
 
 pub mod rules;
 mod subtree;
@@ -134,14 +134,14 @@ impl Rights {
 
 /// What servers must know of nodes beyond their certificates. Both lists are sorted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
-pub struct RightsTable {
+pub struct RightsUpdate {
     /// The nodes whose rights were changed after they had joined. These rights count, whatever certificate they show.
     pub reassigned: Vec<(NodeId, Rights)>,
     /// The sessions of nodes that are no administrators.
     pub sessions: Vec<(ClientId, NodeId)>,
 }
 
-impl RightsTable {
+impl RightsUpdate {
     /// The rights of a peer. `None`: the cluster has no password.
     pub fn rights_of(&self, member: Option<&Member>) -> Rights {
         let Some(member) = member else { return Rights::ALL };

@@ -8,7 +8,7 @@ use shards::numbers::ByNumber;
 use shards::{Channel, ConnId, Io, Timestamp};
 use wire::auth::{Credentials, Member};
 use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, check_claim, refusal};
-use wire::rights::{Rights, RightsTable, Roles};
+use wire::rights::{Rights, RightsUpdate, Roles};
 use wire::{ClientId, Frame, NodeId, Status};
 
 /// Whose frame has arrived.
@@ -130,7 +130,7 @@ impl Connections {
         frame: &Frame,
         rules: &Rules,
         credentials: &Credentials,
-        roster: &RightsTable,
+        roster: &RightsUpdate,
     ) {
         let Some(Accepted::Greeting { acceptor, .. }) = self.by_conn.get_mut(&conn) else { return };
         let version = acceptor.version();
@@ -170,7 +170,7 @@ impl Connections {
         conn: ConnId,
         peer: &Peer,
         member: Option<&Member>,
-        roster: &RightsTable,
+        roster: &RightsUpdate,
     ) -> Result<Rights, HandshakeFailed> {
         let node = member.map(|member| member.node);
         let rights = roster.rights_of(member);
@@ -249,7 +249,7 @@ impl Connections {
         });
     }
 
-    pub fn set_rights(&mut self, roster: &RightsTable) {
+    pub fn set_rights(&mut self, roster: &RightsUpdate) {
         for accepted in self.by_conn.values_mut() {
             if let Accepted::Known { member, rights, .. } = accepted {
                 *rights = roster.rights_of(member.as_ref());

@@ -8,14 +8,14 @@ use shards::{ConnId, Io};
 use wire::cs_api::Permit;
 use wire::hello::refusal;
 use wire::relay::Relay;
-use wire::rights::{Rights, RightsTable};
+use wire::rights::{Rights, RightsUpdate};
 use wire::{Frame, Kind, NodeId, Status, decode};
 
 #[derive(Default)]
 pub(super) struct Access {
-    pub roster: RightsTable,
+    pub roster: RightsUpdate,
     /// The roster of the metadata server at the other end of the session, which may not be the master.
-    pub offered: RightsTable,
+    pub offered: RightsUpdate,
     permits: Permits,
 }
 

@@ -6,7 +6,7 @@ use crate::data::{Holdings, Prepared4};
 use crate::mds_api::*;
 use crate::recovery::*;
 use crate::relay::Relay;
-use crate::rights::{Rights, RightsTable, Roles};
+use crate::rights::{Rights, RightsUpdate, Roles};
 use crate::token::{TokenDigest, TokenId};
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -63,7 +63,7 @@ filled_structs! {
     RecoveryStat { copy_time_ms, is_serving, missing, waiting_chunks, unknown_chunks, files, next }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
-    RightsTable { reassigned, sessions }
+    RightsUpdate { reassigned, sessions }
     Permit { chunk, epoch, grant, write_lease }
     RightsInfo { rights, path }
     RightsList { nodes, tokens, password, mds }

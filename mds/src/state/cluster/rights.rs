@@ -9,7 +9,7 @@ use crate::state::format::stored;
 use crate::state::format::stored::As;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
-use wire::rights::{Rights, RightsTable, Roles};
+use wire::rights::{Rights, RightsUpdate, Roles};
 use wire::token::{TokenDigest, TokenId};
 use wire::{ClientId, CsId, MdsId, NodeId, Status};
 
@@ -96,11 +96,11 @@ impl RightsTable {
         self.servers.get(&server).copied()
     }
 
-    pub fn roster(&self) -> RightsTable {
+    pub fn roster(&self) -> RightsUpdate {
         let RightsTable { nodes, sessions, .. } = self;
         let reassigned = nodes.iter().filter(|(_, record)| record.is_reassigned);
         let sessions = sessions.iter().filter(|(_, node)| !self.rights_of(**node).is_admin());
-        RightsTable {
+        RightsUpdate {
             reassigned: reassigned.map(|(node, record)| (*node, record.rights)).collect(),
             sessions: sessions.map(|(client, node)| (*client, *node)).collect(),
         }

@@ -51,7 +51,7 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}
     }
-    let demand = request.demand();
+    let demand = request.permission();
     demand.files.iter().filter(|_| demand.writes).map(|file| **file).collect()
 }
 
@@ -129,7 +129,7 @@ pub fn reaches_into(state: &State, request: &mut MdsRequest, top: FileId) -> boo
         MdsRequest::ResolveFrom { directory, path } => (*directory, path.as_str()),
         _ => {
             return request
-                .demand()
+                .permission()
                 .files
                 .iter()
                 .any(|file| is_live_within(state.namespace(), state.snapshots(), **file, top));

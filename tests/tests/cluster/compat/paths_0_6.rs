@@ -121,7 +121,7 @@ exported! {
     wire::recovery: BackupPiece Binding ChangedFile HeldReplica InventoryPage Ledger RecoveryStat CsMembership;
     wire::recovery::change: CHUNK_GONE REBOUND SHARED UNCERTAIN WAITING WRITTEN;
     wire::relay: Relay;
-    wire::rights: Rights RightsTable Roles Subtree;
+    wire::rights: Rights RightsUpdate Roles Subtree;
     wire::rights::rules: Permission;
     wire::schedule: Rule SNAPSHOT_SCHEDULE rules;
     wire::status: Status;

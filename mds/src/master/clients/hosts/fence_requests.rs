@@ -27,7 +27,7 @@ impl FenceRequests {
         if let MdsRequest::OpenSession { host, .. } = request {
             return fences.check_new_session(host);
         }
-        let demand = request.demand();
+        let demand = request.permission();
         if let Some(client) = demand.session {
             state.leases().check_not_fenced(client)?;
         }
