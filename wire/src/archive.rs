@@ -1,4 +1,4 @@
-//! Messages of the metadata archive (docs/internals/archive.md). Level 7.
+//! Messages of the metadata archive (docs/internals/archive.md).
 //!
 //! The first shard of a chunk server has [`SLOTS`] files, each for one *generation*: a snapshot of the metadata and the log
 //! behind it. It stores their bytes without understanding them.

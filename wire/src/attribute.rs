@@ -1,13 +1,12 @@
 //! Attributes of files and directories, under the names that the admin guide uses.
 
 use crate::mds_api::{FailureDomain, ReplicaPolicy};
-use crate::{Feature, FeatureLevel};
 use host::input;
 
 /// The name of [`Policy::per_domain`]. A [`ReplicaPolicy`] can't carry it, so clients read it among a file's properties.
 pub const PER_DOMAIN: &str = "per-domain";
 
-const UNKNOWN: &str = "attributes are replicas, tier, failure-domain and chunk-size";
+pub(crate) const UNKNOWN: &str = "attributes are replicas, tier, failure-domain and chunk-size";
 
 /// All attributes that say where the data of a file is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,7 +89,7 @@ pub enum Attribute {
     Tier(u8),
     FailureDomain(FailureDomain),
     ChunkBytes(u32),
-    /// 0 removes the maximum. Level 9.
+    /// 0 removes the maximum.
     PerDomain(u8),
 }
 
@@ -116,14 +115,6 @@ impl Attribute {
             _ => input::keyword(value).split(':').map(input::trim).collect::<Vec<_>>().join(":"),
         };
         (name, value)
-    }
-
-    /// As [`Attribute::parse`], for the replicated state machine: at each level, all releases give the same answer.
-    pub fn parse_at(level: FeatureLevel, name: &str, value: &str) -> Result<Attribute, String> {
-        if name == PER_DOMAIN && !level.has(Feature::PerDomain) {
-            return Err(format!("{name}={value}: {UNKNOWN}"));
-        }
-        Attribute::parse(name, value)
     }
 
     /// Log entries hold these texts, so it must accept the same values in every release.

@@ -1,6 +1,6 @@
 //! Tells the read cache of a mount from that of a chunk server, so that neither overwrites the other's file.
 //!
-//! At feature level 1 both begin with [`SHARED_MAGIC`] and version 1. Their first pages still differ:
+//! In release 0.1 both begin with [`SHARED_MAGIC`] and version 1. Their first pages still differ:
 //!
 //! | bytes | superblock of a mount | table page of a chunk server |
 //! |---|---|---|
@@ -9,9 +9,9 @@
 
 use base::fields::{crc_without, u32_at, u64_at};
 
-/// The magic of a mount's cache, and of a chunk server's at feature level 1.
+/// The magic of a mount's cache, and of a chunk server's of release 0.1.
 pub const SHARED_MAGIC: [u8; 8] = *b"PSRCACHE";
-/// The magic of a chunk server's cache from feature level 2 on.
+/// The magic of a chunk server's cache.
 pub const CHUNK_SERVER_MAGIC: [u8; 8] = *b"PSCSCACH";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,4 +1,4 @@
-//! Erasure coding (docs/internals/erasure-coding.md). Level 5.
+//! Erasure coding (docs/internals/erasure-coding.md).
 //!
 //! A coded chunk is an ordinary replicated chunk, the *overlay*, over a *base* that never changes. The base is stored as
 //! fragments, which are chunks of their own with one replica each and the epoch [`Epoch::OF_FRAGMENTS`].

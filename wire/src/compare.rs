@@ -9,8 +9,7 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// How far a replica has got, as its disk records it. All zero: it is empty, or its server runs release 0.1 and has not
-/// said.
+/// How far a replica has got, as its disk records it. All zero: it is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Version {
     pub last_sequence: Sequence,
@@ -29,7 +28,7 @@ impl Version {
         DataMeta { sequence: self.last_sequence, committed: self.committed, crcs, ..DataMeta::default() }
     }
 
-    /// The highest sequence that the replica knows to have. At feature level 1 a watermark may be above the last write.
+    /// The highest sequence that the replica knows to have. Release 0.1 has stored watermarks above the last write.
     pub fn sequence(self) -> Sequence {
         self.last_sequence.max(self.committed)
     }
@@ -50,7 +49,7 @@ impl ChunkMap {
         Frame::data(head, &DataMeta { grant: Some(self.grant.clone()), ..DataMeta::default() }, Buf::empty())
     }
 
-    /// Has one replica replace its damaged blocks with those of the others. Needs feature level 2.
+    /// Has one replica replace its damaged blocks with those of the others.
     pub fn repair_request(&self) -> Frame {
         let mut head = Head::new(Kind::Repair, 1);
         (head.chunk, head.epoch) = (self.chunk, self.epoch);
@@ -67,7 +66,7 @@ impl ChunkMap {
     }
 
     /// Like [`ChunkMap::checksums_request`], as one of many with the same `run`. The replica may skip the shared blocks
-    /// that it has found intact in this run. Servers of 0.6 read them all.
+    /// that it has found intact in this run.
     pub fn checksums_request_in(&self, run: NonZeroU32, blocks: Range<u32>) -> Frame {
         let mut request = self.checksums_request(blocks);
         request.head.trace = TraceId(run.get().into());

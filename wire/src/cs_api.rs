@@ -18,7 +18,6 @@ pub struct ChunkReport {
 }
 
 /// Reasons of a [`CsRequest::Suspect`] whose replica lacks what it should have: it leaves its set, and is backfilled whole.
-/// A metadata server of release 0.1 takes them for any other reason.
 pub const BEHIND: &str = "its version is behind that of another replica";
 pub const EMPTY: &str = "it was empty, and another replica was not";
 
@@ -77,39 +76,39 @@ pub enum CsRequest {
     /// than before has lost data and is expelled, unless it accepts the loss.
     Journal { batches: u64, accepts_loss: bool },
     /// The last pass of this shard's scrub began so long ago, which is more than two periods. Repeated every 30
-    /// seconds. Answered by Done. Level 3.
+    /// seconds. Answered by Done.
     ScrubOverdue { age_s: u64 },
-    /// Level 3. The answer to [`CsCommand::TakeInventory`], all pages at once. Not answered.
+    /// The answer to [`CsCommand::TakeInventory`], all pages at once. Not answered.
     Inventory(Box<InventoryPage>),
     /// What may this confined client do with these chunks? Answered by Permits.
     Permits { node: NodeId, rights: Rights, chunks: Vec<ChunkId> },
-    /// Level 5. Answered by Done, unless the report says otherwise.
+    /// Answered by Done, unless the report says otherwise.
     Coding(Box<CodingReport>),
-    /// Level 7. From the first shard, in place of the heartbeats of these shards of its server. Answered by Vouched.
+    /// From the first shard, in place of the heartbeats of these shards of its server. Answered by Vouched.
     ServerHeartbeat { round: u64, shards: Vec<ShardHeartbeat> },
-    /// Level 7. The answer to [`CsCommand::Archive`]. Not answered.
+    /// The answer to [`CsCommand::Archive`]. Not answered.
     Archive(Box<ArchiveReply>),
-    /// Protocol 8. The answer to [`CsCommand::FindDataEnds`] for one chunk; 0 if it has no data. Not answered.
+    /// The answer to [`CsCommand::FindDataEnds`] for one chunk; 0 if it has no data. Not answered.
     DataEnd { chunk: ChunkId, end_bytes: u32 },
-    /// Level 7. The answer to [`CsCommand::ListLost`], if other blocks are lost than those. Answered by Done.
+    /// The answer to [`CsCommand::ListLost`], if other blocks are lost than those. Answered by Done.
     StillLost { chunk: ChunkId, epoch: Epoch, lost: Vec<(u32, u32)> },
-    /// Level 7. From the first shard, after each registration and when they change. Answered by Done.
+    /// From the first shard, after each registration and when they change. Answered by Done.
     Drives(Box<crate::drive::ServerDrives>),
-    /// Level 8. Several reports like [`CsRequest::Forked`]. Not answered: the master asks again for the forks that it lacks.
+    /// Several reports like [`CsRequest::Forked`]. Not answered: the master asks again for the forks that it lacks.
     ForksMade(Vec<(ChunkId, Option<Sequence>)>),
-    /// Level 8. The answer to [`CsCommand::RevokeFenced`]. Not answered.
+    /// The answer to [`CsCommand::RevokeFenced`]. Not answered.
     FenceKnown { fence: u64 },
-    /// Level 8. This shard's disk is late, or these secondaries are. Repeated while that lasts. Not answered.
+    /// This shard's disk is late, or these secondaries are. Repeated while that lasts. Not answered.
     Overdue { own_disk: bool, requests: Vec<crate::progress::OverdueRequest> },
-    /// Level 8. The answer to [`CsCommand::Probe`]. Not answered.
+    /// The answer to [`CsCommand::Probe`]. Not answered.
     Probed(Box<crate::progress::ProbeReport>),
-    /// Level 9. Answered by [`CsReply::Count`].
+    /// Answered by [`CsReply::Count`].
     Counts(Box<crate::space::CountReport>),
-    /// Level 9. A sample of what this shard has sent to other hosts in the last seconds. Not answered.
+    /// A sample of what this shard has sent to other hosts in the last seconds. Not answered.
     Losses(Vec<crate::progress::PeerLoss>),
-    /// Level 9. The answer to [`CsCommand::ServeMetrics`], if the server has found a port. Not answered.
+    /// The answer to [`CsCommand::ServeMetrics`], if the server has found a port. Not answered.
     MetricsPort(u16),
-    /// Level 9. The answer to [`CsCommand::ReportReplicaWrites`]: what clients have written to this shard through the
+    /// The answer to [`CsCommand::ReportReplicaWrites`]: what clients have written to this shard through the
     /// primaries on other servers, since its start. Not answered.
     ReplicaWrites { bytes: u64 },
 }
@@ -301,17 +300,14 @@ pub enum CsReply {
         sets: Vec<ChunkSet>,
     },
 
-    // Protocol 4.
     /// A chunk that is missing here is denied.
     Permits {
         permits: Vec<Permit>,
     },
 
-    // Protocol 6.
     /// `None`: the chunk has no base, or none that is known yet.
     Base(Option<Box<PlacedBase>>),
 
-    // Protocol 8.
     /// These shards have all commands and settings. The others must send heartbeats of their own.
     Vouched {
         round: u64,
@@ -322,7 +318,6 @@ pub enum CsReply {
         sets: Vec<ChunkSet>,
         withheld: Vec<ChunkId>,
     },
-    /// Level 9.
     Count(Box<crate::space::CountOrder>),
 }
 
@@ -358,53 +353,50 @@ pub enum CsCommand {
     SilenceTimeout {
         timeout_ms: u32,
     },
-    /// Level 3. To be recorded for a recovery of the metadata, like the next one.
+    /// To be recorded for a recovery of the metadata, like the next one.
     CsMembership(Box<CsMembership>),
     Bindings(Vec<Binding>),
-    /// Level 3. The metadata was recovered: refuse writes under leases below this one, and list all replicas.
+    /// The metadata was recovered: refuse writes under leases below this one, and list all replicas.
     TakeInventory {
         first_lease: LeaseId,
     },
-    /// Level 3. Report all chunks again.
+    /// Report all chunks again.
     ReportAll,
     /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
     Rights(RightsUpdate),
-    /// Level 4. Before and after Repair: the learner has these chunks, which may share extents with this one.
+    /// Before and after Repair: the learner has these chunks, which may share extents with this one.
     Relatives {
         chunk: ChunkId,
         epoch: Epoch,
         relatives: Vec<ChunkId>,
     },
-    /// Level 5.
     Coding(Box<CodingCommand>),
-    /// Level 7. Also from a recovery, which does not register the shard.
+    /// Also from a recovery, which does not register the shard.
     Archive(Box<ArchiveCommand>),
-    /// Protocol 8, at any level: it changes nothing. Tell where the data of these replicas ends.
+    /// Tell where the data of these replicas ends.
     FindDataEnds(Vec<ChunkId>),
-    /// Level 7. These chunks are in no file any more: refuse requests below these epochs.
+    /// These chunks are in no file any more: refuse requests below these epochs.
     Fence(Vec<ChunkReport>),
-    /// Level 7. To the primary: are these still the lost blocks of the chunk, each range as its first block and its length?
+    /// To the primary: are these still the lost blocks of the chunk, each range as its first block and its length?
     ListLost {
         chunk: ChunkId,
         epoch: Epoch,
         known: Vec<(u32, u32)>,
     },
-    /// Level 8. Further donors for the block repair of a fork.
+    /// Further donors for the block repair of a fork.
     Ancestors {
         chunk: ChunkId,
         ancestors: Vec<crate::mds_api::Ancestor>,
     },
-    /// Level 8.
     NewChunks(Box<NewChunks>),
-    /// Level 8. Leases of fenced hosts, which no later revocations displace. With these, the shard has the leases of all
+    /// Leases of fenced hosts, which no later revocations displace. With these, the shard has the leases of all
     /// fences up to the number `fence`.
     RevokeFenced {
         leases: Vec<LeaseId>,
         fence: u64,
     },
-    /// Level 8.
     Probe(Box<crate::progress::Probe>),
-    /// Level 8. Follows the order to backfill this chunk, or to rebuild this fragment.
+    /// Follows the order to backfill this chunk, or to rebuild this fragment.
     CopyShare {
         chunk: ChunkId,
         /// Of the time of a disk that clients use.
@@ -412,11 +404,10 @@ pub enum CsCommand {
         /// So many copies go to the receiver's disk, and divide that share.
         copies: u16,
     },
-    /// Level 9. The master has queries for this shard, which it gets in the answer to a [`CsRequest::Counts`].
+    /// The master has queries for this shard, which it gets in the answer to a [`CsRequest::Counts`].
     ReportCounts,
-    /// Level 9. To the first shard: serve metrics at the first free port from this address on, or no longer.
+    /// To the first shard: serve metrics at the first free port from this address on, or no longer.
     ServeMetrics(Option<Box<SocketAddr>>),
-    /// Level 9.
     ReportReplicaWrites,
 }
 

@@ -1,4 +1,4 @@
-//! The drives of a chunk server, as it reports them and as the cluster remembers them. Level 7.
+//! The drives of a chunk server, as it reports them and as the cluster remembers them.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The list of a chunk's extents, and which of them it shares with related chunks (docs/internals/clones.md). Level 4.
+//! The list of a chunk's extents, and which of them it shares with related chunks (docs/internals/clones.md).
 //!
 //! A [`Listing`] travels in the place of the block CRCs of a [`crate::DataMeta`], as words of 32 bits:
 //!

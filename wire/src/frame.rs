@@ -28,11 +28,10 @@ use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The receiver distinguishes frames from TLS and from markers by the first byte.
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE && MAGIC[0] != base::MARKER_FIRST_BYTE);
-/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and 0.6
-/// speaks 7.
+/// Newest protocol version spoken. Hello negotiates the highest common one.
 pub const VERSION: u16 = crate::FeatureLevel::NEWEST.protocol();
 /// Oldest protocol version still understood.
-pub const VERSION_OLDEST: u16 = 2;
+pub const VERSION_OLDEST: u16 = crate::FeatureLevel::OLDEST.protocol();
 pub const MAX_META_BYTES: usize = 4 << 20;
 pub const MAX_PAYLOAD_BYTES: usize = 4 << 20;
 
@@ -57,20 +56,20 @@ pub mod flags {
     /// Forward: the payload travels along the replicas of the grant, in their order and without the primary. Each
     /// passes it on to the next as a Pass. A Forward without payload announces one that arrives that way.
     pub const CHAIN: u16 = 256;
-    /// Write, Read, Discard: the client may read from secondaries, which it does from feature level 3 on. The primary's
-    /// answer has its watermark as `committed`, or 0; a Read at a secondary repeats it. Older servers ignore the flag.
+    /// Write, Read, Discard: the client may read from secondaries. The primary's
+    /// answer has its watermark as `committed`, or 0; a Read at a secondary repeats it.
     pub const NEAR: u16 = 512;
-    /// Read, with NO_DATA: request and answer have a [`crate::extents::Listing`] of the whole chunk. Level 4.
+    /// Read, with NO_DATA: request and answer have a [`crate::extents::Listing`] of the whole chunk.
     pub const EXTENTS: u16 = 1024;
-    /// Read, with EXTENTS: the answer is a [`crate::coding::BaseMap`], with one CRC for all of it. Level 5.
+    /// Read, with EXTENTS: the answer is a [`crate::coding::BaseMap`], with one CRC for all of it.
     pub const BASE_MAP: u16 = 2048;
-    /// Stored: this shard holds writes back to the rate of its write-back, which is no fault. Older servers ignore it.
+    /// Stored: this shard holds writes back to the rate of its write-back, which is no fault.
     pub const THROTTLES: u16 = 4096;
-    /// Stored, Fetched, in answer to a request with FILL: the offset is a [`crate::turn::CopyTurn`]. Level 9.
+    /// Stored, Fetched, in answer to a request with FILL: the offset is a [`crate::turn::CopyTurn`].
     pub const TURN: u16 = 1 << 13;
-    /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
+    /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise.
     pub const PARTIAL: u16 = 1 << 14;
-    /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.
+    /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one.
     pub const HOLDINGS: u16 = 1 << 15;
 }
 
@@ -78,8 +77,8 @@ pub mod flags {
 #[repr(u16)]
 #[rustfmt::skip]
 pub enum Kind {
-    // Handshake ([`crate::hello`]).
-    Hello = 1, Challenge = 2, Proof = 3, Welcome = 4, Refused = 5,
+    // Handshake ([`crate::hello`]). The numbers 2 and 3 are retired.
+    Hello = 1, Welcome = 4, Refused = 5,
     /// Answered by Pong with the same request id. Shows that a silent peer is alive. Between metadata servers it has a
     /// [`crate::mds_api::MdsLoad`] as metadata, and says NoSpace if the sender's journal fills up.
     Ping = 6, Pong = 7,
@@ -98,7 +97,7 @@ pub enum Kind {
     /// What a chunk server's shard remembers of the request with the header's trace; 0: of all requests (metadata:
     /// `Vec` of [`crate::RequestTrace`]).
     Traces = 26, TracesDone = 27,
-    /// Challenge and Proof from protocol 3 on: they also tell the sender's release and cluster.
+    /// The challenge and the proof of the handshake, with the sender's release and cluster.
     Challenge3 = 28, Proof3 = 29,
     /// A [`crate::ClusterInfo`]. From a metadata server: the cluster's has changed. From a shard: it is on its disk.
     ClusterInfo = 30,
@@ -116,12 +115,12 @@ pub enum Kind {
     /// Tool to a replica: verify all blocks of the chunk, and replace the damaged ones from other replicas.
     Repair = 42, RepairStarted = 43,
     /// Primary to learner: a [`crate::extents::Listing`] of the extents that it may take from its related chunks. Shared
-    /// marks those that it has taken; Stored refuses. Level 4.
+    /// marks those that it has taken; Stored refuses.
     Share = 44, Shared = 45,
     /// Shard to shard: blocks of a fragment ([`crate::coding`]); without a payload, holes. With [`flags::FILL`] they may
-    /// use reserved space. Answered by Stored. Shards read fragments with Fetch, and clients with Read. Level 5.
+    /// use reserved space. Answered by Stored. Shards read fragments with Fetch, and clients with Read.
     PutFragment = 46,
-    /// Primary to secondary: the [`crate::data::CommitNote`]s of several chunks. It has no answer. Level 8.
+    /// Primary to secondary: the [`crate::data::CommitNote`]s of several chunks. It has no answer.
     CommitNotes = 47,
     /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
     TokenTry = 56,
@@ -133,19 +132,19 @@ pub enum Kind {
     CsCommand = 74,
     /// From the MDS to a client, unsolicited ([`crate::mds_api::ClientNote`]).
     ClientNote = 75,
-    /// To a follower, and from it to the master: relay this connection ([`crate::master_route`]). Level 9.
+    /// To a follower, and from it to the master: relay this connection ([`crate::master_route`]).
     RelayToMaster = 76, RelayedFrom = 77,
     // MDS to MDS.
     Raft = 80, RaftSnapshot = 81, RaftSnapshotDone = 82, RaftSnapshotTaken = 83,
-    /// To the master: the [`crate::MdsId`]s of the servers to which the sender has no connection. Level 3.
+    /// To the master: the [`crate::MdsId`]s of the servers to which the sender has no connection.
     PeersDown = 88,
-    /// To the master: a [`crate::master_route::PeerHeard`] for each server that answers the sender. Level 9.
+    /// To the master: a [`crate::master_route::PeerHeard`] for each server that answers the sender.
     PeersHeard = 89,
-    /// Any server to a metadata server: its wall clock ([`crate::identity::clock_report`]). Level 7.
+    /// Any server to a metadata server: its wall clock ([`crate::identity::clock_report`]).
     Clock = 96,
     /// Between metadata servers: the offset of a part of the usage records. Without a payload, it asks for that part.
     UsagePart = 97,
-    /// Between metadata servers: a [`crate::mds_api::SiteReport`]. Level 9.
+    /// Between metadata servers: a [`crate::mds_api::SiteReport`].
     Site = 104,
 }
 
@@ -199,7 +198,7 @@ pub struct Frame {
 pub enum FrameError {
     #[error("metadata checksum {found:08x}, computed {computed:08x}")]
     MetaCrc { found: u32, computed: u32 },
-    #[error("protocol version {0}; this side understands {VERSION_OLDEST} to {VERSION}")]
+    #[error("protocol version {0}; this side understands up to {VERSION}")]
     Version(u16),
     #[error("unknown message kind {0}")]
     Kind(u16),
@@ -299,7 +298,7 @@ impl Frame {
         let kind = Kind::from_repr(u16_at(h, 6)).ok_or(FrameError::Kind(u16_at(h, 6)))?;
         let version = u16_at(h, 4);
         // A Hello may have any version: the handshake refuses it with a message that says why.
-        if !(VERSION_OLDEST..=VERSION).contains(&version) && !matches!(kind, Kind::Hello | Kind::Refused) {
+        if version > VERSION && !matches!(kind, Kind::Hello | Kind::Refused) {
             return Err(FrameError::Version(version));
         }
         let head = Head {

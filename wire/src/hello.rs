@@ -6,9 +6,9 @@
 //!   Proof {proof over both}         →
 //!                                   ←  Welcome        (or Refused {reason} at any step)
 //!
-//! Hello is the same in all versions. From protocol 3 on, Challenge and Proof also carry an [`About`], which the proofs
-//! cover: the sender's release, and the level and identity of its cluster. Each side refuses a peer of another cluster,
-//! and one that is too old for the cluster's level.
+//! Hello and Refused are the same in all versions, so that any two releases can tell each other why they don't match.
+//! Challenge and Proof also carry an [`About`], which the proofs cover: the sender's release, and the level and identity
+//! of its cluster. Each side refuses a peer of another cluster, and one that is too old for the cluster's level.
 //!
 //! A proof is a node's certificate and a signature ([`crate::auth`]); clusters without a password have none.
 //! The proofs also cover the channel ([`Channel`]). On an encrypted one this is the certificate that the acceptor has
@@ -21,10 +21,11 @@
 
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
+use crate::legacy;
 use crate::mds_api::Release;
 use crate::rights::{Rights, Roles};
 use crate::{
-    ClientId, ClusterInfo, CsId, Feature, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
+    ClientId, ClusterInfo, CsId, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
 };
 use base::mutant::{Mutant, on};
 use base::{Channel, ConnId, Timestamp};
@@ -53,7 +54,7 @@ pub enum Peer {
 
 /// In the place of a lane's number: a connection of lane 0 that replaces the older ones of all lanes.
 pub const FENCING_LANE: u8 = u8::MAX;
-/// The top byte of a client's generation is the number of its lane. Below feature level 3 it is always 0.
+/// The top byte of a client's generation is the number of its lane.
 const LANE_SHIFT: u32 = 56;
 
 impl Peer {
@@ -99,7 +100,7 @@ pub struct Challenge {
     pub proof: Option<Proof>,
 }
 
-/// What a side says of itself, from protocol 3 on.
+/// What a side says of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct About {
     pub release: Release,
@@ -118,8 +119,6 @@ pub struct Proof3 {
     pub about: About,
 }
 
-/// The first protocol version with [`About`].
-const WITH_ABOUT: u16 = 3;
 /// Longest version of a program that is kept: it is shown on terminals.
 const MAX_VERSION_CHARS: usize = 40;
 
@@ -135,9 +134,7 @@ pub struct Agreed {
 }
 
 impl Agreed {
-    fn new(version: u16, about: Option<About>) -> Agreed {
-        let About { mut release, cluster_info } = about
-            .unwrap_or_else(|| About { release: Release::first(), cluster_info: ClusterInfo::default() });
+    fn new(version: u16, About { mut release, cluster_info }: About) -> Agreed {
         let printable = |c: char| if c.is_ascii_graphic() { c } else { '?' };
         release.version = release.version.chars().take(MAX_VERSION_CHARS).map(printable).collect();
         Agreed { version, release, cluster_info }
@@ -186,32 +183,25 @@ fn check_identity(sides: [(Peer, ClusterInfo); 2]) -> Result<(), HandshakeFailed
             format!("the two sides belong to different clusters of the same name ({ids})"),
         )
     };
-    // Level 3 begins only when all metadata servers and clients have the identity.
-    let is_known_to_all =
-        sides.iter().any(|(_, cluster_info)| cluster_info.level.has(Feature::RequiredIdentity));
     match sides.map(|(peer, cluster_info)| (peer, cluster_info.id)) {
         [(_, Some(one)), (_, Some(other))] if one.compare(other).is_none() => {
             Err(foreign(format!("identities {one} and {other}")))
         }
-        [(knows, Some(id)), (lacks, None)] | [(lacks, None), (knows, Some(id))] => match (knows, lacks) {
-            // A command or a new client goes by the name.
-            (_, Peer::Tool) => Ok(()),
-            _ if !id.is_upgraded() => Err(foreign(format!("one has the identity {id}, the other none"))),
-            (Peer::Mds { .. }, Peer::Mds { .. }) | (_, Peer::Client { .. }) if is_known_to_all => {
-                Err(foreign(format!("one has the identity {id}, the other none")))
-            }
-            // It learns the identity from the others' log.
-            (Peer::Mds { .. }, Peer::Mds { .. }) => Ok(()),
-            (_, Peer::Mds { .. }) => Err(fail(
-                Status::NotReady,
-                format!(
-                    "the metadata server does not know the identity {id}: it lags, or is of another cluster"
-                ),
-            )),
-            // The master knows which chunk servers may still lack the identity.
-            _ => Ok(()),
-        },
+        // A command or a new client goes by the name.
+        [(_, Some(id)), (lacks, None)] | [(lacks, None), (_, Some(id))] if lacks != Peer::Tool => {
+            Err(foreign(format!("one has the identity {id}, the other none")))
+        }
         _ => Ok(()),
+    }
+}
+
+/// Refuses a metadata server whose cluster has not been finalized to the oldest level that this program knows. Another
+/// metadata server goes on, because the refused one may only lag, and then catches up from it.
+fn check_floor(me: Peer, other: Peer, level: FeatureLevel, cluster: &str) -> Result<(), HandshakeFailed> {
+    let is_mds = |peer| matches!(peer, Peer::Mds { .. });
+    match is_mds(other) && !is_mds(me) && level < FeatureLevel::OLDEST {
+        true => Err(fail(Status::Version, legacy::too_old(level, cluster))),
+        false => Ok(()),
     }
 }
 
@@ -363,7 +353,7 @@ impl Initiator {
         Initiator::up_to(VERSION, credentials, cluster, me, nonce)
     }
 
-    /// Speaks no newer protocol than `version_newest`, as an older release would.
+    /// Speaks no newer protocol than `version_newest`, as the last release does.
     pub fn up_to(
         version_newest: u16,
         credentials: Credentials,
@@ -431,35 +421,31 @@ impl Initiator {
     /// `channel`: as this side sees it.
     pub fn on_frame(&mut self, frame: &Frame, channel: Channel) -> Result<Step, HandshakeFailed> {
         match frame.head.kind {
-            Kind::Challenge => {
-                let challenge = decode!(Challenge, &frame.meta).map_err(malformed)?;
-                self.challenged(challenge, None, channel)
-            }
             Kind::Challenge3 => {
                 let Challenge3 { challenge, about } = decode!(Challenge3, &frame.meta).map_err(malformed)?;
-                self.challenged(challenge, Some(about), channel)
+                self.challenged(challenge, about, channel)
             }
             Kind::Welcome => match self.accepted {
                 Some((peer, member, _)) => Ok(Step::Finished { send: None, peer, member }),
                 None => Err(fail(Status::BadRequest, "Welcome before Challenge".into())),
             },
+            Kind::Refused if frame.head.status == Status::Version => {
+                let refused = refused(frame);
+                let reason =
+                    format!("{}. {}", refused.reason, legacy::if_cluster_is_older(&self.hello.cluster));
+                Err(HandshakeFailed { reason, ..refused })
+            }
             Kind::Refused => Err(refused(frame)),
             other => Err(fail(Status::BadRequest, format!("{other:?} during the handshake"))),
         }
     }
 
-    fn challenged(
-        &mut self,
-        c: Challenge,
-        theirs: Option<About>,
-        channel: Channel,
-    ) -> Result<Step, HandshakeFailed> {
-        let is_offered = (self.hello.version_oldest..=self.hello.version_newest).contains(&c.version);
-        if !is_offered || theirs.is_some() != (c.version >= WITH_ABOUT) {
+    fn challenged(&mut self, c: Challenge, theirs: About, channel: Channel) -> Result<Step, HandshakeFailed> {
+        if !(self.hello.version_oldest..=self.hello.version_newest).contains(&c.version) {
             return Err(fail(Status::Version, format!("server chose protocol version {}", c.version)));
         }
         let mut transcript = transcript(&self.hello, c.version, &c.peer, &c.nonce, channel);
-        transcript.add(theirs.as_ref());
+        transcript.add(&theirs);
         let member =
             self.credentials.believe(SERVER, &transcript.parts(), c.proof.as_ref()).map_err(not_believed)?;
         if let Some(Member { node, rights, .. }) = member
@@ -471,9 +457,10 @@ impl Initiator {
             );
             return Err(fail(Status::Denied, reason));
         }
-        let ours = theirs.is_some().then(|| about(self.cluster_info));
+        let about = about(self.cluster_info);
         let agreed = Agreed::new(c.version, theirs);
         check_protocol(self.cluster_info.level, agreed.version)?;
+        check_floor(self.hello.peer, c.peer, agreed.cluster_info.level, &self.hello.cluster)?;
         check_identity([(self.hello.peer, self.cluster_info), (c.peer, agreed.cluster_info)])
             .inspect_err(|failed| self.met_foreign = failed.status == Status::WrongCluster)?;
         // A replaced metadata server gets the proof that makes it stop, and no request.
@@ -484,13 +471,10 @@ impl Initiator {
         if !is_replaced {
             recovery?;
         }
-        transcript.add(ours.as_ref());
+        transcript.add(&about);
         let proof = self.credentials.prove(CLIENT, &transcript.parts());
         self.accepted = may_send.then_some((c.peer, member, agreed));
-        Ok(Step::Send(match ours {
-            Some(about) => message(Kind::Proof3, Status::Ok, &Proof3 { proof, about }),
-            None => message(Kind::Proof, Status::Ok, &proof),
-        }))
+        Ok(Step::Send(message(Kind::Proof3, Status::Ok, &Proof3 { proof, about })))
     }
 }
 
@@ -511,7 +495,7 @@ pub struct Acceptor {
 struct Challenged {
     hello: Hello,
     version: u16,
-    about: Option<About>,
+    about: About,
 }
 
 impl Acceptor {
@@ -520,7 +504,7 @@ impl Acceptor {
         Acceptor { credentials, cluster, me, nonce, version_newest: VERSION, challenged: None, agreed: None }
     }
 
-    /// Speaks no newer protocol than `version_newest`, as an older release would.
+    /// Speaks no newer protocol than `version_newest`, as the last release does.
     pub fn up_to(self, version_newest: u16) -> Acceptor {
         Acceptor { version_newest, ..self }
     }
@@ -542,7 +526,7 @@ impl Acceptor {
 
     /// The cluster info that the Challenge has shown. The cluster's may have changed since.
     pub fn shown_cluster_info(&self) -> Option<ClusterInfo> {
-        Some(self.challenged.as_ref()?.about.as_ref()?.cluster_info)
+        Some(self.challenged.as_ref()?.about.cluster_info)
     }
 
     /// `channel`: as this side sees it.
@@ -562,20 +546,17 @@ impl Acceptor {
             (Kind::Hello, None) => {
                 return self.challenge(decode!(Hello, &frame.meta).map_err(malformed)?, channel, rules);
             }
-            (Kind::Proof, Some(c @ Challenged { about: None, .. })) => {
-                (c, decode!(Option<Proof>, &frame.meta).map_err(malformed)?, None)
-            }
-            (Kind::Proof3, Some(c @ Challenged { about: Some(_), .. })) => {
+            (Kind::Proof3, Some(c)) => {
                 let Proof3 { proof, about } = decode!(Proof3, &frame.meta).map_err(malformed)?;
-                (c, proof, Some(about))
+                (c, proof, about)
             }
             (Kind::Refused, _) => return Err(refused(frame)),
             (other, _) => return Err(fail(Status::NotReady, format!("{other:?} before authentication"))),
         };
         let Challenged { hello, version, about } = challenged;
         let mut transcript = transcript(hello, *version, &self.me, &self.nonce, channel);
-        transcript.add(about.as_ref());
-        transcript.add(theirs.as_ref());
+        transcript.add(about);
+        transcript.add(&theirs);
         let member =
             self.credentials.believe(CLIENT, &transcript.parts(), proof.as_ref()).map_err(not_believed)?;
         rules.admit(member.as_ref())?;
@@ -608,16 +589,13 @@ impl Acceptor {
             return Err(other_cluster(&self.cluster, &hello.cluster));
         }
         check_protocol(rules.cluster_info.level, version)?;
-        let about = (version >= WITH_ABOUT).then(|| about(rules.cluster_info));
+        let about = about(rules.cluster_info);
         let mut transcript = transcript(&hello, version, &self.me, &self.nonce, channel);
-        transcript.add(about.as_ref());
+        transcript.add(&about);
         let proof = self.credentials.prove(SERVER, &transcript.parts());
         let challenge = Challenge { version, peer: self.me, nonce: self.nonce, proof };
         self.challenged = Some(Challenged { hello, version, about: about.clone() });
-        Ok(Step::Send(match about {
-            Some(about) => message(Kind::Challenge3, Status::Ok, &Challenge3 { challenge, about }),
-            None => message(Kind::Challenge, Status::Ok, &challenge),
-        }))
+        Ok(Step::Send(message(Kind::Challenge3, Status::Ok, &Challenge3 { challenge, about })))
     }
 }
 
@@ -640,13 +618,13 @@ struct Transcript {
     peer: rkyv::util::AlignedVec,
     version: [u8; 2],
     nonce: [u8; 32],
-    /// The acceptor's, and in the initiator's proof also its own. None in protocol 2.
+    /// The acceptor's, and in the initiator's proof also its own.
     abouts: Vec<rkyv::util::AlignedVec>,
 }
 
 impl Transcript {
-    fn add(&mut self, about: Option<&About>) {
-        self.abouts.extend(about.map(|about| encode!(about)));
+    fn add(&mut self, about: &About) {
+        self.abouts.push(encode!(about));
     }
 
     fn parts(&self) -> Vec<&[u8]> {
@@ -782,15 +760,23 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_build_from_before_the_first_release_is_told_why_it_is_refused() {
-        let mut acceptor = Acceptor::new(Credentials::Open, "pcs1", Peer::Tool, [2; 32]);
-        let (mut old, _) = Initiator::new(Credentials::Open, "pcs1", Peer::Tool, [1; 32]);
-        let hello = Hello { version_oldest: 1, version_newest: 1, ..old.hello.clone() };
+    fn a_release_before_the_last_is_told_why_it_is_refused() {
+        let mut acceptor = Acceptor::new(Credentials::Open, "pcs1", MDS, [2; 32]);
+        let (mut us, _) = Initiator::new(Credentials::Open, "pcs1", Peer::Tool, [1; 32]);
+        let hello = Hello { version_oldest: 2, version_newest: VERSION_OLDEST - 1, ..us.hello.clone() };
         let hello = message(Kind::Hello, Status::Ok, &hello);
         let refused = acceptor.on_frame(&hello, Channel::Plain, &Rules::default()).unwrap_err();
         assert_eq!(refused.status, Status::Version);
-        let told = old.on_frame(&refused.reply.expect("the other side is told"), Channel::Plain);
-        assert!(told.unwrap_err().reason.contains("speaks protocol versions 1 to 1"));
+        assert!(
+            refused.reason.contains(&format!("versions 2 to {}", VERSION_OLDEST - 1)),
+            "{}",
+            refused.reason
+        );
+        let reply = refused.reply.expect("the other side is told");
+        assert_eq!(reply.encode().head[4], 2, "every release reads it");
+        // An old server refuses us in the same way.
+        let told = us.on_frame(&reply, Channel::Plain).unwrap_err().reason;
+        assert!(told.contains("upgrade --finalize") && told.contains("upgrade --offline"), "{told}");
     }
 
     #[test]
@@ -825,14 +811,15 @@ mod tests {
         assert!(replaces((FENCING_LANE, 5), (3, 4)) && !replaces((FENCING_LANE, 4), (3, 5)));
         assert!(replaces((0, 5), (FENCING_LANE, 4)) && !replaces((3, 5), (FENCING_LANE, 4)));
     }
-    const NONE: ClusterInfo = ClusterInfo { level: FeatureLevel::L1, id: None };
+
+    const NONE: ClusterInfo = ClusterInfo { level: FeatureLevel::OLDEST, id: None };
 
     fn new_cluster(n: u8) -> ClusterInfo {
-        ClusterInfo { level: FeatureLevel::L2, ..ClusterInfo::of_new_cluster([n; 16]) }
+        ClusterInfo::of_new_cluster([n; 16])
     }
 
-    fn upgraded(n: u8) -> ClusterInfo {
-        ClusterInfo { level: FeatureLevel::L2, id: Some(crate::ClusterId::of_upgraded_cluster([n; 16])) }
+    fn not_finalized() -> ClusterInfo {
+        ClusterInfo { level: FeatureLevel::OLDEST, ..new_cluster(2) }
     }
 
     /// Who a side is, the newest protocol that it speaks, and what it knows of its cluster.
@@ -849,62 +836,57 @@ mod tests {
         )
     }
 
-    /// A whole handshake: what initiator and acceptor have learned, and the version in the header of each frame.
-    fn meet(here: Side, there: Side) -> Result<([Agreed; 2], Vec<u8>), HandshakeFailed> {
+    /// A whole handshake: what initiator and acceptor have learned.
+    fn meet(here: Side, there: Side) -> Result<[Agreed; 2], HandshakeFailed> {
         let (mut i, hello, mut a, rules) = sides(here, there);
         let Step::Send(challenge) = a.on_frame(&hello, SEALED, &rules)? else { panic!("no challenge") };
         let Step::Send(proof) = i.on_frame(&challenge, SEALED)? else { panic!("no proof") };
-        let Step::Finished { send: Some(welcome), .. } = a.on_frame(&proof, SEALED, &rules)? else {
-            panic!()
-        };
-        let versions = [hello, challenge, proof, welcome].map(|frame| frame.encode().head[4]).to_vec();
-        Ok(([i.agreed(), a.agreed()].map(|agreed| agreed.expect("finished").clone()), versions))
+        a.on_frame(&proof, SEALED, &rules)?;
+        Ok([i.agreed(), a.agreed()].map(|agreed| agreed.expect("finished").clone()))
     }
 
-    /// Release 0.1 closes a connection at the first frame with a version above 2.
     #[test]
-    fn a_peer_of_protocol_2_gets_only_frames_of_version_2() {
-        for (ours, theirs) in [(VERSION, 2), (2, VERSION)] {
-            let (agreed, versions) = meet((CS, ours, NONE), (MDS, theirs, NONE)).unwrap();
-            assert_eq!(versions, [2; 4]);
-            assert_eq!(
-                agreed.map(|a| (a.version, a.release)),
-                [(2, Release::first()), (2, Release::first())]
-            );
+    fn both_sides_learn_release_and_cluster_info() {
+        let [here, there] = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
+        let release = Release::of_this_program;
+        assert_eq!(here, Agreed { version: VERSION, release: release(), cluster_info: new_cluster(2) });
+        assert_eq!(there, Agreed { version: VERSION, release: release(), cluster_info: NONE });
+    }
+
+    #[test]
+    fn the_last_release_takes_part_until_the_level_rises() {
+        let (before, after) = (not_finalized(), new_cluster(2));
+        for (ours, theirs) in [(VERSION, VERSION_OLDEST), (VERSION_OLDEST, VERSION)] {
+            let agreed = meet((CS, ours, before), (MDS, theirs, before)).unwrap();
+            assert_eq!(agreed.map(|a| a.version), [VERSION_OLDEST; 2]);
         }
-        for kind in [Kind::Write, Kind::Forward, Kind::MdsRequest, Kind::CsCommand, Kind::Raft, Kind::Try] {
-            assert_eq!(Frame::bare(Head::new(kind, 1)).encode().head[4..6], [2, 0], "{kind:?}");
-        }
-    }
-
-    #[test]
-    fn both_sides_of_protocol_3_learn_release_and_stamp() {
-        let ([here, there], _) = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
-        assert_eq!(
-            here,
-            Agreed { version: VERSION, release: Release::of_this_program(), cluster_info: new_cluster(2) }
-        );
-        assert_eq!(
-            there,
-            Agreed { version: VERSION, release: Release::of_this_program(), cluster_info: NONE }
-        );
-    }
-
-    #[test]
-    fn at_level_2_a_peer_of_protocol_2_is_refused_with_the_reason() {
-        let pairs = [((MOUNT, 2, NONE), (MDS, 3, upgraded(2))), ((CS, 3, upgraded(2)), (MDS, 2, NONE))];
-        for (here, there) in pairs {
-            let refused = meet(here, there).unwrap_err();
+        let (old, new) = ((VERSION_OLDEST, before), (VERSION, after));
+        for (here, there) in [(old, new), (new, old)] {
+            let refused = meet((CS, here.0, here.1), (MDS, there.0, there.1)).unwrap_err();
             assert_eq!(refused.status, Status::Version);
-            assert!(refused.reason.contains("feature level 2"), "{}", refused.reason);
-            assert_eq!(refused.reply.expect("the other side is told").encode().head[4], 2);
+            assert!(refused.reason.contains(&format!("feature level {}", after.level)), "{}", refused.reason);
         }
         // The level rises in the middle of the handshake.
-        let (mut i, hello, mut a, rules) = sides((MOUNT, 2, NONE), (MDS, 3, NONE));
+        let (mut i, hello, mut a, rules) = sides((MOUNT, VERSION_OLDEST, before), (MDS, VERSION, before));
         let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
         let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
-        let raised = Rules { cluster_info: upgraded(2), ..rules };
+        let raised = Rules { cluster_info: after, ..rules };
         assert_eq!(a.on_frame(&proof, SEALED, &raised).unwrap_err().status, Status::Version);
+    }
+
+    #[test]
+    fn a_cluster_that_the_last_release_has_not_finalized_is_refused() {
+        let below = ClusterInfo { level: FeatureLevel(FeatureLevel::OLDEST.0 - 1), ..not_finalized() };
+        for (peer, known) in [(Peer::Tool, NONE), (MOUNT, not_finalized()), (CS, not_finalized())] {
+            let refused = meet((peer, VERSION, known), (MDS, VERSION_OLDEST, below)).unwrap_err();
+            assert_eq!(
+                (refused.status, refused.reason),
+                (Status::Version, legacy::too_old(below.level, "pcs1"))
+            );
+            // The last release shows a lower level until it has heard from the master.
+            assert!(meet((peer, VERSION_OLDEST, below), (MDS, VERSION, not_finalized())).is_ok());
+        }
+        assert!(meet((MDS, VERSION, not_finalized()), (MDS, VERSION_OLDEST, below)).is_ok());
     }
 
     #[test]
@@ -932,29 +914,10 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_protocol_3_takes_part_until_level_3() {
-        let raised = ClusterInfo { level: FeatureLevel::L3, ..upgraded(2) };
-        let (agreed, versions) = meet((CS, 3, upgraded(2)), (MDS, VERSION, upgraded(2))).unwrap();
-        assert_eq!((agreed.map(|a| a.version), versions), ([3, 3], vec![2, 3, 3, 2]));
-        let refused = meet((CS, 3, upgraded(2)), (MDS, VERSION, raised)).unwrap_err();
-        assert!(refused.status == Status::Version && refused.reason.contains("feature level 3"));
-    }
-
-    #[test]
-    fn from_level_3_on_metadata_servers_and_clients_must_show_the_identity() {
-        let raised = ClusterInfo { level: FeatureLevel::L3, ..upgraded(2) };
-        for (lacks, knows) in [(MDS, MDS), (MOUNT, MDS), (MOUNT, CS)] {
-            assert!(meet((lacks, VERSION, NONE), (knows, VERSION, upgraded(2))).is_ok());
-            let status =
-                meet((lacks, VERSION, NONE), (knows, VERSION, raised)).map_err(|failed| failed.status);
-            assert_eq!(status.err(), Some(Status::WrongCluster), "{lacks:?} at {knows:?}");
-        }
-    }
-
-    #[test]
     fn a_cluster_of_the_same_name_is_told_by_its_identity() {
-        use Status::{NotReady, Ok as Fine, WrongCluster};
-        let (ours, other, old) = (new_cluster(2), new_cluster(4), upgraded(6));
+        use Status::{Ok as Fine, WrongCluster};
+        let (ours, other) = (new_cluster(2), new_cluster(4));
+        let old = ClusterInfo { id: Some(crate::ClusterId::of_first_release("pcs1")), ..ours };
         let cases = [
             (CS, ours, MDS, ours, Fine),
             (CS, other, MDS, ours, WrongCluster),
@@ -962,20 +925,17 @@ mod tests {
             (MDS, other, MDS, ours, WrongCluster),
             (MOUNT, other, CS, ours, WrongCluster),
             (Peer::Tool, other, MDS, ours, WrongCluster),
-            // In a cluster that began with an identity, only newcomers lack it.
+            // Only newcomers lack the identity.
             (Peer::Tool, NONE, MDS, ours, Fine),
             (CS, NONE, MDS, ours, WrongCluster),
             (MOUNT, NONE, CS, ours, WrongCluster),
             (MDS, ours, MDS, NONE, WrongCluster),
             (CS, ours, MDS, NONE, WrongCluster),
-            // After an upgrade, some learn it later than others.
-            (CS, NONE, MDS, old, Fine),
-            (MOUNT, old, CS, NONE, Fine),
-            (MDS, NONE, MDS, old, Fine),
-            (CS, old, MDS, NONE, NotReady),
+            (CS, NONE, MDS, old, WrongCluster),
         ];
         for (me, mine, peer, theirs, expected) in cases {
-            let status = meet((me, 3, mine), (peer, 3, theirs)).map_or_else(|failed| failed.status, |_| Fine);
+            let status = meet((me, VERSION, mine), (peer, VERSION, theirs))
+                .map_or_else(|failed| failed.status, |_| Fine);
             assert_eq!(status, expected, "{me:?} with {mine:?} to {peer:?} with {theirs:?}");
         }
     }
@@ -1007,10 +967,11 @@ mod tests {
 
     #[test]
     fn the_proofs_cover_the_cluster_info() {
-        let (mut i, hello, mut a, rules) = sides((CS, 3, upgraded(2)), (MDS, 3, upgraded(2)));
+        let (mut i, hello, mut a, rules) =
+            sides((CS, VERSION, new_cluster(2)), (MDS, VERSION, new_cluster(2)));
         let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
         let changed =
-            Challenge3 { about: about(upgraded(4)), ..decode!(Challenge3, &challenge.meta).unwrap() };
+            Challenge3 { about: about(new_cluster(4)), ..decode!(Challenge3, &challenge.meta).unwrap() };
         let refused = i.on_frame(&message(Kind::Challenge3, Status::Ok, &changed), SEALED).unwrap_err();
         assert!(refused.status == Status::WrongPassword && !i.met_foreign());
         let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };

@@ -1,5 +1,7 @@
 //! What the stored data of releases before the last one needs. No program speaks to those releases.
 
+use crate::attribute::{Attribute, PER_DOMAIN, UNKNOWN};
+use crate::level::OLDEST_RELEASE;
 use crate::{ClusterId, FeatureLevel};
 use sha2::{Digest, Sha256};
 
@@ -21,13 +23,34 @@ impl FeatureLevel {
 
 /// Why a directory or a cluster at this level is refused, with both ways to [`FeatureLevel::OLDEST`].
 pub fn too_old(level: FeatureLevel, cluster: &str) -> String {
+    let needed = FeatureLevel::OLDEST;
     format!(
-        "cluster '{cluster}' is at feature level {level}, and this program needs {}. To upgrade without downtime, run \
-         release {} on all hosts, then 'pstorage -c {cluster} upgrade --finalize', and then install this release. Or stop \
-         the whole cluster, and run 'pstorage -c {cluster} upgrade --offline' on each host",
-        FeatureLevel::OLDEST,
-        crate::level::OLDEST_RELEASE
+        "cluster '{cluster}' is at feature level {level}, and this program needs {needed}. {}",
+        both_ways(cluster)
     )
+}
+
+/// For a server that has no protocol in common with this program, and so has not told its level.
+pub(crate) fn if_cluster_is_older(cluster: &str) -> String {
+    format!("This program does not work with a release before {OLDEST_RELEASE}. {}", both_ways(cluster))
+}
+
+fn both_ways(cluster: &str) -> String {
+    format!(
+        "To upgrade without downtime, run release {OLDEST_RELEASE} on all hosts, then 'pstorage -c {cluster} upgrade \
+         --finalize', and then install this release. Or stop the whole cluster, and run 'pstorage -c {cluster} upgrade \
+         --offline' on each host"
+    )
+}
+
+impl Attribute {
+    /// As [`Attribute::parse`], for a log entry that was applied at this level.
+    pub fn parse_at(level: FeatureLevel, name: &str, value: &str) -> Result<Attribute, String> {
+        if name == PER_DOMAIN && level <= FeatureLevel::L8 {
+            return Err(format!("{name}={value}: {UNKNOWN}"));
+        }
+        Attribute::parse(name, value)
+    }
 }
 
 impl ClusterId {
@@ -38,5 +61,10 @@ impl ClusterId {
         let mut id: [u8; 16] = digest[..16].try_into().expect("a digest has 32 bytes");
         id[15] |= 1;
         ClusterId(id)
+    }
+
+    /// Whether the cluster has run release 0.1, whose stores prove less about their replicas.
+    pub fn is_upgraded(self) -> bool {
+        self.0[15] & 1 == 1
     }
 }

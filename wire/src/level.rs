@@ -2,11 +2,12 @@
 //!
 //! A cluster's level is part of the replicated state of its metadata servers, and only rises (`pstorage upgrade
 //! --finalize`). A sender checks the level before it uses a feature. A receiver never checks it: the sender may have
-//! learned of the new level first. A message needs the level of the protocol that added it, except those of the
-//! handshake, of the upgrade itself and of the health report, which need only a connection of their protocol.
+//! learned of the new level first.
+//!
+//! A program speaks two levels: its own, and that of the release before it. docs/formats.md says how to open the next.
 
 mod features;
-pub(crate) mod messages;
+mod messages;
 mod variants;
 
 pub use features::{Feature, MissingFeature};
@@ -49,10 +50,6 @@ impl FeatureLevel {
     /// The highest level that this program supports. New clusters begin at it.
     pub const NEWEST: FeatureLevel = FeatureLevel::L10;
 
-    pub fn is_first(&self) -> bool {
-        *self == FeatureLevel::L1
-    }
-
     /// The oldest protocol version that a peer may speak in a cluster at this level.
     pub const fn protocol(self) -> u16 {
         self.0.saturating_add(1)
@@ -64,21 +61,13 @@ impl FeatureLevel {
     }
 }
 
-impl Default for FeatureLevel {
-    /// What is safe to assume of a cluster that has not told its level.
-    fn default() -> FeatureLevel {
-        FeatureLevel::L1
-    }
-}
-
 impl std::fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
-/// The random identity of a cluster, which tells it from an earlier or later one of the same name. A cluster has one
-/// from level 2 on.
+/// The random identity of a cluster, which tells it from an earlier or later one of the same name.
 ///
 /// Its first 8 bytes are a counter with a random start, which each recovery of the metadata advances. So the identity
 /// also tells the recovered quorum from the one that it replaces.
@@ -89,21 +78,10 @@ impl std::fmt::Display for FeatureLevel {
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
-    /// For a cluster that is being created.
+    /// For a cluster that is being created. The lowest bit is that of [`ClusterId::is_upgraded`].
     pub fn of_new_cluster(mut random: [u8; 16]) -> ClusterId {
         random[15] &= !1;
         ClusterId(random)
-    }
-
-    /// For a cluster that has run at level 1.
-    pub fn of_upgraded_cluster(mut random: [u8; 16]) -> ClusterId {
-        random[15] |= 1;
-        ClusterId(random)
-    }
-
-    /// Whether the cluster has run without an identity, so that some of its own servers and clients may not know it yet.
-    pub fn is_upgraded(self) -> bool {
-        self.0[15] & 1 == 1
     }
 
     /// The identity after a recovery.
@@ -147,11 +125,17 @@ impl TryFrom<String> for ClusterId {
 }
 
 /// What a program knows of its cluster. Servers record it in their directories, and both sides of a connection show it
-/// in the handshake. The default is that of release 0.1, and of a client that has no session yet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+/// in the handshake. The default is that of a command, and of a client that has no session yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct ClusterInfo {
     pub level: FeatureLevel,
     pub id: Option<ClusterId>,
+}
+
+impl Default for ClusterInfo {
+    fn default() -> ClusterInfo {
+        ClusterInfo { level: FeatureLevel::OLDEST, id: None }
+    }
 }
 
 impl ClusterInfo {
@@ -176,14 +160,9 @@ impl ClusterInfo {
             .is_some_and(|(ours, theirs)| ours.compare(theirs).is_some_and(|order| order.is_lt()))
     }
 
-    /// Whether a metadata server or client that gets this cluster info says so: the next level refuses those without it.
-    pub fn awaits_confirmation(&self) -> bool {
-        self.level == FeatureLevel::L2 && self.id.is_some_and(ClusterId::is_upgraded)
-    }
-
     /// Checks cluster info that was read from a server's directory.
     pub fn check(&self) -> Result<(), String> {
-        match (FeatureLevel::L1..=FeatureLevel::NEWEST).contains(&self.level) {
+        match (1..=FeatureLevel::NEWEST.0).contains(&self.level.0) {
             true => Ok(()),
             false => Err(format!(
                 "feature level {}; this program supports 1 to {}",
@@ -209,28 +188,11 @@ pub fn needs_level(what: &str, needed: FeatureLevel, level: FeatureLevel) -> Str
 }
 
 impl MdsRequest {
-    /// The oldest protocol version that has this request.
-    pub fn protocol(&self) -> u16 {
-        self.min_level().protocol()
-    }
-
-    /// The lowest feature level at which a master carries out this request.
-    pub fn level(&self) -> FeatureLevel {
-        match self {
-            MdsRequest::Versions | MdsRequest::Finalize { .. } | MdsRequest::Health => FeatureLevel::L1,
-            // A backup needs only the cluster's identity, and is most welcome before an upgrade is finalized.
-            MdsRequest::Backup { .. } | MdsRequest::Recovery { .. } => FeatureLevel::L2,
-            // A recovery marks files at any level, and these use no new log entry.
-            MdsRequest::Marks(_) => FeatureLevel::L1,
-            _ => self.min_level(),
-        }
-    }
-
     /// The answer in place of sending this request, if the server speaks an older protocol than it needs.
     pub fn refusal_by(&self, agreed_version: u16) -> Option<MdsReply> {
-        (agreed_version < self.protocol()).then(|| {
+        let (needed, level) = (self.min_level(), FeatureLevel::of_protocol(agreed_version));
+        (level < needed).then(|| {
             let what = format!("the request '{}'", <&str>::from(self));
-            let [needed, level] = [self.protocol(), agreed_version].map(FeatureLevel::of_protocol);
             let detail = needs_level(&what, needed, level);
             MdsReply::Failed { status: Status::NotSupported, detail, master: None }
         })
@@ -242,50 +204,39 @@ mod tests {
     use super::*;
     use crate::mds_api::{Program, ProgramRole, Release, Versions};
 
-    const CLUSTER_INFO: ClusterInfo = ClusterInfo { level: FeatureLevel::L2, id: Some(ClusterId([5; 16])) };
-
-    fn versions() -> Versions {
-        let release = Release { version: "0.2.0-sample".into(), protocol: 3, level: FeatureLevel::L2 };
-        let program = |role, id, release| Program { role, id, place: "here".into(), release };
-        let programs = vec![
-            program(ProgramRole::Mds, 1, Some(release)),
-            program(ProgramRole::Cs, 2, Some(Release::first())),
-            program(ProgramRole::Client, 3, None),
-        ];
-        Versions { cluster_info: CLUSTER_INFO, programs }
-    }
-
     #[test]
     fn what_is_in_the_way_of_a_level_is_named() {
-        let why = versions().obstacles(FeatureLevel::L2).unwrap();
-        assert!(why.contains(": CS#2 (here) runs 0.1; client 3 (here) is not connected"), "{why}");
-        let ready = Versions { programs: versions().programs[..1].to_vec(), cluster_info: CLUSTER_INFO };
-        assert_eq!(ready.obstacles(FeatureLevel::L2), None);
-        assert!(ready.obstacles(FeatureLevel(3)).is_some());
+        let (old, new) = (FeatureLevel::OLDEST, FeatureLevel::NEWEST);
+        let last = Release { version: "old".into(), protocol: old.protocol(), level: old };
+        let program = |role, id, release| Program { role, id, place: "here".into(), release };
+        let programs = vec![
+            program(ProgramRole::Mds, 1, Some(Release::of_this_program())),
+            program(ProgramRole::Cs, 2, Some(last)),
+            program(ProgramRole::Client, 3, None),
+        ];
+        let mut versions = Versions { cluster_info: ClusterInfo::default(), programs };
+        let why = versions.obstacles(new).unwrap();
+        assert!(why.contains(": CS#2 (here) runs old; client 3 (here) is not connected"), "{why}");
+        versions.programs.truncate(1);
+        assert_eq!(versions.obstacles(new), None);
+        assert!(versions.obstacles(FeatureLevel(new.0 + 1)).is_some());
     }
 
     #[test]
-    fn a_request_of_protocol_3_is_not_sent_to_a_server_of_protocol_2() {
-        assert!(
-            MdsRequest::NewAuthority.refusal_by(2).is_none() && MdsRequest::Versions.refusal_by(3).is_none()
-        );
-        let Some(MdsReply::Failed { status, detail, .. }) = MdsRequest::Versions.refusal_by(2) else {
+    fn a_request_is_not_sent_to_a_server_that_lacks_its_level() {
+        let oldest = FeatureLevel::OLDEST.protocol();
+        assert!(MdsRequest::Versions.refusal_by(oldest).is_none());
+        let Some(MdsReply::Failed { status, detail, .. }) = MdsRequest::Versions.refusal_by(oldest - 1)
+        else {
             panic!()
         };
-        assert!(status == Status::NotSupported && detail.contains("needs feature level 2"), "{detail}");
-    }
-
-    #[test]
-    fn a_nested_variant_raises_the_level_of_its_message() {
-        let failed = |status| MdsReply::Failed { status, detail: String::new(), master: None };
-        assert_eq!(failed(Status::NotFound).min_level(), FeatureLevel::L1);
-        assert_eq!(failed(Status::QuotaExceeded).min_level(), FeatureLevel::L4);
+        assert!(status == Status::NotSupported && detail.contains("upgrade --finalize"), "{detail}");
     }
 
     #[test]
     fn an_identity_is_read_only_from_its_own_text() {
-        let id = ClusterId::of_upgraded_cluster(std::array::from_fn(|n| n as u8 * 2));
-        assert_eq!(ClusterId::try_from("00020406080a0c0e10121416181a1c1f".to_string()), Ok(id));
+        let id = ClusterId(std::array::from_fn(|n| n as u8 * 2));
+        assert_eq!(ClusterId::try_from("00020406080a0c0e10121416181a1c1e".to_string()), Ok(id));
         assert_eq!(ClusterId::try_from(id.to_string()), Ok(id));
         for bad in ["", "1f", &format!("+{}", "0".repeat(31)), &"g".repeat(32), &"0".repeat(33)] {
             assert!(ClusterId::try_from(bad.to_string()).is_err(), "{bad}");

@@ -22,7 +22,7 @@
 
 use crate::dialer::{Callee, Caller, Dialed, Dialer};
 use crate::hello::{Peer, Rules, message};
-use crate::{Feature, Frame, Kind, MdsId, Status};
+use crate::{Frame, Kind, MdsId, Status};
 use base::mutant::{Mutant, on};
 use base::{Channel, ConnId, Io, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -129,8 +129,7 @@ impl MasterRoute {
         master: Option<SocketAddr>,
         now: Timestamp,
     ) -> bool {
-        let can_relay = self.relayed.is_none()
-            && dialer.agreed().is_some_and(|agreed| agreed.cluster_info.level.has(Feature::MasterRelays));
+        let can_relay = self.relayed.is_none() && dialer.agreed().is_some();
         let is_needed = master.is_some_and(|master| self.was_unreached(master, UNREACHED_FOR, now));
         self.named = master;
         self.follower = Some(addr).filter(|_| can_relay && is_needed);

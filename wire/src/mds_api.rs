@@ -365,7 +365,6 @@ pub enum MdsRequest {
     /// Like [`KeyStep::Begin`], but the master makes the new authority: what is not sent can't reach a false server.
     NewAuthority,
 
-    // Protocol 3.
     /// The feature level, and what each server and client runs. Answered by Versions.
     Versions,
     /// Raises the feature level. Refused unless all servers and clients are connected and support it.
@@ -373,7 +372,6 @@ pub enum MdsRequest {
         level: FeatureLevel,
     },
 
-    // Protocol 4.
     Maintenance(Box<MaintenanceRequest>),
     /// Like Resolve, with `directory` in place of the root: `..` never leads above it.
     ResolveFrom {
@@ -406,7 +404,6 @@ pub enum MdsRequest {
     },
     /// Closes a recovery, once the chunks that no file has are in `/lost+found`.
     FinishRecovery,
-    // Protocol 5.
     Properties(Box<crate::property::PropertyRequest>),
     /// Snapshots of files and directories.
     Snapshot(Box<SnapshotRequest>),
@@ -426,10 +423,8 @@ pub enum MdsRequest {
     /// Mirrored directories, and staging directories.
     Mirror(Box<MirrorRequest>),
 
-    // Protocol 6.
     Coding(Box<crate::coding::CodingRequest>),
 
-    // Protocol 8.
     /// All files of a client whose requests wait, for [`Health`]. It is repeated every second. Answered by Done.
     Waiting {
         client: ClientId,
@@ -470,7 +465,6 @@ pub enum MdsRequest {
     },
     Keys(Box<KeyRequest>),
 
-    // Protocol 9.
     /// The open files that a client has written to in the last [`WRITING_REPORT_PERIOD`]. Answered by Done.
     Writing {
         client: ClientId,
@@ -494,7 +488,6 @@ pub enum MdsRequest {
     /// Answered by Overview.
     Overview,
 
-    // Protocol 10.
     /// The room of a client's host, once on each connection. Answered by Done, after a [`ClientNote::Neighbours`].
     InRoom {
         client: ClientId,
@@ -695,20 +688,16 @@ pub enum MdsReply {
         after: String,
     },
 
-    // Protocol 3.
     Versions(Box<Versions>),
 
-    // Protocol 4.
     Maintenance(Vec<HostMaintenance>),
 
-    // Protocol 4.
     Rights(Box<RightsList>),
     Health(Box<Health>),
     BackupPiece(Box<crate::recovery::BackupPiece>),
     /// `None`: no recovery is open.
     Recovery(Option<Box<crate::recovery::RecoveryStat>>),
 
-    // Protocol 5.
     Properties(Vec<crate::property::Property>),
     Snapshot(Box<SnapshotReply>),
     Locks(Vec<(FileId, Holding)>),
@@ -716,10 +705,8 @@ pub enum MdsReply {
     Usage(Box<crate::usage::UsageReply>),
     Mirrors(Vec<MirrorInfo>),
 
-    // Protocol 6.
     Coding(Box<crate::coding::CodingReply>),
 
-    // Protocol 8.
     Ownership(Ownership),
     WhatIf(Box<WhatIfReply>),
     ArchiveStat(Box<crate::archive::ArchiveStat>),
@@ -735,7 +722,6 @@ pub enum MdsReply {
     KnownHosts(Vec<KnownHost>),
     Overview(Box<Overview>),
 
-    // Protocol 10.
     Audit(Box<AuditPage>),
 }
 
@@ -794,7 +780,6 @@ pub enum ClientNote {
         file: FileId,
     },
 
-    // Protocol 4.
     /// The replicas of this server have left their sets, and it may be switched off: maps that name it are outdated.
     Evacuated {
         cs: CsId,
@@ -810,14 +795,12 @@ pub enum ClientNote {
     /// The limits of these files from now on.
     Limits(Vec<(FileId, crate::usage::Limits)>),
 
-    // Protocol 8.
     /// Another host wants to continue on the file ([`OwnerAction::Take`]). A writer that allows this drains, offers the
     /// file and releases its lease.
     HandOver {
         file: FileId,
     },
 
-    // Protocol 9.
     /// The lead of these chunks has moved to the client's host. Their servers learn that from its next requests.
     LeadsMoved {
         file: FileId,
@@ -838,18 +821,18 @@ pub enum ClientNote {
         file: FileId,
         lease: LeaseId,
     },
-    /// Level 9. In place of `Limits`, for the files that have more than those.
+    /// In place of `Limits`, for the files that have more than those.
     AllLimits(Vec<(FileId, crate::usage::AllLimits)>),
-    /// Level 9. This client's new share of a directory's limits.
+    /// This client's new share of a directory's limits.
     Share {
         directory: FileId,
         share: Box<crate::usage::Throughput>,
     },
-    /// Level 9. The chunk servers in the client's room, in order. Empty if no server is nearer than another.
+    /// The chunk servers in the client's room, in order. Empty if no server is nearer than another.
     Neighbours {
         servers: Vec<CsId>,
     },
-    /// Level 9. Serve metrics at the first free port from this address on, or no longer. A client that has found a port
+    /// Serve metrics at the first free port from this address on, or no longer. A client that has found a port
     /// answers with [`HostRequest::MetricsPort`].
     ServeMetrics(Option<Box<SocketAddr>>),
 }

@@ -1,6 +1,6 @@
 //! Names and link targets as bytes. Messages, the log and the library hold them as text: a byte that is no part of valid
 //! UTF-8 is written as NUL and two lower-case hexadecimal digits. No name or target of a file system contains a NUL, so
-//! all other text stands for itself. Escapes need feature level 4.
+//! all other text stands for itself.
 //!
 //! Invariant: each sequence of bytes has one text, so equal names are equal texts.
 
@@ -35,7 +35,7 @@ pub fn is_escaped(text: &str) -> bool {
     unescape(text).is_some()
 }
 
-/// Whether a directory can hold this name at feature level 4.
+/// Whether a directory can hold this name.
 pub fn is_valid(name: &str) -> bool {
     let bytes = to_bytes(name);
     !matches!(name, "" | "." | "..")

@@ -15,17 +15,17 @@ pub const BANDWIDTH_LIMIT: &str = "bandwidth-limit";
 pub const IOPS_BURST: &str = "iops-burst";
 /// Bytes that an idle file saves up.
 pub const BANDWIDTH_BURST: &str = "bandwidth-burst";
-/// Like [`IOPS_LIMIT`], for each GiB of a file's size. The lower of the two holds. Level 9.
+/// Like [`IOPS_LIMIT`], for each GiB of a file's size. The lower of the two holds.
 pub const IOPS_LIMIT_PER_GB: &str = "iops-limit-per-gb";
-/// The same for [`BANDWIDTH_LIMIT`]. Level 9.
+/// The same for [`BANDWIDTH_LIMIT`].
 pub const BANDWIDTH_LIMIT_PER_GB: &str = "bandwidth-limit-per-gb";
-/// Operations per second of a file that spends its burst. 0: unlimited. Level 9.
+/// Operations per second of a file that spends its burst. 0: unlimited.
 pub const IOPS_BURST_LIMIT: &str = "iops-burst-limit";
-/// Bytes per second of a file that spends its burst. 0: unlimited. Level 9.
+/// Bytes per second of a file that spends its burst. 0: unlimited.
 pub const BANDWIDTH_BURST_LIMIT: &str = "bandwidth-burst-limit";
-/// Reads, writes and discards per second of all files below a directory together. Level 9.
+/// Reads, writes and discards per second of all files below a directory together.
 pub const TOTAL_IOPS_LIMIT: &str = "total-iops-limit";
-/// Bytes per second of all files below a directory together. Level 9.
+/// Bytes per second of all files below a directory together.
 pub const TOTAL_BANDWIDTH_LIMIT: &str = "total-bandwidth-limit";
 /// Bytes of all files below a directory.
 pub const QUOTA: &str = "quota";
@@ -33,20 +33,20 @@ pub const QUOTA: &str = "quota";
 pub const QUOTA_USED: &str = "quota-used";
 /// Seconds for which deleted files are kept. 0: they are not.
 pub const TRASH: &str = "trash";
-/// `K+M` for [erasure coding](crate::coding), or [`NONE`]. Level 5.
+/// `K+M` for [erasure coding](crate::coding), or [`NONE`].
 pub const ENCODING: &str = "encoding";
-/// Typed as the [`ENCODING`], and never stored: the master stores the encoding that it has chosen. Level 9.
+/// Typed as the [`ENCODING`], and never stored: the master stores the encoding that it has chosen.
 pub const AUTO: &str = "auto";
-/// The tier of the fragments that hold parity. Without it they are on the tier of the data. Level 9.
+/// The tier of the fragments that hold parity. Without it they are on the tier of the data.
 pub const PARITY_TIER: &str = "parity-tier";
-/// The [`Compression`] of new bases, or [`NONE`]. Level 9.
+/// The [`Compression`] of new bases, or [`NONE`].
 pub const COMPRESSION: &str = "compression";
 
-/// Seconds after which the backup of a file or directory is overdue. Level 7.
+/// Seconds after which the backup of a file or directory is overdue.
 pub const BACKUP_MAX_AGE: &str = "backup-max-age";
-/// Unix time of its last backup's snapshot, in seconds. Level 7.
+/// Unix time of its last backup's snapshot, in seconds.
 pub const LAST_BACKUP: &str = "last-backup";
-/// What is wrong with its backups: a list of [`BackupFaults`]. Level 8.
+/// What is wrong with its backups: a list of [`BackupFaults`].
 pub const BACKUP_FAULTS: &str = "backup-faults";
 
 /// What one types to remove a property. For [`ENCODING`] and [`COMPRESSION`] it is a value, which
@@ -62,6 +62,8 @@ pub struct Known {
     pub is_inherited: bool,
     /// It restrains a tenant, so a node that is confined to a subtree may not change it.
     pub restrains: bool,
+    /// The lowest feature level at which it may be set: an older master would not act on it.
+    pub level: FeatureLevel,
     /// From typed text to stored text. It must accept its own results: the master calls it again.
     pub parse: fn(&str) -> Result<String, String>,
     /// From stored text to text for people, which `parse` accepts.
@@ -73,7 +75,15 @@ const fn limit(
     parse: fn(&str) -> Result<String, String>,
     show: fn(&str) -> String,
 ) -> Known {
-    Known { name, directories_only: false, is_inherited: true, restrains: true, parse, show }
+    Known {
+        name,
+        directories_only: false,
+        is_inherited: true,
+        restrains: true,
+        level: FeatureLevel::OLDEST,
+        parse,
+        show,
+    }
 }
 
 pub const KNOWN: &[Known] = &[
@@ -110,40 +120,11 @@ pub const KNOWN: &[Known] = &[
     Known { restrains: false, ..limit(PARITY_TIER, parse_tier, str::to_string) },
 ];
 
-/// The feature level that added each property. The length makes a missing row a compile error.
-const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
-    (IOPS_LIMIT, FeatureLevel::L4),
-    (IOPS_BURST, FeatureLevel::L4),
-    (BANDWIDTH_LIMIT, FeatureLevel::L4),
-    (BANDWIDTH_BURST, FeatureLevel::L4),
-    (QUOTA, FeatureLevel::L4),
-    (TRASH, FeatureLevel::L4),
-    (crate::schedule::SNAPSHOT_SCHEDULE, FeatureLevel::L4),
-    (ENCODING, FeatureLevel::L5),
-    (COMPRESSION, FeatureLevel::L9),
-    (BACKUP_MAX_AGE, FeatureLevel::L7),
-    (LAST_BACKUP, FeatureLevel::L7),
-    (BACKUP_FAULTS, FeatureLevel::L8),
-    (IOPS_LIMIT_PER_GB, FeatureLevel::L9),
-    (BANDWIDTH_LIMIT_PER_GB, FeatureLevel::L9),
-    (IOPS_BURST_LIMIT, FeatureLevel::L9),
-    (BANDWIDTH_BURST_LIMIT, FeatureLevel::L9),
-    (TOTAL_IOPS_LIMIT, FeatureLevel::L9),
-    (TOTAL_BANDWIDTH_LIMIT, FeatureLevel::L9),
-    (PARITY_TIER, FeatureLevel::L9),
-];
-
 pub fn known(name: &str) -> Option<&'static Known> {
     KNOWN.iter().find(|known| known.name == name)
 }
 
 impl Known {
-    /// The lowest feature level at which the property may be set: an older master would not act on it.
-    pub fn level(&self) -> FeatureLevel {
-        let row = LEVELS.iter().find(|(name, _)| *name == self.name);
-        row.map_or(FeatureLevel::NEWEST, |(_, level)| *level)
-    }
-
     /// The text to store for a typed value; `None` removes the property.
     ///
     /// # Errors
@@ -309,11 +290,7 @@ mod tests {
 
     #[test]
     fn released_levels_gain_no_property() {
-        let added_at = |level| KNOWN.iter().filter(|known| known.level().0 == level).count();
-        assert_eq!(
-            (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [0, 0, 0, 7, 1, 0, 2, 1, 8]
-        );
+        assert_eq!(KNOWN.iter().filter(|known| known.level <= FeatureLevel::RELEASED).count(), 19);
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub struct HeldReplica {
     /// The replica set of that epoch. Empty if the shard has not seen it since its start.
     pub set: Vec<(CsId, Role)>,
     pub last_sequence: Sequence,
-    /// From feature level 3 on, a backfill does not raise it until it ends.
+    /// A backfill does not raise it until it ends.
     pub version: Sequence,
     /// All replicas that were in sync had the writes up to this one.
     pub watermark: Sequence,

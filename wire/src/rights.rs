@@ -26,7 +26,7 @@ impl Roles {
     pub const MDS: Roles = Roles(2);
     pub const CS: Roles = Roles(4);
     pub const CLIENT: Roles = Roles(8);
-    /// May fence and unfence hosts. It needs feature level 8.
+    /// May fence and unfence hosts.
     pub const FENCE: Roles = Roles(16);
     pub const SERVER: Roles = Roles::MDS.with(Roles::CS);
     /// The roles that store or use data.

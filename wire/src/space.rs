@@ -1,4 +1,4 @@
-//! The space that chunks and files take, as chunk servers count it (docs/internals/space.md). It needs feature level 9.
+//! The space that chunks and files take, as chunk servers count it (docs/internals/space.md).
 
 use crate::ChunkId;
 use rkyv::{Archive, Deserialize, Serialize};

@@ -25,7 +25,7 @@ pub struct Rate {
     pub burst: u64,
 }
 
-/// [`Limits`], and those of feature level 9 ([`crate::mds_api::ClientNote::AllLimits`]).
+/// [`Limits`], and further ones ([`crate::mds_api::ClientNote::AllLimits`]).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
 pub struct AllLimits {
     pub own: Limits,
@@ -80,7 +80,6 @@ pub enum UsageRequest {
     BusiestFiles,
     /// Answered by [`UsageReply::Quota`] if one holds for the file, otherwise as StatFs.
     Space { file: FileId },
-    // Level 9.
     /// What a client has done with its volumes since its last such request, for the usage records. Answered by Done.
     Account { client: ClientId, files: Vec<(FileId, records::Activity)> },
     /// Answered by [`UsageReply::Records`].
@@ -99,7 +98,6 @@ pub enum UsageReply {
         used_bytes: u64,
         available_bytes: u64,
     },
-    // Level 9.
     Records(Box<records::RecordPage>),
     /// In the order of the request. A file that is gone, or that the requester may not see, has none.
     Spaces(Vec<crate::space::FileSpace>),

@@ -1,7 +1,6 @@
 //! Which encodings there are, and which of them suits a cluster.
 
 use super::Encoding;
-use crate::{Feature, FeatureLevel};
 use std::cmp::Ordering;
 
 impl Encoding {
@@ -15,12 +14,6 @@ impl Encoding {
         Encoding { data: 8, parity: 2 },
         Encoding { data: 8, parity: 3 },
     ];
-
-    /// The lowest feature level whose chunk servers accept a base of this encoding.
-    pub fn level(self) -> FeatureLevel {
-        let is_old = Encoding::SUPPORTED.contains(&self);
-        if is_old { Feature::ErasureCoding.level() } else { Feature::SmallClusterCodes.level() }
-    }
 
     /// Compares the space that a byte of data takes.
     pub fn compare_cost(&self, other: &Encoding) -> Ordering {
@@ -67,9 +60,6 @@ mod tests {
 
     #[test]
     fn released_levels_gain_no_encoding() {
-        let up_to =
-            |level| Vec::from_iter(Encoding::ALL.into_iter().filter(|encoding| encoding.level() <= level));
-        assert_eq!(up_to(FeatureLevel::L8), Encoding::SUPPORTED);
-        assert_eq!(up_to(FeatureLevel::RELEASED).len(), 8);
+        assert_eq!(Encoding::ALL.len(), 8, "the master must refuse a new encoding below its feature level");
     }
 }

@@ -66,8 +66,8 @@ impl fmt::Display for Encoding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct Geometry {
     pub encoding: Encoding,
-    /// Read it by [`Geometry::cell`]: from level 9 on, its top byte is the [`Geometry::compression`]. Released messages and
-    /// log entries have no room for another field, and older programs refuse such a geometry as invalid.
+    /// Read it by [`Geometry::cell`]: its top byte is the [`Geometry::compression`]. Released messages and
+    /// log entries have no room for another field.
     pub cell_blocks: u32,
     /// The base has no data from this block of the chunk on.
     pub blocks: u32,

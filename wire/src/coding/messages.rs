@@ -59,7 +59,7 @@ pub enum CodingCommand {
     /// Make this shard's copy of a fragment complete. Unless `is_deep`, blocks with the right checksums are not read.
     /// `is_urgent`: the base can lose no further fragment, so the job does not yield to clients.
     Rebuild { job: u64, placed: PlacedBase, fragment: u8, is_deep: bool, is_urgent: bool },
-    /// Level 9. Follows a `Convert` that must not trickle. So many conversions divide this share of the shard's time.
+    /// Follows a `Convert` that must not trickle. So many conversions divide this share of the shard's time.
     Share { chunk: ChunkId, percent: u8, conversions: u16 },
 }
 
@@ -79,7 +79,6 @@ pub enum Conversion {
     Thaw(PlacedBase),
     Measure,
 
-    // Level 9.
     /// Like `Seal`.
     SealCompressed {
         base: ChunkId,
@@ -150,7 +149,6 @@ pub enum JobEnd {
     Incomplete,
     Failed(String),
 
-    // Level 9.
     /// In the place of `Measured`.
     Counted(Box<Measurement>),
 }
@@ -173,7 +171,6 @@ pub enum CodingReport {
         chunk: ChunkId,
     },
 
-    // Level 9.
     /// In the place of `Locate`, with the base that the header names. A chunk has two during a rebase.
     LocateBase {
         chunk: ChunkId,
@@ -205,7 +202,6 @@ pub enum CodingRequest {
         from: (FileId, u32),
     },
 
-    // Level 8.
     /// Answered by Failures.
     Failures {
         file: FileId,
@@ -213,7 +209,6 @@ pub enum CodingRequest {
     /// Answered by Encodings.
     Encodings,
 
-    // Level 9.
     /// Answered by Cost.
     Cost,
     /// Asks whether these chunks of a file stay on their bases. Answered by AtRest.
@@ -235,13 +230,11 @@ pub enum CodingReply {
         next: Option<(FileId, u32)>,
     },
 
-    // Level 8.
     /// The number of a file's chunks that can't be converted. It is 0 until the master has finished with all the others.
     Failures(u64),
     /// Each pair of an encoding and a failure domain that is set, with a path that has it.
     Encodings(Vec<EncodingInUse>),
 
-    // Level 9.
     Cost(SpaceCost),
     /// The sum of the chunks' epochs, which grows with each change of a base. `None`: a chunk is on its way to the base of
     /// its relatives, so ask again.

@@ -1,4 +1,4 @@
-//! Where the blocks of a compressed base lie, and how they are read. Level 9.
+//! Where the blocks of a compressed base lie, and how they are read.
 //!
 //! Cells are dealt to the data fragments as in any base, but each takes only the blocks that it needs, and the next cell of
 //! the fragment follows at once. Holes fill the rest up to the table. Parity, checksums and repair see only these *stored*

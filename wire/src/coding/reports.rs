@@ -44,7 +44,7 @@ impl CodingStat {
     }
 }
 
-/// What the data of the whole cluster costs, coded or not. Level 9.
+/// What the data of the whole cluster costs, coded or not.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct SpaceCost {
     /// Users' data, counted once. What an overlay has replaced in a base of its own is no longer data.
@@ -77,7 +77,7 @@ pub enum CodingStage {
     Thawing,
     /// A recovered master has not read the chunk's header yet.
     Unconfirmed,
-    /// It is coded, and is getting a new base. Level 9.
+    /// It is coded, and is getting a new base.
     Rebasing,
 }
 

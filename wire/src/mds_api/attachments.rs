@@ -1,5 +1,4 @@
-//! What the metadata records of attached disks and announced migrations (docs/internals/ownership.md). It needs feature
-//! level 8.
+//! What the metadata records of attached disks and announced migrations (docs/internals/ownership.md).
 
 use super::{MAX_HOST_NAME_BYTES, MAX_VOLUME_TEXT_BYTES, MdsRequest, VolumeFrontend, VolumeRequest};
 use crate::{ClientId, FileId};

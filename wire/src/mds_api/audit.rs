@@ -1,4 +1,4 @@
-//! The audit log: who has changed what (docs/admin-guide/audit.md). It needs feature level 9.
+//! The audit log: who has changed what (docs/admin-guide/audit.md).
 
 use super::MdsRequest;
 use crate::NodeId;

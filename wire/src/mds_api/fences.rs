@@ -1,4 +1,4 @@
-//! Fencing a host (docs/internals/fencing.md). It needs feature level 8.
+//! Fencing a host (docs/internals/fencing.md).
 
 use super::{MAX_HOST_NAME_BYTES, MdsRequest};
 use crate::CsId;
@@ -17,7 +17,6 @@ pub enum FenceRequest {
     /// Names the host of a connection without a session, before it changes a file. Answered by Done.
     Declare { host: String },
 
-    // Protocol 10.
     /// As `Unfence`, but refused with `FileBusy` while the host reports guests that have lost their disks.
     UnfenceUnlessGuests { host: String, by: String },
 }

@@ -30,7 +30,7 @@ pub enum Special {
 pub struct FileAttr {
     pub file: FileId,
     pub kind: FileKind,
-    /// From feature level 4 on with [`mode_bits`](super::mode_bits) for ACLs and the immutable flag.
+    /// With [`mode_bits`](super::mode_bits) for ACLs and the immutable flag.
     pub mode: u32,
     pub size_bytes: u64,
     /// The size of the existing chunks, less the holes that a writer has measured in them. 0 only without any data.

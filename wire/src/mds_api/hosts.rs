@@ -1,4 +1,4 @@
-//! What a host serves, and whether the cluster can spare its servers (docs/internals/hosts.md). It needs feature level 7.
+//! What a host serves, and whether the cluster can spare its servers (docs/internals/hosts.md).
 
 use super::MdsRequest;
 use crate::{ClientId, CsId, FileId, MdsId, NodeId};
@@ -24,13 +24,13 @@ pub enum HostRequest {
     /// Answered by Unserved.
     Unserved { file: FileId },
     /// Any metadata server opens a connection to this address, and sends nothing. Answered by Done at once: the requester listens
-    /// there, and sees for itself whether a firewall is in the way. Level 8, as are the following.
+    /// there, and sees for itself whether a firewall is in the way.
     ConnectBack { to: Box<SocketAddr> },
     /// A metadata server listens at another address, and the next port. Answered by Done.
     SetMdsAddress { mds: MdsId, addr: Box<SocketAddr> },
     /// Answered by MdsNodes.
     MdsNodes,
-    /// Answered by Sites. `probes`: the master also begins to probe the link between the sites. Level 9, as are the following.
+    /// Answered by Sites. `probes`: the master also begins to probe the link between the sites.
     Sites { probes: bool },
     /// Answered by Done.
     SetWitness { mds: MdsId, is_witness: bool },

@@ -1,4 +1,4 @@
-//! Requests about the [`crate::encryption::KeyRecord`]s of files and directories. They need feature level 7.
+//! Requests about the [`crate::encryption::KeyRecord`]s of files and directories.
 
 use super::MdsRequest;
 use crate::FileId;

@@ -52,7 +52,6 @@ pub mod doubt {
     }
 }
 
-/// A master that speaks protocol 8 answers the first two at any feature level: a recovery marks files at any level too.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum MarkRequest {
     /// The marked files at or below `top` and in their snapshots, with ids above `after`. Answered by Marks, with fewer
@@ -60,7 +59,7 @@ pub enum MarkRequest {
     List { top: FileId, after: FileId },
     /// Removes the marks of at most [`MARKS_PER_PAGE`] files. Answered by Done.
     Accept { files: Vec<FileId> },
-    /// Level 8. Marks a file that was restored from a damaged backup. Answered by Done.
+    /// Marks a file that was restored from a damaged backup. Answered by Done.
     SetSalvaged { file: FileId },
 }
 

@@ -1,5 +1,4 @@
-//! Mirrored directories, and the staging directories in which snapshots are received (docs/internals/transfer.md). They
-//! need feature level 4. The metadata servers keep the state and enforce it; `pstorage mirror` decides on it.
+//! Mirrored directories, and the staging directories in which snapshots are received (docs/internals/transfer.md). The metadata servers keep the state and enforce it; `pstorage mirror` decides on it.
 
 use super::MdsRequest;
 use crate::{ClientId, FileId};
@@ -91,7 +90,7 @@ pub enum MirrorRequest {
     Stage { client: ClientId, parent: FileId, name: String, like: FileId, is_kept: bool },
     /// Removes a staging directory or a name in one, with all below it and their snapshots. Answered by Done.
     Discard { client: ClientId, parent: FileId, name: String },
-    /// Level 7. Keeps other sessions and schedules from deleting the snapshot with this root while the session is
+    /// Keeps other sessions and schedules from deleting the snapshot with this root while the session is
     /// connected, or ends that. Answered by Done.
     Hold { client: ClientId, root: FileId, is_held: bool },
 }

@@ -67,7 +67,6 @@ pub enum OwnerAction {
     /// Ends the sender's reservation, and its standing by.
     Withdraw,
 
-    // Protocol 9.
     /// The sender stands by with a guest that has no lease. Until it confirms or withdraws, others get the write lease only
     /// by `Take`, and nobody rolls the file back. Refused with LeaseLost if the claim is not valid.
     StandBy(OwnerClaim),

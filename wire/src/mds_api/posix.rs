@@ -1,5 +1,4 @@
-//! Hard links, unnamed files, whiteouts, immutable files and shared ranges (docs/internals/posix.md). All need feature
-//! level 4.
+//! Hard links, unnamed files, whiteouts, immutable files and shared ranges (docs/internals/posix.md).
 
 use super::MdsRequest;
 use crate::{ClientId, FileId, LeaseId};

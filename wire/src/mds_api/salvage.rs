@@ -1,4 +1,4 @@
-//! Replacing chunks that can't be read with what is left of them (docs/internals/damage.md, "Salvage"). Level 7.
+//! Replacing chunks that can't be read with what is left of them (docs/internals/damage.md, "Salvage").
 
 use super::ReplicaPolicy;
 use crate::coding::PlacedBase;
@@ -16,7 +16,7 @@ pub enum SalvageRequest {
     Get { chunk: ChunkId },
     /// Answered by Done.
     Replace(Salvaged),
-    /// Level 8. The ancestors of a fork that have a replica up, the nearest first. Answered by Ancestors.
+    /// The ancestors of a fork that have a replica up, the nearest first. Answered by Ancestors.
     Ancestors { chunk: ChunkId },
 }
 

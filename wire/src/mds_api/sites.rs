@@ -1,4 +1,4 @@
-//! Two sites with a witness (docs/internals/sites.md). It needs feature level 9.
+//! Two sites with a witness (docs/internals/sites.md).
 
 use crate::MdsId;
 use rkyv::{Archive, Deserialize, Serialize};

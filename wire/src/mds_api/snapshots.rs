@@ -1,4 +1,4 @@
-//! Snapshots of files and directories (docs/internals/snapshots.md). They need feature level 4.
+//! Snapshots of files and directories (docs/internals/snapshots.md).
 
 use super::ChunkMap;
 use crate::{ChunkId, ClientId, FileId};
@@ -41,9 +41,9 @@ pub enum SnapshotRequest {
     Origins { files: Vec<FileId> },
     /// The chunks that only the snapshot with this root has, from a file and an index in it on. Answered by Unshared.
     Unshared { root: FileId, from: (FileId, u32) },
-    /// Level 7. The chunks of a file from an index on, and what they stem from. Answered by Lineage.
+    /// The chunks of a file from an index on, and what they stem from. Answered by Lineage.
     Lineage { file: FileId, first: u32 },
-    /// Level 9. The snapshots of `top` and of all that lies below it. Answered by Page.
+    /// The snapshots of `top` and of all that lies below it. Answered by Page.
     ListBelow { top: FileId, after: SnapshotPosition },
 }
 
@@ -66,12 +66,11 @@ pub enum SnapshotReply {
         chunks: Vec<ChunkMap>,
         next: Option<(FileId, u32)>,
     },
-    /// Level 7. `next` is the index with which to go on.
+    /// `next` is the index with which to go on.
     Lineage {
         chunks: Vec<ChunkLineage>,
         next: Option<u32>,
     },
-    /// Level 9.
     Page(Box<SnapshotPage>),
 }
 

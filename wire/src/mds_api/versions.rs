@@ -44,11 +44,6 @@ impl Release {
         let version = crate::identity::PROGRAM_VERSION.into();
         Release { version, protocol: crate::frame::VERSION, level: FeatureLevel::NEWEST }
     }
-
-    /// What a peer runs that speaks only protocol 2, whose handshake names no version.
-    pub fn first() -> Release {
-        Release { version: "0.1".into(), protocol: FeatureLevel::L1.protocol(), level: FeatureLevel::L1 }
-    }
 }
 
 impl Program {

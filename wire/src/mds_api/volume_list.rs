@@ -1,4 +1,4 @@
-//! The list of volumes (docs/admin-guide/virtual-machines.md). It needs feature level 7.
+//! The list of volumes (docs/admin-guide/virtual-machines.md).
 
 use super::{ChunkState, MirrorRole};
 use crate::FileId;

@@ -1,5 +1,5 @@
 //! The disks that `pstorage-volumed` serves (docs/internals/volumed.md). Daemons report them every second, and the master
-//! keeps the reports in memory only. They need feature level 7.
+//! keeps the reports in memory only.
 
 use super::{AttachmentChange, MdsRequest, RecordedVolume};
 use crate::usage::FileCounts;
@@ -25,7 +25,6 @@ pub enum VolumeRequest {
     /// [`VolumeReply::Growing`]. It fails if the daemon has refused.
     Grow { file: FileId, size_bytes: u64, id: u64 },
 
-    // Protocol 9.
     /// Sent with each `Report`: the disks that the daemon does not serve because they have crashed it. Answered by an empty
     /// [`VolumeReply::Resizes`].
     Quarantined { client: ClientId, files: Vec<FileId> },
@@ -35,7 +34,6 @@ pub enum VolumeRequest {
     /// [`VolumeReply::Records`].
     Records { top: FileId, after: FileId, host: String },
 
-    // Protocol 10.
     /// It needs no session, so a fenced host can send it too. Answered by [`VolumeReply::GuestsNoted`].
     Guests(Box<GuestReport>),
     /// Where guests run that have lost this disk. Answered by [`VolumeReply::LostOn`].
@@ -74,13 +72,11 @@ pub enum VolumeReply {
     /// No daemon has the file attached for writing.
     NotAttached,
 
-    // Protocol 9.
     Records {
         volumes: Vec<RecordedVolume>,
         next: Option<FileId>,
     },
 
-    // Protocol 10.
     /// `is_fenced`: the host that has reported is.
     GuestsNoted {
         is_fenced: bool,

@@ -14,7 +14,6 @@ pub enum WhatIfRequest {
     Plan(WhatIfPlan),
     Paths(Vec<FileId>),
     Rates,
-    /// Level 9.
     Saving(Box<SavingPlan>),
 }
 

@@ -43,7 +43,7 @@ impl Kind {
             Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
-            Hello | Challenge | Challenge3 | Proof | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
+            Hello | Challenge3 | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
             | TokenTry | TryReply | JoinProof | Right => Roles::NONE,
             // Only the side that has accepted the connection sends these.
             Identity | WriteDone | ReadDone | DiscardDone | SumsDone | TracesDone | Stored | Prepared | Fetched

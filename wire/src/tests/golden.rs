@@ -2,13 +2,16 @@
 //! read and send a released message byte for byte. An rkyv enum is as long as its longest variant, so a longer variant
 //! changes all others: what is long stands in a box, and variants are added at the end.
 //!
-//! A new variant needs a sample in `protocol_10.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
+//! A new variant needs a sample in `unreleased.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
 //! samples that a file lacks; it never changes a line.
 
 use super::{
-    examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8, protocol_9, protocol_10,
+    examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8, protocol_9,
+    protocol_10, unreleased,
 };
-use crate::level::messages::VARIANT_LEVELS;
+use crate::cs_api::{CsCommand, CsReply, CsRequest};
+use crate::level::Leveled;
+use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
 use crate::{FeatureLevel, Kind, Status};
 use host::text::hex;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -16,6 +19,7 @@ use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::BoxedError;
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs;
@@ -36,6 +40,17 @@ struct Archived {
     /// The first byte of the root: in an enum, the variant's tag.
     tag: u8,
     has_variant: fn(u8) -> bool,
+    /// Of a whole message: the level that it needs, and its text.
+    message: Option<(FeatureLevel, String)>,
+}
+
+fn level_of_message(value: &dyn Any) -> Option<FeatureLevel> {
+    fn of<T: Leveled + 'static>(value: &dyn Any) -> Option<FeatureLevel> {
+        value.downcast_ref().map(T::min_level)
+    }
+    let types =
+        [of::<MdsRequest>, of::<MdsReply>, of::<ClientNote>, of::<CsRequest>, of::<CsReply>, of::<CsCommand>];
+    types.iter().find_map(|of| of(value))
 }
 
 impl Sample {
@@ -48,7 +63,7 @@ impl Sample {
 /// A sample in rkyv. Checks that it decodes to the same value.
 pub(super) fn sample<T>(name: impl Into<String>, value: T) -> Sample
 where
-    T: PartialEq + Debug + rkyv::Archive,
+    T: PartialEq + Debug + rkyv::Archive + 'static,
     T: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, BoxedError>>,
     T::Archived: for<'a> CheckBytes<HighValidator<'a, BoxedError>>,
     T::Archived: rkyv::Deserialize<T, HighDeserializer<BoxedError>>,
@@ -63,7 +78,8 @@ where
     };
     let type_name = std::any::type_name::<T>().rsplit("::").next().expect("a name");
     let tag = bytes[bytes.len() - size_of::<T::Archived>()];
-    Sample { name: name.into(), bytes, archived: Some(Archived { type_name, tag, has_variant }) }
+    let message = level_of_message(&value).map(|level| (level, format!("{value:?}")));
+    Sample { name: name.into(), bytes, archived: Some(Archived { type_name, tag, has_variant, message }) }
 }
 
 /// The numbers in frame headers. These samples follow from the enums.
@@ -93,23 +109,15 @@ fn all_samples() -> Vec<Sample> {
         protocol_8::samples(),
         protocol_9::samples(),
         protocol_10::samples(),
+        unreleased::samples(),
     ]
     .concat()
 }
 
-/// The golden files of released levels, each with its CRC. Level 6 added no message.
-const FROZEN: [(FeatureLevel, &str, u32); 8] = [
-    (FeatureLevel::L1, "golden-0.1.txt", 0x4a3f_f887),
-    (FeatureLevel::L2, "golden-protocol-3.txt", 0xdb0e_57ae),
-    (FeatureLevel::L3, "golden-protocol-4.txt", 0x5062_2a31),
-    (FeatureLevel::L4, "golden-protocol-5.txt", 0xa217_5bc4),
-    (FeatureLevel::L5, "golden-protocol-6.txt", 0x790d_c4c7),
-    (FeatureLevel::L7, "golden-protocol-8.txt", 0xe058_123b),
-    (FeatureLevel::L8, "golden-protocol-9.txt", 0x9163_e1cb),
-    (FeatureLevel::L9, "golden-protocol-10.txt", 0xfd94_0090),
-];
+/// The samples of all releases, and their CRC.
+const RELEASED: (&str, u32) = ("golden-released.txt", 0x54aa_38dc);
 /// New samples go here.
-const UNRELEASED: &str = "golden-protocol-11.txt";
+const UNRELEASED: &str = "golden-unreleased.txt";
 
 fn path_of(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file)
@@ -121,28 +129,43 @@ fn read(file: &str) -> String {
 
 #[test]
 fn the_golden_files_of_releases_are_frozen() {
-    for (_, file, crc) in FROZEN {
-        assert_eq!(crate::crc(read(file).as_bytes()), crc, "{file} has changed: samples go to {UNRELEASED}");
-    }
+    let (file, crc) = RELEASED;
+    assert_eq!(crate::crc(read(file).as_bytes()), crc, "{file} has changed: samples go to {UNRELEASED}");
+}
+
+/// The samples whose level does not fit these released ones. A new variant of an enum within a message also needs a sample
+/// of that message, at the new level.
+fn wrong_levels(released: &str) -> Vec<String> {
+    let is_released = |name: &str| released.lines().any(|line| line.split(": ").next() == Some(name));
+    let samples = all_samples();
+    let messages = || samples.iter().filter_map(|sample| sample.archived.as_ref()?.message.as_ref());
+    let has_new_level = |Sample { name, archived, .. }: &Sample| match archived {
+        Some(Archived { message: Some((level, _)), .. }) => Some(*level > FeatureLevel::RELEASED),
+        Some(_) if !is_released(name) => {
+            let (_, variant) = name.split_once("::")?;
+            Some(messages().any(|(level, text)| *level > FeatureLevel::RELEASED && text.contains(variant)))
+        }
+        _ => None,
+    };
+    let samples = samples.iter().filter_map(|sample| Some((sample.name.clone(), has_new_level(sample)?)));
+    let kinds = (0..=u16::MAX).filter_map(Kind::from_repr);
+    let kinds =
+        kinds.map(|kind| (format!("Kind::{kind:?}"), kind.protocol() > FeatureLevel::RELEASED.protocol()));
+    samples.chain(kinds).filter(|(name, is_new)| *is_new == is_released(name)).map(|(name, _)| name).collect()
 }
 
 #[test]
-fn every_variant_has_the_level_of_its_golden_file() {
-    let frozen = FROZEN.map(|(level, file, _)| (level, read(file)));
-    let kinds = (0..=u16::MAX).filter_map(Kind::from_repr);
-    let kinds = kinds.map(|kind| (format!("Kind::{kind:?}: "), FeatureLevel::of_protocol(kind.protocol())));
-    let variants =
-        VARIANT_LEVELS.iter().map(|(name, variant, level)| (format!("{name}::{variant}: "), *level));
-    for (name, level) in kinds.chain(variants) {
-        let first = frozen.iter().find(|(_, text)| text.lines().any(|line| line.starts_with(&name)));
-        let unreleased = FeatureLevel(FeatureLevel::RELEASED.0 + 1);
-        assert_eq!(level, first.map_or(unreleased, |(level, _)| *level), "{name}wrong level");
+fn exactly_the_messages_that_no_release_has_need_a_new_level() {
+    let released = read(RELEASED.0);
+    assert_eq!(wrong_levels(&released), [""; 0], "see level/messages.rs");
+    for name in ["MdsRequest::Health", "HostRequest::MayStop", "Kind::Ping"] {
+        assert_eq!(wrong_levels(&released.replace(&format!("{name}: "), "")), [name]);
     }
 }
 
 #[test]
 fn messages_have_their_golden_bytes() {
-    let text = FROZEN.map(|(_, file, _)| read(file)).concat() + &read(UNRELEASED);
+    let text = read(RELEASED.0) + &read(UNRELEASED);
     let mut golden = BTreeMap::new();
     for (name, bytes) in text.lines().map(|line| line.split_once(": ").expect("NAME: BYTES")) {
         assert_eq!(*golden.entry(name).or_insert(bytes), bytes, "two lines for {name}");
@@ -194,9 +217,8 @@ fn every_variant_has_a_golden_sample() {
     assert!(enums.contains("MdsRequest") && enums.contains("Status"), "{enums:?}");
     let archived: Vec<Archived> = all_samples().into_iter().filter_map(|sample| sample.archived).collect();
     for name in enums {
-        assert!(VARIANT_LEVELS.iter().any(|row| row.0 == name), "add enum {name} to level/messages.rs");
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
-        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_10.rs");
+        assert!(!samples.is_empty(), "enum {name} has no samples: add them to unreleased.rs");
         let has_variant = samples[0].has_variant;
         assert!(
             has_variant(samples[0].tag) && !has_variant(u8::MAX),
@@ -207,7 +229,7 @@ fn every_variant_has_a_golden_sample() {
             .collect();
         assert!(
             missing.is_empty(),
-            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_10.rs"
+            "variants {missing:?} (from 0) of {name} have no sample: add them to unreleased.rs"
         );
     }
 }

@@ -21,3 +21,4 @@ mod protocol_9;
 mod snapshots;
 mod takeover;
 mod trash;
+mod unreleased;

@@ -1,5 +1,4 @@
-//! Usage records: what each volume has taken and done in each hour (docs/internals/usage-records.md). They need feature
-//! level 9.
+//! Usage records: what each volume has taken and done in each hour (docs/internals/usage-records.md).
 
 use super::FileCounts;
 use crate::FileId;

@@ -1,0 +1,7 @@
+//! Golden samples of what no release has yet, in the notation of `protocol_2.rs`.
+
+use super::golden::Sample;
+
+pub(super) fn samples() -> Vec<Sample> {
+    Vec::new()
+}
