@@ -17,6 +17,7 @@ mkdir "$tree/DEBIAN"
 for script in preinst postinst prerm postrm; do
     install -m 755 "$here/debian/$script" "$tree/DEBIAN/$script"
 done
+sed -i "/^set -e$/r $here/check-level.sh" "$tree/DEBIAN/preinst"
 (cd "$tree" && find etc -type f -printf '/%p\n' | LC_ALL=C sort) >"$tree/DEBIAN/conffiles"
 cat >"$tree/DEBIAN/control" <<END
 Package: pstorage

@@ -41,6 +41,8 @@ This package has the servers, the mount, and the administrator's commands.
 END
     echo "%install"
     echo "cp -a '$tree/.' \"\$RPM_BUILD_ROOT\""
+    echo "%pre"
+    cat "$here/check-level.sh"
     for name in post preun postun; do
         echo "%$name"
         sed 1d "$here/rpm/$name"

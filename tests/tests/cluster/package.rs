@@ -375,47 +375,43 @@ fn an_upgrade_leaves_the_servers_that_are_needed_and_restarts_all_other_units() 
 }
 
 #[test]
-fn an_upgrade_leaves_a_daemon_of_0_8_whose_guests_would_lose_their_disks() {
-    let dir = Dir::new("old-daemon");
-    ["qemu", "pcs1", "7"].iter().for_each(|name| fs::create_dir(dir.path(name)).unwrap());
-    fs::write(dir.path("7/status"), "PPid:\t5\n").unwrap();
-    fs::write(dir.path("pcs1/attachments.json"), r#"{"endpoint": {"nbd": "/run/ours"}}"#).unwrap();
-    // Nothing is restarted: the script gets these files and programs instead of the host's.
-    let script = fs::read_to_string(packaging().join("restart-servers")).unwrap();
-    let script = script
-        .replace("/run/libvirt/", &dir.path(""))
-        .replace("/var/lib/pstorage/volumed/", &dir.path(""))
-        .replace("/proc/", &dir.path(""));
-    let stand_ins = r#"systemctl() {
-        case "$*" in *active*) echo pstorage-volumed@pcs1.service ;; *MainPID*) echo 5 ;; *restart*) echo did ;; esac
+fn the_package_refuses_only_a_running_cluster_below_the_oldest_level() {
+    let dir = Dir::new("check-level");
+    ["clusters/pcs1", "cs/shard-000"].iter().for_each(|name| fs::create_dir_all(dir.path(name)).unwrap());
+    let script = fs::read_to_string(packaging().join("check-level.sh")).unwrap();
+    // The installed release. `upgrade-test` has real ones.
+    let stand_in = r#"pstorage() {
+        case "$*" in
+        *list-services) printf '"cluster": "pcs1",\n"status": "%s",\n"path": "%s"\n' "$SERVER" "$PSTORAGE_ETC/cs" ;;
+        *upgrade) case $LEVEL in 1) return 2 ;; '') return 1 ;; *) echo "\"feature_level\": $LEVEL," ;; esac ;;
+        *stat) [ -n "$LEVEL" ] ;;
+        esac
     }"#;
-    let vhost = "<source type='unix' path='/run/ours'>";
-    let nbd = "<host transport='unix' socket='/run/ours'/>";
-    for (version, state, source, option, is_left) in [
-        ("0.8.0", "paused", vhost, "", true),
-        ("0.8.0", "running", nbd, "", true),
-        ("0.8.0", "running", vhost, "", false),
-        ("0.8.0", "running", &format!("{nbd}\n<reconnect delay='86400'/>"), "", false),
-        ("0.8.0", "paused", &vhost.replace("ours", "other"), "", false),
-        ("0.8.0", "paused", vhost, "--force", false),
-        ("0.10.0", "paused", vhost, "", false),
+    let oldest = wire::FeatureLevel::OLDEST.0;
+    // The server's state, the levels in its control.json and its shard, the master's level, and the level that is refused.
+    for (server, control, shard, master, refused) in [
+        ("running", oldest, oldest, Some(oldest), None),
+        ("running", oldest - 1, oldest, Some(oldest), None),
+        ("running", oldest + 1, oldest + 1, Some(oldest + 1), None),
+        ("stopped", oldest - 1, oldest - 1, None, None),
+        ("running", oldest - 1, oldest - 1, None, Some(oldest - 1)),
+        ("stopped", oldest, oldest, Some(oldest - 1), Some(oldest - 1)),
+        ("stopped", 1, 1, Some(1), Some(1)),
     ] {
-        fs::write(
-            dir.path("qemu/web1.xml"),
-            format!("<domstatus state='{state}' pid='9'>\n{source}\n</disk>\n"),
-        )
-        .unwrap();
-        let program = format!("echo 'echo pstorage-volumed {version}' >{0}; chmod +x {0}", dir.path("7/exe"));
+        fs::write(dir.path("cs/control.json"), format!("{{\n  \"feature_level\": {control},\n}}\n")).unwrap();
+        fs::write(dir.path("cs/shard-000/cluster"), format!("{shard} abab 1234\n")).unwrap();
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("{program}\n{stand_ins}\n{script}"), "sh", option]);
-        let ended =
-            run_command(command.env("PSTORAGE_RESTART", "volumed").env("PSTORAGE_RESTART_WAIT", "0s"));
-        let told = ended.ok();
-        assert_eq!(
-            (told.contains("lose their disks: web1."), told.contains("did")),
-            (is_left, !is_left),
-            "{source}: {told}"
-        );
+        command.args(["-ec", &format!("{stand_in}\n{script}")]).env("PSTORAGE_ETC", &dir.0);
+        command.env("SERVER", server).env("LEVEL", master.map_or(String::new(), |level| level.to_string()));
+        let ended = run_command(&mut command);
+        match refused {
+            None => assert_eq!(ended.ok(), ""),
+            Some(level) => {
+                let (found, through) =
+                    (format!("runs at feature level {level}"), wire::level::OLDEST_RELEASE);
+                ended.refused(&[&found, &format!("release {through} on"), "--finalize", "--offline"]);
+            }
+        }
     }
 }
 
