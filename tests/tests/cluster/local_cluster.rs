@@ -79,6 +79,26 @@ fn a_cluster_stores_files_and_survives_kill_9() {
     c.assert_gone();
 }
 
+/// `upgrade-test` does the same with the programs of an old release.
+#[test]
+fn up_migrates_old_directories() {
+    let c = Cluster::new("old-local");
+    c.up_with(&["--mds", "1", "--cs", "1"]);
+    let image = pattern(1, 100);
+    write_synced(&c.mnt("image"), &image);
+    c.down();
+    for server in ["mds1", "cs1"] {
+        let path = c.dir.0.join(server).join("control.json");
+        let mut control: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        for key in ["format", "feature_level"] {
+            control[key] = (control[key].as_u64().unwrap() - 2).into();
+        }
+        fs::write(path, control.to_string()).unwrap();
+    }
+    c.up();
+    assert!(read(&c.mnt("image")) == image);
+}
+
 #[test]
 fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
     let c = Cluster::new("demo");

@@ -1,7 +1,7 @@
 //! Stored data opens: the crashed clusters in `tests/fixtures`, and their generator (`tests/fixtures/README.md`).
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
-use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
+use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, files_below, isolated};
 use super::{fixtures, level_4, level_5, level_7, level_8, level_9, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
@@ -76,6 +76,7 @@ fn open(archive: &Path, programs: &Path) {
     for server in ["mds1", "mds2", "mds3"] {
         check_metadata(&site, &site.path(server));
     }
+    migrate(&site);
     let (metadata_servers, chunk_servers) = SERVERS.split_at(3);
     chunk_servers.iter().for_each(|server| site.start(server));
     // Once there is a master, repair reads the blocks that the crash has left changed, and a cache drops those.
@@ -135,6 +136,28 @@ fn open(archive: &Path, programs: &Path) {
     check_metadata(&site, "");
 }
 
+/// Servers refuse old directories untouched. The migration takes them a few at a time, as on several hosts or after a kill.
+fn migrate(site: &Site) {
+    let (_, recorded) = mds::legacy::recorded(&site.dir.0.join("mds1")).expect("a directory of any release");
+    let is_old = recorded.level < wire::FeatureLevel::OLDEST;
+    let contents = || site.contents_of(&[&SERVERS[..], &["ssd"]].concat());
+    if is_old {
+        let before = contents();
+        for server in SERVERS {
+            site.run_server(server).refused(&[server, "upgrade --finalize", "upgrade --offline"]);
+        }
+        assert!(contents() == before, "a server has changed an old directory");
+    }
+    let migrated = |dirs: &str| {
+        let all = answer(site, &format!("upgrade --offline {dirs}"))["directories"].take();
+        all.as_array().expect("a list").iter().filter(|dir| dir["migrated"] == true).count()
+    };
+    assert_eq!(["cs1", "mds2 cs1", ""].map(migrated), if is_old { [1, 1, 4] } else { [0; 3] });
+    let before = contents();
+    assert_eq!(migrated(""), 0);
+    assert!(contents() == before, "the repeated command has changed a directory");
+}
+
 /// Checks a stopped server's directory, or with "" the running cluster. Other programs than ours may lack the command.
 fn check_metadata(site: &Site, dir: &str) {
     let line = format!("{} check-metadata {dir}", site.cluster_arguments());
@@ -148,6 +171,8 @@ fn the_metadata_archives_of_releases_are_restored() {
         isolated(|| {
             let mut site = Site::new("fixture-archive", &programs);
             let manifest = unpack(&fixtures().join(release).join(ARCHIVE), &site);
+            // The metadata servers' disks are lost.
+            site.admin(&format!("upgrade --offline {}", SERVERS[3..].join(" "))).ok();
             level_7::recover(&mut site, &manifest.level_7[0]);
             if let Some(name) = manifest.level_8.first() {
                 level_8::verify(&site, name);
@@ -167,6 +192,7 @@ fn mounts_and_chunk_servers_refuse_each_others_read_caches() {
     isolated(|| {
         let mut site = Site::new("cache-kinds", &programs);
         let mut files = unpack(&fixtures().join("0.1").join(ARCHIVE), &site).files;
+        site.admin("upgrade --offline").ok();
         let caches_of = |server: &str| {
             let mut all = files_below(&site.dir.0.join("ssd"));
             all.retain(|path| {
@@ -234,11 +260,6 @@ fn unpack(archive: &Path, site: &Site) -> Manifest {
         fs::write(&path, text.replace(&manifest.root, &site.dir.0.to_string_lossy())).expect("written");
     }
     manifest
-}
-
-fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
 fn mount_with_cache(site: &mut Site) -> PathBuf {
@@ -417,7 +438,6 @@ fn generate() {
     isolated(|| {
         let mut site = Site::create_with("fixture", &programs, level_9::earlier_clock());
         let mut manifest = Manifest { root: site.dir.0.to_string_lossy().into(), ..Manifest::default() };
-        assert!(site.has_level(9), "the fixtures of lower levels are complete");
         manifest.answers.extend([level_9::record_usage(&mut site)]);
         manifest.files.root = site.mount("writer", "").join("data");
         fs::create_dir(&manifest.files.root).expect("created");

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 pub const CLUSTER: &str = "pcs1";
 pub const SERVERS: [&str; 6] = ["mds1", "mds2", "mds3", "cs1", "cs2", "cs3"];
@@ -32,6 +32,11 @@ pub fn isolated(work: impl FnOnce() + Send) {
     if let Err(panic) = std::thread::scope(|scope| scope.spawn(in_namespace).join()) {
         std::panic::resume_unwind(panic);
     }
+}
+
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
 pub struct Site {
@@ -162,12 +167,6 @@ impl Site {
         .ok();
     }
 
-    /// False also for a release that has no `upgrade` command.
-    pub fn has_level(&self, level: u64) -> bool {
-        let versions: Value = serde_json::from_str(&self.admin("--json upgrade").text).unwrap_or_default();
-        versions["feature_level"].as_u64() >= Some(level)
-    }
-
     /// The JSON of `stat`; null while there is no master.
     pub fn stat(&self) -> Value {
         serde_json::from_str(&self.admin("--json stat").text).unwrap_or_default()
@@ -193,11 +192,32 @@ impl Site {
         format!("127.0.0.1:{}", 9600 + SERVERS.iter().position(|name| *name == server).expect("a server"))
     }
 
-    /// Starts one of [`SERVERS`].
-    pub fn start(&mut self, server: &str) {
+    /// The program of one of [`SERVERS`], and its arguments.
+    fn server_line(&self, server: &str) -> (&'static str, String) {
         let program = if server.starts_with("mds") { "pstorage-mdsd" } else { "pstorage-csd" };
         let (dir, etc, metrics) = (self.path(server), self.path("etc"), Site::metrics_address(server));
-        self.spawn(server, program, &format!("-r {dir} --etc {etc} --log - --metrics {metrics}"));
+        (program, format!("-r {dir} --etc {etc} --log - --metrics {metrics}"))
+    }
+
+    /// Starts one of [`SERVERS`].
+    pub fn start(&mut self, server: &str) {
+        let (program, line) = self.server_line(server);
+        self.spawn(server, program, &line);
+    }
+
+    /// Runs a server that is to refuse its directory.
+    pub fn run_server(&self, server: &str) -> Ended {
+        let (program, line) = self.server_line(server);
+        run_command(&mut self.command(program, &line))
+    }
+
+    /// Each file below these directories, with its length and the time of its last change.
+    pub fn contents_of(&self, dirs: &[&str]) -> BTreeMap<PathBuf, (u64, SystemTime)> {
+        let state = |path: PathBuf| {
+            let found = fs::metadata(&path).expect("it is there");
+            (path, (found.len(), found.modified().expect("a time")))
+        };
+        dirs.iter().flat_map(|dir| files_below(&self.dir.0.join(dir))).map(state).collect()
     }
 
     pub fn start_gateway(&mut self) {

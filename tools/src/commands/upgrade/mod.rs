@@ -1,61 +1,44 @@
 //! `upgrade`: shows what each server and client runs, and raises the cluster's feature level.
 
-use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, tables, unexpected_answer};
-use serde_json::json;
-use wire::mds_api::{CsStatus, MdsReply, MdsRequest, Program, ProgramRole, Versions};
-use wire::{ClusterInfo, FeatureLevel};
+pub(super) mod offline;
 
-pub fn upgrade(context: &Context, finalize: bool, consent: crate::Consent) -> Outcome {
+use crate::{Consent, Context, Outcome, tables};
+use serde_json::json;
+use std::path::PathBuf;
+use wire::mds_api::{Program, Versions};
+use wire::{FeatureLevel, ask};
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Raise the feature level to the newest. Afterwards no server or client can go back to an older release.
+    #[arg(long)]
+    finalize: bool,
+    /// Migrate this host's directories of a stopped cluster of release 0.8 or older. That release can't open them afterwards.
+    #[arg(long, conflicts_with = "finalize")]
+    offline: bool,
+    /// With --offline: the servers' directories. [default: those that list-services shows]
+    #[arg(requires = "offline", value_name = "DIR")]
+    dirs: Vec<PathBuf>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub fn upgrade(context: &Context, arguments: &Arguments) -> Outcome {
+    if arguments.offline {
+        return offline::upgrade(context, &arguments.dirs);
+    }
     let mut link = context.link()?;
-    let mut versions = ask_versions(&mut link)?;
-    if finalize && versions.cluster_info.level < FeatureLevel::NEWEST {
-        // A master of release 0.1 does not know the request.
-        let obstacles = versions.obstacles(FeatureLevel::NEWEST);
-        if let Some(why) = obstacles.filter(|_| link.master_is_older_than(&MdsRequest::Versions)) {
-            return Err(why);
-        }
+    let mut versions = link.ask(ask::GetVersions)?;
+    if arguments.finalize && versions.cluster_info.level < FeatureLevel::NEWEST {
         if can_finalize(&versions) {
-            consent.ask(
+            arguments.consent.ask(
                 "Raise the feature level? Afterwards no server or client can go back to an older release.",
             )?;
         }
-        link.ask(&MdsRequest::Finalize { level: FeatureLevel::NEWEST })?;
-        versions = ask_versions(&mut link)?;
+        link.ask(ask::Finalize { level: FeatureLevel::NEWEST })?;
+        versions = link.ask(ask::GetVersions)?;
     }
     context.tell_page(facts(&versions), &text(context.cluster()?, &versions))
-}
-
-fn ask_versions(link: &mut MdsLink) -> Outcome<Versions> {
-    match link.ask(&MdsRequest::Versions) {
-        Ok(MdsReply::Versions(versions)) => Ok(*versions),
-        Ok(_) => unexpected_answer(),
-        Err(_) if link.master_is_older_than(&MdsRequest::Versions) => ask_each_server(link),
-        Err(why) => Err(why.into()),
-    }
-}
-
-/// A master of release 0.1 knows no versions, but each server shows its own in the handshake. Clients can't be asked.
-fn ask_each_server(link: &mut MdsLink) -> Outcome<Versions> {
-    let stat = link.stat(&MdsRequest::ListServices)?;
-    let mds = stat.mds.iter().map(|m| Program {
-        role: ProgramRole::Mds,
-        id: m.mds.0,
-        place: m.addr.to_string(),
-        release: m.available.then(|| link.release_at(m.addr)).flatten(),
-    });
-    let cs = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped).map(|cs| {
-        let addr = cs.shard_addrs.first().filter(|_| cs.status == CsStatus::Active);
-        let release = addr.and_then(|addr| link.release_at(*addr));
-        Program { role: ProgramRole::Cs, id: cs.cs.0.into(), place: cs.host.clone(), release }
-    });
-    let clients = stat.clients.iter().map(|c| Program {
-        role: ProgramRole::Client,
-        id: c.client.0,
-        place: format!("{}:{}", c.host, c.mount_point),
-        release: None,
-    });
-    Ok(Versions { cluster_info: ClusterInfo::default(), programs: mds.chain(cs).chain(clients).collect() })
 }
 
 fn can_finalize(versions: &Versions) -> bool {

@@ -1,0 +1,124 @@
+//! `upgrade --offline`: migrates this host's directories of a stopped cluster, of any release, to the oldest feature level
+//! that the servers know. Each directory changes in one atomic step, so the command can be killed and repeated.
+
+use crate::commands::services;
+use crate::{Context, Outcome};
+use admin::mds_link::Presence;
+use serde_json::json;
+use shards::plural;
+use std::path::{Path, PathBuf};
+use wire::level::OLDEST_RELEASE;
+use wire::{ClusterId, ClusterInfo, FeatureLevel};
+
+struct Directory {
+    path: PathBuf,
+    cluster: String,
+    recorded: ClusterInfo,
+    migrate: fn(&Path, ClusterId) -> Outcome,
+}
+
+impl Directory {
+    fn read(path: &Path) -> Outcome<Directory> {
+        let ((cluster, recorded), migrate): (_, fn(&Path, ClusterId) -> Outcome) =
+            match shards::control::peek(path).map(|control| control["service"] == "mds") {
+                Some(true) => (mds::legacy::recorded(path)?, mds::legacy::migrate),
+                None if !path.join(shards::control::FILE).exists() => {
+                    return Err(format!("{} has no control.json: is its disk mounted?", path.display()));
+                }
+                _ => (engine::legacy::recorded(path)?, engine::legacy::migrate),
+            };
+        Ok(Directory { path: path.into(), cluster, recorded, migrate })
+    }
+
+    fn is_old(&self) -> bool {
+        self.recorded.level < FeatureLevel::OLDEST
+    }
+}
+
+/// Migrates the `named` directories, or else those of the cluster that this host lists.
+pub fn upgrade(context: &Context, named: &[PathBuf]) -> Outcome {
+    let cluster = context.cluster()?;
+    let (mut dirs, mut unreadable) = (Vec::new(), Vec::new());
+    for path in &if named.is_empty() { services::noted(context)? } else { named.to_vec() } {
+        match Directory::read(path) {
+            Ok(dir) if dir.cluster == cluster => dirs.push(dir),
+            // A dead disk must not keep the host's other servers down.
+            Err(why) if named.is_empty() => unreadable.push(why),
+            Ok(_) if named.is_empty() => {}
+            Ok(dir) => {
+                let (path, other) = (path.display(), dir.cluster);
+                return Err(format!("{path} belongs to cluster '{other}', not to '{cluster}'. Nothing was changed"));
+            }
+            Err(why) => return Err(why),
+        }
+    }
+    if dirs.is_empty() && unreadable.is_empty() {
+        context.say(&format!(
+            "{} lists no server of cluster '{cluster}'. If this host has some, name their directories.",
+            context.etc.join(services::FILE).display()
+        ));
+    }
+    migrate(context, &dirs)?;
+    if !unreadable.is_empty() {
+        return Err(format!("not migrated: {}. Repeat the command when they can be read", unreadable.join("; ")));
+    }
+    if !dirs.is_empty() {
+        context.say(&format!(
+            "{} of cluster '{cluster}' can run this release. When all hosts are migrated, start the servers, and run \
+             'pstorage -c {cluster} upgrade --finalize'.",
+            plural(dirs.len(), "server")
+        ));
+    }
+    let facts = |dir: &Directory| json!({"path": dir.path, "found_level": dir.recorded.level, "migrated": dir.is_old()});
+    context.tell_json(json!({"directories": dirs.iter().map(facts).collect::<Vec<_>>()}))
+}
+
+/// For `local up`. A directory that can't be read is left to its server, which says why.
+pub fn migrate_if_old(context: &Context, paths: impl Iterator<Item = PathBuf>) -> Outcome {
+    migrate(context, &paths.filter_map(|path| Directory::read(&path).ok()).collect::<Vec<_>>())
+}
+
+fn migrate(context: &Context, dirs: &[Directory]) -> Outcome {
+    let old: Vec<&Directory> = dirs.iter().filter(|dir| dir.is_old()).collect();
+    if old.is_empty() {
+        return Ok(());
+    }
+    let cluster = context.cluster()?;
+    let running = |what: String| {
+        format!(
+            "{what}. Nothing was changed. Stop all servers and clients of cluster '{cluster}' on all hosts first, or upgrade \
+             it without downtime through release {OLDEST_RELEASE} and 'upgrade --finalize'"
+        )
+    };
+    if let Some(dir) = old.iter().find(|dir| services::pid_of(&dir.path).is_some()) {
+        return Err(running(format!("the server in {} is running", dir.path.display())));
+    }
+    let of_quorum = ask_metadata_servers(context).map_err(running)?;
+    // A directory without an identity may lag behind the others. A cluster that has never run 0.1 has no such directory.
+    let mut known = dirs.iter().filter_map(|dir| dir.recorded.id).chain(of_quorum);
+    let id = known.find(|id| id.is_upgraded()).unwrap_or_else(|| ClusterId::of_first_release(cluster));
+    for dir in old {
+        (dir.migrate)(&dir.path, id)?;
+        let (from, to) = (dir.recorded.level, FeatureLevel::OLDEST);
+        context.say(&format!("{}: migrated from feature level {from} to {to}", dir.path.display()));
+    }
+    Ok(())
+}
+
+/// The cluster's identity, if metadata servers on other hosts are migrated and run already. Fails if an old one may run:
+/// it would refuse the migrated servers, and they could not go back.
+fn ask_metadata_servers(context: &Context) -> Outcome<Option<ClusterId>> {
+    let Ok(addrs) = context.mds() else { return Ok(None) };
+    let mut link = context.link_by(&addrs)?;
+    let mut id = None;
+    for addr in addrs {
+        match link.presence_at(addr) {
+            Presence::Silent => {}
+            Presence::Master | Presence::Follower(_) => id = id.or(link.cluster_info().id),
+            Presence::Busy | Presence::Refuses(_) => {
+                return Err(format!("a metadata server runs at {addr}, and does not work with this program"));
+            }
+        }
+    }
+    Ok(id)
+}
