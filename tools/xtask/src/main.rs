@@ -20,7 +20,7 @@ Usage: cargo xtask COMMAND
   counts           instructions and cache misses of the release programs, against their budgets:
                    counts [--programs DIR] [--keep DIR] [--only daemon|servers]
   growth           what operations cost with N and 10 N guests: growth [--small] [--keep DIR] [FILTER...]
-  upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
+  upgrade-test     a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--older DIR] [--new DIR]
   host-test        three hosts with systemd, the package and guests, through boots, an upgrade and Pacemaker: host-test [--programs DIR]
   kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
   csi-test         only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests

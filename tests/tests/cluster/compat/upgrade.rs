@@ -1,10 +1,10 @@
-//! The rolling upgrade, which `cargo xtask upgrade-test` runs: under verified writes from an old and a new mount, one server
+//! What `cargo xtask upgrade-test` runs with the programs of releases. The rolling upgrade: under verified writes from an old and a new mount, one server
 //! after the other gets the new program, the old one again, and the new one again; then the upgrade is finalized.
 
 use super::model::{assert_same_bytes, content};
 use super::site::{SERVERS, Site, isolated};
 use super::{level_4, level_5, programs_from};
-use crate::common::{programs, read, run_command};
+use crate::common::{Ended, programs, read, run_command};
 use rustix::fs::XattrFlags;
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -205,17 +205,11 @@ fn rolling_upgrade() {
 fn upgrade(old: &Path, new: &Path) {
     let mut site = Site::create("upgrade", old);
     let old_mount = site.mount("old-mount", "");
-    // Release 0.1 has no snapshots, no erasure coding, and no mount that can be taken over.
-    let is_after_0_1 = site.has_level(5);
-    if is_after_0_1 {
-        level_4::create(&site, &old_mount, "frozen");
-        level_5::create(&site, &old_mount, "coded");
-    }
+    level_4::create(&site, &old_mount, "frozen");
+    level_5::create(&site, &old_mount, "coded");
     let verify_features = |site: &Site, mount: &Path| {
-        if is_after_0_1 {
-            level_4::verify(site, mount, "frozen");
-            level_5::verify(site, mount, "coded", true);
-        }
+        level_4::verify(site, mount, "frozen");
+        level_5::verify(site, mount, "coded", true);
     };
     site.programs = new.into();
     let new_mount = site.mount("new-mount", &format!("-C {} -R 16", site.path("ssd/mount.cache")));
@@ -236,7 +230,7 @@ fn upgrade(old: &Path, new: &Path) {
     let (load_a, load_b) = (a.finish(), b.finish());
     load_b.verify(&old_mount);
     load_a.verify(&new_mount);
-    let load_a = if is_after_0_1 { take_over(&mut site, load_a, &old_mount) } else { load_a };
+    let load_a = take_over(&mut site, load_a, &old_mount);
     site.unmount("old-mount");
     let second_mount = site.mount("second-mount", "");
     let (a, b) = (Writer::start(load_a, second_mount.clone()), Writer::start(load_b, new_mount.clone()));
@@ -259,9 +253,99 @@ fn upgrade(old: &Path, new: &Path) {
         site.log("old-mount").display()
     );
     run_command(&mut site.command("pstorage-mount", &line)).refused(&["feature level"]);
-    for (server, program) in [("cs1", "pstorage-csd"), ("mds1", "pstorage-mdsd")] {
+    for server in ["cs1", "mds1"] {
         site.stop(server);
-        let line = format!("-r {} --etc {} --log -", site.path(server), site.path("etc"));
-        run_command(&mut site.command(program, &line)).refused(&["control.json has format"]);
+        site.run_server(server).refused(&["control.json has format"]);
     }
+}
+
+#[test]
+#[ignore = "needs the programs of two releases: cargo xtask upgrade-test"]
+fn older_cluster_takes_either_way() {
+    let [old, older] = ["PSTORAGE_OLD", "PSTORAGE_OLDER"].map(|name| programs_from(name).expect(name));
+    let new = programs_from("PSTORAGE_NEW").unwrap_or_else(programs);
+    isolated(|| through_the_last_release(&older, &old, &new));
+    isolated(|| offline(&older, &new));
+    isolated(|| local_up(&older, &new));
+}
+
+/// What the package checks before it is unpacked, where the site's programs are installed.
+fn check_level(site: &Site) -> Ended {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/check-level.sh");
+    let path = format!("{}:{}", site.programs.display(), std::env::var("PATH").expect("a PATH"));
+    let mut command = std::process::Command::new("sh");
+    run_command(command.arg("-e").arg(script).env("PATH", path).env("PSTORAGE_ETC", site.path("etc")))
+}
+
+/// The package and the new programs refuse the running cluster, also on a host whose own server is stopped.
+fn assert_refused(site: &mut Site, new: &Path, writer: &Writer) {
+    const BOTH_WAYS: [&str; 2] = ["upgrade --finalize", "upgrade --offline"];
+    check_level(site).refused(&BOTH_WAYS);
+    site.stop("cs3");
+    let installed = std::mem::replace(&mut site.programs, new.into());
+    let before = site.contents_of(&["cs3"]);
+    site.admin("stat").refused(&BOTH_WAYS);
+    site.admin("upgrade --offline").refused(&["is running", "Nothing was changed"]);
+    site.admin(&format!("upgrade --offline {}", site.path("cs3"))).refused(&["a metadata server runs at"]);
+    site.run_server("cs3").refused(&BOTH_WAYS);
+    fs::create_dir_all(site.path("refused")).expect("a directory");
+    let line = format!("{} {} -l logs/refused.log", site.cluster_arguments(), site.path("refused"));
+    run_command(&mut site.command("pstorage-mount", &line)).refused(&BOTH_WAYS);
+    assert!(site.contents_of(&["cs3"]) == before, "the directory has changed");
+    site.programs = installed;
+    site.start("cs3");
+    site.wait_healthy();
+    work(site, &[writer], "after the refusals");
+}
+
+fn through_the_last_release(older: &Path, old: &Path, new: &Path) {
+    let mut site = Site::create("older", older);
+    let mount = site.mount("mnt", "");
+    fs::create_dir(mount.join("b")).expect("created");
+    let writer = Writer::start(Workload::new("a", &mount), mount.clone());
+    assert_refused(&mut site, new, &writer);
+    replace_servers(&mut site, &[&writer], old, false, "last release");
+    let writer = Writer::start(take_over(&mut site, writer.finish(), &mount), mount.clone());
+    assert_refused(&mut site, new, &writer);
+    site.admin("upgrade --finalize").ok();
+    site.wait("the package accepts the cluster", |site| check_level(site).code == 0);
+    replace_servers(&mut site, &[&writer], new, false, "this release");
+    let load = take_over(&mut site, writer.finish(), &mount);
+    site.admin("upgrade --finalize").ok();
+    load.verify(&mount);
+    site.admin("check").ok();
+}
+
+fn offline(older: &Path, new: &Path) {
+    let mut site = Site::create("offline", older);
+    let mount = site.mount("mnt", "");
+    fs::create_dir(mount.join("b")).expect("created");
+    let writer = Writer::start(Workload::new("a", &mount), mount.clone());
+    work(&mut site, &[&writer], "the older release");
+    let load = writer.finish();
+    site.unmount("mnt");
+    SERVERS.iter().rev().for_each(|server| site.stop(server));
+    check_level(&site).ok();
+    site.programs = new.into();
+    site.admin("upgrade --offline").ok();
+    SERVERS.iter().for_each(|server| site.start(server));
+    site.wait_healthy();
+    load.verify(&site.mount("mnt", ""));
+    site.admin("upgrade --finalize").ok();
+    site.admin("check").ok();
+}
+
+fn local_up(older: &Path, new: &Path) {
+    let mut site = Site::new("local", older);
+    let local =
+        |site: &Site, action| run_command(&mut site.command("pstorage", &format!("local {action} .")));
+    local(&site, "up --capacity 1G").ok();
+    let mount = site.dir.0.join("mnt");
+    let load = Workload::new("a", &mount);
+    site.programs = new.into();
+    local(&site, "up").refused(&["is running", "Nothing was changed"]);
+    local(&site, "down").ok();
+    assert!(local(&site, "up").ok().contains("migrated from feature level"));
+    load.verify(&mount);
+    local(&site, "down").ok();
 }

@@ -10,11 +10,10 @@ use super::passed::PassedJobs;
 use super::programs::{Artifacts, Suite, TestProgram, test_cargo};
 use super::report::{IGNORED, Skip};
 use crate::process::{Outcome, cargo, command, script, top};
+use crate::upgrade;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// The ignored test that `upgrade-test` runs, with the programs of each release.
-const UPGRADE_TEST: &str = "compat::upgrade::rolling_upgrade";
 /// Debian's packages that must be installed for the tests whose names contain a word. Other tests fetch their own.
 const PACKAGES: [(&str, &[&str]); 6] = [
     ("fio_", &["fio"]),
@@ -61,10 +60,10 @@ pub fn test(args: &[String]) -> Outcome {
     if is_selected(csi::MANIFESTS_TEST, filters) {
         tally.step("installation of Kubernetes", csi::install_kubernetes(&suite));
     }
-    if is_selected(UPGRADE_TEST, filters) || is_selected("upgrade-test", filters) {
+    if upgrade::TESTS.iter().chain(&["upgrade-test"]).any(|name| is_selected(name, filters)) {
         let mut upgrade = test_cargo();
         upgrade.args(["xtask", "upgrade-test", "--new"]).arg(&suite.programs).envs([suite.variable()]);
-        tally.forget_ignored(UPGRADE_TEST);
+        upgrade::TESTS.iter().for_each(|test| tally.forget_ignored(test));
         jobs.push(Job::new("upgrade-test", upgrade));
     }
     jobs.extend(other_checks(&suite)?.into_iter().filter(|job| is_selected(&job.name, filters)));
@@ -102,7 +101,7 @@ fn ignored_tests(
     let mut jobs = Vec::new();
     for program in programs {
         for test in program.list(&[filters, &["--ignored".into()]].concat())? {
-            if test != UPGRADE_TEST && !allowed.contains(&Skip::new(&test, IGNORED)) {
+            if !upgrade::TESTS.contains(&&*test) && !allowed.contains(&Skip::new(&test, IGNORED)) {
                 tally.forget_ignored(&test);
                 jobs.push(program.job(isolate, &test, &["--ignored"]));
             }
