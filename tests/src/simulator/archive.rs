@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::archive::{GenerationHead, SLOTS};
 use wire::mds_api::{LeaseMode, MdsRequest};
-use wire::{BLOCK_BYTES, Feature, ROOT};
+use wire::{BLOCK_BYTES, ROOT};
 
 /// A disaster costs at most the changes of this time.
 const MAX_LOSS: Duration = Duration::from_secs(1);
@@ -42,9 +42,6 @@ impl Cluster {
         let until = self.world.now().after(CATCH_UP_WITHIN);
         loop {
             let state = self.newest_state().ok_or("no metadata server runs")?.clone();
-            if !state.level().has(Feature::MetadataArchive) {
-                return Ok(());
-            }
             let (mut keyring, mut copies) = (Keyring::default(), 0);
             keyring.learn(&state);
             for n in self.holders() {

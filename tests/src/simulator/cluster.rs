@@ -764,7 +764,7 @@ impl Cluster {
             self.configure(key, value)?;
         }
         // So that the faults meet copysets and the spreading of forks, for which the defaults need more servers and clones.
-        if (8..=9).contains(&self.cs.len()) && self.upgrade.cluster_info.level.has(wire::Feature::Copysets) {
+        if (8..=9).contains(&self.cs.len()) {
             self.configure("mds.alloc.max_partners", 4)?;
             self.configure("mds.alloc.max_forks", 1)?;
         }

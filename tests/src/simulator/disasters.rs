@@ -94,6 +94,7 @@ impl Cluster {
 
     fn control_of(&self, n: usize) -> MdsControl {
         MdsControl::first_quorum(CLUSTER, "00".repeat(16), self.peers[n].id, &self.peers[..self.shape.mds])
+            .with_cluster_info(self.upgrade.cluster_info)
     }
 
     fn read_directory(&mut self, n: usize) -> Result<MetadataCopy, String> {

@@ -31,11 +31,11 @@ fn is_active(cluster: &mut Cluster) -> Result<bool, String> {
     Ok(stat.cs.iter().any(|cs| cs.cs == cluster.cs[0].id && cs.status == CsStatus::Active))
 }
 
-/// A server sends two or three heartbeats a second, or each shard does below level 7. A shard that hangs is missed all the same.
+/// A server sends two or three heartbeats a second. A shard that hangs is missed all the same.
 pub fn shard_hangs(seed: u64) -> Result<(), String> {
-    let (level, senders) = if seed % 3 == 0 { (FeatureLevel::L6, SHARDS) } else { (FeatureLevel::NEWEST, 1) };
+    let level = if seed % 3 == 0 { FeatureLevel::OLDEST } else { FeatureLevel::NEWEST };
     let mut cluster = at_rest_with_shards(seed, level, SHARDS)?;
-    let expected = 18 * u64::from(senders)..=32 * u64::from(senders);
+    let expected = 18..=32;
     for when in ["at first", "after a shard has hung"] {
         let sent = heartbeats(&mut cluster)?;
         if !expected.contains(&sent) || !is_active(&mut cluster)? {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, Restored, SnapshotId, SnapshotRequest, TrashRequest};
 use wire::property::{PropertyRequest, QUOTA, QUOTA_USED, TRASH};
 use wire::schedule::SNAPSHOT_SCHEDULE;
-use wire::{BLOCK_BYTES, ClientId, Feature, FileId, Status};
+use wire::{BLOCK_BYTES, ClientId, FileId, Status};
 
 /// One of so many seeds has this work.
 const SEEDS: u64 = 8;
@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     pub(super) fn set_up_housekeeping(&mut self, seed: u64) -> Result<(), String> {
-        match seed % SEEDS == 6 && self.upgrade.cluster_info.level.has(Feature::Trash) {
+        match seed % SEEDS == 6 {
             true => self.begin_housekeeping(seed),
             false => Ok(()),
         }

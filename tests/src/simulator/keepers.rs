@@ -244,7 +244,7 @@ impl Servers {
             self.replace_server(source.host, false)?;
         }
         let stamp = self.stops(source.host, Activity::Migrates { has_run: true })?;
-        // A source of release 0.8 leaves no stamp.
+        // A guest that arrives without it must get its disk too.
         let stamp = stamp.filter(|_| !self.site.rng.one_in(4));
         self.site.is_protected("migrates")?;
         match self.site.rng.below(3) {

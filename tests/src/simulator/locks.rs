@@ -2,7 +2,6 @@
 
 use super::cluster::Cluster;
 use super::hosts::{CLIENTS, quiet};
-use super::mds_disks::at_rest_at_level;
 use super::plan::Place;
 use client::call::{Handle, LockCall, Locked, Unlock};
 use client::{Call, ClientCore, Done, WriteHow};
@@ -12,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use wire::mds_api::LockKind::{self, Exclusive, Shared};
 use wire::mds_api::{LeaseMode, MdsRequest, RangeLock};
-use wire::{FeatureLevel, FileId, ROOT, Status};
+use wire::{FileId, ROOT, Status};
 
 const OWNERS: usize = 2;
 const BYTES: usize = 4;
@@ -312,24 +311,6 @@ pub fn lock_outlasts_its_session(seed: u64) -> Result<(), String> {
         (is_lost, is_free) => {
             Err(format!("written: {is_written}, file lost: {is_lost}, lock free: {is_free}"))
         }
-    }
-}
-
-/// Locks hold within a host at feature level 3, and among hosts once the level has risen.
-pub fn locks_meet_the_upgrade(seed: u64) -> Result<(), String> {
-    let cluster = at_rest_at_level(seed, FeatureLevel::L3)?.0;
-    let mut hosts = Hosts { file: cluster.workload().files[0], cluster };
-    (0..2).try_for_each(|host| hosts.open(host, LeaseMode::Look).map(drop))?;
-    let (lock, waits) = (range(1, 0, 0, Shared), None);
-    let other_owner = |file, done| Call::Locks(LockCall::Lock { file, lock, waits, done });
-    let before =
-        (hosts.lock(0, Exclusive, None)?, hosts.does(0, "lock", other_owner)?, hosts.lock(1, Shared, None)?);
-    hosts.unlock(1)?;
-    hosts.cluster.ask(MdsRequest::Finalize { level: FeatureLevel::L4 })?;
-    hosts.cluster.run_for(Duration::from_secs(1))?;
-    match (before, hosts.lock(1, Shared, None)?) {
-        ((true, Locked::Busy, true), false) => Ok(()),
-        granted => Err(format!("granted before and after the upgrade: {granted:?}")),
     }
 }
 

@@ -13,7 +13,7 @@ use wire::mds_api::{
     AttrChange, CsStatus, HostMaintenance, HostReply, HostRequest, LeaseMode, MaintenanceRequest, MdsReply,
     MdsRequest,
 };
-use wire::{ClientId, Feature, FileId};
+use wire::{ClientId, FileId};
 
 /// One of so many plans has a maintenance.
 const PLANS: u64 = 5;
@@ -59,7 +59,7 @@ impl Cluster {
 
     pub(super) fn stop_maintenance(&mut self) -> Result<(), String> {
         let has_any = self.newest_state().is_none_or(|state| !state.cluster().maintenance().is_empty());
-        if has_any && self.upgrade.cluster_info.level.has(Feature::HealthReports) {
+        if has_any {
             for HostMaintenance { host, .. } in self.hosts_in_maintenance()? {
                 // It is refused if it has just expired.
                 let _ = self

@@ -29,7 +29,7 @@ pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
     at_rest_at_level(seed, FeatureLevel::NEWEST)
 }
 
-/// As [`at_rest_with`], at a feature level from 2 on: the cluster has an identity.
+/// As [`at_rest_with`], in a cluster that stays at this feature level.
 pub(super) fn at_rest_at_level(seed: u64, level: FeatureLevel) -> Result<(Cluster, usize), String> {
     // Only `simulator --trace` shows the servers' logs.
     let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };

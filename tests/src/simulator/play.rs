@@ -271,7 +271,7 @@ impl Player<'_> {
             What::Disk(fault) => self.disk(fault, then),
             What::Replica(fault) => self.spoil_replicas(fault, then),
             What::Foreign(cs) => {
-                let host = self.cluster.start_foreign(cs, Some(ClusterId::of_new_cluster([4; 16])));
+                let host = self.cluster.start_foreign(cs, ClusterId::of_new_cluster([4; 16]));
                 self.order(then.after(FOREIGN_STAYS), Later::Dismiss(host));
             }
             What::AddMds => self.cluster.add_mds(),

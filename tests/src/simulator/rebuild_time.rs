@@ -33,7 +33,6 @@ fn filled_cluster(seed: u64, is_flash: bool) -> Result<Cluster, String> {
     shape.net = NetKind::Fast;
     shape.bad_disk = None;
     let mut cluster = Cluster::new(seed, &shape, &options);
-    cluster.upgrade.cluster_info.level = wire::FeatureLevel::NEWEST;
     cluster.slow_after = Duration::from_secs(10);
     let file = open_alone(&mut cluster)?;
     cluster.configure("net.silence.timeout", wire::SILENCE_TIMEOUT.as_millis() as u64)?;

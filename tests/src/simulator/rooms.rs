@@ -37,7 +37,6 @@ impl Guest {
         (shape.mds, shape.cs, shape.shards, shape.bad_disk, shape.drift_ppm) = (3, SERVERS, 1, None, 0);
         (shape.disks, shape.net, shape.lanes) = (DiskKind::Ssd, NetKind::Fast, Some(2));
         let mut cluster = Cluster::new(seed, &shape, &options);
-        cluster.upgrade.cluster_info.level = wire::FeatureLevel::NEWEST;
         cluster.rooms = 2;
         cluster.set_up_servers()?;
         cluster.configure("mds.lease.timeout", 10_000)?;

@@ -81,7 +81,6 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("delegate-is-cut-off", locks::delegate_is_cut_off),
     ("locks-order-data", locks::locks_order_data),
     ("lock-outlasts-its-session", locks::lock_outlasts_its_session),
-    ("locks-meet-the-upgrade", locks::locks_meet_the_upgrade),
     ("reader-keeps-a-removed-file", locks::reader_keeps_a_removed_file),
     ("clones-are-repaired", super::relatives::clones_are_repaired),
     ("fork-is-repaired-from-its-original", super::relatives::fork_is_repaired_from_its_original),

@@ -32,7 +32,6 @@ fn coded_cluster(
     (shape.mds, shape.cs, shape.racks, shape.shards) = (3, racks * DISKS_PER_RACK, racks, 1);
     (shape.disks, shape.net, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, NetKind::Fast, None, 0);
     let mut cluster = Cluster::new(seed, &shape, &options);
-    cluster.upgrade.cluster_info.level = wire::FeatureLevel::NEWEST;
     cluster.set_up_servers()?;
     for (key, value) in
         [("mds.wd.max_offline_cs_hosts", 99), ("mds.encode.min_size", 0), ("mds.encode.after", 0)]

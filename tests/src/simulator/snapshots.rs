@@ -24,7 +24,7 @@ use std::time::Duration;
 use wire::mds_api::{
     FileKind, LeaseMode, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
 };
-use wire::{BLOCK_BYTES, ClientId, FeatureLevel, FileId, Status};
+use wire::{BLOCK_BYTES, ClientId, FileId, Status};
 
 /// One of so many seeds has snapshots, and one of so many a tree that takes several log entries to copy.
 const SNAPSHOT_SEEDS: u64 = 8;
@@ -428,7 +428,7 @@ impl Snapshots {
 
 impl Cluster {
     pub(super) fn set_up_snapshots(&mut self, seed: u64) -> Result<(), String> {
-        if seed.is_multiple_of(SNAPSHOT_SEEDS) && self.upgrade.cluster_info.level >= FeatureLevel::L4 {
+        if seed.is_multiple_of(SNAPSHOT_SEEDS) {
             self.begin_snapshots(seed, seed.is_multiple_of(LARGE_SEEDS))?;
         }
         Ok(())

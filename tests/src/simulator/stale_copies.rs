@@ -107,20 +107,19 @@ pub fn repair_meets_writes(seed: u64) -> Result<(), String> {
 }
 
 /// All chunk servers are killed just after a write, which no watermark covers yet, and one of them forgets that write.
-/// Odd seeds run at feature level 2, where only a primary that yields saves the write: from level 3 on it could fetch it.
 pub fn last_write_is_forgotten(seed: u64) -> Result<(), String> {
-    let level = if seed % 2 == 1 { FeatureLevel::L2 } else { FeatureLevel::NEWEST };
+    let level = if seed % 2 == 1 { FeatureLevel::OLDEST } else { FeatureLevel::NEWEST };
     let (mut stage, _) = stage_at_level(seed, 1, level)?;
     forget(&mut stage, None, 0..SERVERS, |stage| stage.write(0..1, 2))?;
     stage.finish()
 }
 
-/// A server's map pages, or its delta log, are those from before some holes were written. From level 7 on, only a large
-/// change rewrites a map page.
+/// A server's map pages, or its delta log, are those from before some holes were written. Only a large change
+/// rewrites a map page.
 pub fn map_pages_are_old(seed: u64) -> Result<(), String> {
     let (level, file, holes) = match seed % 4 {
         0 => (FeatureLevel::NEWEST, "deltas", 1..32),
-        1 => (FeatureLevel::L6, "maps", 1..32),
+        1 => (FeatureLevel::OLDEST, "maps", 1..BLOCKS),
         _ => (FeatureLevel::NEWEST, "maps", 1..BLOCKS),
     };
     let (mut stage, bad) = stage_at_level(seed, 1, level)?;

@@ -79,7 +79,6 @@ impl Guest {
         shape.net = NetKind::Fast;
         shape.bad_disk = None;
         let mut cluster = Cluster::new(seed, &shape, &options);
-        cluster.upgrade.cluster_info.level = wire::FeatureLevel::NEWEST;
         cluster.slow_after = 10 * SECOND;
         cluster.rooms = rooms;
         open_alone(&mut cluster)?;

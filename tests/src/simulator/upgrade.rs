@@ -35,14 +35,14 @@ impl Default for Upgrade {
     }
 }
 
-/// The usual plan of a seed, on a cluster that begins at level 1. With `has_identity` the intruder has the cluster's own
-/// identity, so that nothing protects against it and the run must fail.
+/// The usual plan of a seed, on a cluster that begins at the oldest level. With `has_identity` the intruder has the
+/// cluster's own identity, so that nothing protects against it and the run must fail.
 pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
     let options = Options::default();
     let plan = Plan::of_seed(seed, options.chaos);
     let mut cluster = Cluster::new(seed, &plan.shape, &options);
     let wait = Duration::from_millis(cluster.world.rng().between(1000, 12_000));
-    cluster.upgrade.cluster_info = ClusterInfo::default();
+    cluster.upgrade.cluster_info.level = FeatureLevel::OLDEST;
     cluster.upgrade.finalize_at = Some(cluster.world.now().after(wait));
     play::play(&mut cluster, &plan, &options)?;
     cluster.run_for(Duration::from_secs(3))?;
@@ -53,12 +53,8 @@ pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
     if versions.cluster_info.level != FeatureLevel::NEWEST {
         return Err(format!("the level has not risen: {versions:?}"));
     }
-    // Each shard has recorded the identity, so a chunk server without one is foreign too.
-    let other = Some(ClusterId::of_upgraded_cluster([4; 16]));
-    for cluster_id in if has_identity { vec![versions.cluster_info.id] } else { vec![other, None] } {
-        cluster.intrude(cluster_id)?;
-    }
-    Ok(())
+    let own = versions.cluster_info.id.ok_or("the cluster has no identity")?;
+    cluster.intrude(if has_identity { own } else { ClusterId::of_new_cluster([4; 16]) })
 }
 
 impl Cluster {
@@ -72,7 +68,7 @@ impl Cluster {
 
     /// A foreign server claims to be one that is down, so that only the identity keeps it out: the master refuses any
     /// rival of a server that it hears. The real one must be able to return.
-    fn intrude(&mut self, cluster_id: Option<ClusterId>) -> Result<(), String> {
+    fn intrude(&mut self, cluster_id: ClusterId) -> Result<(), String> {
         // A server with a bad disk may stop without failing the run.
         let bad = self.bad_disk();
         let is_sound = |n: &usize| self.world.is_up(self.cs[*n].hosts[0]) && bad != Some(Place::Cs(*n));
@@ -88,9 +84,14 @@ impl Cluster {
     }
 
     /// Starts an empty shard with the number of chunk server `n`, and a later start.
-    pub(super) fn start_foreign(&mut self, n: usize, cluster_id: Option<ClusterId>) -> HostId {
+    pub(super) fn start_foreign(&mut self, n: usize, cluster_id: ClusterId) -> HostId {
         let ip = IpAddr::from([10, 0, 5, self.upgrade.intruders.len() as u8 + 1]);
-        let mut config = CsShardConfig { cluster_id, ip, incarnation: 1_000_000, ..self.cs_config(n, 0) };
+        let mut config = CsShardConfig {
+            cluster_id: Some(cluster_id),
+            ip,
+            incarnation: 1_000_000,
+            ..self.cs_config(n, 0)
+        };
         config.store.cache = None;
         let host = self.world.add_host("intruder", ip);
         self.upgrade.intruders.push(host);

@@ -229,8 +229,7 @@ fn a_snapshot_that_arrives_twice_is_stored_once() {
 #[test]
 fn the_feature_level_rises_under_faults_and_foreign_servers_stay_out() {
     use pstorage_tests::simulator::upgrades;
-    // In seed 2 a client misses the identity, and stays out until it is restarted (docs/admin-guide/upgrading.md).
-    for seed in [1, 3, 4] {
+    for seed in 1..=4 {
         upgrades(seed, false).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
     let why = upgrades(1, true).expect_err("an intruder with the cluster's identity does harm");
