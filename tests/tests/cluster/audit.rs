@@ -367,21 +367,6 @@ fn a_tenant_sees_only_its_own_and_its_flood_displaces_nothing_else() {
     assert!(admin(&c, "get-event --audit").starts_with(&before));
 }
 
-#[test]
-fn the_log_begins_when_an_older_cluster_is_finalized() {
-    let b = Bare::new("audit-level");
-    crate::upgrade::as_in_0_1(&b.dir.path("mds"));
-    let b = b.start();
-    b.admin(&["set-attr", "/", "tier=1"]).ok();
-    b.admin(&["get-event"]).ok();
-    b.admin(&["get-event", "--audit"]).refused(&["the audit log needs feature level 9"]);
-    assert!(!on_terminal(&b, "upgrade --finalize", "no").0);
-    assert!(on_terminal(&b, "upgrade --finalize", "yes").0);
-    b.admin(&["set-attr", "/", "tier=2"]).ok();
-    let log = b.admin(&["get-event", "--audit"]).text;
-    assert!(log.lines().count() == 1 && log.contains("set-attr / tier: 1 -> 2"), "{log}");
-}
-
 /// Runs a command on a terminal. Returns whether it has succeeded, and what it has asked.
 fn answered(mut command: Command, answer: &str) -> (bool, String) {
     let pty = openpty(None, None).unwrap();
@@ -444,4 +429,18 @@ fn a_terminal_is_asked_before_redundancy_is_lowered_or_something_is_lost() {
     let (is_done, said) =
         on_terminal(&b, &format!("recover-mds -r {} --force --no-archive", b.dir.path("mds")), "no");
     assert!(!is_done && said.contains("the only metadata server?"), "{said}");
+}
+
+#[test]
+fn a_terminal_is_asked_before_an_upgrade_is_finalized() {
+    let b = Bare::new("audit-finalize");
+    crate::upgrade::begin_at_oldest_level(&b.dir.path("mds"));
+    let b = b.start();
+    for (answer, is_done, level) in
+        [("no", false, wire::FeatureLevel::OLDEST), ("yes", true, wire::FeatureLevel::NEWEST)]
+    {
+        assert_eq!(on_terminal(&b, "upgrade --finalize", answer).0, is_done);
+        let versions: Value = serde_json::from_str(b.admin(&["--json", "upgrade"]).ok()).unwrap();
+        assert_eq!(versions["feature_level"], level.0);
+    }
 }

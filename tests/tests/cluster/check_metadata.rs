@@ -120,16 +120,17 @@ fn what_cannot_be_checked_is_an_error_with_its_reason() {
 }
 
 #[test]
-fn a_cluster_at_level_1_is_checked_in_the_directory_of_a_stopped_server() {
-    let b = Bare::new("check-level-1");
+fn a_cluster_is_checked_in_the_directory_of_a_stopped_server_that_has_run() {
+    let b = Bare::new("check-stopped");
     let dir = b.dir.path("mds");
-    crate::upgrade::as_in_0_1(&dir);
     b.admin(&["check-metadata", &dir]).refused(&["holds no metadata"]);
     let mut b = b.start();
-    b.admin(&["check-metadata"]).refused(&["needs feature level 2", "name its directory"]);
     b.admin(&["set-attr", "/", "replicas=2"]).ok();
     b.mds = None;
     let found = json_of(&b.admin(&["--json", "check-metadata", &dir]));
-    assert_eq!((&found["consistent"], &found["feature_level"]), (&json!(true), &json!(1)));
+    assert_eq!(
+        (&found["consistent"], &found["feature_level"]),
+        (&json!(true), &json!(wire::FeatureLevel::NEWEST))
+    );
     b.start().admin(&["stat"]).ok();
 }

@@ -179,21 +179,14 @@ fn a_survivor_that_lags_becomes_the_quorum_and_the_lost_majority_stops_when_it_r
 }
 
 #[test]
-fn a_cluster_at_level_1_moves_to_another_address_and_bad_backups_change_nothing() {
+fn a_cluster_moves_to_another_address_and_bad_backups_change_nothing() {
     let b = Bare::new("renumber");
     let (mds, backup, target) = (b.dir.path("mds"), b.dir.path("backup"), b.dir.path("restored"));
-    crate::upgrade::as_in_0_1(&mds);
     let mut b = b.start();
     drop(b.start_cs());
-    b.admin(&["backup-metadata", &backup]).refused(&["needs feature level 2"]);
-    assert!(!Path::new(&backup).exists());
     b.mds = None;
     let addr = format!("127.0.0.2:{}", b.port);
-    assert!(
-        b.admin(&["recover-mds", "-r", &mds, "-a", &addr, "--force"])
-            .ok()
-            .contains("feature level from 1 to 3")
-    );
+    b.admin(&["recover-mds", "-r", &mds, "-a", &addr, "--force", "--no-archive"]).ok();
     let mut b = b.start();
     let recovery = |b: &Bare| serde_json::from_str::<Value>(b.admin(&["--json", "recovery"]).ok()).unwrap();
     assert_eq!(recovery(&b)["missing_cs"], json!([1]));

@@ -54,7 +54,7 @@ fn servers_that_start_together_get_rows_of_ports_and_keep_them() {
     drop(running);
     ports_of_active(&b, 0);
 
-    // A server of an older release has its port anywhere, also where the next server would begin.
+    // A stored port can be anywhere, also where the next server would begin.
     let old_port = PORTS.start + 24;
     fs::write(b.dir.path("cs3/shard-000/port"), old_port.to_string()).unwrap();
     make(&b, "cs4", "8");

@@ -14,7 +14,7 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 
-/// A cluster at the feature level of release 0.6, with a password, one chunk server and a mount.
+/// A cluster without an archive, with a password, one chunk server and a mount.
 struct Site {
     mount: Option<Running>,
     _cs: Running,
@@ -30,12 +30,8 @@ impl Drop for Site {
 
 impl Site {
     fn new(name: &str) -> Site {
-        let bare = Bare::new(name);
-        let file = bare.dir.path("mds/control.json");
-        let mut control: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
-        (control["feature_level"], control["format"]) = (6.into(), 7.into());
-        fs::write(file, control.to_string()).unwrap();
-        let bare = bare.start();
+        let bare = Bare::new(name).start();
+        bare.admin(&["set-config", "mds.archive.copies=0"]).ok();
         let mut site = Site { mount: None, _cs: bare.start_cs(), bare };
         site.admin(&["set-attr", "/", "chunk-size=1M"]).ok();
         site.mount_anew();
@@ -140,7 +136,6 @@ fn newer_data_is_kept_in_its_file_or_in_lost_and_found() {
     assert!(recovery.ok().contains("Unknown chunks: 4, which are kept"), "{recovery:?}");
     site.restart_mds();
     site.mount_anew();
-    assert_eq!(site.json(&["upgrade"])["feature_level"], 6);
     assert_eq!(site.marks(), json!({ "/grown": ["grown"], "/log": ["grown"] }));
     assert_eq!(site.json(&["marks", "/log"])["files"][0]["former_size"], 4);
     assert!(read(&site.mnt("grown")) == grown && read(&site.mnt("rewritten")) == pattern(4, 5)[..20_000]);

@@ -1,7 +1,7 @@
 //! A guest owns its disk while it is paused, while its server restarts and while it migrates, and never continues on one
 //! that somebody else has changed. migration.rs has the real QEMU and swtpm.
 
-use crate::common::{Bare, Cluster, Running, pattern, programs, run_command, skipped, wait_until};
+use crate::common::{Cluster, Running, pattern, programs, run_command, skipped, wait_until};
 use crate::nbd::Raw;
 use crate::read_cache::Mount;
 use crate::small_files::other;
@@ -167,42 +167,6 @@ fn a_failed_migration_resumes_on_the_source_and_a_paused_target_keeps_the_disk()
     roll_back(&c).refused(&["(client "]);
     driver.start_at(&bases).unwrap();
     assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
-}
-
-#[test]
-fn a_guest_migrates_and_stays_fenced_before_the_cluster_is_finalized_and_gets_a_generation_afterwards() {
-    let b = Bare::new("owner-upgrade");
-    crate::upgrade::as_in_0_1(&b.dir.path("mds"));
-    let b = b.start();
-    let _cs = b.start_cs();
-    let serve =
-        |name: &str| Server::of_cluster("bare", &b.dir.path("etc"), b.dir.path(name), &["--create", "16M"]);
-    let (source, data) = (serve("source"), pattern(1, 1));
-    let mut driver = source.connect();
-    assert_eq!(write(&mut driver.queues[0], 0, &data), S_OK);
-    let target = serve("target");
-    driver.start_log().unwrap();
-    let _still_connected = driver.migrate(&target.socket).unwrap();
-    assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
-    b.admin(&["revoke", "/disk"]).ok();
-    target.terminate();
-    let target = serve("target");
-    driver.reconnect(&target.socket).unwrap();
-    expect_fenced(&target, &mut driver, 2);
-
-    let server = serve("next");
-    let mut driver = server.connect();
-    assert!(read(&mut driver.queues[0], 0, BLOCK) == data);
-    wait_until("the sessions of ended servers are gone", TIMEOUT, || {
-        b.admin(&["upgrade"]).text.contains("All support")
-    });
-    b.admin(&["upgrade", "--finalize"]).ok();
-    wait_until("the guest has a generation", TIMEOUT, || driver.generation().is_some());
-    drop(server);
-    b.admin(&["revoke", "/disk"]).ok();
-    let server = serve("next");
-    driver.reconnect(&server.socket).unwrap();
-    expect_fenced(&server, &mut driver, 1);
 }
 
 #[test]

@@ -26,7 +26,7 @@ const VHOST: &str = "--vhost-user";
 const NBD: &str = "--nbd";
 const MOUNT: &str = "mount";
 
-/// In this order on one cluster, which begins at feature level 1. Each gets a disk of its name.
+/// In this order on one cluster, which begins at the oldest feature level. Each gets a disk of its name.
 const EVENTS: [(&str, fn(&mut Site)); 10] = [
     ("finalize", finalize),
     ("boot", boot),
@@ -192,7 +192,6 @@ fn finalize(site: &mut Site) {
     wait_until("all programs are connected", TIMEOUT, || site.c.json(&["upgrade"])["can_finalize"] == true);
     site.c.admin(&["upgrade", "--finalize"]);
     site.await_owner();
-    site.c.admin(&["snapshot", "create", &site.path(), "old"]);
     site.outlasts_daemon(&mut guest, "-TERM");
     guest.continues_after(1);
 }
@@ -337,7 +336,7 @@ fn meets_all_events(frontend: &'static str) {
         &password,
     ]);
     shrink_journal(&mds);
-    crate::upgrade::as_in_0_1(&mds);
+    crate::upgrade::begin_at_oldest_level(&mds);
     let mds = Some(start_server(&c, "pstorage-mdsd", "mds"));
     wait_until("a master", TIMEOUT, || c.try_admin(&["stat"]).code == 0);
     c.admin(&["make-cs", "-r", &cs, "--shards", "1", "--capacity", "1G", "--journal-size", "4M"]);
@@ -354,9 +353,7 @@ fn meets_all_events(frontend: &'static str) {
         println!("{name}");
         site.disk = name;
         c.admin(&["volume", "create", &site.path(), "16M"]);
-        if name != "finalize" {
-            c.admin(&["snapshot", "create", &site.path(), "old"]);
-        }
+        c.admin(&["snapshot", "create", &site.path(), "old"]);
         event(&mut site);
     }
     c.admin(&["check-metadata"]);

@@ -179,29 +179,3 @@ fn clones_that_fit_only_together_are_moved_together() {
     expected[..7].copy_from_slice(b"its own");
     assert!((0..10).all(|number| read(&c.mnt(&format!("vm{number}"))) == expected));
 }
-
-#[test]
-fn a_server_stays_if_clones_from_below_level_4_would_not_fit_elsewhere() {
-    let b = Bare::new("rm-cs-old-clones");
-    crate::upgrade::as_in_0_1(&b.dir.path("mds"));
-    let b = b.start();
-    let _first = b.start_cs();
-    let (etc, second) = (b.dir.path("etc"), b.dir.path("cs2"));
-    let cluster = client::Cluster::connect(client::setup::load(etc.as_ref(), "bare").unwrap()).unwrap();
-    b.admin(&["set-attr", "/", "replicas=1"]).ok();
-    let template = cluster.create("/template", 0o600, true).unwrap();
-    (0..32).for_each(|n| template.write_at(n << 20, Buf::from_slice(&pattern(n, 256))).unwrap());
-    drop(template);
-    for number in 0..10 {
-        b.admin(&["clone", "/template", &format!("/vm{number}")]).ok();
-        let disk = cluster.open(&format!("/vm{number}"), LeaseMode::Write).unwrap();
-        disk.write_at(0, Buf::from_slice(&pattern(99, 1))).unwrap();
-    }
-    b.admin(&["make-cs", "-r", &second, "--shards", "1", "--capacity", "256M", "--journal-size", "4M"]).ok();
-    let _second = Running::start("pstorage-csd", &["-r", &second, "--etc", &etc]);
-    let try_removal = || b.admin(&["rm-cs", "--dry-run", "1"]);
-    wait_until("the shared data to be reported", LONG, || try_removal().text.contains("clones"));
-    try_removal().refused(&["elsewhere, where clones no longer share data", "add a chunk server"]);
-    (0..10).for_each(|number| cluster.unlink(&format!("/vm{number}")).unwrap());
-    wait_until("the template alone to fit", LONG, || try_removal().code == 0);
-}

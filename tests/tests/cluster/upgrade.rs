@@ -1,11 +1,12 @@
 //! Feature levels and the identity of a cluster, with real processes. `cargo xtask upgrade-test` does the same with the
-//! programs of release 0.1.
+//! programs of the last release.
 
 use crate::common::{Bare, Cluster, Load, Running, run, wait_until};
 use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
+const OLDEST: u16 = wire::FeatureLevel::OLDEST.0;
 const NEWEST: u16 = wire::FeatureLevel::NEWEST.0;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -14,13 +15,11 @@ fn control(dir: &str) -> Value {
     serde_json::from_str(&fs::read_to_string(format!("{dir}/control.json")).unwrap()).unwrap()
 }
 
-/// Makes the control file of a server that was never started what release 0.1 would have written.
-pub fn as_in_0_1(dir: &str) {
+/// Makes a cluster begin at the oldest level. `dir` is that of its first metadata server, which was never started.
+pub fn begin_at_oldest_level(dir: &str) {
     let mut control = control(dir);
-    let fields = control.as_object_mut().unwrap();
-    assert!(fields.remove("feature_level").is_some() && fields.remove("cluster_id").is_some());
-    let levels_above_first = u64::from(NEWEST) - 1;
-    fields["format"] = (fields["format"].as_u64().unwrap() - levels_above_first).into();
+    assert!(control["feature_level"] == NEWEST && control["format"] == NEWEST + 1, "{control}");
+    (control["feature_level"], control["format"]) = (OLDEST.into(), (OLDEST + 1).into());
     fs::write(format!("{dir}/control.json"), control.to_string()).unwrap();
 }
 
@@ -32,23 +31,23 @@ fn versions(b: &Bare) -> Value {
 fn finalizing_waits_for_all_servers_and_marks_their_directories() {
     let b = Bare::new("finalize");
     let (mds, cs, etc) = (b.dir.path("mds"), b.dir.path("cs"), b.dir.path("etc"));
-    as_in_0_1(&mds);
+    begin_at_oldest_level(&mds);
     let b = b.start();
     drop(b.start_cs());
     wait_until("it is missed", LONG, || versions(&b)["can_finalize"] == false);
     b.admin(&["upgrade", "--finalize"]).refused(&["CS#1", "is not connected", "Nothing was changed"]);
-    assert_eq!(versions(&b)["feature_level"], 1);
-    for (dir, format) in [(&mds, 2), (&cs, 3)] {
+    assert_eq!(versions(&b)["feature_level"], OLDEST);
+    let id = versions(&b)["cluster_id"].clone();
+    assert_eq!(id.as_str().map(str::len), Some(32));
+    for (dir, format) in [(&mds, OLDEST + 1), (&cs, OLDEST + 2)] {
         let control = control(dir);
-        assert!(control["format"] == format && control.get("cluster_id").is_none(), "{control}");
+        assert!(control["format"] == format && control["feature_level"] == OLDEST, "{control}");
     }
 
     let start = || Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]);
     let running = start();
     wait_until("it is back", LONG, || versions(&b)["can_finalize"] == true);
     assert!(b.admin(&["upgrade", "--finalize"]).ok().contains(&format!("feature level {NEWEST}, identity ")));
-    let id = versions(&b)["cluster_id"].clone();
-    assert_eq!(id.as_str().map(str::len), Some(32));
     for (dir, format) in [(&mds, NEWEST + 1), (&cs, NEWEST + 2)] {
         wait_until("the directory shows it", LONG, || control(dir)["format"] == format);
         assert_eq!((&control(dir)["feature_level"], &control(dir)["cluster_id"]), (&NEWEST.into(), &id));
@@ -74,22 +73,16 @@ fn a_chunk_server_of_an_earlier_cluster_of_the_same_name_is_refused_and_leaves_n
     load.step();
     let pids = ["cs1", "cs2", "cs3"].map(|name| c.pid(name) as i32);
 
-    // It runs on a host that has joined the new cluster, so its key is good. The second time it has no identity.
+    // It runs on a host that has joined the new cluster, so its key is good.
     let old = earlier.dir.path("cs1");
-    let incarnation = format!("{old}/incarnation");
-    for lacks_identity in [false, true] {
-        if lacks_identity {
-            as_in_0_1(&old);
-        }
-        fs::write(&incarnation, "1000").unwrap();
-        let before = control(&old);
-        run("pstorage-csd", &["-r", &old, "--etc", &c.dir.path("etc")]).refused(&[
-            "different clusters of the same name",
-            "Nothing was changed",
-            "make-cs",
-        ]);
-        assert_eq!(control(&old), before);
-    }
+    fs::write(format!("{old}/incarnation"), "1000").unwrap();
+    let before = control(&old);
+    run("pstorage-csd", &["-r", &old, "--etc", &c.dir.path("etc")]).refused(&[
+        "different clusters of the same name",
+        "Nothing was changed",
+        "make-cs",
+    ]);
+    assert_eq!(control(&old), before);
     assert!(pids.into_iter().all(pstorage_tests::real::is_running), "no server was expelled");
     load.step();
     load.verify(&c.mnt("file"));

@@ -23,14 +23,11 @@ pub struct Server {
 impl Server {
     /// Serves `/disk` at the socket `name`, and logs to `name.log`.
     pub fn start(c: &Cluster, name: &str, args: &[&str]) -> Server {
-        Server::of_cluster("local", &c.dir.path("etc"), c.dir.path(name), args)
-    }
-
-    pub fn of_cluster(cluster: &str, etc: &str, socket: String, args: &[&str]) -> Server {
+        let (etc, socket) = (c.dir.path("etc"), c.dir.path(name));
         let log = fs::File::options().append(true).create(true).open(format!("{socket}.log")).expect("a log");
         let mut command = Command::new(programs().join("pstorage"));
         command
-            .args(["-c", cluster, "--etc", etc, "vhost-user-blk", "/disk", "--socket", &socket])
+            .args(["-c", "local", "--etc", &etc, "vhost-user-blk", "/disk", "--socket", &socket])
             .args(args);
         let process = Running(
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("it starts"),

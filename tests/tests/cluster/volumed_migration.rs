@@ -1,11 +1,10 @@
 //! Two disk daemons as source and target of a migration by NBD, when things go wrong. `migration.rs` has one with QEMU.
 
-use crate::common::{Bare, Running, pattern, wait_until};
+use crate::common::{pattern, wait_until};
 use crate::volumed::{Daemon, Nbd, cluster, create};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,20 +100,4 @@ fn a_target_keeps_writers_away_once_the_source_has_ended_and_is_fenced_by_a_revo
     target.begin_write(0, &pattern(2, 1));
     assert_ne!(target.errno(), 0);
     assert!(fs::read(c.mnt("a")).unwrap() == pattern(1, 1));
-}
-
-#[test]
-fn a_target_is_refused_until_the_upgrade_is_finalized() {
-    let b = Bare::new("incoming-upgrade");
-    crate::upgrade::as_in_0_1(&b.dir.path("mds"));
-    let b = b.start();
-    let _cs = b.start_cs();
-    let [etc, dir, socket] = ["etc", "daemon", "a.sock"].map(|name| b.dir.path(name));
-    b.admin(&["volume", "create", "/a", "16M"]).ok();
-    let _daemon = Running::start("pstorage-volumed", &["-c", "bare", "--etc", &etc, "-r", &dir]);
-    wait_until("the daemon listens", TIMEOUT, || UnixStream::connect(format!("{dir}/control")).is_ok());
-    let attach = ["volume", "attach", "/a", "--nbd", &socket, "--daemon", &dir, "--incoming"];
-    b.admin(&attach).refused(&["upgrade --finalize"]);
-    assert!(!Path::new(&socket).exists());
-    b.admin(&attach[..attach.len() - 1]).ok();
 }

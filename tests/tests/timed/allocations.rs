@@ -47,7 +47,9 @@ impl Client {
         };
         let mut conn = BlockingConn::connect(addr, wire::framing, TIMEOUT).unwrap();
         let me = Peer::Client { client: ClientId(1), generation: 1 };
-        let (mut greeting, hello) = Initiator::new(Credentials::Open, "test", me, [7; 32]);
+        let (greeting, hello) = Initiator::new(Credentials::Open, "test", me, [7; 32]);
+        let CsShardConfig { level, cluster_id, .. } = CsShardConfig::for_test();
+        let mut greeting = greeting.with_cluster_info(wire::ClusterInfo { level, id: cluster_id });
         conn.send(&hello.encode()).unwrap();
         loop {
             let frame = Frame::decode(conn.receive(TIMEOUT).unwrap()).unwrap();

@@ -59,7 +59,7 @@ fn a_base_without_a_receipt_is_proved_by_checksums_and_verify_names_what_differs
     once(&a, &b, &[]).ok();
     let client =
         client::Cluster::connect(client::setup::load(&b.dir.0.join("etc"), "local").unwrap()).unwrap();
-    // The same identity with the contents of a plain copy, as release 0.6 or a recovery leaves it.
+    // The same identity with the contents of a plain copy, as a recovery leaves it.
     let replace_base = |change: &str| {
         let base = client.snapshot("/vms", &snapshots(&b)[0]).unwrap();
         becomes(&b.mnt("vms"), &described(&a.mnt("vms")));
