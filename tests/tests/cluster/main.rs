@@ -51,6 +51,7 @@ mod keys;
 mod killed_commands;
 mod lanes;
 mod leads;
+mod library;
 mod libvirt_hook;
 mod license;
 mod limits;

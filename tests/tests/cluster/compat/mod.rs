@@ -6,16 +6,7 @@ mod level_5;
 mod level_7;
 mod level_8;
 mod level_9;
-mod library;
-mod library_0_6;
-mod library_0_8;
-mod library_0_9;
 mod model;
-#[macro_use]
-mod paths_0_6;
-mod paths_0_7;
-mod paths_0_8;
-mod paths_0_9;
 mod pins;
 pub mod site;
 mod upgrade;

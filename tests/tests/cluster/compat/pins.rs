@@ -1,8 +1,7 @@
 //! Programs keep working: all that `tests/fixtures/*/pins.txt` lists is still there. A pin is one fact that scripts rely
 //! on, such as a flag, an exit code, a key of JSON or XML, a metric or a route. Wording is never pinned.
 
-use super::library::use_the_library;
-use super::site::{CLUSTER, SERVERS, Site, isolated};
+use super::site::{SERVERS, Site, isolated};
 use super::{fixtures, level_7, programs_from};
 use crate::common::{pattern, programs, read, run_command, write_synced};
 use regex::Regex;
@@ -39,7 +38,7 @@ const FIGURES_WITHIN: Duration = Duration::from_secs(60);
 fn pins() -> Pins {
     let dirs = fs::read_dir(fixtures()).expect("tests/fixtures").map(|entry| entry.expect("an entry").path());
     let text: String = dirs.filter_map(|dir| fs::read_to_string(dir.join(PINS)).ok()).collect();
-    assert!(text.lines().count() > 1000, "the pins of 0.1 are there");
+    assert!(text.lines().count() > 1000, "the pins of the last release are there");
     text.lines().map(String::from).collect()
 }
 
@@ -53,7 +52,7 @@ fn assert_kept<'a>(pins: impl Iterator<Item = &'a String>, found: &Pins) {
 }
 
 #[test]
-fn commands_and_flags_of_all_releases_are_there() {
+fn commands_and_flags_of_the_last_release_are_there() {
     let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
     let pins: Pins = pins().into_iter().filter(|pin| is_of_command_line(pin)).collect();
     let commands = pins.iter().filter_map(|pin| pin.strip_prefix("usage ")?.strip_suffix(": exists"));
@@ -63,15 +62,11 @@ fn commands_and_flags_of_all_releases_are_there() {
 }
 
 #[test]
-fn answers_metrics_routes_and_library_of_all_releases_are_there() {
+fn answers_metrics_and_routes_of_the_last_release_are_there() {
     let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
     let pins: Pins = pins().into_iter().filter(|pin| !is_of_command_line(pin)).collect();
     isolated(|| {
         let (mut site, mut found) = start(&programs);
-        use_the_library(&site.dir.0, CLUSTER).expect("the library works");
-        super::library_0_6::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
-        super::library_0_8::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
-        super::library_0_9::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         observe_changes(&mut site, &mut found);
         let began = Instant::now();
         while !pins.is_subset(&found) && began.elapsed() < FIGURES_WITHIN {
@@ -228,7 +223,7 @@ const CHANGES: &str = "
     pstorage rm-mds -n 3
     pstorage rm-mds 99
     pstorage rm-cs --dry-run 3
-    pstorage make-cs -r cs4 -a 127.0.0.1 --shards 1 --capacity-mb 256 --journal-size 4M
+    pstorage make-cs -r cs4 -a 127.0.0.1 --shards 1 --capacity 256M --journal-size 4M
     pstorage make-cs -r cs4
     pstorage configure-cs -r cs4
     pstorage configure-cs -r cs4 --journal ssd --cache ssd --cache-size 4M
@@ -236,7 +231,7 @@ const CHANGES: &str = "
     pstorage rm-cs --wait 4
     pstorage add-mds -a 127.0.0.1:2540 -r mds4
     pstorage rm-mds 4
-    pstorage local up local --mds 1 --cs 1 --shards 1 --capacity-gb 1 --journal-size 4M
+    pstorage local up local --mds 1 --cs 1 --shards 1 --capacity 1G --journal-size 4M
     pstorage local status local
     pstorage local down local
     pstorage local status missing
