@@ -4,8 +4,8 @@
 
 use super::Options;
 use super::cluster::Cluster;
-use super::looker::Looker;
 use super::plan::{Place, Plan};
+use super::shared_reader::SharedReader;
 use super::steady::open_alone;
 use super::workload::FILE_BYTES;
 use client::call::SeekFor;
@@ -27,7 +27,7 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
     let file = open_alone(&mut cluster)?;
     let (mut rng, mut down) = (Rng::new(seed), None);
     let mut model = vec![0u8; FILE_BYTES as usize];
-    let mut looker = Looker::new(&mut cluster, file, &model)?;
+    let mut reader = SharedReader::new(&mut cluster, file, &model)?;
     for n in 1..=count {
         if n % POWER_LOSS_EVERY == 0 {
             // Not before all have what was written meanwhile: they would wait for the one that is away.
@@ -82,9 +82,9 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
                 // Who looks may get a lease meanwhile, and must give it up.
                 let mode = LeaseMode::Write;
                 cluster.admin("close", |done| Call::Close { file, mode, done })?;
-                looker.all_is_stored(&cluster.world);
+                reader.all_is_stored(&cluster.world);
                 cluster.run_for(Duration::from_millis(*rng.pick(&[0, 30, 2500])))?;
-                looker.turn(&mut cluster.world, &model)?;
+                reader.check(&mut cluster.world, &model)?;
                 let other_dies = rng.one_in(3);
                 if other_dies {
                     // Another client dies before it has told the new size: the file is as before. Who looks may see what
@@ -97,10 +97,10 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
                     cluster.client_does(other, "write", write)?;
                     // A read makes it store what it has buffered.
                     cluster.client_does(other, "read", |done| Call::Read { file, offset, len: 1, done })?;
-                    looker.turn(&mut cluster.world, &[&model[..], &bytes[..]].concat())?;
+                    reader.check(&mut cluster.world, &[&model[..], &bytes[..]].concat())?;
                     cluster.crash(Place::Client(1), CrashKind::Process);
-                    looker.turn(&mut cluster.world, &model)?;
-                    looker.all_is_stored(&cluster.world);
+                    reader.check(&mut cluster.world, &model)?;
+                    reader.all_is_stored(&cluster.world);
                     cluster.start(Place::Client(1));
                 }
                 let size =
@@ -127,7 +127,7 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
         if !is_right {
             return Err(format!("operation {n}, {len} bytes at {offset}: the file is not what was written"));
         }
-        looker.turn(&mut cluster.world, &model).map_err(|why| format!("operation {n}: {why}"))?;
+        reader.check(&mut cluster.world, &model).map_err(|why| format!("operation {n}: {why}"))?;
     }
     // No write that was to follow later has failed.
     cluster.admin("sync", |done| Call::Sync { file, done })

@@ -1,4 +1,4 @@
-//! A client that looks at a file while another one writes, cuts and zeroes it ([`LeaseMode::Look`]): each cell that it
+//! A client that reads a file while another one writes, cuts and zeroes it ([`LeaseMode::Look`]): each cell that it
 //! sees was on stable storage a moment ago.
 
 use super::cluster::Cluster;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use wire::FileId;
 use wire::mds_api::LeaseMode;
 
-/// What it looks at: the end of a chunk, and the beginning of the next.
+/// What it reads: the end of a chunk, and the beginning of the next.
 const LEN: usize = 128 << 10;
 const FROM: usize = CHUNK_BYTES as usize - LEN / 2;
 /// How old what it sees may be: the client asks anew after a second (`LOOK_AGAIN`), at its next `TICK`, and the answer
@@ -29,7 +29,7 @@ struct Version {
     stored: Option<Timestamp>,
 }
 
-pub struct Looker {
+pub struct SharedReader {
     host: HostId,
     file: FileId,
     /// The oldest first.
@@ -37,15 +37,15 @@ pub struct Looker {
     seen: Arc<Mutex<Option<client::Result<Buf>>>>,
 }
 
-impl Looker {
+impl SharedReader {
     /// `contents`: of the whole file.
-    pub fn new(cluster: &mut Cluster, file: FileId, contents: &[u8]) -> Result<Looker, String> {
+    pub fn new(cluster: &mut Cluster, file: FileId, contents: &[u8]) -> Result<SharedReader, String> {
         let (host, mode) = (cluster.clients[0], LeaseMode::Look);
-        cluster.client_does(host, "look", |done| Call::Open { file, mode, done })?;
-        let mut looker = Looker { host, file, versions: Vec::new(), seen: Arc::default() };
-        looker.note(contents);
-        looker.look(&mut cluster.world);
-        Ok(looker)
+        cluster.client_does(host, "open", |done| Call::Open { file, mode, done })?;
+        let mut reader = SharedReader { host, file, versions: Vec::new(), seen: Arc::default() };
+        reader.note(contents);
+        reader.read(&mut cluster.world);
+        Ok(reader)
     }
 
     /// The writer has closed the file, or is dead.
@@ -55,21 +55,24 @@ impl Looker {
         }
     }
 
-    /// The contents are these now. Once it has seen something, that is checked, and it looks again.
-    pub fn turn(&mut self, world: &mut World, contents: &[u8]) -> Result<(), String> {
+    /// The contents are these now. Once it has seen something, that is checked, and it reads again.
+    pub fn check(&mut self, world: &mut World, contents: &[u8]) -> Result<(), String> {
         self.note(contents);
         let Some(seen) = self.seen.lock().expect("one thread").take() else { return Ok(()) };
-        let seen = seen.map_err(|why| format!("who looks can't read: {why}"))?;
+        let seen = seen.map_err(|why| format!("the shared reader can't read: {why}"))?;
         if !self.versions.iter().any(|version| version.len == seen.len()) {
-            return Err(format!("who looks saw {} bytes behind {FROM}: no recent size", seen.len()));
+            return Err(format!("the shared reader saw {} bytes behind {FROM}: no recent size", seen.len()));
         }
         for (n, cell) in seen.chunks(CELL_BYTES).enumerate() {
             let at = n * CELL_BYTES;
             if !self.versions.iter().any(|version| version.bytes[at..].starts_with(cell)) {
-                return Err(format!("who looks saw what was not there within {OLDEST:?}, at {}", FROM + at));
+                return Err(format!(
+                    "the shared reader saw what was not there within {OLDEST:?}, at {}",
+                    FROM + at
+                ));
             }
         }
-        self.look(world);
+        self.read(world);
         Ok(())
     }
 
@@ -80,7 +83,7 @@ impl Looker {
         self.versions.push(Version { bytes, len, stored: None });
     }
 
-    fn look(&mut self, world: &mut World) {
+    fn read(&mut self, world: &mut World) {
         let now = world.now();
         let is_old = |version: &Version| version.stored.is_some_and(|at| now.since(at) > OLDEST);
         let oldest = self.versions.iter().rposition(is_old).unwrap_or(0);
