@@ -1,12 +1,10 @@
 //! Removal of chunk servers with real processes, under writes: drained, cancelled, refused, forced.
 
-use crate::common::{Bare, Cluster, Load, Running, pattern, read, run, wait_until, write_synced};
-use shards::Buf;
+use crate::common::{Cluster, Load, pattern, read, run, wait_until, write_synced};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use wire::mds_api::LeaseMode;
 
 const LONG: Duration = Duration::from_secs(60);
 

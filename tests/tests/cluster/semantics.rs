@@ -150,13 +150,18 @@ fn a_directory_is_read_on_from_where_another_handle_was() {
         String::from_utf8(told.expect("perl runs").stdout).expect("text")
     };
     assert_eq!(read(0), ". 1");
-    // Release 0.6 gives out counts, and programs keep them through an upgrade.
+    let script = r#"opendir my $d, $ARGV[0]; print telldir($d), "\n" while defined readdir $d"#;
+    let listed = Command::new("perl").args(["-e", script, &c.mnt("").to_string_lossy()]).output();
+    let listed = String::from_utf8(listed.expect("perl runs").stdout).expect("text");
+    // The offset before each file, which is behind the two dots, and the one behind the last.
+    let offsets: Vec<i64> = listed.lines().skip(1).map(|line| line.parse().expect("an offset")).collect();
+    assert_eq!(offsets.len(), 501);
     for n in [192, 450] {
-        let told = read(2 + n);
+        let told = read(offsets[n]);
         let next = told.strip_prefix(&format!("{n} ")).expect(&told).parse().expect("an offset");
         assert!(read(next).starts_with(&format!("{} ", n + 1)));
     }
-    assert!(read(2 + 500).starts_with("end"));
+    assert!(read(offsets[500]).starts_with("end"));
     assert!(read(9000).starts_with("end"));
 }
 

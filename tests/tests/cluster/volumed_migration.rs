@@ -4,7 +4,6 @@ use crate::common::{pattern, wait_until};
 use crate::volumed::{Daemon, Nbd, cluster, create};
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
