@@ -1,5 +1,4 @@
-use client::{Cluster, FrontEnd, Outcome, Queue, Request, Volume, setup};
-use shards::Buf;
+use client::{Buf, Cluster, FrontEnd, Outcome, Queue, Request, Volume, setup};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::mpsc::{Sender, channel};

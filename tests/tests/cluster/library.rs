@@ -1,8 +1,7 @@
 //! What docs/admin-guide/library.md promises: its program, and its errors.
 
 use crate::common::{Bare, run_command, wait_until};
-use client::{ClientError, Cluster, Request, Volume, setup};
-use shards::Buf;
+use client::{Buf, ClientError, Cluster, Request, Volume, setup};
 use std::process::Command;
 use std::time::Duration;
 
