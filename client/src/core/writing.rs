@@ -1,5 +1,5 @@
 //! The report of the files that this client keeps writing to. The master moves the lead of their chunks to this host
-//! (docs/internals/placement.md, "The lead follows the writer").
+//! (docs/internals/placement.md, "The primary follows the writer").
 
 use shards::Timestamp;
 use std::collections::BTreeSet;
