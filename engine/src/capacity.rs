@@ -13,7 +13,7 @@ use shards::text::at;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use wire::{BLOCK_BYTES, Feature};
+use wire::BLOCK_BYTES;
 
 /// The part of a file system's space that a chunk server takes by default.
 pub const DEFAULT_PERCENT: u64 = 95;
@@ -50,7 +50,7 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
         Err(why) => tracing::warn!(why, "capacity_not_fitted"),
     }
     // After a failure the file may have either contents.
-    *control = crate::control::read(dir)?;
+    *control = crate::control::load(dir)?;
     Ok(())
 }
 
@@ -86,12 +86,12 @@ fn held_by_files(control: &CsControl, limit: u64) -> u64 {
     bytes - bytes % EXTENT_BYTES
 }
 
-/// The most that one shard may hold; `None` if each keeps to its share, beyond which 0.6 refuses to open a store.
+/// The most that one shard may hold; `None` if each keeps to its share.
 fn max_shard_bytes(control: &CsControl, limit: u64) -> Option<u64> {
     let share = control.capacity_bytes / u64::from(control.shards);
     let wanted = share.saturating_add(share.max(MIN_SHARD_HEADROOM_BYTES)).min(control.capacity_bytes);
     let bytes = wanted.min(held_by_files(control, limit));
-    (bytes > share && control.feature_level.has(Feature::SharedCapacity)).then_some(bytes)
+    (bytes > share).then_some(bytes)
 }
 
 /// `control` with all the capacity that it should have.
@@ -112,11 +112,6 @@ fn segments(control: &CsControl, limit: u64, longest: u64) -> Result<Option<(u64
     let (bytes, count) = match control.data_segments {
         Some(segments) => segments,
         None if needed <= limit => return Ok(None),
-        None if !control.feature_level.has(Feature::DataSegments) => {
-            return Err(
-                "the rest is usable at feature level 3: run 'pstorage upgrade --finalize', and restart",
-            );
-        }
         None if longest > whole_blocks || whole_blocks == 0 => return Err("raise the limit (ulimit -f)"),
         None => (whole_blocks, 1),
     };
@@ -151,12 +146,12 @@ mod tests {
     const TIB: u64 = 1 << 40;
     const EXT4: u64 = 16 * TIB - 4096;
 
-    fn control(feature_level: FeatureLevel, capacity_bytes: u64) -> CsControl {
+    fn control(capacity_bytes: u64) -> CsControl {
         CsControl {
-            format: crate::control::format_at(feature_level),
+            format: crate::control::format_at(FeatureLevel::NEWEST),
             service: "cs".into(),
             cluster: "c".into(),
-            feature_level,
+            feature_level: FeatureLevel::NEWEST,
             cluster_id: None,
             id: wire::CsId(1),
             host_id: [0; 16],
@@ -180,7 +175,7 @@ mod tests {
 
     #[test]
     fn only_a_default_capacity_grows_and_it_grows_once() {
-        let given = control(FeatureLevel::L3, 900);
+        let given = control(900);
         assert_eq!(grown(&given, 3000), given);
         let larger = grown(&CsControl { file_system_bytes: Some(1000), ..given }, 3000);
         assert_eq!(larger.capacity_bytes, 2800);
@@ -190,37 +185,35 @@ mod tests {
 
     #[test]
     fn a_capacity_waits_for_the_files_that_hold_it() {
-        let mut new = control(FeatureLevel::L2, 0);
+        let mut new = control(0);
         raise(&mut new, TIB, EXT4);
         assert_eq!((new.capacity_bytes, new.pending_capacity_bytes), (TIB, None));
         raise(&mut new, 48 * TIB, EXT4);
         assert_eq!(new.capacity_bytes, 2 * (16 * TIB - EXTENT_BYTES));
-        assert_eq!(grown(&new, 0), control(FeatureLevel::L2, 48 * TIB));
+        assert_eq!(grown(&new, 0), control(48 * TIB));
         new.data_segments = Some((EXT4, 2));
         raise(&mut new, 48 * TIB, EXT4);
         assert_eq!((new.capacity_bytes, new.pending_capacity_bytes), (48 * TIB, None));
     }
 
     #[test]
-    fn a_shard_may_exceed_its_share_as_far_as_the_level_and_its_files_allow() {
-        let most =
-            |level, shards, bytes| max_shard_bytes(&CsControl { shards, ..control(level, bytes) }, EXT4);
-        assert_eq!(most(FeatureLevel::L7, 16, 1 << 30), Some(1 << 30));
-        assert_eq!(most(FeatureLevel::L7, 8, 8 * TIB), Some(2 * TIB));
-        assert_eq!(most(FeatureLevel::L7, 2, 30 * TIB), Some(16 * TIB - EXTENT_BYTES));
-        assert_eq!([most(FeatureLevel::L6, 8, TIB), most(FeatureLevel::L7, 1, TIB)], [None, None]);
+    fn a_shard_may_exceed_its_share_as_far_as_its_files_allow() {
+        let most = |shards, bytes| max_shard_bytes(&CsControl { shards, ..control(bytes) }, EXT4);
+        assert_eq!(most(16, 1 << 30), Some(1 << 30));
+        assert_eq!(most(8, 8 * TIB), Some(2 * TIB));
+        assert_eq!(most(2, 30 * TIB), Some(16 * TIB - EXTENT_BYTES));
+        assert_eq!(most(1, TIB), None);
     }
 
     #[test]
     fn segments_cover_the_capacity_and_keep_their_size() {
-        let large = control(FeatureLevel::L3, 48 * TIB);
+        let large = control(48 * TIB);
         assert_eq!(segments(&large, u64::MAX >> 1, 20 * TIB), Ok(None));
-        assert_eq!(segments(&control(FeatureLevel::L1, 30 * TIB), EXT4, 0), Ok(None));
+        assert_eq!(segments(&control(30 * TIB), EXT4, 0), Ok(None));
         assert_eq!(segments(&large, EXT4 + 4095, EXT4), Ok(Some((EXT4, 2))));
         let split = CsControl { data_segments: Some((EXT4, 2)), capacity_bytes: 100 * TIB, ..large.clone() };
         assert_eq!(segments(&split, u64::MAX >> 1, 0), Ok(Some((EXT4, 4))));
-        // Release 0.2 would not find the further files, and data behind the limit would be cut off.
-        assert!(segments(&control(FeatureLevel::L2, 48 * TIB), EXT4, 0).is_err());
+        // Data behind the limit would be cut off.
         assert!(segments(&large, EXT4, 20 * TIB).is_err() && segments(&large, 1 << 20, 0).is_err());
     }
 }

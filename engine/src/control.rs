@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::{ClusterId, ClusterInfo, CsId, FeatureLevel};
 
-/// At feature level 1; each level adds one. Trial builds from before 0.1 wrote 1 and 2.
+/// The oldest format that is read. Each feature level adds one.
 pub const FORMAT: u32 = 3;
 pub const KIND: Kind = Kind {
     service: "cs",
@@ -40,8 +40,7 @@ pub struct CsControl {
     /// Always "cs", so that people and programs can recognise the directory.
     pub service: String,
     pub cluster: String,
-    /// Absent at level 1, as in release 0.1.
-    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    #[serde(default = "crate::legacy::unnamed_level")]
     pub feature_level: FeatureLevel,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<ClusterId>,
@@ -66,10 +65,10 @@ pub struct CsControl {
     /// The largest size that the file system has had, if the capacity grows with it (`capacity.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system_bytes: Option<u64>,
-    /// The most that one shard may hold, if the shards draw on the capacity together (`budget.rs`). Needs level 7.
+    /// The most that one shard may hold, if the shards draw on the capacity together (`budget.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_shard_bytes: Option<u64>,
-    /// Bytes in each file of a shard's `data`, and the number of these files. `None`: one file. Needs level 3.
+    /// Bytes in each file of a shard's `data`, and the number of these files. `None`: one file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_segments: Option<(u64, u16)>,
     /// Directory of the journals; `None`: the chunk server's own.
@@ -102,10 +101,14 @@ impl CsControl {
         ClusterInfo { level: self.feature_level, id: self.cluster_id }
     }
 
+    pub(crate) fn with_cluster_info(self, ClusterInfo { level, id }: ClusterInfo) -> CsControl {
+        CsControl { format: format_at(level), feature_level: level, cluster_id: id, ..self }
+    }
+
     /// Checks for values that make-cs would not write.
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
-        self.cluster_info().check()?;
+        check_level(self.cluster_info())?;
         match self {
             CsControl { shards: 0, .. } => Err("no shards".into()),
             CsControl { tier: 4.., .. } => Err(format!("tier {}", self.tier)),
@@ -207,12 +210,31 @@ impl CsControl {
 
 /// Creates the directory of a new chunk server.
 pub fn create(dir: &Path, control: &CsControl) -> Result<(), String> {
+    if control.feature_level < FeatureLevel::OLDEST {
+        return Err(wire::legacy::too_old(control.feature_level, &control.cluster));
+    }
     KIND.make_ready(dir)?;
     shards::control::write(dir, control)
 }
 
 #[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("{0}")]
+    Unreadable(String),
+    #[error("{}: {}", .dir.display(), wire::legacy::too_old(*.level, .cluster))]
+    TooOld { dir: PathBuf, level: FeatureLevel, cluster: String },
+}
+
+impl From<LoadError> for String {
+    fn from(error: LoadError) -> String {
+        error.to_string()
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
 pub enum LockError {
+    #[error(transparent)]
+    Load(#[from] LoadError),
     #[error("{}: {}", .dir.join("lock").display(), shards::text::cause(.source))]
     Io { dir: PathBuf, source: std::io::Error },
     #[error(
@@ -228,21 +250,55 @@ impl From<LockError> for String {
 }
 
 /// Lets only one process use the directory: the server, or configure-cs. The lock ends with the process.
-/// `wait`: how long the one before may take to end.
+/// `wait`: how long the one before may take to end. A directory that [`load`] refuses stays untouched.
 pub fn lock(dir: &Path, wait: Duration) -> Result<Flock<File>, LockError> {
+    load(dir)?;
+    lock_any_level(dir, wait)
+}
+
+pub(crate) fn lock_any_level(dir: &Path, wait: Duration) -> Result<Flock<File>, LockError> {
     let file = shards::host::open_lock(dir).map_err(|source| LockError::Io { dir: dir.into(), source })?;
     shards::host::lock_within(file, wait).ok_or_else(|| LockError::InUse { dir: dir.into() })
 }
 
-/// Like [`lock`], but waits for a killed server as long as it takes.
+/// Like [`lock`], but waits for a killed server as long as it takes. The caller has called [`load`].
 pub(crate) fn lock_for_server(dir: &Path) -> Result<Flock<File>, LockError> {
     let lock = shards::predecessor::lock_directory(dir)
         .map_err(|source| LockError::Io { dir: dir.into(), source })?;
     lock.ok_or_else(|| LockError::InUse { dir: dir.into() })
 }
 
+/// Reads the file of any release, to tell whose directory it is. A program that uses the directory calls [`load`].
 pub fn read(dir: &Path) -> Result<CsControl, String> {
     KIND.read(dir, CsControl::check)
+}
+
+/// Like [`read`], but refuses a directory below [`FeatureLevel::OLDEST`].
+pub fn load(dir: &Path) -> Result<CsControl, LoadError> {
+    crate::legacy::refuse_old(dir, read(dir).map_err(LoadError::Unreadable)?)
+}
+
+/// A level that is too old is no damage.
+fn check_level(cluster_info: ClusterInfo) -> Result<(), String> {
+    if crate::legacy::is_old(cluster_info.level) { Ok(()) } else { cluster_info.check() }
+}
+
+/// Adds the text of a shard's [`CLUSTER_INFO_FILE`] to what is known. The master tells the cluster info again, so a file
+/// that is missing or damaged does no harm.
+pub(crate) fn add_shard_record(
+    known: ClusterInfo,
+    path: &str,
+    text: Option<&[u8]>,
+) -> Result<ClusterInfo, String> {
+    let Some(own) = text.and_then(parse_cluster_info) else { return Ok(known) };
+    let Some(merged) = known.merge(own) else {
+        return Err(format!(
+            "{path} names another cluster than control.json: the directories of two servers were mixed. Nothing was \
+             changed. Put back this server's own, or replace the server (rm-cs -f, make-cs)"
+        ));
+    };
+    check_level(merged).map_err(|why| format!("{path}: {why}: start a newer pstorage-csd"))?;
+    Ok(merged)
 }
 
 /// The contents of [`CLUSTER_INFO_FILE`]: level, identity, and the CRC-32 of both.
@@ -253,7 +309,7 @@ pub(crate) fn cluster_info_text(cluster_info: ClusterInfo) -> String {
 }
 
 /// `None` if the text is damaged.
-pub(crate) fn parse_cluster_info(text: &[u8]) -> Option<ClusterInfo> {
+fn parse_cluster_info(text: &[u8]) -> Option<ClusterInfo> {
     let mut fields = std::str::from_utf8(text).ok()?.split(' ');
     let level = FeatureLevel(fields.next()?.parse().ok()?);
     let cluster_info = ClusterInfo { level, id: fields.next()?.to_string().try_into().ok() };
@@ -267,12 +323,7 @@ pub fn record_cluster_info(dir: &Path, control: &mut CsControl) -> Result<(), St
     let cluster_info =
         learned.and_then(|learned| control.cluster_info().merge(learned)).unwrap_or(control.cluster_info());
     if cluster_info != control.cluster_info() {
-        let with_cluster_info = CsControl {
-            format: format_at(cluster_info.level),
-            feature_level: cluster_info.level,
-            cluster_id: cluster_info.id,
-            ..control.clone()
-        };
+        let with_cluster_info = control.clone().with_cluster_info(cluster_info);
         shards::control::write(dir, &with_cluster_info)?;
         *control = with_cluster_info;
     }
@@ -280,12 +331,12 @@ pub fn record_cluster_info(dir: &Path, control: &mut CsControl) -> Result<(), St
 }
 
 #[cfg(test)]
-mod stamp_tests {
+mod tests {
     use super::*;
 
     #[test]
     fn the_cluster_file_has_these_bytes_and_any_flipped_bit_is_found() {
-        let cluster_info = ClusterInfo { level: FeatureLevel::L2, id: Some(ClusterId([0xab; 16])) };
+        let cluster_info = ClusterInfo { level: FeatureLevel(2), id: Some(ClusterId([0xab; 16])) };
         let text = cluster_info_text(cluster_info);
         assert_eq!(text, "2 abababababababababababababababab f142dbfd\n");
         assert_eq!(parse_cluster_info(text.as_bytes()), Some(cluster_info));

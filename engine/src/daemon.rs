@@ -1,7 +1,7 @@
 //! `pstorage-csd`: runs one chunk server, with a thread per shard, in the directory that `make-cs` created.
 
 use crate::budget::Budget;
-use crate::control::{self, CsControl};
+use crate::control::{self, CsControl, LoadError};
 use crate::disk_time::DiskTime;
 use crate::memory::{Caches, HostMemory};
 use crate::ports::Ports;
@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 use wire::ShardIndex;
 use wire::auth::Credentials;
 
+/// For a directory that must be migrated first. The systemd unit counts it as a failure, and does not restart the server.
+const TOO_OLD_STATUS: u8 = 4;
 /// Memory for disk transfers of all shards together.
 const ARENA_BYTES: usize = 64 << 20;
 /// The metadata servers or DNS may come much later. Failures this far apart never reach the start limit of the unit.
@@ -74,21 +76,24 @@ pub fn main() -> ExitCode {
     shards::host::join_io_path();
     let args = shards::output::parse_arguments(std::env::args_os(), Args::try_parse_from)
         .unwrap_or_else(|error| error.exit());
-    match run(&args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
+    match control::load(&args.dir).map(|_| run(&args)) {
+        Ok(Ok(())) => ExitCode::SUCCESS,
+        Ok(Err(why)) | Err(LoadError::Unreadable(why)) => {
             tracing::error!(why, "csd_ends");
             service::ended("pstorage-csd", &args.dir, &why)
+        }
+        Err(too_old @ LoadError::TooOld { .. }) => {
+            service::ended("pstorage-csd", &args.dir, &too_old.to_string());
+            TOO_OLD_STATUS.into()
         }
     }
 }
 
 fn run(args: &Args) -> Result<(), String> {
-    control::read(&args.dir)?;
     let _lock = control::lock_for_server(&args.dir)?;
     crate::ballast::FOR_START.release_if_full(&args.dir);
     // Read it again: configure-cs may have replaced it before this process held the lock.
-    let mut control = control::read(&args.dir)?;
+    let mut control = control::load(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
     service::start_server_log(args.log.as_deref(), &args.dir, "csd.log")?;
     service::await_address(control.ip);

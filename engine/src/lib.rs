@@ -15,6 +15,7 @@ pub mod handle;
 pub mod host_list;
 pub mod journal_move;
 pub mod latency;
+pub mod legacy;
 pub mod map_cache;
 pub mod memory;
 mod metrics;

@@ -6,7 +6,7 @@
 
 use super::CsShard;
 use super::peers::LinkEvent;
-use crate::control::{CLUSTER_INFO_FILE, cluster_info_text, parse_cluster_info};
+use crate::control::{CLUSTER_INFO_FILE, add_shard_record, cluster_info_text};
 use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
 use std::net::SocketAddr;
@@ -36,16 +36,8 @@ impl CsShard {
     pub(super) fn load_cluster_info(&mut self, io: &mut dyn Io) -> Result<(), String> {
         let path = self.cluster_info_path();
         let configured = ClusterInfo { level: self.config.level, id: self.config.cluster_id };
-        // The master tells the cluster info again, so a file that can't be read does no harm.
-        let own =
-            io.get_blob(&path).ok().flatten().and_then(|text| parse_cluster_info(&text)).unwrap_or_default();
-        let Some(cluster_info) = configured.merge(own) else {
-            return Err(format!(
-                "{path} names another cluster than control.json: the directories of two servers were mixed. Nothing \
-                 was changed. Put back this server's own, or replace the server (rm-cs -f, make-cs)"
-            ));
-        };
-        cluster_info.check().map_err(|why| format!("{path}: {why}: start a newer pstorage-csd"))?;
+        let text = io.get_blob(&path).ok().flatten();
+        let cluster_info = add_shard_record(configured, &path, text.as_deref())?;
         (self.level, self.rules.cluster_info, self.info_record.recorded) =
             (cluster_info.level, cluster_info, cluster_info);
         Ok(())
