@@ -28,7 +28,7 @@ pub struct Share {
     pub copies: u16,
 }
 
-/// For a master below feature level 8, which names none.
+/// Until the master has named one.
 impl Default for Share {
     fn default() -> Share {
         Share { percent: 12, copies: 1 }
@@ -48,7 +48,7 @@ impl Share {
     }
 }
 
-/// Stands in for the turn that no disk tells below feature level 9: beside clients, a copy gets only its share.
+/// For a piece for which no disk has told a turn: beside clients, the copy gets only its share.
 pub fn untold_turn(clients_work: bool, round_trip: Duration) -> CopyTurn {
     let wait = if clients_work { LONGEST_PAUSE } else { Duration::ZERO };
     CopyTurn { wait, piece: round_trip.min(LONGEST_TRIP) }

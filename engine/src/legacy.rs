@@ -25,6 +25,11 @@ pub(crate) fn is_old(level: FeatureLevel) -> bool {
     (FeatureLevel::L1..FeatureLevel::OLDEST).contains(&level)
 }
 
+/// Whether the cluster may have run release 0.1, which has left backfilled replicas with versions above the others'.
+pub(crate) fn may_have_raised_versions(cluster_info: ClusterInfo) -> bool {
+    cluster_info.id.is_none_or(ClusterId::is_upgraded)
+}
+
 /// The name, level and identity of the cluster that a directory of any release records. Changes nothing.
 pub fn recorded(dir: &Path) -> Result<(String, ClusterInfo), String> {
     let control = control::read(dir)?;

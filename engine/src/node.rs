@@ -15,7 +15,7 @@
 //! | `counts` | the reports of the space that chunks take |
 //! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
-//! | `cluster_info`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
+//! | `cluster_info` | the feature level and identity of the cluster |
 //!
 //! Invariants:
 //! - nothing of a connection is handled before its handshake, and nothing of an older connection of a peer after a
@@ -33,7 +33,7 @@ mod drives;
 mod fairness;
 mod heartbeats;
 mod ledger;
-mod level;
+
 mod losses;
 mod master;
 mod peers;
@@ -69,7 +69,7 @@ use wire::cs_api::{CsRequest, Load, Space};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{Peer, Rules};
 use wire::mds_api::Severity;
-use wire::{ChunkId, ClientId, CsId, Feature, FeatureLevel, Frame, Kind, ShardIndex, Status, encode};
+use wire::{ChunkId, ClientId, CsId, FeatureLevel, Frame, Kind, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -152,7 +152,7 @@ impl CsShardConfig {
         CsShardConfig {
             cluster: "test".into(),
             level: FeatureLevel::NEWEST,
-            cluster_id: None,
+            cluster_id: Some(wire::ClusterId::of_new_cluster([1; 16])),
             credentials: Credentials::Open,
             cs: CsId(1),
             shard: ShardIndex(0),
@@ -200,8 +200,7 @@ pub struct Backlog {
 
 pub struct CsShard {
     config: CsShardConfig,
-    /// Decides what may be sent and stored. Only rises.
-    level: FeatureLevel,
+
     info_record: cluster_info::InfoRecord,
     ledger: ledger::LedgerFile,
     archive: ArchiveFiles,
@@ -213,6 +212,7 @@ pub struct CsShard {
     accepted: Connections,
     /// Frames received before the MDS confirmed that our data is not an old copy. `None` afterwards.
     early: Option<Vec<(ConnId, Frame)>>,
+    /// With the cluster's feature level, which decides what may be sent and stored.
     rules: Rules,
     access: access::Access,
     fairness: fairness::Fairness,
@@ -255,7 +255,7 @@ impl CsShard {
             comparison: Comparison::new(config.cs),
             // Without metadata servers there is nobody to wait for: serve at once.
             early: (!config.mds.is_empty()).then(Vec::new),
-            level: config.level,
+
             info_record: cluster_info::InfoRecord::default(),
             ledger: ledger::LedgerFile::default(),
             archive: ArchiveFiles::new(&config.store.dir),
@@ -375,13 +375,12 @@ impl CsShard {
         match Store::open(io, &self.config.store) {
             Ok(mut store) => {
                 self.config.budget.iter().for_each(|budget| store.draw_on(budget.clone()));
-                store.set_level(self.level);
+
                 self.store = Some(store);
             }
             Err(error) => return io.stop(Err(self.last_words(&error))),
         }
         if self.config.shard == ShardIndex(0)
-            && self.level.has(Feature::MetadataArchive)
             && let Err(error) = self.archive.open(io)
         {
             tracing::warn!(%error, "archive_not_opened");
@@ -516,7 +515,7 @@ impl CsShard {
     // ---- the session with the master ----
 
     fn watch_session(&mut self, io: &mut dyn Io) {
-        if self.session.is_registered() && self.level.has(Feature::ServerHeartbeats) {
+        if self.session.is_registered() {
             self.share_heartbeat(io);
         }
         if !self.session.is_registered() && self.has_waiting_peers(io.now()) {
@@ -900,7 +899,6 @@ impl CsShard {
             }
         }
         if ready {
-            self.apply_level(io);
             self.listen(io);
         }
         let Some(store) = self.store.as_mut() else { return };
@@ -964,15 +962,14 @@ impl CsShard {
     fn report_progress(&mut self, io: &mut dyn Io) {
         let Some(store) = &self.store else { return };
         let messages = self.progress.tick(io, store, &self.replication, self.silence_timeout);
-        if self.session.is_registered() && self.level.has(Feature::ProgressReports) {
+        if self.session.is_registered() {
             messages.iter().for_each(|message| self.session.send(io, 0, message));
         }
     }
 
     fn report_losses(&mut self, io: &mut dyn Io) {
         let conns = || self.links.conns().chain(self.accepted.conns()).collect();
-        if self.level.has(Feature::LinkProbes)
-            && let Some(peers) = self.losses.tick(io, self.config.ip, conns)
+        if let Some(peers) = self.losses.tick(io, self.config.ip, conns)
             && self.session.is_registered()
         {
             self.session.send(io, 0, &CsRequest::Losses(peers));

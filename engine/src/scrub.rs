@@ -31,7 +31,7 @@ const SKIPPED_COST_DIVISOR: u64 = 16;
 /// How often to read back the data that is otherwise only read at a start.
 const READ_BACK_EVERY: Duration = Duration::from_secs(3600);
 
-/// Precedes the time in the saved position. Release 0.1 reads the numbers before it, and ignores the rest.
+/// Precedes the time in the saved position.
 const BEGAN: &str = " began=";
 
 /// What to verify: a chunk and a range of its blocks.

@@ -1,5 +1,4 @@
-//! What a disk tells a copy in the answer to a piece (docs/internals/placement.md, "The share of a copy"). It needs
-//! [`Feature::CopyTurns`](crate::Feature::CopyTurns).
+//! What a disk tells a copy in the answer to a piece (docs/internals/placement.md, "The share of a copy").
 //!
 //! An answer with [`flags::TURN`] has it in the place of its offset:
 //! | bits | field |

@@ -44,11 +44,11 @@ use std::io;
 use std::ops::Range;
 use table::PAGE_SLOTS;
 use wire::cache_file::{self, CacheOwner};
-use wire::{BLOCK_BYTES, ChunkId, FeatureLevel};
+use wire::{BLOCK_BYTES, ChunkId};
 
 /// Size of a slot, which holds a unit of `data`.
-pub const SLOT_BYTES: u64 = crate::store::UNIT_BYTES;
-const SLOT_BLOCKS: u32 = crate::store::UNIT_BLOCKS;
+pub const SLOT_BYTES: u64 = crate::store::EXTENT_BYTES;
+const SLOT_BLOCKS: u32 = crate::store::EXTENT_BLOCKS;
 const _: () = assert!(SLOT_BLOCKS == 16, "a bit for each block in 16 bits");
 /// A smaller cache would be useless.
 pub const SMALLEST_CACHE_BYTES: u64 = 4 << 20;
@@ -137,7 +137,6 @@ pub struct Cache {
     path: String,
     id: [u8; 16],
     /// Decides the format in which table pages are written.
-    level: FeatureLevel,
     file: FileHandle,
     state: State,
     places: Places,
@@ -163,7 +162,7 @@ impl Cache {
         let mut cache = Cache {
             path: config.path.clone(),
             id: config.id,
-            level: FeatureLevel::L1,
+
             file,
             state: State::Loading,
             places: Places::new(slots),
@@ -180,10 +179,6 @@ impl Cache {
         };
         cache.load_from(io, 0);
         Ok(cache)
-    }
-
-    pub fn set_level(&mut self, level: FeatureLevel) {
-        self.level = level;
     }
 
     pub fn stat(&self) -> CacheStat {
@@ -397,8 +392,7 @@ impl Cache {
         }
         let slots = self.places.len() as u64;
         let emptied = self.places.given_up(&numbers);
-        let encode =
-            |&page: &u64| (page, table::encode(self.level, &self.id, page, slots, self.places.entries(page)));
+        let encode = |&page: &u64| (page, table::encode(&self.id, page, slots, self.places.entries(page)));
         let pages: Vec<(u64, Buf)> = numbers.iter().map(encode).collect();
         self.flush = Some(Flush { left: pages.len(), pages, emptied });
         let op = self.expect(Pending::SyncData);

@@ -2,7 +2,7 @@
 //!
 //! | page bytes | field |
 //! |---|---|
-//! | 0..8 | `PSCSCACH`; in version 1, which feature level 1 writes, `PSRCACHE` |
+//! | 0..8 | `PSCSCACH` |
 //! | 8..12, 12..16 | version 2; CRC-32 of the page with these four bytes zero |
 //! | 16..32 | id of the cache |
 //! | 32..40, 40..48 | number of the page; slots of the file |
@@ -17,11 +17,11 @@
 use super::{SLOT_BYTES, Version};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::{Buf, BufMut};
-use wire::cache_file::{CHUNK_SERVER_MAGIC, SHARED_MAGIC};
-use wire::{BLOCK_BYTES, ChunkId, Feature, FeatureLevel};
+use wire::cache_file::CHUNK_SERVER_MAGIC;
+use wire::{BLOCK_BYTES, ChunkId};
 
-/// Magic and version. The two versions differ in nothing else, and one file may have pages of both.
-const FORMATS: [([u8; 8], u32); 2] = [(SHARED_MAGIC, 1), (CHUNK_SERVER_MAGIC, 2)];
+/// Magic and version.
+const FORMAT: ([u8; 8], u32) = (CHUNK_SERVER_MAGIC, 2);
 const ENTRIES_AT: usize = 64;
 const ENTRY_BYTES: usize = 24;
 /// Number of slots in one page.
@@ -46,15 +46,9 @@ pub(super) fn slots_in(bytes: u64) -> usize {
     (pages * PAGE_SLOTS + more).min(u64::from(u32::MAX)) as usize
 }
 
-pub(super) fn encode(
-    level: FeatureLevel,
-    id: &[u8; 16],
-    page: u64,
-    slots: u64,
-    entries: impl Iterator<Item = Entry>,
-) -> Buf {
+pub(super) fn encode(id: &[u8; 16], page: u64, slots: u64, entries: impl Iterator<Item = Entry>) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
-    let (magic, version) = FORMATS[usize::from(level.has(Feature::CacheTable2))];
+    let (magic, version) = FORMAT;
     b[0..8].copy_from_slice(&magic);
     b[8..12].copy_from_slice(&version.to_le_bytes());
     b[16..32].copy_from_slice(id);
@@ -74,7 +68,9 @@ pub(super) fn encode(
 
 /// The entries of a page; `None` unless it is an intact page of this cache at its place.
 pub(super) fn decode(b: &[u8], id: &[u8; 16], page: u64, slots: u64) -> Option<Vec<Entry>> {
-    let is_known = FORMATS.iter().any(|(magic, version)| b[0..8] == *magic && u32_at(b, 8) == *version);
+    let is_known = [FORMAT, crate::legacy::FIRST_CACHE_FORMAT]
+        .iter()
+        .any(|(magic, version)| b[0..8] == *magic && u32_at(b, 8) == *version);
     let ours = is_known && b[16..32] == id[..];
     if !ours || (u64_at(b, 32), u64_at(b, 40)) != (page, slots) || u32_at(b, 12) != crc_without(b, 12) {
         return None;
@@ -99,13 +95,16 @@ mod tests {
         let version = Version { chunk: ChunkId(0x1122), round: 77 };
         let entries = [0, 167].map(|slot| Entry { slot, unit: slot as u32 + 4, have: 0x8001, version });
         let id = [9; 16];
-        let page = encode(FeatureLevel::L1, &id, 3, 1000, entries.into_iter());
-        let newer = encode(FeatureLevel::L2, &id, 3, 1000, entries.into_iter());
-        assert_eq!((&newer[..12], &newer[16..]), (&b"PSCSCACH\x02\0\0\0"[..], &page[16..]));
-        assert_eq!(decode(&newer, &id, 3, 1000).unwrap(), entries);
-        assert_eq!([owner(&page), owner(&newer)], [Some(CacheOwner::ChunkServer); 2]);
-        assert_eq!(decode(&page, &id, 3, 1000).unwrap(), entries);
-        assert_eq!(&page[..12], b"PSRCACHE\x01\0\0\0");
+
+        let page = encode(&id, 3, 1000, entries.into_iter());
+        assert_eq!(&page[..12], b"PSCSCACH\x02\0\0\0");
+        let mut first = [&b"PSRCACHE\x01\0\0\0\0\0\0\0"[..], &page[16..]].concat();
+        let crc = wire::crc(&first);
+        first[12..16].copy_from_slice(&crc.to_le_bytes());
+        for page in [&page[..], &first] {
+            assert_eq!(decode(page, &id, 3, 1000).unwrap(), entries);
+            assert_eq!(owner(page), Some(CacheOwner::ChunkServer));
+        }
         assert_eq!((page[16], page[32], page[40], page[41]), (9, 3, 0xe8, 3));
         let golden = [5, 0, 0, 0, 1, 0x80, 0, 0, 0x22, 0x11, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0];
         assert_eq!(page[64..88], golden);
@@ -114,10 +113,11 @@ mod tests {
             others.iter().all(|(id, page_number, slots)| decode(&page, id, *page_number, *slots).is_none())
         );
         for at in [0, 9, 13, 20, 50, 70, 4095] {
-            let mut bad = page.to_vec();
+            let [mut bad, mut bad_first] = [page.to_vec(), first.clone()];
             bad[at] ^= 4;
-            assert_eq!(decode(&bad, &id, 3, 1000), None, "byte {at}");
-            assert_eq!(owner(&bad), None, "a damaged page must not pass for a mount's: byte {at}");
+            bad_first[at] ^= 4;
+            assert_eq!([&bad, &bad_first].map(|bad| decode(bad, &id, 3, 1000)), [None, None], "byte {at}");
+            assert_eq!(owner(&bad_first), None, "a damaged page must not pass for a mount's: byte {at}");
         }
         assert_eq!(decode(&[0; 4096], &id, 3, 1000), None);
     }

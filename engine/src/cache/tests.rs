@@ -204,18 +204,3 @@ fn few_writes_are_under_way_at_once() {
     b.settle();
     assert_eq!(b.cache.stat().cached_bytes, MOST_FILLS as u64 * SLOT_BYTES);
 }
-
-#[test]
-fn the_table_gets_its_own_magic_at_level_2_and_keeps_its_contents() {
-    let magic = |b: &mut Bench| b.io.disk().peek(FILE, 0, 8).unwrap().to_vec();
-    let mut b = Bench::new();
-    b.fill(1, version(1));
-    b.save();
-    assert_eq!(magic(&mut b), b"PSRCACHE", "release 0.1 must still read it");
-    b.cache.set_level(FeatureLevel::L2);
-    b.fill(2, version(1));
-    b.save();
-    assert_eq!(magic(&mut b), b"PSCSCACH");
-    let mut b = Bench::open(b.io, &config());
-    assert!(b.holds(1, version(1)) && b.holds(2, version(1)));
-}

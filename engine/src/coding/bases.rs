@@ -11,7 +11,7 @@ use shards::sorted::SortedMap;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::coding::{Base, CodingReport, PlacedBase};
-use wire::{ChunkId, Feature, Frame, Head, Kind, Status};
+use wire::{ChunkId, Frame, Head, Kind, Status};
 
 /// Places that are in use are asked for again after this time, and sooner while a fragment can't be reached.
 const REFRESH_AFTER: Duration = Duration::from_secs(5);
@@ -167,10 +167,7 @@ impl Known {
     fn ask(&mut self, calls: &mut Calls, chunk: ChunkId, at_most_every: Duration) {
         if self.asked_at.is_none_or(|at| calls.now.since(at) >= at_most_every) {
             self.asked_at = Some(calls.now);
-            calls.report(match calls.level.has(Feature::Rebases) {
-                true => CodingReport::LocateBase { chunk, base: self.named },
-                false => CodingReport::Locate { chunk },
-            });
+            calls.report(CodingReport::LocateBase { chunk, base: self.named });
         }
     }
 

@@ -142,7 +142,7 @@ pub(super) struct Calls {
     /// Of the event that is being handled.
     pub now: Timestamp,
     pub me: Option<SocketAddr>,
-    pub level: wire::FeatureLevel,
+
     pub stats: CodingStats,
     last_id: u64,
     open: ByNumber<u64, Call>,

@@ -26,7 +26,7 @@ use std::time::Duration;
 use wire::coding::{BlockSet, CodingReport, Conversion, JobEnd, PlacedBase, Span};
 use wire::extents::Listing;
 use wire::turn::CopyTurn;
-use wire::{ChunkId, DataMeta, Epoch, Feature, Frame, Kind, LeaseId, Status, flags};
+use wire::{ChunkId, DataMeta, Epoch, Frame, Kind, LeaseId, Status, flags};
 
 /// A job rests for this long after a request for a fork of its chunk. The master repeats that request sooner.
 const FORK_PAUSE: Duration = Duration::from_millis(700);
@@ -433,12 +433,6 @@ impl Jobs {
                 self.pace.piece_ended(&mut job.pace, piece_began, step.bytes, now);
             }
             Next::End(end) => {
-                let end = match end {
-                    JobEnd::Counted(found) if !tools.calls.level.has(Feature::Rebases) => {
-                        JobEnd::Measured { base: found.base, usage: found.usage }
-                    }
-                    end => end,
-                };
                 tools.calls.report(CodingReport::Ended { job: job.number, end });
                 self.by_subject.remove(&subject);
             }

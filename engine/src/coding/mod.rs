@@ -44,7 +44,7 @@ use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::coding::{Conversion, PlacedBase};
 use wire::turn::CopyTurn;
-use wire::{ChunkId, Epoch, FeatureLevel, Frame, Head};
+use wire::{ChunkId, Epoch, Frame, Head};
 
 #[derive(Default)]
 pub struct Coding {
@@ -60,10 +60,6 @@ impl Coding {
     /// Requests for this address go to the local replication.
     pub fn set_address(&mut self, addr: SocketAddr) {
         self.calls.me = Some(addr);
-    }
-
-    pub fn set_level(&mut self, level: FeatureLevel) {
-        self.calls.level = level;
     }
 
     pub fn stats(&self) -> &CodingStats {

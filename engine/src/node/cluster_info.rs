@@ -7,6 +7,8 @@
 use super::CsShard;
 use super::peers::LinkEvent;
 use crate::control::{CLUSTER_INFO_FILE, add_shard_record, cluster_info_text};
+use crate::legacy;
+use crate::replication::Doubt;
 use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
 use std::net::SocketAddr;
@@ -38,9 +40,20 @@ impl CsShard {
         let configured = ClusterInfo { level: self.config.level, id: self.config.cluster_id };
         let text = io.get_blob(&path).ok().flatten();
         let cluster_info = add_shard_record(configured, &path, text.as_deref())?;
-        (self.level, self.rules.cluster_info, self.info_record.recorded) =
-            (cluster_info.level, cluster_info, cluster_info);
+        self.info_record.recorded = cluster_info;
+        self.set_cluster_info(cluster_info);
         Ok(())
+    }
+
+    fn set_cluster_info(&mut self, cluster_info: ClusterInfo) {
+        self.rules.cluster_info = cluster_info;
+        self.replication.set_doubt(
+            match (self.config.accepts_loss, legacy::may_have_raised_versions(cluster_info)) {
+                (true, _) => Doubt::Leads,
+                (false, true) => Doubt::HaltsForClients,
+                (false, false) => Doubt::Halts,
+            },
+        );
     }
 
     /// Takes the cluster info that the master has shown, records it, and tells the master when that is done. A write that has
@@ -57,13 +70,12 @@ impl CsShard {
         if cluster_info != self.rules.cluster_info {
             tracing::info!(level = %cluster_info.level, id = ?cluster_info.id, "feature_level_raised");
             let is_recovered = self.rules.cluster_info.is_superseded_by(cluster_info);
-            (self.level, self.rules.cluster_info) = (cluster_info.level, cluster_info);
+            self.set_cluster_info(cluster_info);
             // Peers that are too old for the level learn why when they connect again.
             self.accepted.close_known(io, |version| check_protocol(cluster_info.level, version).is_err());
             if is_recovered {
                 self.close_all_peers(io);
             }
-            self.apply_level(io);
         }
         if cluster_info != self.info_record.recorded {
             if self.info_record.writing.is_none() {

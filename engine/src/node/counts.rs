@@ -4,7 +4,7 @@
 use super::CsShard;
 use shards::{Io, Timestamp};
 use std::time::Duration;
-use wire::Feature;
+
 use wire::cs_api::CsRequest;
 use wire::space::{CountOrder, CountReport};
 
@@ -32,8 +32,7 @@ impl CountReports {
 
 impl CsShard {
     pub(super) fn report_counts(&mut self, io: &mut dyn Io) {
-        let is_on =
-            self.level.has(Feature::SpaceCounts) && self.session.is_registered() && self.early.is_none();
+        let is_on = self.session.is_registered() && self.early.is_none();
         let Some(store) = self.store.as_mut().filter(|_| is_on) else { return };
         let (has_news, is_complete) = store.count_extents(io);
         let reports = &mut self.count_reports;

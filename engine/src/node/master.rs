@@ -7,7 +7,7 @@ use std::time::Duration;
 use wire::coding::CodingReport;
 use wire::cs_api::{ChunkSet, CsCommand, CsReply, CsRequest, ShardHeartbeat};
 use wire::hello::Rules;
-use wire::{ChunkId, Feature, Frame, Kind, decode};
+use wire::{ChunkId, Frame, Kind, decode};
 
 impl CsShard {
     pub(super) fn register(&mut self, io: &mut dyn Io) {
@@ -52,12 +52,10 @@ impl CsShard {
         if self.session.is_heartbeat_due(io.now()) {
             self.heartbeat(io);
         }
-        if self.config.shard.0 == 0 && self.level.has(Feature::ClockReports) {
+        if self.config.shard.0 == 0 {
             self.session.report_clock(io);
         }
-        if self.level.has(Feature::DriveNames)
-            && let Some(drives) = self.drives.take_due()
-        {
+        if let Some(drives) = self.drives.take_due() {
             self.session.send(io, 0, &CsRequest::Drives(drives));
         }
     }

@@ -6,9 +6,9 @@ use crate::scrub::{Scrubbed, Step};
 use crate::store::Pass;
 use shards::Io;
 use std::time::Duration;
+use wire::Frame;
 use wire::cs_api::CsRequest;
 use wire::mds_api::Severity;
-use wire::{Feature, Frame};
 
 /// How often the position of the scrub is saved.
 const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(30);
@@ -21,10 +21,7 @@ impl CsShard {
     /// Starts the next piece of the scrub when it is due.
     pub(super) fn scrub_on(&mut self, io: &mut dyn Io) {
         let now = io.now();
-        // Servers of release 0.1 don't tell their versions.
-        let compares = self.level.has(Feature::ReplicaComparison)
-            && self.session.is_registered()
-            && self.early.is_none();
+        let compares = self.session.is_registered() && self.early.is_none();
         for (piece, scrubbed) in self.replication.take_scrubbed() {
             if !self.comparison.is_busy() {
                 self.scrub.done(piece, matches!(scrubbed, Scrubbed::Damaged));
@@ -62,11 +59,7 @@ impl CsShard {
                 io.put_blob(&self.scrub_path(), place.clone(), SCRUB_OP);
                 self.scrub_saved.1 = place;
             }
-            if let Some(age) = self
-                .scrub
-                .overdue()
-                .filter(|_| self.level.has(Feature::HealthReports) && self.session.is_registered())
-            {
+            if let Some(age) = self.scrub.overdue().filter(|_| self.session.is_registered()) {
                 self.session.ask(io, wire::cs_api::CsRequest::ScrubOverdue { age_s: age.as_secs() });
             }
         }

@@ -2,7 +2,7 @@
 //! not committed. Any other learner gets everything. docs/internals/catch-up.md explains why that is enough.
 //!
 //! Invariants:
-//! - from feature level 2 on, a block of a learner is only ever replaced by what the primary has there. Until then it may
+//! - a block of a learner is only ever replaced by what the primary has there. Until then it may
 //!   be the last good copy, which block repair can fetch;
 //! - a learner's version rises only with the stamp that follows the last piece.
 
@@ -13,7 +13,7 @@ use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::set::ReplicaSet;
 use super::sharing::Offer;
-use crate::disk_time::{Share, Turns, untold_turn};
+use crate::disk_time::{Share, Turns};
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::Timestamp;
@@ -22,7 +22,7 @@ use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::turn::CopyTurn;
-use wire::{BLOCK_BYTES, ChunkId, CsId, Feature, Head, Prepared, Role, Sequence, TailEntry, flags};
+use wire::{BLOCK_BYTES, ChunkId, CsId, Head, Prepared, Role, Sequence, TailEntry};
 
 /// How a learner is backfilled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub(super) enum BackfillKind {
     Reinstate,
     /// It may hold anything: all of it is overwritten.
     Overwrite,
-    /// It holds nothing, or the feature level is 1. A discard of the whole chunk comes first: in its tail, that shows an incomplete backfill.
+    /// It holds nothing. A discard of the whole chunk comes first: in its tail, that shows an incomplete backfill.
     Full,
 }
 
@@ -194,15 +194,7 @@ impl Backfill {
             let written = set.left_at(cs).and_then(|until| cx.written.after(set.chunk, until));
             let written = written.or_else(|| missed_nothing.then(|| tails.to_vec()));
             let Plan { kind, clear, copy } =
-                match Plan::new(written, missed_nothing, &answers.answer_of(to).state, allocated) {
-                    // A server of release 0.1 gets rid of an unreadable map page only by a discard of all its blocks.
-                    Plan { kind: BackfillKind::Overwrite, .. }
-                        if !cx.rules.level.has(Feature::OverwritingBackfills) =>
-                    {
-                        Plan::emptied(allocated)
-                    }
-                    plan => plan,
-                };
+                Plan::new(written, missed_nothing, &answers.answer_of(to).state, allocated);
             tracing::debug!(
                 chunk = set.chunk.0,
                 cs = cs.0,
@@ -272,7 +264,7 @@ impl Backfill {
             let Piece { blocks, to } = self.pieces.pop().expect("just seen");
             turns.begin(now);
             cx.pace.read_begins(blocks.len() as u64 * BLOCK_BYTES as u64, now);
-            copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill { began: now });
+            copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill);
             in_flight += 1;
         }
         match self.stamp {
@@ -287,11 +279,10 @@ impl Backfill {
         }
     }
 
-    /// A learner has stored a piece that began at this time.
+    /// A learner has stored a piece.
     #[cold]
-    pub fn answered(&mut self, answer: &Head, began: Timestamp, now: Timestamp) {
-        let turn = CopyTurn::of(answer)
-            .unwrap_or_else(|| untold_turn(answer.has(flags::CLIENTS_WORK), now.since(began)));
+    pub fn answered(&mut self, answer: &Head, now: Timestamp) {
+        let Some(turn) = CopyTurn::of(answer) else { return };
         self.turns.iter_mut().for_each(|turns| turns.answered(turn, COPIES_AT_ONCE, now));
     }
 

@@ -20,26 +20,19 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{Io, Timestamp};
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, Head, flags};
+use wire::{ChunkId, CsId, Epoch, Head, flags};
 
-/// Who this server is, and what its cluster allows.
+/// Who this server is, and what it does if it may have lost writes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
     pub me: CsId,
-    pub level: FeatureLevel,
+
     pub doubt: Doubt,
 }
 
-impl Rules {
-    /// Whether replicas tell exactly which writes they have.
-    pub fn knows_gaps(self) -> bool {
-        self.level.has(Feature::GapTracking) && !on(Mutant::IgnoreGaps)
-    }
-
-    /// The flag for a write to a replica that lacks older data.
-    pub fn partial_flag(self) -> u16 {
-        if self.knows_gaps() { flags::PARTIAL } else { 0 }
-    }
+/// The flag for a write to a replica that lacks older data.
+pub(super) fn partial_flag() -> u16 {
+    if on(Mutant::IgnoreGaps) { 0 } else { flags::PARTIAL }
 }
 
 /// The primaries that must be looked at later, so that the cost of an event does not grow with the number of chunks. A
@@ -101,10 +94,8 @@ impl Context<'_> {
         if self.pace.clients_work_here(now) {
             answer.flags |= flags::CLIENTS_WORK;
         }
-        if self.rules.level.has(Feature::CopyTurns) {
-            let load = self.disk_load();
-            self.pace.give_turn(began, load, now).put_into(answer);
-        }
+        let load = self.disk_load();
+        self.pace.give_turn(began, load, now).put_into(answer);
     }
 
     /// See [`Verify::met_damage`].

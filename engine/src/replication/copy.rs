@@ -1,24 +1,24 @@
 //! What a primary sends besides its clients' writes: copies of its data and holes, stamps, and watermarks.
 
-use super::backfill::{Backfill, EVERYTHING};
-use super::context::Context;
+use super::backfill::Backfill;
+use super::context::{Context, partial_flag};
 use super::flights::{Cargo, CopyReason, Flight, Flights, Peers};
 use super::outbox::{Outbox, PrimaryStep};
 use super::request::head_for;
 use super::set::ReplicaSet;
-use crate::ranges::{merged, split_held};
+use crate::ranges::merged;
 use crate::store::{Stamp, WriteOp};
 use shards::Buf;
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::cs_api::CsRequest;
-use wire::{BlockCrc, BlockCrcs, DataMeta, Feature, Frame, Kind, Sequence, flags};
+use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Kind, Sequence, flags};
 
 /// Copies in flight at once in a chunk, for reconciliation and for learners.
 pub(super) const COPIES_AT_ONCE: usize = 4;
 
-fn flags_for(cx: &Context, reason: CopyReason) -> u16 {
-    cx.rules.partial_flag() | if reason == CopyReason::Reconcile { 0 } else { flags::FILL }
+fn flags_for(reason: CopyReason) -> u16 {
+    partial_flag() | if reason == CopyReason::Reconcile { 0 } else { flags::FILL }
 }
 
 /// Reads the local data of a range; [`send`] follows.
@@ -56,7 +56,7 @@ pub(super) fn send(
 ) {
     let Cargo::Copy { to, reason } = &flight.cargo else { unreachable!("only a copy reads its data") };
     let mut head = head_for(Kind::Forward, flight.forward, set, &flight.blocks);
-    head.flags = flags_for(cx, *reason);
+    head.flags = flags_for(*reason);
     let watermark = meta.committed;
     for &peer in to {
         meta.committed = backfill.watermark_for(peer, watermark);
@@ -79,7 +79,7 @@ pub(super) fn send_holes(
     reason: CopyReason,
 ) {
     let mut head = head_for(Kind::ForwardDiscard, cx.out.next_forward(), set, &blocks);
-    head.flags = flags_for(cx, reason);
+    head.flags = flags_for(reason);
     let (cargo, waiting) = (Cargo::Copy { to: to.clone(), reason }, to.clone());
     let flight = Flight { forward: head.request, blocks, cargo, awaits_store: false, waiting, failed: None };
     let meta = DataMeta { sequence: Sequence(flights.start(flight)), ..DataMeta::default() };
@@ -130,17 +130,11 @@ fn gone_blocks(first: u32, crcs: &BlockCrcs) -> Vec<Range<u32>> {
 /// Has all members record the next sequence durably, so that the watermark may pass sequences that only some of them
 /// were sent.
 pub(super) fn start_stamp(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, backfill: &Backfill) {
-    // At feature level 1 the discard of a hole serves as a stamp. Without a hole, the watermark must do.
-    let (kind, blocks) = match cx.rules.level.has(Feature::Stamps) {
-        true => (Kind::Stamp, Some(0..0)),
-        false => (Kind::ForwardDiscard, unused_hole(&cx.store.allocated_ranges(set.chunk), flights)),
-    };
-    let waiting = if blocks.is_some() { set.peers(cx.rules.me) } else { Peers::new() };
-    let blocks = blocks.unwrap_or(0..0);
-    let mut head = head_for(kind, cx.out.next_forward(), set, &blocks);
+    let waiting = set.peers(cx.rules.me);
+    let mut head = head_for(Kind::Stamp, cx.out.next_forward(), set, &(0..0));
     let flight = Flight {
         forward: head.request,
-        blocks,
+        blocks: 0..0,
         cargo: Cargo::Stamp,
         awaits_store: true,
         waiting: waiting.clone(),
@@ -149,19 +143,13 @@ pub(super) fn start_stamp(cx: &mut Context, set: &ReplicaSet, flights: &mut Flig
     let sequence = flights.start(flight);
     let meta = DataMeta { sequence: Sequence(sequence), ..DataMeta::default() };
     for peer in waiting {
-        head.flags = if backfill.is_incomplete(peer) { cx.rules.partial_flag() } else { 0 };
+        head.flags = if backfill.is_incomplete(peer) { partial_flag() } else { 0 };
         cx.out.send(peer, Frame::data(head, &meta, Buf::empty()));
     }
     flights.progressed_at = cx.io.now();
     let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::Store { sequence });
     let stamp = Stamp { epoch: set.epoch, sequence: meta.sequence, ..Stamp::default() };
     cx.store.stamp(cx.io, ticket, set.chunk, stamp);
-}
-
-/// A block that holds nothing and is not being written, as far from the usual writes as possible.
-fn unused_hole(allocated: &[Range<u32>], flights: &Flights) -> Option<Range<u32>> {
-    let (_, holes) = split_held(&[EVERYTHING], allocated);
-    holes.into_iter().rev().map(|hole| hole.end - 1..hole.end).find(|block| !flights.overlap(block))
 }
 
 pub(super) fn send_watermark(out: &mut Outbox, set: &ReplicaSet, committed: Sequence, to: SocketAddr) {

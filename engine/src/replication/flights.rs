@@ -48,7 +48,7 @@ pub(super) enum Cargo {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CopyReason {
     Reconcile,
-    Backfill { began: Timestamp },
+    Backfill,
 }
 
 pub(super) struct ClientWrite {
@@ -73,7 +73,7 @@ impl Flight {
     }
 
     pub fn is_backfill(&self) -> bool {
-        matches!(self.cargo, Cargo::Copy { reason: CopyReason::Backfill { .. }, .. })
+        matches!(self.cargo, Cargo::Copy { reason: CopyReason::Backfill, .. })
     }
 }
 

@@ -10,8 +10,7 @@ use super::context::Context;
 use super::outbox::Purpose;
 use crate::store::{ChunkInfo, StoreError};
 use shards::sorted::SortedMap;
-use wire::cs_api::CsRequest;
-use wire::{ChunkId, Epoch, Feature, Sequence};
+use wire::{ChunkId, Epoch, Sequence};
 
 /// A fork that was requested but does not exist yet.
 struct Fork {
@@ -64,7 +63,7 @@ impl Forks {
             }
             if original.is_none() {
                 // The original was never written, so the fork is empty.
-                tell_mds(cx, to, Some(Sequence(0)));
+                cx.out.report_fork(to, Some(Sequence(0)));
                 return false;
             }
             fork.stage = Stage::Creating;
@@ -116,12 +115,5 @@ impl Forks {
 fn report(cx: &mut Context, to: ChunkId, is_created: bool) {
     let created = cx.store.chunk(to).filter(|info| is_created && info.is_reconciled());
     let sequence = created.map(|info| info.committed);
-    tell_mds(cx, to, sequence);
-}
-
-fn tell_mds(cx: &mut Context, to: ChunkId, sequence: Option<Sequence>) {
-    match cx.rules.level.has(Feature::ChunkBatches) {
-        true => cx.out.report_fork(to, sequence),
-        false => cx.out.tell_mds(CsRequest::Forked { to, sequence }),
-    }
+    cx.out.report_fork(to, sequence);
 }

@@ -101,8 +101,7 @@ use verify::{Retry, Verify};
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest};
 use wire::progress::{MAX_OVERDUE, OverdueRequest};
 use wire::{
-    ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, RequestTrace, Role, Status,
-    TraceId, flags,
+    ChunkId, CsId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, RequestTrace, Role, Status, TraceId, flags,
 };
 use written::Written;
 
@@ -173,7 +172,7 @@ impl Replication {
     pub fn new(settings: Settings) -> Self {
         let Settings { me, incarnation, slow_after, slow_request, chain_from_bytes } = settings;
         Replication {
-            rules: Rules { me, level: FeatureLevel::default(), doubt: Doubt::default() },
+            rules: Rules { me, doubt: Doubt::default() },
             chunks: Chunks::default(),
             follower: Follower::default(),
             forks: Forks::default(),
@@ -196,11 +195,6 @@ impl Replication {
     }
 
     // ---- settings ----
-
-    /// Stamps and block repair need feature level 2, and exact versions level 3.
-    pub fn set_level(&mut self, level: FeatureLevel) {
-        self.rules.level = level;
-    }
 
     pub fn set_doubt(&mut self, doubt: Doubt) {
         self.rules.doubt = doubt;

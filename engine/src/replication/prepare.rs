@@ -21,8 +21,8 @@ use std::ops::Range;
 use wire::compare::Version;
 use wire::data::{Prepared4, first_mismatch};
 use wire::{
-    BlockCrc, CsId, DataMeta, Feature, Frame, Kind, Prepared, Replica, Role, Sequence, Status, TailEntry,
-    decode, flags,
+    BlockCrc, CsId, DataMeta, Frame, Kind, Prepared, Replica, Role, Sequence, Status, TailEntry, decode,
+    flags,
 };
 
 /// Set in the request of a Fetch that an activation sends, and not a block repair.
@@ -44,7 +44,7 @@ impl Preparation {
     pub fn start(cx: &mut Context, set: &ReplicaSet, flights: &Flights) -> Preparation {
         let awaited = set.peers(cx.rules.me);
         let mut head = head_for(Kind::Prepare, flights.activation, set, &(0..0));
-        head.flags = flags::GRANT | if cx.rules.knows_gaps() { flags::HOLDINGS } else { 0 };
+        head.flags = flags::GRANT | if on(Mutant::IgnoreGaps) { 0 } else { flags::HOLDINGS };
         let meta = DataMeta { grant: Some(set.grant.clone()), ..DataMeta::default() };
         awaited.iter().for_each(|peer| cx.out.send(*peer, Frame::data(head, &meta, Buf::empty())));
         let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::RecordEpoch);
@@ -155,7 +155,7 @@ impl Preparation {
         flights: &mut Flights,
         backfill: &Backfill,
     ) -> bool {
-        if self.to_fetch.is_none() && cx.rules.knows_gaps() && !on(Mutant::KeepOlderBlocks) {
+        if self.to_fetch.is_none() && !on(Mutant::IgnoreGaps) && !on(Mutant::KeepOlderBlocks) {
             let others: Vec<_> =
                 self.of_complete(backfill).map(|(peer, answer)| (*peer, &answer.holdings)).collect();
             self.to_fetch =
@@ -234,18 +234,13 @@ impl Preparation {
         flights: &mut Flights,
         backfill: &Backfill,
     ) {
-        // At feature level 1 a watermark may be all that a replica has recorded of some sequences.
-        let recorded = |last: Sequence, complete: Sequence| match cx.rules.level.has(Feature::Stamps) {
-            true => last.min(complete),
-            false => complete,
-        };
         let own = version_of(set.chunk, cx.store);
         let own_last =
             own.sequence().max(cx.store.chunk(set.chunk).map_or(Sequence(0), |info| info.complete));
         let last = self.answers.iter().map(|(_, of)| of.state.last_sequence.max(of.holdings.complete));
         let by_others =
-            self.of_complete(backfill).map(|(_, of)| recorded(of.state.last_sequence, of.holdings.complete));
-        let by_all = by_others.fold(recorded(own.last_sequence, own_complete(cx, set)), Sequence::min);
+            self.of_complete(backfill).map(|(_, of)| of.state.last_sequence.min(of.holdings.complete));
+        let by_all = by_others.fold(own.last_sequence.min(own_complete(cx, set)), Sequence::min);
         flights.resume(last.fold(own_last, Sequence::max), own.committed, by_all);
     }
 }
@@ -253,7 +248,7 @@ impl Preparation {
 /// The sequence up to which the local replica is taken to have all writes.
 fn own_complete(cx: &Context, set: &ReplicaSet) -> Sequence {
     match cx.store.chunk(set.chunk) {
-        Some(info) if cx.rules.knows_gaps() => info.version(),
+        Some(info) if !on(Mutant::IgnoreGaps) => info.version(),
         _ => version_of(set.chunk, cx.store).sequence(),
     }
 }

@@ -13,7 +13,7 @@
 
 use super::backfill::Backfill;
 use super::commit_notes::CommitNotes;
-use super::context::Context;
+use super::context::{Context, partial_flag};
 use super::flights::{Cargo, ClientWrite, CopyReason, Flight, Flights, Peers};
 use super::outbox::{PrimaryStep, Purpose};
 use super::prepare::Preparation;
@@ -35,8 +35,7 @@ use wire::cs_api::{BEHIND, CsRequest};
 use wire::data::CommitNote;
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, Frame, Head, Kind, LeaseId, Sequence,
-    Status, flags,
+    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Sequence, Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -541,7 +540,7 @@ impl Primary {
             return self.enter(Phase::Active); // docs/internals/replication.md, invariant 8
         }
         // What a client reads from now on must not depend on a copy that a disk could lose unnoticed.
-        let stamps_first = self.flights.needs_stamp() && cx.rules.knows_gaps();
+        let stamps_first = self.flights.needs_stamp() && !on(Mutant::IgnoreGaps);
         if !stamps_first {
             self.enter(Phase::Active);
             self.raise_watermark(cx);
@@ -732,7 +731,7 @@ impl Primary {
         meta.grant = head.has(flags::GRANT).then(|| self.set.grant.clone());
         let committed = meta.committed;
         for peer in self.set.peers(cx.rules.me) {
-            let partial = if self.backfill.is_incomplete(peer) { cx.rules.partial_flag() } else { 0 };
+            let partial = if self.backfill.is_incomplete(peer) { partial_flag() } else { 0 };
             meta.committed = self.backfill.watermark_for(peer, committed);
             let payload =
                 if chain.is_some_and(|first| first != peer) { Buf::empty() } else { payload.clone() };
@@ -815,8 +814,8 @@ impl Primary {
                     if head.has(flags::THROTTLES) {
                         cx.slow.note_throttling(replica.cs);
                     }
-                } else if let Cargo::Copy { reason: CopyReason::Backfill { began }, .. } = flight.cargo {
-                    self.backfill.answered(head, began, cx.io.now());
+                } else if let Cargo::Copy { reason: CopyReason::Backfill, .. } = flight.cargo {
+                    self.backfill.answered(head, cx.io.now());
                 }
                 self.try_to_finish(cx, sequence);
             }
@@ -883,8 +882,7 @@ impl Primary {
             Cargo::Client(write) => {
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
-            // The others may not have been sent the stamp, and the next Prepare would find them behind.
-            Cargo::Stamp if !cx.rules.level.has(Feature::Stamps) => self.send_watermark(cx),
+
             Cargo::Copy { .. } | Cargo::Stamp => {}
         }
         cx.spare_flights.keep(flight);
@@ -947,16 +945,10 @@ impl Primary {
             return true;
         }
         self.owes_watermark = false;
-        if cx.rules.level.has(Feature::CommitNotes) {
-            let note = CommitNote {
-                chunk: self.set.chunk,
-                epoch: self.set.epoch,
-                committed: self.flights.committed(),
-            };
-            self.watermark_peers(cx.rules.me).for_each(|peer| notes.add(peer, note));
-        } else {
-            self.send_watermark(cx);
-        }
+
+        let note =
+            CommitNote { chunk: self.set.chunk, epoch: self.set.epoch, committed: self.flights.committed() };
+        self.watermark_peers(cx.rules.me).for_each(|peer| notes.add(peer, note));
         false
     }
 

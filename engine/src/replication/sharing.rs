@@ -35,10 +35,7 @@ impl Offer {
         let sequence = flights.start(Flight {
             forward: cx.out.next_forward(),
             blocks: EVERYTHING,
-            cargo: Cargo::Copy {
-                to: smallvec![self.to],
-                reason: CopyReason::Backfill { began: cx.io.now() },
-            },
+            cargo: Cargo::Copy { to: smallvec![self.to], reason: CopyReason::Backfill },
             awaits_store: true,
             waiting: Peers::new(),
             failed: None,

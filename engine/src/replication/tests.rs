@@ -6,7 +6,7 @@ mod versions;
 
 use super::*;
 use crate::store::Ticket;
-use crate::store::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY, StoreConfig, UNIT_BLOCKS};
+use crate::store::{DISK_RESERVE_BYTES, EXTENT_BLOCKS, LOOK_AT_DISK_EVERY, StoreConfig};
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
 use shards::sorted::SortedSet;
@@ -18,7 +18,7 @@ use wire::data::block_crcs;
 use wire::{BLOCK_BYTES, Replica, Sequence, flags};
 
 const CHUNK: ChunkId = ChunkId(7);
-const UNIT_BYTES: u64 = UNIT_BLOCKS as u64 * BLOCK_BYTES as u64;
+const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
 /// Units the chunk has at first.
 const UNITS: u32 = 40;
 const CLIENT: ConnId = ConnId(1000);
@@ -60,14 +60,14 @@ impl Side {
             store.on_disk(&mut io, op, result);
             store.outcomes();
         }
-        let mut replication = Replication::new(Settings {
+        let replication = Replication::new(Settings {
             me: cs(n),
             incarnation: STARTS.fetch_add(1, Ordering::Relaxed),
             slow_after: Duration::from_secs(10),
             slow_request: Duration::from_secs(1),
             chain_from_bytes: 256 << 10,
         });
-        replication.set_level(FeatureLevel::NEWEST);
+
         Side { replication, store, io }
     }
 
@@ -88,7 +88,7 @@ impl Side {
     }
 
     fn contents(&mut self) -> Vec<u8> {
-        let blocks = (UNITS + 8) * UNIT_BLOCKS;
+        let blocks = (UNITS + 8) * EXTENT_BLOCKS;
         self.store.read(&mut self.io, Ticket(1), CHUNK, 0, blocks * BLOCK_BYTES as u32);
         loop {
             for outcome in self.store.outcomes() {
@@ -124,6 +124,8 @@ struct Bench {
     acknowledged: Sequence,
     /// Nothing reaches these.
     away: SortedSet<usize>,
+    /// Without them, each request for the blocks of a repair fails.
+    has_donors: bool,
     /// Frames that may still be delivered.
     frames_left: usize,
     /// What goes from the first to the second stays on its way.
@@ -150,7 +152,7 @@ impl Bench {
     /// A chunk with `UNITS` units, all replicas in sync.
     fn new(replicas: usize) -> Bench {
         let mut bench = Bench::unwritten(replicas);
-        bench.write(0..UNITS * UNIT_BLOCKS, 1);
+        bench.write(0..UNITS * EXTENT_BLOCKS, 1);
         // Brings the watermark of the first to the disks.
         bench.write(0..1, 1);
         bench.tick();
@@ -168,6 +170,7 @@ impl Bench {
             lease: LeaseId(1),
             acknowledged: Sequence(0),
             away: SortedSet::new(),
+            has_donors: true,
             frames_left: usize::MAX,
             late_line: None,
             on_the_way: Vec::new(),
@@ -268,7 +271,8 @@ impl Bench {
             Action::Reply(conn, frame) => (conn.0 as usize, frame, true),
             Action::ToPeer(addr, frame) => (addr.port() as usize - 1, frame, false),
         };
-        if self.frames_left == 0 || self.away.contains(&from) || self.away.contains(&to) {
+        let lacks_donor = frame.head.kind == Kind::Fetch && !self.has_donors;
+        if lacks_donor || self.frames_left == 0 || self.away.contains(&from) || self.away.contains(&to) {
             if frame.head.kind == Kind::Fetch {
                 // As when the connection fails.
                 let Side { replication, store, io } = &mut self.sides[from];
@@ -431,17 +435,12 @@ impl Bench {
         let old = std::mem::replace(&mut self.sides[n], placeholder);
         let disk = old.io.crash(CrashKind::Process, 5);
         self.sides[n] = Side::open(n, TestIo::with_disk(disk, 6));
-        self.sides[n].replication.set_level(old.replication.rules.level);
     }
 
-    /// Damage is reported at once, as it is when no other replica supplies the blocks.
-    fn without_block_repair(mut self) -> Bench {
-        self.set_level(FeatureLevel::L1);
+    /// No other replica supplies the blocks for a repair, so damage is reported.
+    fn without_donors(mut self) -> Bench {
+        self.has_donors = false;
         self
-    }
-
-    fn set_level(&mut self, level: FeatureLevel) {
-        self.sides.iter_mut().for_each(|side| side.replication.set_level(level));
     }
 
     /// The replica comes back and is filled; returns what that took.
@@ -474,18 +473,18 @@ impl Bench {
 
 fn caught_up(stats: Stats) -> u64 {
     assert_eq!((stats.catch_ups, stats.full_copies, stats.full_copy_bytes), (1, 0, 0));
-    stats.catch_up_bytes / UNIT_BYTES
+    stats.catch_up_bytes / EXTENT_BYTES
 }
 
 fn copied_whole(stats: Stats) {
     assert_eq!((stats.catch_ups, stats.catch_up_bytes, stats.full_copies), (0, 0, 1));
-    assert!(stats.full_copy_bytes >= u64::from(UNITS) * UNIT_BYTES - 2 * UNIT_BYTES, "{stats:?}");
+    assert!(stats.full_copy_bytes >= u64::from(UNITS) * EXTENT_BYTES - 2 * EXTENT_BYTES, "{stats:?}");
 }
 
 #[test]
 fn what_is_there_can_be_read_and_overwritten_when_a_secondary_is_full() {
     let mut b = Bench::new(2);
-    let new = UNITS * UNIT_BLOCKS;
+    let new = UNITS * EXTENT_BLOCKS;
     let io = &mut b.sides[1].io;
     io.disk().set_capacity(DISK_RESERVE_BYTES);
     io.advance(LOOK_AT_DISK_EVERY);
@@ -517,7 +516,7 @@ fn what_is_there_can_be_read_and_overwritten_when_a_secondary_is_full() {
 fn a_learner_without_room_fails_no_write() {
     let mut b = Bench::new(3);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
-    b.write(0..UNITS * UNIT_BLOCKS, 2);
+    b.write(0..UNITS * EXTENT_BLOCKS, 2);
     // The other hears that this is committed: else all of it would be reconciled, on the learner too.
     b.tick();
     // It is empty, and gets nothing yet.
@@ -527,7 +526,7 @@ fn a_learner_without_room_fails_no_write() {
     let io = &mut b.sides[2].io;
     io.disk().set_capacity(DISK_RESERVE_BYTES);
     io.advance(LOOK_AT_DISK_EVERY);
-    let last = UNITS * UNIT_BLOCKS - 2; // It would be copied last.
+    let last = UNITS * EXTENT_BLOCKS - 2; // It would be copied last.
     assert!(!b.change(last..last + 2, Some(3)), "it waits for a set without the learner");
     assert_eq!(b.suspected, [cs(2)]);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
@@ -555,7 +554,7 @@ fn a_first_write_that_fails_on_the_primary_alone_is_made_equal() {
     let mut b = Bench::unwritten(3);
     // There was room when the primary looked.
     b.sides[0].io.fault(FaultRule::next(FaultOn::Write, "shard-000/data", FaultEffect::NoSpace));
-    assert!(!b.change(0..UNIT_BLOCKS, Some(2)), "refused");
+    assert!(!b.change(0..EXTENT_BLOCKS, Some(2)), "refused");
     assert_eq!(b.sides[0].replication.stats.write_bytes, 0);
     b.tick();
     b.assert_equal();
@@ -604,7 +603,7 @@ fn a_discard_does_not_count_as_written_bytes() {
     let mut b = Bench::new(2);
     let before = b.sides[0].replication.stats.write_bytes;
     b.write(0..3, 2);
-    assert!(b.change(0..UNIT_BLOCKS, None), "discarded");
+    assert!(b.change(0..EXTENT_BLOCKS, None), "discarded");
     assert_eq!(b.sides[0].replication.stats.write_bytes - before, 3 * BLOCK_BYTES as u64);
 }
 
@@ -612,7 +611,7 @@ fn a_discard_does_not_count_as_written_bytes() {
 fn a_full_primary_refuses_new_data_before_anybody_has_it() {
     let mut b = Bench::new(3);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
-    b.write(0..UNITS * UNIT_BLOCKS, 2);
+    b.write(0..UNITS * EXTENT_BLOCKS, 2);
     b.tick();
     // It gets nothing yet.
     b.sides[0].replication.set_copy_rate(1);
@@ -621,7 +620,7 @@ fn a_full_primary_refuses_new_data_before_anybody_has_it() {
     io.disk().set_capacity(DISK_RESERVE_BYTES);
     io.advance(LOOK_AT_DISK_EVERY);
     let sent = b.sent[0];
-    let new = UNITS * UNIT_BLOCKS;
+    let new = UNITS * EXTENT_BLOCKS;
     assert!(!b.change(new..new + 1, Some(3)), "refused");
     let copies = b.sides[0].replication.stats.full_copies;
     assert_eq!((b.sent[0], copies), (sent, 1), "the filling of the learner does not begin anew");
@@ -648,12 +647,12 @@ fn a_returned_replica_gets_the_units_written_while_it_was_away() {
 fn what_a_returned_replica_stored_and_nobody_acknowledged_goes() {
     let mut b = Bench::new(3);
     b.store_alone(2, 100..104, 66);
-    b.store_alone(2, UNITS * UNIT_BLOCKS + 3..UNITS * UNIT_BLOCKS + 5, 67);
+    b.store_alone(2, UNITS * EXTENT_BLOCKS + 3..UNITS * EXTENT_BLOCKS + 5, 67);
     b.away.insert(2);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
     b.write(0..1, 2);
     let stats = b.bring_back(2, &[(0, InSync), (1, InSync), (2, Learner)]);
-    assert_eq!(stats.catch_up_bytes, UNIT_BYTES + 4 * BLOCK_BYTES as u64, "a unit, and its tail");
+    assert_eq!(stats.catch_up_bytes, EXTENT_BYTES + 4 * BLOCK_BYTES as u64, "a unit, and its tail");
     b.assert_equal();
 }
 
@@ -843,14 +842,14 @@ fn a_learner_gets_no_room_for_holes() {
     b.restart(0);
     copied_whole(b.bring_back(2, &[(0, InSync), (1, InSync), (2, Learner)]));
     let held = b.sides[2].store.allocated_ranges(CHUNK);
-    assert_eq!((held.len(), &held[0]), (1, &(0..UNITS * UNIT_BLOCKS)), "the last page has room for more");
+    assert_eq!((held.len(), &held[0]), (1, &(0..UNITS * EXTENT_BLOCKS)), "the last page has room for more");
 }
 
 #[test]
 fn a_server_that_stays_away_does_not_disturb_the_filling_of_another() {
     let mut b = Bench::new(4);
     b.set(&[(0, InSync), (1, InSync), (2, Stale), (3, Stale)]);
-    b.write(0..UNITS * UNIT_BLOCKS, 2);
+    b.write(0..UNITS * EXTENT_BLOCKS, 2);
     // Nothing is under way between two pieces.
     b.sides[0].replication.set_copy_rate(1);
     b.set(&[(0, InSync), (1, InSync), (2, Learner), (3, Stale)]);
@@ -869,7 +868,7 @@ fn a_server_that_stays_away_does_not_disturb_the_filling_of_another() {
 fn a_replica_that_goes_between_two_pieces_of_a_copy_is_told() {
     let mut b = Bench::new(4);
     b.set(&[(0, InSync), (1, InSync), (2, InSync), (3, Stale)]);
-    b.write(0..UNITS * UNIT_BLOCKS, 2);
+    b.write(0..UNITS * EXTENT_BLOCKS, 2);
     b.sides[0].replication.set_copy_rate(1);
     b.set(&[(0, InSync), (1, InSync), (2, InSync), (3, Learner)]);
     let Side { replication, store, io } = &mut b.sides[0];
@@ -1015,22 +1014,25 @@ fn what_the_last_replica_can_not_read_is_gone_on_all_and_the_rest_is_copied() {
 
 #[test]
 fn a_replica_tells_of_damage_that_no_request_meets() {
-    let mut b = Bench::new(2).without_block_repair();
+    let mut b = Bench::new(2).without_donors();
+    b.write(32..48, 77);
+    b.damage(1, 77, 1);
     let Side { replication, store, io } = &mut b.sides[1];
-    replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 0 }], store, io);
+    replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 32 }], store, io);
     b.run();
     assert_eq!(b.damaged, 1);
 }
 
 #[test]
 fn damage_that_a_last_replica_finds_at_its_start_is_known_when_clients_read() {
-    let mut b = Bench::new(1).without_block_repair();
+    let mut b = Bench::new(1).without_donors();
     b.write(32..48, 77);
     b.write(0..1, 1); // Brings the watermark of the first to the disk.
     b.damage(0, 77, 1);
     b.restart(0);
     let Side { replication, store, io } = &mut b.sides[0];
     replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 32 }], store, io);
+    b.run();
     b.nobody_else_can_lead();
     assert_eq!((b.read(32), b.read(33)), (Err(Status::Damaged), Ok(77)));
 }
@@ -1070,10 +1072,13 @@ fn a_primary_with_an_incomplete_write_waits_until_another_one_leads() {
 
 #[test]
 fn damage_is_reported_again_when_the_set_changes_until_the_copy_is_made_anew() {
-    let mut b = Bench::new(3).without_block_repair();
+    let mut b = Bench::new(3).without_donors();
+    b.write(32..48, 77);
+    b.write(0..1, 1); // Brings the watermark of the first to the disk.
+    b.damage(1, 77, 1);
     b.restart(1);
     let Side { replication, store, io } = &mut b.sides[1];
-    replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 0 }], store, io);
+    replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 32 }], store, io);
     b.run();
     assert_eq!(b.damaged, 1);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
@@ -1140,7 +1145,7 @@ fn what_a_replica_missed_below_the_minimum_is_remembered_by_a_restarted_primary(
         }
         let took = b.bring_back(1, &[(0, InSync), (1, Learner)]);
         assert_eq!((took.catch_ups, took.full_copies), (1, 0));
-        assert!(took.catch_up_bytes <= UNIT_BYTES, "{} bytes", took.catch_up_bytes);
+        assert!(took.catch_up_bytes <= EXTENT_BYTES, "{} bytes", took.catch_up_bytes);
         b.set(&[(1, InSync), (0, InSync)]);
         assert_eq!((b.read(64), b.read(32)), (Ok(9), Ok(77)));
         b.assert_equal();
@@ -1179,26 +1184,9 @@ fn one_that_missed_nothing_gives_back_what_the_last_one_has_lost() {
     }
 }
 
-/// Else no file that shares the chunk could be written to.
-#[test]
-fn a_map_page_that_can_not_be_read_ends_no_fork_for_good() {
-    let mut b = Bench::new(1);
-    b.restart(0);
-    b.restart(0); // Now no map page is in memory.
-    let fork = |b: &mut Bench, to| {
-        // There are two, and each is read twice.
-        b.sides[0].io.fault(FaultRule::next(FaultOn::Read, "shard-000/maps", FaultEffect::Eio).times(4));
-        b.fork(0, to)
-    };
-    assert!(!fork(&mut b, ChunkId(8)));
-    assert_eq!(b.damaged, 1, "another replica may do without this one");
-    b.nobody_else_can_lead();
-    assert!(fork(&mut b, ChunkId(9)));
-}
-
 #[test]
 fn who_has_damage_and_led_for_want_of_others_tells_again_when_one_may_be_back() {
-    let mut b = Bench::new(2).without_block_repair();
+    let mut b = Bench::new(2).without_donors();
     b.write(32..48, 77);
     b.damage(0, 77, 1);
     assert_eq!(b.read(32), Err(Status::Busy), "another might lead");
@@ -1215,7 +1203,7 @@ fn who_has_damage_and_led_for_want_of_others_tells_again_when_one_may_be_back() 
 
 #[test]
 fn a_copy_that_met_damage_is_made_again_until_another_replica_can_lead() {
-    let mut b = Bench::new(2).without_block_repair();
+    let mut b = Bench::new(2).without_donors();
     b.write(32..48, 77);
     b.damage(0, 77, 1);
     // The other has not heard that this is committed: it is to be sent again.
@@ -1358,7 +1346,7 @@ const LARGE_BYTES: usize = 80 * BLOCK_BYTES;
 #[test]
 fn a_large_write_leaves_each_replica_once() {
     let mut b = Bench::new(4);
-    let whole = UNITS as usize * UNIT_BYTES as usize;
+    let whole = UNITS as usize * EXTENT_BYTES as usize;
     assert_eq!(
         b.sent,
         [whole + 3 * BLOCK_BYTES, whole, whole, 0],
@@ -1486,12 +1474,12 @@ fn what_is_damaged_in_a_chain_comes_from_the_primary() {
 #[test]
 fn reconciliation_takes_no_space_for_holes() {
     let mut b = Bench::new(3);
-    let hole = (UNITS + 2) * UNIT_BLOCKS;
+    let hole = (UNITS + 2) * EXTENT_BLOCKS;
     // After the second start its map page is not in memory: the primary does not know where the holes are.
     b.restart(0);
     b.restart(0);
     b.tell();
-    b.store_alone(1, hole..hole + 4 * UNIT_BLOCKS, 66);
+    b.store_alone(1, hole..hole + 4 * EXTENT_BLOCKS, 66);
     b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
     b.write(0..1, 2);
     b.assert_equal();

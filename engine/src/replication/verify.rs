@@ -1,5 +1,5 @@
 //! The soundness of the local replicas: the scrub's reads, block repair (`repair.rs`), and a report to the metadata service
-//! (`damage.rs`) if that fails or the cluster's feature level lacks it. Also the answers to other replicas that repair
+//! (`damage.rs`) if that fails. Also the answers to other replicas that repair
 //! or compare theirs.
 //!
 //! Invariant: blocks are given up only by the last replica in sync, after the metadata service has agreed at this epoch
@@ -26,7 +26,7 @@ use wire::compare::Version;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::data::first_mismatch;
 use wire::mds_api::{Ancestor, Severity};
-use wire::{BlockCrcs, ChunkId, CsId, DataMeta, Feature, Frame, Head, Kind, Role, Status};
+use wire::{BlockCrcs, ChunkId, CsId, DataMeta, Frame, Head, Kind, Role, Status};
 
 /// A chunk, and its replica set if that is known.
 type Subject<'a> = (ChunkId, Option<&'a ReplicaSet>);
@@ -472,10 +472,10 @@ impl Verify {
     }
 }
 
-/// Whether the cluster has block repair, and the chunk may have another replica.
+/// Whether the chunk may have another replica.
 fn may_repair(rules: Rules, set: Option<&ReplicaSet>) -> bool {
     let has_others = |set: &ReplicaSet| set.grant.replicas.iter().any(|r| r.cs != rules.me);
-    rules.level.has(Feature::BlockRepair) && set.is_none_or(has_others) && !on(Mutant::EmptyBeforeBackfill)
+    set.is_none_or(has_others) && !on(Mutant::EmptyBeforeBackfill)
 }
 
 fn log_hard_error(out: &mut Outbox, chunk: ChunkId, error: &StoreError) {

@@ -12,7 +12,7 @@ use crate::store::{ChunkInfo, Store};
 use shards::mutant::{Mutant, on};
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, EMPTY};
-use wire::{ChunkId, CsId, Feature, Sequence};
+use wire::{ChunkId, CsId, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -112,12 +112,10 @@ pub enum Doubt {
     Halts,
 }
 
-/// Decides whether the primary `own` may reconcile the chunk from its data. Below feature level 2 no replica counts as
-/// outdated: servers of release 0.1 don't keep the first invariant, and its master can't expel a replica.
+/// Decides whether the primary `own` may reconcile the chunk from its data.
 pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    if rules.level.has(Feature::ReplicaComparison)
-        && !on(Mutant::IgnoreVersions)
+    if !on(Mutant::IgnoreVersions)
         && let Some(verdict) = find_outdated(own, footing, others, rules.doubt)
     {
         return verdict;
@@ -185,12 +183,7 @@ mod tests {
     use Footing::*;
 
     fn judge(own: &Member, footing: Footing, others: &[Member]) -> Verdict {
-        super::judge(
-            own,
-            footing,
-            others,
-            Rules { me: own.cs, level: Feature::ReplicaComparison.level(), doubt: Doubt::Leads },
-        )
+        super::judge(own, footing, others, Rules { me: own.cs, doubt: Doubt::Leads })
     }
 
     fn member(cs: u32, last: u64, committed: u64) -> Member {

@@ -97,11 +97,7 @@ impl Disk {
         let data = open_file(io, config, "data", config.data_segments, exists.is_none())?;
         let mut pages = [data; PageKind::ALL.len()];
         for kind in PageKind::ALL {
-            // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt. One of
-            // release 0.6 has no `deltas` and `bases`, and one of 0.8 no `links` and `pairs`. The root reveals their loss.
-            let is_of_all_releases =
-                matches!(kind, PageKind::Index | PageKind::Map | PageKind::Units | PageKind::Shares);
-            let create = exists.is_none() || !is_of_all_releases;
+            let create = exists.is_none() || super::legacy::may_lack(kind);
             pages[kind as usize] = open_file(io, config, kind.file(), Segments::ONE, create)?;
         }
         let journal = if exists.is_some() {

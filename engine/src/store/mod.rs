@@ -26,7 +26,8 @@
 //! | `disk` | files, journal, read cache, operations in flight |
 //! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
-//! | `pages` | formats of the metadata; loading of map pages, their pool, delta log and copy, the metadata scrub, the migration from 0.1 |
+//! | `pages` | formats of the metadata; loading of map pages, their pool, delta log and copy, the metadata scrub |
+//! | `legacy` | the pass that moves the map pages of old releases to the pool |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress; `payload` puts the parts of a read together |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
@@ -49,6 +50,7 @@ mod chunks;
 mod clone;
 mod defrag;
 mod disk;
+mod legacy;
 mod order;
 mod pages;
 mod parts;
@@ -80,12 +82,12 @@ use clone::{Cloning, Work};
 use defrag::{Defrag, Job, Room};
 pub use disk::DiskSample;
 use disk::{Disk, Op};
+use legacy::Migration;
 pub(crate) use pages::LOST;
 use pages::PageKind;
 use pages::cache::{Loaded, PageCache, PageId, PageRead, Waiter};
 use pages::copy_fill::CopyFill;
 pub(crate) use pages::copy_fill::FILLED_MARK;
-use pages::migration::Migration;
 use pages::scrub::MetadataScrub;
 use parts::Parts;
 use read::{Reads, Want};
@@ -106,7 +108,7 @@ use throttle::{Pressure, Throttle};
 pub use verified::Pass;
 use wire::data::Holdings;
 use wire::extents::{Listing, Version};
-use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
+use wire::{BLOCK_BYTES, ChunkId, Epoch, Sequence};
 use write::{WriteEnded, WriteKey, Writes};
 use writeback::{CHECKPOINT_TIME, Options, Progress, Writeback};
 
@@ -120,12 +122,6 @@ pub const PAGE_BLOCKS: u32 = PAGE_EXTENTS * EXTENT_BLOCKS;
 pub const MAX_PAGES: u32 = 128;
 const MAX_BLOCKS: u32 = MAX_PAGES * PAGE_BLOCKS;
 pub const MAX_CHUNK_BYTES: u64 = MAX_BLOCKS as u64 * BLOCK_BYTES as u64;
-
-// The names of release 0.1.
-pub use {
-    EXTENT_BLOCKS as UNIT_BLOCKS, EXTENT_BYTES as UNIT_BYTES, MAX_CHUNK_BYTES as MOST_CHUNK_BYTES,
-    MAX_PAGES as MOST_PAGES, PAGE_EXTENTS as PAGE_UNITS,
-};
 
 /// Top byte of the ids of the store's operations and timers.
 const NAMESPACE: u64 = 0x02 << 56;
@@ -203,7 +199,7 @@ pub struct Store {
     scrub: MetadataScrub,
     migration: Migration,
     copy_fill: CopyFill,
-    level: FeatureLevel,
+
     /// During the present event, something has happened that may decide the writes that wait for free extents.
     space_changed: bool,
     outcomes: Vec<Outcome>,
@@ -241,9 +237,9 @@ impl Store {
             leak_scan: LeakScan::default(),
             census: census::Census::new(),
             scrub: MetadataScrub::default(),
-            migration: Migration::new(),
+            migration: Migration::default(),
             copy_fill: CopyFill::default(),
-            level: FeatureLevel::L1,
+
             space_changed: false,
             outcomes,
             journal_outcomes: Vec::new(),
@@ -666,20 +662,6 @@ impl Store {
         self.pages.stat(&self.disk.config)
     }
 
-    /// The cluster's feature level decides which formats the store writes. It reads all of them at any level.
-    pub fn set_level(&mut self, level: FeatureLevel) {
-        self.level = level;
-        if level.has(Feature::SharedMapPages) {
-            self.chunks.pool.switch_on();
-        }
-        if level.has(Feature::SpaceCounts) {
-            self.chunks.changes.switch_on();
-        }
-        if let Some(cache) = &mut self.disk.cache {
-            cache.set_level(level);
-        }
-    }
-
     /// Saves the table of the read cache before a shutdown. True when nothing is left to write.
     pub fn save_cache(&mut self, io: &mut dyn Io) -> bool {
         self.disk.cache.as_mut().is_none_or(|cache| cache.save(io))
@@ -992,7 +974,7 @@ impl Store {
             self.defrag.start_scan(parts!(self, io));
         }
         punch::start(io, &self.disk, &mut self.space.extents);
-        self.migrate(io);
+        self.migration.start(parts!(self, io));
         self.copy_fill.start(parts!(self, io));
         if findings.needs_leak_scan() {
             self.leak_scan.start(parts!(self, io), &mut self.writeback);
@@ -1003,21 +985,12 @@ impl Store {
     }
 
     fn migrate(&mut self, io: &mut dyn Io) {
-        let must_pause = !self.check_space_to_migrate(io) || self.is_pressed();
-        self.migration.step(parts!(self, io), must_pause);
-    }
-
-    /// The migration makes `checksums` grow, which must not take the space of owed writes. Returns whether to go on.
-    fn check_space_to_migrate(&mut self, io: &mut dyn Io) -> bool {
-        if self.chunks.index.unmigrated.is_empty() {
-            return true;
-        }
         self.admission.refresh(io);
         let has_space = !self.admission.is_disk_tight(&self.space, &self.chunks);
-        if self.chunks.index.set_space_to_migrate(has_space) {
+        let is_busy = self.is_pressed() || !self.is_flash() && self.disk.has_reads();
+        if self.migration.step(parts!(self, io), has_space, is_busy) {
             self.writeback.mark_dirty(io);
         }
-        has_space
     }
 
     // ---- the way of a request ----
@@ -1110,7 +1083,7 @@ impl Store {
             if !missing.is_empty() {
                 return self.suspended.wait_for_original(parts!(self, io), request, &missing);
             }
-            if pending::holds_up(&*parts!(self, io), &self.admission, self.level, &request) {
+            if pending::holds_up(&*parts!(self, io), &self.admission, &request) {
                 self.suspended.wait_for_clones(parts!(self, io), request);
                 return self.start_checkpoint(io);
             }
@@ -1242,17 +1215,14 @@ impl Store {
             return self.finish(ticket, Err(error));
         }
         self.admission.refresh(io);
-        if self.level.has(Feature::PendingForks)
-            && !self.writeback.is_cloning_to(from)
+        if !self.writeback.is_cloning_to(from)
             && let Some(stamp) = pending::stamp_of_clone(&*parts!(self, io), &self.admission, from, epoch)
         {
             if self.chunks.pending.is_empty() {
                 self.writeback.set_clone_timer(io);
             }
             self.writes.start_clone(parts!(self, io), ticket, from, to, stamp);
-            if self.chunks.pending.is_half_full() {
-                self.start_checkpoint(io);
-            }
+
             return;
         }
         self.await_checkpoint(
@@ -1395,7 +1365,11 @@ impl Store {
                     }
                 }
                 Waiter::LeakScan => self.leak_scan.page_done(parts!(self, io), &mut self.writeback, failed),
-                Waiter::Migration => self.migration.page_done(),
+                Waiter::Migration => {
+                    if self.migration.page_done(parts!(self, io), page) {
+                        self.writeback.mark_dirty(io);
+                    }
+                }
                 Waiter::Census => {
                     self.census.page_done(parts!(self, io), failed.is_some());
                     // A hard disk gets one such read for each tick of the node.
@@ -1451,7 +1425,6 @@ impl Store {
         } else if self.writeback.is_running() {
             self.writeback.hurry(parts!(self, io));
         } else {
-            self.check_space_to_migrate(io);
             let (applied_before, is_urgent) = (self.writes.applied_before(), self.requests_wait());
             let options = self.checkpoint_options(io);
             let started = self.writeback.start(parts!(self, io), applied_before, options, is_urgent);
@@ -1464,13 +1437,13 @@ impl Store {
             self.room_for_job(io).map_or_else(Job::default, |room| self.defrag.take_job(&self.chunks, room));
         let (space, chunks) = (&self.space, &self.chunks);
         // The log makes its file grow, whereas a map page has the space for its next version.
-        let logs_deltas = self.level.has(Feature::DeltaLog) && !self.admission.is_disk_tight(space, chunks);
+        let logs_deltas = !self.admission.is_disk_tight(space, chunks);
         let torn = self.phase.findings().map_or_else(Vec::new, |findings| findings.torn.clone());
         Options {
             takes_all: self.needs_all_trimmed() || !logs_deltas && !torn.is_empty(),
             must_flush: torn,
             logs_deltas,
-            may_split: self.level.has(Feature::PartialExtents),
+
             preallocates: self.admission.has_plenty(
                 self.chunks.backlog.extents as u64,
                 &self.space,
@@ -1546,10 +1519,7 @@ impl Store {
         if !self.chunks.pending.is_empty() {
             self.writeback.set_clone_timer(io);
         }
-        if self.writeback.clones_wait()
-            || self.chunks.pending.is_half_full()
-                && !self.chunks.pending.before(|_| self.writes.applied_before()).is_empty()
-        {
+        if self.writeback.clones_wait() {
             self.start_checkpoint(io);
         } else if self.writeback.is_behind() && !self.writeback.is_running() {
             self.start_checkpoint(io);

@@ -17,7 +17,7 @@ use super::write::fits_journal;
 use super::{Parts, Stamp, bits};
 use crate::ranges::overlaps;
 use shards::mutant::{Mutant, on};
-use wire::{BlockCrc, ChunkId, Epoch, Feature, FeatureLevel};
+use wire::{BlockCrc, ChunkId, Epoch};
 
 /// The stamp for the record of a clone. `None` if the clone has to wait for a checkpoint.
 pub(super) fn stamp_of_clone(
@@ -30,14 +30,7 @@ pub(super) fn stamp_of_clone(
     let info = &original.info;
     // The record has no room for a tail, and a replay takes all writes up to the watermark for complete.
     let is_committed = info.is_reconciled() && info.committed >= info.complete;
-    let can_copy = || {
-        !parts.chunks.pending.is_full()
-            && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2)
-    };
-    let may_be_recorded = original.born
-        && is_committed
-        && admission.has_plenty(0, parts.space, parts.chunks)
-        && (parts.chunks.pool.is_on() || can_copy());
+    let may_be_recorded = original.born && is_committed && admission.has_plenty(0, parts.space, parts.chunks);
     may_be_recorded.then(|| Stamp {
         epoch: epoch.max(info.epoch),
         sequence: info.last_sequence,
@@ -60,7 +53,7 @@ pub(super) fn missing_pages(chunks: &mut Chunks, request: &Request) -> Vec<PageI
 }
 
 /// Whether a request has to wait for the checkpoint of a pending clone.
-pub(super) fn holds_up(parts: &Parts, admission: &Admission, level: FeatureLevel, request: &Request) -> bool {
+pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) -> bool {
     let (chunks, (id, lock)) = (&*parts.chunks, request.lock());
     let (is_clone, is_original) = (chunks.pending.contains(id), chunks.pending.is_original(id));
     match request {
@@ -79,7 +72,7 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, level: FeatureLevel
             .source_of(id)
             .is_some_and(|source| *want != Want::Data || !can_read_through(chunks, id, source, &lock)),
         // Where the original has nothing, a discard only drops what the clone has written itself.
-        Request::Discard(..) if is_clone && level.has(Feature::PendingDiscards) => {
+        Request::Discard(..) if is_clone => {
             let original = chunks.pending.original_of(id).expect("the clone is pending");
             chunks[original].allocated_ranges().iter().any(|blocks| overlaps(blocks, &lock.blocks))
                 && !on(Mutant::DiscardOverOriginal)

@@ -5,14 +5,13 @@
 
 use super::PAGE_EXTENTS;
 use super::chunks::Chunks;
-use super::pages::checksums::PageCrc;
+
 use super::pages::pool::pairs::Entry;
 use super::pages::{ExtentCounts, Place, map_number};
 use super::space::Extents;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, Sequence};
 
 pub(super) fn plant(chunks: &mut Chunks, extents: &mut Extents, id: ChunkId, map_pages: u32, whole: bool) {
-    let is_pooled = chunks.pool.is_on();
     chunks.create(id);
     let (chunk, _) = chunks.change(id);
     (chunk.born, chunk.index_dirty) = (true, true);
@@ -24,17 +23,12 @@ pub(super) fn plant(chunks: &mut Chunks, extents: &mut Extents, id: ChunkId, map
             let page = chunk.page(number * PAGE_EXTENTS);
             page.set_place(0, Some(Place::whole(extent)));
             page.set_crc(0, BlockCrc::of(&[0; BLOCK_BYTES]));
-        } else if is_pooled {
-            chunk.exists |= 1 << number;
         } else {
             chunk.exists |= 1 << number;
-            chunk.in_slot |= 1 << number;
-            chunk.map_crcs.set(number, PageCrc(1));
         }
     }
-    let (slot, in_slot) = (chunk.slot, chunk.in_slot);
-    chunks.pool.reserve_in_slot(slot, in_slot);
-    for number in (0..map_pages).filter(|_| is_pooled && !whole) {
+    let slot = chunk.slot;
+    for number in (0..map_pages).filter(|_| !whole) {
         let pair = chunks.pool.create(map_number(slot, number));
         let extents = ExtentCounts { references: 1, placed: 1 };
         chunks.pool.pairs.set(pair, Entry { version: 1, extents, ..Entry::default() });

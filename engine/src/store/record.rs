@@ -39,7 +39,7 @@ pub(super) enum Kind<Crcs = BlockCrcs, Extents = Places> {
     Delete,
     /// The data of the last write to these blocks could not be written, so its records are void.
     Failed,
-    /// The chunk begins with the contents of this one (pending.rs). Feature level 6.
+    /// The chunk begins with the contents of this one (pending.rs).
     Clone {
         from: ChunkId,
     },

@@ -142,7 +142,7 @@ pub(super) fn take(
         taken.push(blocks_of(nth));
         sharing::own(parts.chunks, parts.space, id.into(), 1 << number);
         let (chunk, backlog) = parts.chunks.change(id);
-        chunk.page(nth).is_of_clone = true;
+
         let before = chunk.replace_extent(nth, place, &crcs, backlog);
         if before != Some(place) {
             parts.space.share(place);

@@ -7,9 +7,9 @@
 
 use super::chunks::{Chunk, Chunks};
 use super::pages::cache::{PageCache, PageId};
-use super::pages::{INDEX_ENTRIES, Place, map_number};
+use super::pages::{Place, map_number};
 use super::space::Space;
-use super::{bits, has_bit};
+use super::{bits, has_bit, legacy};
 use crate::handle::ChunkHandle;
 use shards::mutant::{Mutant, on};
 use wire::ChunkId;
@@ -26,9 +26,9 @@ pub(super) fn own(chunks: &mut Chunks, space: &mut Space, handle: ChunkHandle, p
 
 #[cold]
 fn copy(chunks: &mut Chunks, space: &mut Space, handle: ChunkHandle, number: u32) {
-    let in_slot = map_number(chunks[handle].slot, number);
-    let (shared, _) = chunks.pool.find(in_slot).expect("a shared page is pooled");
-    let remaining = chunks.pool.copy(in_slot);
+    let map_page = map_number(chunks[handle].slot, number);
+    let (shared, _) = chunks.pool.find(map_page).expect("a shared page is pooled");
+    let remaining = chunks.pool.copy(map_page);
     note_sharing(chunks, remaining);
     chunks.change(handle).0.dirty |= 1 << number;
     let (chunk, deltas, _) = chunks.with_storage(handle);
@@ -51,27 +51,13 @@ fn note_sharing(chunks: &mut Chunks, number: u64) {
     }
 }
 
-/// Moves a page that is in memory from its slot to the pool. It stays where it is in `maps`.
-pub(super) fn adopt(chunks: &mut Chunks, handle: ChunkHandle, number: u32) {
-    let (chunk, _, pool) = chunks.with_storage(handle);
-    let page = chunk.pages.get(number).expect("a page is loaded before it is adopted");
-    let place = (chunk.places >> number & 1) as u8;
-    // A page that must be written whole has forgotten its version.
-    let version = (page.written.0 as u32).max(1);
-    let crc = chunk.map_crcs.get(number);
-    pool.adopt(map_number(chunk.slot, number), place, crc, version, page.extent_counts());
-    chunk.in_slot &= !(1 << number);
-    let index_page = chunk.slot / INDEX_ENTRIES;
-    chunks.index.pages.touch(index_page);
-}
-
 /// Makes the chunk `to` a sharer of all pages of `from`, which has no unsaved changes.
 pub(super) fn share_all(chunks: &mut Chunks, cache: &mut PageCache, from: ChunkId, to: ChunkId) {
     let original = chunks[from].handle();
     let fork = chunks[to].handle();
     assert_eq!(chunks[original].dirty, 0, "chunk {from} is shared with unsaved changes");
     assert_eq!(chunks[fork].exists, 0, "clone {to} has map pages of its own");
-    bits(chunks[original].in_slot).for_each(|number| adopt(chunks, original, number));
+    legacy::adopt(chunks, original, u128::MAX);
     let Chunk { exists, partial, .. } = chunks[original];
     for number in bits(exists) {
         chunks.pool.share(map_number(original.slot, number), map_number(fork.slot, number));
@@ -111,17 +97,13 @@ pub(super) fn other_sharers(chunks: &Chunks, (id, number): PageId) -> impl Itera
 
 /// Forgets where a page of a chunk is stored, and its deltas. Other sharers keep both.
 pub(super) fn forget_page(chunks: &mut Chunks, handle: ChunkHandle, number: u32) {
-    let (chunk, deltas, pool) = chunks.with_storage(handle);
-    let in_slot = map_number(chunk.slot, number);
-    if has_bit(chunk.in_slot, number) {
-        chunk.in_slot &= !(1 << number);
-        deltas.forget_map_page(in_slot);
-        pool.release_in_slot(in_slot);
-        let index_page = chunk.slot / INDEX_ENTRIES;
-        return chunks.index.pages.touch(index_page);
+    if has_bit(chunks[handle].in_slot, number) {
+        return legacy::forget(chunks, handle, number);
     }
-    let Some((pair, _)) = pool.find(in_slot) else { return };
-    match pool.unlink(in_slot) {
+    let (chunk, deltas, pool) = chunks.with_storage(handle);
+    let map_page = map_number(chunk.slot, number);
+    let Some((pair, _)) = pool.find(map_page) else { return };
+    match pool.unlink(map_page) {
         Some(remaining) => note_sharing(chunks, remaining),
         None => deltas.forget_map_page(pair.0.into()),
     }

@@ -6,6 +6,7 @@ mod clones;
 mod cuts;
 mod deltas;
 mod flips;
+mod legacy;
 mod map_copy;
 mod moves;
 mod pace;
@@ -51,26 +52,6 @@ const CACHE: &str = "ssd/shard-000.cache";
 fn config_with_cache() -> StoreConfig {
     let cache = CacheConfig { path: CACHE.into(), bytes: 4 << 20, id: [1; 16] };
     StoreConfig { cache: Some(cache), ..config() }
-}
-
-thread_local!(static LEVEL: std::cell::Cell<FeatureLevel> = const { std::cell::Cell::new(FeatureLevel::NEWEST) });
-
-/// The stores that `run` opens are at this feature level.
-fn at_level<T>(level: FeatureLevel, run: impl FnOnce() -> T) -> T {
-    let before = LEVEL.replace(level);
-    let result = run();
-    LEVEL.set(before);
-    result
-}
-
-/// Some random runs have the formats of releases 0.6 and 0.8.
-fn at_level_of<T>(seed: u64, run: impl FnOnce() -> T) -> T {
-    let level = match seed % 8 {
-        3 => FeatureLevel::L6,
-        7 => FeatureLevel::L8,
-        _ => FeatureLevel::NEWEST,
-    };
-    at_level(level, run)
 }
 
 struct Bench {
@@ -120,8 +101,7 @@ impl Bench {
 
     /// A store that is about to read its files.
     fn start(mut io: TestIo, config: &StoreConfig) -> Bench {
-        let mut store = Store::open(&mut io, config).unwrap();
-        store.set_level(LEVEL.get());
+        let store = Store::open(&mut io, config).unwrap();
         Bench {
             io,
             config: config.clone(),
@@ -428,9 +408,8 @@ impl Bench {
 /// The results of `work` for all numbers below `count`, in any order.
 fn on_all_cores<T: Send>(count: u64, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
     let next = AtomicU64::new(0);
-    let level = LEVEL.get();
+
     let some = || {
-        LEVEL.set(level);
         let numbers = std::iter::from_fn(|| Some(next.fetch_add(1, Relaxed)).filter(|&n| n < count));
         numbers.map(&work).collect::<Vec<T>>()
     };
@@ -1300,10 +1279,7 @@ fn full(on: FaultOn, file: &str) -> FaultRule {
 #[test]
 fn a_full_file_system_loses_nothing_and_new_data_is_refused_in_time() {
     // The file system fills up unexpectedly, when `data` or one of the page files is written.
-    let of_0_8 = ["data", "index", "maps", "units"].map(|file| (FeatureLevel::L8, file));
-    let newest = ["data", "index", "deltas"].map(|file| (FeatureLevel::NEWEST, file));
-    for (level, file) in of_0_8.into_iter().chain(newest) {
-        LEVEL.set(level);
+    for file in ["data", "index", "deltas"] {
         let mut b = Bench::new();
         b.write(1, 0, &[1; 40], 1);
         b.settle();
@@ -1455,11 +1431,10 @@ fn a_large_write_that_found_no_room_never_comes_back() {
 
 #[test]
 fn a_file_system_that_is_nearly_full_takes_no_new_data_but_overwrites() {
-    // Above this level, the room is preallocated (sharing.rs).
-    let mut b = at_level(FeatureLevel::L8, Bench::new);
+    let mut b = Bench::new();
     b.write(1, 0, &[1; 3], 1);
     b.apply();
-    assert_eq!(b.io.disk().pages_of("shard-000/maps").len(), 2, "the map page has room for an overwrite");
+
     b.io.disk().set_capacity(DISK_RESERVE_BYTES);
     b.io.advance(LOOK_AT_DISK_EVERY);
     let (over, new) = (b.write(1, 1, &[2], 2), b.write(1, 3, &[2], 3));

@@ -234,7 +234,7 @@ impl Writes {
         stamp: Stamp,
     ) {
         parts.chunks.create(to);
-        parts.chunks.add_pending(from, to);
+        parts.chunks.pending.add(from, to);
         self.start_bare(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, Change::Clone { from });
     }
 

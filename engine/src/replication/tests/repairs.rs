@@ -6,7 +6,7 @@ use super::*;
 fn each_damaged_elsewhere() -> Bench {
     let mut b = Bench::new(3);
     for n in 0..3 {
-        b.write(first_damaged(n)..first_damaged(n) + UNIT_BLOCKS, 70 + n as u8);
+        b.write(first_damaged(n)..first_damaged(n) + EXTENT_BLOCKS, 70 + n as u8);
     }
     b.write(0..1, 1);
     b.tick();
@@ -15,7 +15,7 @@ fn each_damaged_elsewhere() -> Bench {
 }
 
 fn first_damaged(n: usize) -> u32 {
-    (2 + n as u32) * UNIT_BLOCKS
+    (2 + n as u32) * EXTENT_BLOCKS
 }
 
 impl Bench {
@@ -168,22 +168,18 @@ fn an_idle_server_scrubs_once_in_each_period() {
 
 #[test]
 fn a_learner_with_an_unreadable_map_page_is_backfilled_although_the_page_begins_with_holes() {
-    for (level, tries) in [(FeatureLevel::L1, 1), (FeatureLevel::L2, 2)] {
-        let mut b = Bench::new(2);
-        b.set_level(level);
-        assert!(b.change(0..496, None));
-        b.tick();
-        b.restart(1);
-        b.restart(1); // Now no map page is in memory.
-        b.sides[1]
-            .io
-            .fault(FaultRule::next(FaultOn::Read, "shard-000/maps", FaultEffect::Eio).times(u32::MAX));
-        for _ in 0..tries {
-            b.set(&[(0, InSync), (1, Stale)]);
-            b.until.clear();
-            b.set(&[(0, InSync), (1, Learner)]);
-        }
-        assert_eq!(b.joined.last(), Some(&cs(1)), "at level {level}");
-        b.assert_equal();
+    let mut b = Bench::new(2);
+
+    assert!(b.change(0..496, None));
+    b.tick();
+    b.restart(1);
+    b.restart(1); // Now no map page is in memory.
+    b.sides[1].io.fault(FaultRule::next(FaultOn::Read, "shard-000/maps", FaultEffect::Eio).times(u32::MAX));
+    for _ in 0..2 {
+        b.set(&[(0, InSync), (1, Stale)]);
+        b.until.clear();
+        b.set(&[(0, InSync), (1, Learner)]);
     }
+    assert_eq!(b.joined.last(), Some(&cs(1)));
+    b.assert_equal();
 }

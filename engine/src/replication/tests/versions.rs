@@ -172,9 +172,8 @@ fn a_last_replica_that_is_behind_hands_over_to_one_that_missed_nothing() {
 /// Reconciliation and backfill take sequences that the primary does not store, and others are not sent.
 #[test]
 fn a_replica_that_only_restarts_is_never_behind() {
-    for (restarts, level) in (0..3).flat_map(|n| [(n, FeatureLevel::L1), (n, FeatureLevel::L2)]) {
+    for restarts in 0..3 {
         let mut b = Bench::new(3);
-        b.set_level(level);
         b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
         b.write(16..200, 2);
         b.bring_back(2, &[(0, InSync), (1, InSync), (2, Learner)]);
@@ -186,7 +185,7 @@ fn a_replica_that_only_restarts_is_never_behind() {
         b.tick();
         b.restart(restarts);
         b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
-        assert_eq!((b.read(16), b.suspected.len()), (Ok(2), 0), "replica {restarts} restarts at {level}");
+        assert_eq!((b.read(16), b.suspected.len()), (Ok(2), 0), "replica {restarts}  restarts");
     }
 }
 
@@ -199,50 +198,23 @@ impl Bench {
 }
 
 #[test]
-fn at_level_1_no_replica_is_expelled_but_an_old_primary_yields() {
-    let mut b = Bench::new(3);
-    b.set_level(FeatureLevel::L1);
-    b.inflate(1);
-    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
-    assert_eq!((b.try_read(0), b.suspected.len()), (Some(Ok(1)), 0));
-    b.tick();
-    b.set_level(FeatureLevel::L2);
-    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
-    assert_eq!(
-        (b.try_read(0), b.suspected.len()),
-        (Some(Ok(1)), 0),
-        "the activation has evened the versions out"
-    );
-
-    let mut b = with_old_copy(0);
-    b.set_level(FeatureLevel::L1);
-    assert_eq!((b.try_read(16), b.complaint()), (None, (cs(0), "another replica has later writes")));
-}
-
-#[test]
 fn a_learner_that_release_0_1_has_backfilled_does_not_halt_its_chunk() {
-    for level in [FeatureLevel::L1, FeatureLevel::L2] {
-        let mut b = Bench::new(2);
-        b.set_level(level);
-        b.inflate(1);
-        b.set(&[(0, InSync), (1, Stale)]);
-        b.write(16..17, 2);
-        b.bring_back(1, &[(0, InSync), (1, Learner)]);
-        assert_eq!(b.read(16), Ok(2));
-        b.assert_equal();
-    }
+    let mut b = Bench::new(2);
+    b.inflate(1);
+    b.set(&[(0, InSync), (1, Stale)]);
+    b.write(16..17, 2);
+    b.bring_back(1, &[(0, InSync), (1, Learner)]);
+    assert_eq!(b.read(16), Ok(2));
+    b.assert_equal();
 }
 
 #[test]
 fn a_watermark_that_release_0_1_has_raised_expels_no_learner() {
-    for level in [FeatureLevel::L1, FeatureLevel::L2] {
-        let mut b = Bench::new(2);
-        b.set_level(level);
-        b.min_replicas = 2;
-        b.sides[0].store.note_committed(CHUNK, Sequence(266));
-        b.set(&[(0, InSync), (1, Stale)]);
-        caught_up(b.bring_back(1, &[(0, InSync), (1, Learner)]));
-    }
+    let mut b = Bench::new(2);
+    b.min_replicas = 2;
+    b.sides[0].store.note_committed(CHUNK, Sequence(266));
+    b.set(&[(0, InSync), (1, Stale)]);
+    caught_up(b.bring_back(1, &[(0, InSync), (1, Learner)]));
 }
 
 impl Bench {

@@ -32,9 +32,7 @@ impl Compared {
 
 #[derive(Default)]
 pub struct Changes {
-    /// Nothing is noted until a master takes counts. The flags in the index say what has changed before.
-    is_on: bool,
-    /// The master is yet to hear that these have changed.
+    /// The master is yet to hear that these have changed. The flags in the index say what has changed before the start.
     unreported: SortedSet<ChunkId>,
     /// The last chunk that was reported, so that those with high ids get their turn.
     reported: ChunkId,
@@ -44,15 +42,9 @@ pub struct Changes {
 }
 
 impl Changes {
-    pub fn switch_on(&mut self) {
-        self.is_on = true;
-    }
-
     pub fn note_chunk(&mut self, id: ChunkId) {
-        if self.is_on {
-            self.unreported.insert(id);
-            self.unchanged.remove(&id);
-        }
+        self.unreported.insert(id);
+        self.unchanged.remove(&id);
     }
 
     /// A checkpoint has saved a map page in which an extent has got a place, or lost it.

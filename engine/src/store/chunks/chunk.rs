@@ -62,7 +62,7 @@ pub struct Chunk {
     /// Bit mask: map pages that may have partial extents.
     pub partial: u128,
 
-    /// Bit masks: map pages that are stored in its slot and not in the pool, and the place to which each was last written.
+    /// Bit masks: map pages that are stored in its slot and not in the pool (legacy/), and the valid place of each.
     pub in_slot: u128,
     pub places: u128,
 }

@@ -18,12 +18,9 @@ pub struct Index {
     pub pages: PageSet,
     /// For each page, the number of pages of `checksums` that were written with it.
     pub checksum_pages: Vec<u8>,
-    /// Pages that have map pages but no pages of `checksums`, as release 0.1 leaves them. Only recovery adds to these,
-    /// so a page that vouches never stops doing so.
-    pub unmigrated: SortedSet<u64>,
-    /// Those of them that have all CRCs, and wait for space in the file system.
-    postponed: SortedSet<u64>,
-    has_space_to_migrate: bool,
+    /// Pages that have map pages in their slots but no pages of `checksums` (legacy/). Only recovery adds to these, so a
+    /// page that vouches never stops doing so.
+    pub without_checksums: SortedSet<u64>,
 }
 
 impl Index {
@@ -76,26 +73,6 @@ impl Index {
 
     pub fn checkpoint_committed(&mut self) {
         self.free.append(&mut self.clearing);
-    }
-
-    /// Returns whether this has given the next checkpoint pages to write.
-    pub fn set_space_to_migrate(&mut self, has_space: bool) -> bool {
-        self.has_space_to_migrate = has_space;
-        let is_due = has_space && !self.postponed.is_empty();
-        if is_due {
-            std::mem::take(&mut self.postponed).into_iter().for_each(|page| self.pages.touch(page as u32));
-        }
-        is_due
-    }
-
-    /// All CRCs of an unmigrated page are known. Returns whether the checkpoint must store them; otherwise they wait.
-    pub fn try_migrate(&mut self, page: u64) -> bool {
-        if self.has_space_to_migrate {
-            self.unmigrated.remove(&page);
-        } else {
-            self.postponed.insert(page);
-        }
-        self.has_space_to_migrate
     }
 
     /// During recovery: adds the next page, with empty slots.

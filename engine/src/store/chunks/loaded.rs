@@ -62,11 +62,6 @@ impl LoadedPages {
         Some(page)
     }
 
-    pub fn for_clone(&self) -> LoadedPages {
-        let pages = self.pages.iter().map(|page| Some(Box::new(page.as_ref()?.for_clone())));
-        LoadedPages { mask: self.mask, pages: pages.collect() }
-    }
-
     pub fn iter(&self) -> impl Iterator<Item = (u32, &MapPage)> {
         (0..).zip(&self.pages).filter_map(|(number, page)| Some((number, page.as_deref()?)))
     }

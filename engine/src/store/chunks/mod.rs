@@ -154,12 +154,6 @@ impl Chunks {
         self.table.insert(Chunk { id, slot: self.index.take_slot(id), ..Chunk::default() })
     }
 
-    /// Makes `id` a pending clone.
-    pub fn add_pending(&mut self, original: ChunkId, id: ChunkId) {
-        let copied_pages = (!self.pool.is_on()).then(|| self[original].exists.count_ones());
-        self.pending.add(original, id, copied_pages);
-    }
-
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
     pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
         let IndexEntry { chunk: id, info, pages: exists, places, has_partial_extents, is_counted } = entry;

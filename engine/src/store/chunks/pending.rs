@@ -4,14 +4,8 @@
 //! are loaded, and those in its slot are.
 
 use shards::journal::Position;
-use shards::sorted::SortedMap;
+use shards::sorted::{SortedMap, SortedSet};
 use wire::ChunkId;
-
-/// Without the pool, the checkpoint of a pending clone copies and writes the map pages of its original. So it weighs their
-/// number, within bounds that allow 256 clones of full chunks and 4,096 of nearly empty ones.
-const MIN_WEIGHT: u32 = 2;
-const MAX_WEIGHT: u32 = 32;
-const MAX_TOTAL_WEIGHT: u32 = 8192;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Stage {
@@ -26,23 +20,14 @@ enum Stage {
 pub struct PendingClones {
     /// With their originals.
     clones: SortedMap<ChunkId, (ChunkId, Stage)>,
-    /// The weight of each, by its original and itself.
-    by_original: SortedMap<(ChunkId, ChunkId), u32>,
-    weight: u32,
+    /// Each original with each of its clones.
+    by_original: SortedSet<(ChunkId, ChunkId)>,
 }
 
 impl PendingClones {
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.clones.is_empty()
-    }
-
-    pub fn is_full(&self) -> bool {
-        self.weight >= MAX_TOTAL_WEIGHT
-    }
-
-    pub fn is_half_full(&self) -> bool {
-        self.weight >= MAX_TOTAL_WEIGHT / 2
     }
 
     #[inline]
@@ -57,7 +42,7 @@ impl PendingClones {
     pub fn clones_of(&self, original: ChunkId) -> impl Iterator<Item = ChunkId> {
         self.by_original
             .range((original, ChunkId(0))..=(original, ChunkId(u64::MAX)))
-            .map(|((_, clone), _)| *clone)
+            .map(|(_, clone)| *clone)
     }
 
     pub fn original_of(&self, id: ChunkId) -> Option<ChunkId> {
@@ -76,13 +61,10 @@ impl PendingClones {
         self.clones.iter().filter(|(id, (_, stage))| is_trimmed(**id, *stage)).map(|(id, _)| *id).collect()
     }
 
-    /// `copied_pages` is `None` if the clone will share the pages. Such clones have no limit.
-    pub fn add(&mut self, original: ChunkId, id: ChunkId, copied_pages: Option<u32>) {
+    pub fn add(&mut self, original: ChunkId, id: ChunkId) {
         assert!(!self.contains(original) && !self.contains(id), "chunk {original} or {id} is pending");
         self.clones.insert(id, (original, Stage::Recording));
-        let weight = copied_pages.map_or(0, |pages| pages.clamp(MIN_WEIGHT, MAX_WEIGHT));
-        self.by_original.insert((original, id), weight);
-        self.weight += weight;
+        self.by_original.insert((original, id));
     }
 
     pub fn recorded(&mut self, id: ChunkId, at: Position) {
@@ -97,7 +79,7 @@ impl PendingClones {
     pub fn committed(&mut self, id: ChunkId) {
         let (original, stage) = self.clones.remove(&id).expect("only a checkpoint removes a pending clone");
         assert_eq!(stage, Stage::Mapped, "the record of clone {id} was trimmed");
-        self.weight -= self.by_original.remove(&(original, id)).expect("both tables have each clone");
+        assert!(self.by_original.remove(&(original, id)), "both tables have each clone");
     }
 
     fn advance(&mut self, id: ChunkId, next: Stage) -> ChunkId {

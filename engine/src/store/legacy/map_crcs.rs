@@ -1,14 +1,14 @@
-//! Loads the CRCs of all map pages from `checksums` (pages/checksums.rs).
+//! Loads the CRCs of the map pages in their slots from `checksums` (pages/checksums.rs).
 //!
 //! A page of `checksums` that is damaged, stale or unreadable is rebuilt from the map pages that it describes. Its CRC
 //! in the index page proves the result, so stale map pages can't get in that way.
 
-use super::{READS_AT_ONCE, RecoveryOp};
 use crate::store::chunks::Chunks;
 use crate::store::disk::Op;
 use crate::store::pages::cache::PageId;
 use crate::store::pages::checksums::{self, CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
 use crate::store::pages::{self, PAIR_BYTES, PAIRS_AT_ONCE, PageKind, Written};
+use crate::store::recovery::{READS_AT_ONCE, RecoveryOp};
 use crate::store::{Parts, StoreError, bits};
 use shards::{BLOCK_BYTES, Buf};
 use std::cmp::Reverse;

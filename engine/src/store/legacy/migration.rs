@@ -1,48 +1,103 @@
-//! Gives a CRC to the map pages that release 0.1 has left without one (checksums.rs), in the background.
+//! The pass that moves map pages from their slots to the pool, in the background.
 //!
-//! Loading a page gives it its CRC (cache.rs), and a checkpoint stores the CRCs of an index page once it has them all
-//! and the file system has space. So there is nothing to do but to read each such page once. After a crash or a
-//! restart, the pass finds the pages that are left.
+//! The pool needs the version of a page and the counts of its extents, so the pass reads each page once. It keeps no
+//! position on disk: each start begins a pass over the pages that are left. One that is unreadable waits for that, or
+//! for a write.
 
-use super::cache::{PageId, Waiter};
-use super::checksums::PageCrc;
-use crate::store::{MIGRATION_TIMER, Parts, bits};
+use crate::store::pages::cache::{PageId, Waiter};
+use crate::store::{MIGRATION_TIMER, Parts, bits, has_bit};
 use std::time::Duration;
-use wire::ChunkId;
 
 /// At most 400 pages a second, which describe 800 MiB.
 const STEP_EVERY: Duration = Duration::from_millis(20);
 const PAGES_AT_ONCE: usize = 8;
+/// A step looks at no more chunks.
+const CHUNKS_AT_ONCE: usize = 256;
+/// While requests need the disk, and while the file system is nearly full.
+const BUSY_STEP_EVERY: Duration = Duration::from_millis(200);
+/// The tables of the pool cost as much for each slot with an adopted page as for 32 pages with neighbouring pairs. So the
+/// pages of a chunk with fewer than these get new pairs, which take 8 KiB each.
+const MIN_ADOPTED_PAGES: u32 = 4;
 
+#[derive(Default)]
 pub struct Migration {
-    /// Map pages from here on may lack a CRC.
-    next: PageId,
+    /// The pass goes on at this page.
+    next: Option<PageId>,
     in_flight: usize,
 }
 
 impl Migration {
-    pub fn new() -> Migration {
-        Migration { next: (ChunkId(0), 0), in_flight: 0 }
+    pub fn start(&mut self, parts: &mut Parts) {
+        self.next = parts.chunks.iter().find(|(_, chunk)| chunk.in_slot != 0).map(|(id, _)| (id, 0));
+        self.set_timer(parts, STEP_EVERY);
     }
 
-    /// Reads the next few pages, unless it `must_pause`. Sets a timer for the next step if there may be more.
-    pub fn step(&mut self, parts: &mut Parts, must_pause: bool) {
-        if self.in_flight == 0 && !must_pause {
-            let pages = parts.chunks.starting_at(self.next.0).flat_map(|(id, chunk)| {
-                let lacks_crc =
-                    |n: &u32| chunk.map_crcs.get(*n) == PageCrc::UNKNOWN && chunk.is_on_disk_only(*n);
-                bits(chunk.in_slot).filter(lacks_crc).map(move |n| (id, n))
-            });
-            let pages: Vec<_> = pages.filter(|page| *page >= self.next).take(PAGES_AT_ONCE).collect();
-            let Some(&(id, number)) = pages.last() else { return };
-            (self.next, self.in_flight) = ((id, number + 1), pages.len());
-            pages.into_iter().for_each(|(id, number)| parts.read_page(id, number, Waiter::Migration));
+    /// Moves or reads the next few pages, if the file system `has_space` for the pool's tables. Returns whether a
+    /// checkpoint must follow.
+    pub fn step(&mut self, parts: &mut Parts, has_space: bool, is_busy: bool) -> bool {
+        let mut has_moved = false;
+        if has_space && self.in_flight == 0 {
+            for (id, number) in self.take_pages(parts) {
+                if parts.chunks[id].is_on_disk_only(number) {
+                    self.in_flight += 1;
+                    parts.read_page(id, number, Waiter::Migration);
+                } else {
+                    has_moved |= move_page(parts, (id, number));
+                }
+            }
         }
-        parts.io.set_timer(parts.io.now().after(STEP_EVERY), MIGRATION_TIMER);
+        self.set_timer(parts, if has_space && !is_busy { STEP_EVERY } else { BUSY_STEP_EVERY });
+        has_moved
     }
 
-    /// A page that was unreadable gets its CRC when it is next read.
-    pub fn page_done(&mut self) {
+    /// The read of a page has ended. Returns whether a checkpoint must follow.
+    pub fn page_done(&mut self, parts: &mut Parts, page: PageId) -> bool {
         self.in_flight -= 1;
+        // The cache should drop it before the pages that requests use.
+        parts
+            .chunks
+            .get_mut(page.0)
+            .and_then(|chunk| chunk.pages.get_mut(page.1))
+            .into_iter()
+            .for_each(|page| page.used = false);
+        move_page(parts, page)
     }
+
+    fn take_pages(&mut self, parts: &Parts) -> Vec<PageId> {
+        let mut pages = Vec::new();
+        let Some(first) = self.next.take() else { return pages };
+        for (nth, (id, chunk)) in parts.chunks.starting_at(first.0).enumerate() {
+            if nth == CHUNKS_AT_ONCE {
+                self.next = Some((id, 0));
+                break;
+            }
+            pages.extend(bits(chunk.in_slot).map(|number| (id, number)).filter(|page| *page >= first));
+            if pages.len() > PAGES_AT_ONCE {
+                self.next = pages.drain(PAGES_AT_ONCE..).next();
+                break;
+            }
+        }
+        pages
+    }
+
+    fn set_timer(&self, parts: &mut Parts, after: Duration) {
+        if self.next.is_some() {
+            parts.io.set_timer(parts.io.now().after(after), MIGRATION_TIMER);
+        }
+    }
+}
+
+/// Returns false if the page is unreadable, is gone, or has changes with which a checkpoint will adopt it.
+fn move_page(parts: &mut Parts, (id, number): PageId) -> bool {
+    let chunk = parts
+        .chunks
+        .get(id)
+        .filter(|chunk| has_bit(chunk.in_slot & chunk.pages.mask() & !chunk.dirty, number));
+    let Some(chunk) = chunk else { return false };
+    let handle = chunk.handle();
+    match chunk.exists.count_ones() < MIN_ADOPTED_PAGES {
+        true => super::renew(parts.chunks, handle, number),
+        false => super::adopt(parts.chunks, handle, 1 << number),
+    }
+    true
 }

@@ -10,7 +10,7 @@
 //! page that both have lost is taken from a sharer that has it in memory.
 
 use super::checksums::PageCrc;
-use super::{CheckpointId, INDEX_ENTRIES, MapPage, PAIR_BYTES, PageKind, check, map_number, owner_of};
+use super::{CheckpointId, MapPage, PAIR_BYTES, PageKind, check, map_number, owner_of};
 use crate::store::chunks::Chunks;
 use crate::store::disk::{Disk, Op};
 use crate::store::space::Space;
@@ -112,7 +112,7 @@ enum Source {
 pub enum Loaded {
     /// It is in memory, or it does not exist any more.
     Done,
-    /// It is in memory, and a checkpoint must write its first CRC, or the page itself because only the copy had it.
+    /// It is in memory, and a checkpoint must write it, because `maps` has lost it.
     Changed,
     /// It must be replaced ([`PageCache::give_up`]).
     Lost(StoreError),
@@ -137,12 +137,12 @@ pub struct PageCache {
 impl PageCache {
     pub fn read(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, waiter: Waiter) {
         let is_scrub = matches!(waiter, Waiter::Request { need: Need::Scrub, .. });
-        let is_census = matches!(waiter, Waiter::Census);
+        let is_background = matches!(waiter, Waiter::Census | Waiter::Migration);
         let waiters = self.waiters.entry(page).or_default();
         waiters.push(waiter);
         if waiters.len() == 1 {
             let stored = Stored::of(chunks, page);
-            self.misses += u64::from(!is_scrub && !is_census && stored.offset.is_some());
+            self.misses += u64::from(!is_scrub && !is_background && stored.offset.is_some());
             begin(io, disk, page, stored, is_scrub);
         }
     }
@@ -279,14 +279,10 @@ impl PageCache {
             return Err("an older version of it: the disk has lost a write");
         }
         self.insert(chunks, space, (id, number), stored, MapPage::decode(bytes))?;
-        if has_crc {
-            return Ok(Loaded::Done);
+        if !has_crc {
+            chunks.held(id).map_crcs.set(number, crc);
         }
-        let chunk = chunks.held(id);
-        chunk.map_crcs.set(number, crc);
-        let index_page = chunk.slot / INDEX_ENTRIES;
-        chunks.index.pages.touch(index_page);
-        Ok(Loaded::Changed)
+        Ok(Loaded::Done)
     }
 
     /// Applies the deltas of a page to its verified source, and puts the result into memory.

@@ -1,4 +1,4 @@
-//! The file `checksums`, through which an index page vouches for the map pages of its chunks.
+//! The file `checksums`, through which an index page vouches for the map pages that are in its slots (legacy/).
 //!
 //! An intact map page proves nothing by itself: after a lost or misdirected write, or in an old copy of `maps`, its
 //! place holds an intact older version. So every page is vouched for by what points to it:
@@ -16,7 +16,7 @@
 //! The pages of `checksums` that belong to an index page are written whenever it is, to the same one of the two places.
 //! Release 0.1 ignores the file, and leaves zeros where an index page has the CRCs. It can't change a map page without
 //! writing the index page, so exactly those map pages that it may have changed are without a CRC afterwards. Such a
-//! page is trusted once, when it is next read.
+//! page is trusted until it is in the pool.
 
 use crate::store::MAX_PAGES;
 use crate::store::pages::{self, BODY_AT, CheckpointId, INDEX_ENTRIES, PageKind};

@@ -98,8 +98,7 @@ pub struct MapPage {
     /// `used`: accessed since the last sweep of the page cache. `listed`: known to that cache.
     pub used: bool,
     pub listed: bool,
-    /// It names extents of another chunk. Most such pages are never written again.
-    pub is_of_clone: bool,
+
     /// Other chunks link to it, so it must not change (sharing.rs).
     pub is_shared: bool,
     /// For each extent: 0 if it has no place, else its place in `data` + 1.
@@ -120,7 +119,7 @@ impl Default for MapPage {
             checkpoint: CheckpointId(0),
             used: true,
             listed: false,
-            is_of_clone: false,
+
             is_shared: false,
         }
     }
@@ -132,19 +131,6 @@ impl MapPage {
         let mut page = MapPage::default();
         (0..PAGE_BLOCKS).for_each(|block| page.set_crc(block, LOST));
         page
-    }
-
-    /// A copy for another chunk, not on disk yet.
-    pub fn for_clone(&self) -> MapPage {
-        let bases = self.bases.clone();
-        MapPage {
-            extents: self.extents,
-            placed: self.placed,
-            crcs: self.crcs,
-            bases,
-            is_of_clone: true,
-            ..MapPage::default()
-        }
     }
 
     /// The extent of `data` that writes to the `nth` go to.
@@ -283,6 +269,16 @@ impl MapPage {
     pub fn mark_changed(&mut self, at: usize) {
         self.change_count += u16::from(self.changed[at / 64] >> (at % 64) & 1 == 0);
         self.changed[at / 64] |= 1 << (at % 64);
+    }
+
+    /// Makes the next checkpoint save all words in which the page differs from an empty one.
+    pub fn mark_all_changed(&mut self) {
+        let empty = MapPage::default();
+        for at in 0..WORDS {
+            if self.word(at) != empty.word(at) {
+                self.mark_changed(at);
+            }
+        }
     }
 
     /// The number of words that have changed since the page's checkpoint.

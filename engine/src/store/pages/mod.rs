@@ -15,7 +15,7 @@ pub mod copy;
 pub mod copy_fill;
 pub mod deltas;
 pub mod map;
-pub mod migration;
+
 pub mod pool;
 pub mod root;
 pub mod scrub;
@@ -283,7 +283,7 @@ pub fn encode_index(
     seal(b, PageKind::Index, checkpoint, number, ChunkId(0))
 }
 
-/// The CRCs of the pages of `checksums` that belong to an index page. None if release 0.1 wrote it.
+/// The CRCs of the pages of `checksums` that belong to an index page.
 pub fn parts_of_index(b: &[u8]) -> PartCrcs {
     let crcs = (0..MAX_PARTS).map(|i| PageCrc(u32_at(b, PARTS_AT + 4 * i)));
     crcs.take_while(|crc| *crc != PageCrc::UNKNOWN).collect()

@@ -2,8 +2,8 @@
 
 use super::RecoveryOp;
 use super::deltas::{Logged, LoggedTables};
-use super::map_crcs::CrcLoader;
 use crate::store::disk::Op;
+use crate::store::legacy::CrcLoader;
 use crate::store::pages::pool::{Pair, links};
 use crate::store::pages::root::Root;
 use crate::store::pages::{
@@ -180,7 +180,7 @@ fn load_index(
             ));
         }
         if !has_parts && entry.pages != 0 {
-            parts.chunks.index.unmigrated.insert(number);
+            parts.chunks.index.without_checksums.insert(number);
         }
         if let Err(other) = parts.chunks.load(slot, entry) {
             return Err(corrupt(

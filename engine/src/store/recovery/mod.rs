@@ -4,7 +4,7 @@
 //! 2. a superblock announces the id of the next checkpoint; the mark is written, and `data` is synced;
 //! 3. the witness shows whether the journal is older than the other files;
 //! 4. the delta log (deltas.rs), `index` and the other tables are loaded and verified against the root (metadata.rs);
-//! 5. the CRCs of the map pages are loaded and verified against the index (map_crcs.rs);
+//! 5. the CRCs of map pages of old releases are loaded and verified against the index (legacy/);
 //! 6. the records are applied (replay.rs).
 //!
 //! The store accepts requests after one checkpoint, and serves the remaining blocks from the journal. That checkpoint
@@ -13,18 +13,18 @@
 //! Nothing here is asserted of what the disk returns: a contradiction is an error that names the file.
 
 mod deltas;
-mod map_crcs;
+
 mod metadata;
 mod replay;
 
 use super::disk::{Disk, File, Op, mark_path};
+use super::legacy::CrcLoader;
 use super::pages::cache::PageId;
 use super::pages::checksums::Witness;
 use super::pages::root::Root;
 use super::pages::{CheckpointId, PageKind};
 use super::{Parts, StoreError};
 use deltas::DeltaLoader;
-use map_crcs::CrcLoader;
 use metadata::MetadataLoader;
 use replay::{Check, Replay};
 use shards::journal::Position;
@@ -33,7 +33,7 @@ use std::io;
 use wire::ChunkId;
 
 /// Maximum number of map pages, or extents of large writes, to read at the same time.
-const READS_AT_ONCE: usize = 32;
+pub(super) const READS_AT_ONCE: usize = 32;
 
 /// The purpose of a disk operation during recovery.
 pub(super) enum RecoveryOp {

@@ -306,7 +306,7 @@ fn add_clone(
     record: &Record,
     position: Position,
 ) {
-    chunks.add_pending(from, record.chunk);
+    chunks.pending.add(from, record.chunk);
     chunks.pending.recorded(record.chunk, position);
     chunks.note_committed(from, record.stamp.committed);
     let damage = findings.damaged.iter().filter(|(of, _)| *of == from);

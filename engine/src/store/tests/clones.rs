@@ -62,20 +62,21 @@ fn a_clone_costs_nothing_until_it_differs_and_then_an_extent() {
 
 #[test]
 fn blocks_that_move_together_are_read_together() {
-    let mut b = at_level(FeatureLevel::L6, Bench::new);
+    let mut b = Bench::new();
     let values: Vec<u8> = (1..=16).collect();
     b.write(1, 0, &values, 1);
     b.settle();
     let ticket = b.clone_chunk(1, 2);
     b.ok(ticket);
-    b.write(2, 5, &[99], 2);
+    // Too few blocks are left for a partial extent.
+    b.write(2, 2, &[99; 14], 2);
     b.settle();
-    // It reads the blocks before and behind the new one. The first of these reads fails.
     b.io.fault(FaultRule::next(FaultOn::Read, "shard-000/data", FaultEffect::Eio));
     b.pass(CHECKPOINT_AFTER * 2);
-    assert_eq!(b.io.pending().len(), 2);
+    while b.next_slice() {}
+    assert_eq!(b.io.pending().len(), 1, "one read, which fails, has both other blocks");
     b.settle();
-    assert_eq!(b.read(2, 0, 16).unwrap(), [&values[..5], &[99], &values[6..]].concat());
+    assert_eq!(b.read(2, 0, 16).unwrap(), [&values[..2], &[99; 14]].concat());
     assert_eq!(b.read(1, 0, 16).unwrap(), values);
 }
 
@@ -242,7 +243,7 @@ impl Work {
     }
 
     fn run_with(seed: u64, open: fn() -> Bench) -> (u64, CacheStat) {
-        at_level_of(seed, || Work::new(seed, open()).run())
+        Work::new(seed, open()).run()
     }
 
     /// Returns how many clones were made, and what the cache did.
@@ -250,11 +251,6 @@ impl Work {
         let (seed, mut totals) = (self.seed, CacheStat::default());
         for life in 0..4 {
             self.b.io.preallocated = Some(Vec::new());
-            // Every other store of release 0.8 is upgraded while it works.
-            if life == 2 && seed % 16 == 7 {
-                LEVEL.set(FeatureLevel::NEWEST);
-                self.b.store.set_level(FeatureLevel::NEWEST);
-            }
             self.b.store.start_reading_back();
             for _ in 0..self.random.below(150) {
                 self.b.store.read_back(&mut self.b.io);

@@ -89,7 +89,7 @@ struct Work {
 #[test]
 fn crash_cuts_at_every_disk_write_keep_every_acknowledged_block() {
     let runs = runs();
-    let counts = on_all_cores(runs, |seed| at_level_of(seed, || Work::new(seed + 1).run()));
+    let counts = on_all_cores(runs, |seed| Work::new(seed + 1).run());
     let all = counts.into_iter().fold(Counts::default(), Counts::plus);
     println!("{all:?}");
     assert!(all.cuts > 600 * runs && all.second_cuts > all.cuts / 2, "{all:?}");

@@ -39,19 +39,8 @@ fn assert_has(b: &mut Bench, values: &SortedMap<(u64, u32), u8>) {
 
 #[test]
 fn a_scattered_overwrite_costs_little_more_than_its_own_request() {
-    let each = |level| at_level(level, || overwrite(&mut scattered(1 << 20), 100).1 as f64 / 5000.0);
-    let (logged, whole) = (each(FeatureLevel::NEWEST), each(FeatureLevel::L6));
-    assert!(logged < 1.3 && whole > 1.9, "{logged} and {whole} requests");
-}
-
-#[test]
-fn the_new_pages_of_a_chunk_are_written_together() {
-    let mut b = at_level(FeatureLevel::L8, Bench::new);
-    (0..32).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[1], 1));
-    b.pass(CHECKPOINT_AFTER);
-    let requests = std::iter::from_fn(|| b.step(false).then_some(())).count();
-    assert!((32..48).contains(&requests), "{requests} requests for 32 blocks and their pages");
-    assert_has(&mut b.crash(1), &(0..32).map(|page| ((1, page * PAGE_BLOCKS), 1)).collect());
+    let requests = overwrite(&mut scattered(1 << 20), 100).1 as f64 / 5000.0;
+    assert!(requests < 1.3, "{requests} requests");
 }
 
 #[test]
@@ -68,20 +57,6 @@ fn the_log_stays_short_and_a_start_finds_the_pages_and_the_index_in_it() {
         assert_has(&mut b, &values);
         b.check_extents(0);
     }
-}
-
-#[test]
-fn nothing_is_logged_below_level_7_and_the_level_may_rise_while_the_store_runs() {
-    let mut b = at_level(FeatureLevel::L6, || scattered(1 << 20));
-    let (mut values, _) = overwrite(&mut b, 2);
-    assert_eq!(b.io.disk().len_of("shard-000/deltas"), Some(0));
-    b.store.set_level(FeatureLevel::NEWEST);
-    values.extend(overwrite(&mut b, 3).0);
-    assert!(b.store.chunks.deltas.shape().current_blocks > 0);
-    // A move of the journal does not know the level.
-    let mut b = at_level(FeatureLevel::L1, || b.crash(1));
-    values.extend(overwrite(&mut b, 1).0);
-    assert_has(&mut b.crash(2), &values);
 }
 
 #[test]

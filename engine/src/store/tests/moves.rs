@@ -58,15 +58,13 @@ fn assert_changed(b: &mut Bench) {
 
 #[test]
 fn a_write_after_a_snapshot_stores_one_block_and_the_extent_stays_shared() {
-    for (level, blocks) in [(FeatureLevel::NEWEST, 1), (FeatureLevel::L6, 16)] {
-        let mut b = at_level(level, with_partial_extents);
-        b.rest(20);
-        assert_eq!(b.io.disk().allocated(DATA), 10 * (16 + blocks) * BLOCK_BYTES as u64);
-        let mut b = b.crash(1);
-        assert_changed(&mut b);
-        assert_eq!(b.read(2, 0, 16).unwrap(), [1; 16]);
-        b.check_extents(0);
-    }
+    let mut b = with_partial_extents();
+    b.rest(20);
+    assert_eq!(b.io.disk().allocated(DATA), 10 * (16 + 1) * BLOCK_BYTES as u64);
+    let mut b = b.crash(1);
+    assert_changed(&mut b);
+    assert_eq!(b.read(2, 0, 16).unwrap(), [1; 16]);
+    b.check_extents(0);
 }
 
 #[test]

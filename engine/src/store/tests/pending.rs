@@ -5,8 +5,7 @@ use super::*;
 const BLOCKS: u32 = 600;
 
 /// Chunk 1 with extents, a small write and a large one that no checkpoint has. Returns its contents too.
-fn with_original(level: FeatureLevel) -> (Bench, Vec<u8>) {
-    LEVEL.set(level);
+fn with_original() -> (Bench, Vec<u8>) {
     let mut b = Bench::open(TestIo::new(1), &StoreConfig { overlay_bytes: 2 << 20, ..config() });
     b.put(1, 0, &[1; 544], 1);
     b.apply();
@@ -30,7 +29,7 @@ fn clone_and_write(b: &mut Bench, original: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_clone_is_written_and_read_before_any_checkpoint() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     let (checkpoint, used) = (b.store.writeback.last(), b.store.used_bytes());
     let clone = clone_and_write(&mut b, &original);
     for blocks in [0..BLOCKS, 20..21, 3..4, 19..22, 570..BLOCKS] {
@@ -52,19 +51,9 @@ fn a_clone_is_written_and_read_before_any_checkpoint() {
 }
 
 #[test]
-fn below_level_6_a_clone_has_no_record() {
-    let (mut b, _) = with_original(FeatureLevel::L5);
-    let (end, ticket) = (b.store.disk.journal.end(), b.clone_chunk(1, 2));
-    b.ok(ticket);
-    assert_eq!(b.store.disk.journal.end(), end);
-}
-
-#[test]
 fn a_clone_survives_a_crash_at_each_step_of_its_checkpoint_and_of_the_one_before() {
-    for (level, change) in
-        [FeatureLevel::L6, FeatureLevel::NEWEST].into_iter().flat_map(|l| (0..4).map(move |n| (l, n)))
-    {
-        let (mut b, original) = with_original(level);
+    for change in 0..4 {
+        let (mut b, original) = with_original();
         b.pass(CHECKPOINT_AFTER);
         assert!(b.store.writeback.is_running());
         let clone = clone_and_write(&mut b, &original);
@@ -94,7 +83,7 @@ fn a_clone_survives_a_crash_at_each_step_of_its_checkpoint_and_of_the_one_before
 
 #[test]
 fn damage_in_a_large_write_of_the_original_does_not_give_the_clone_older_data() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     let extent = b.store.chunks[ChunkId(1)].extent(2).unwrap();
     b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 32), 0);
@@ -108,7 +97,7 @@ fn records_that_contradict_a_pending_clone_are_refused() {
     use record::Kind::{Clone, Delete, Discard};
     let from = |id| Clone { from: ChunkId(id) };
     for (chunk, kind) in [(1, Delete), (2, Discard), (2, from(1)), (3, from(2)), (3, from(3))] {
-        let (mut b, original) = with_original(FeatureLevel::NEWEST);
+        let (mut b, original) = with_original();
         clone_and_write(&mut b, &original);
         let blocks = 0..u32::from(kind == Discard);
         b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), blocks, kind));
@@ -118,8 +107,8 @@ fn records_that_contradict_a_pending_clone_are_refused() {
 
 #[test]
 fn a_delete_gives_room_to_a_checkpoint_with_a_clone() {
-    for file in ["shard-000/data", "shard-000/maps"] {
-        let (mut b, original) = with_original(FeatureLevel::L6);
+    for file in ["shard-000/data", "shard-000/deltas"] {
+        let (mut b, original) = with_original();
         b.put(3, 0, &[1; 256], 1);
         let mut clone = clone_and_write(&mut b, &original);
         b.io.fault(full(FaultOn::Write, file));
@@ -144,7 +133,7 @@ fn a_delete_gives_room_to_a_checkpoint_with_a_clone() {
 
 #[test]
 fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     (0..32).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[6], 6 + u64::from(nth)));
     let (total, free) = b.io.disk().space();
@@ -155,7 +144,7 @@ fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
 
 #[test]
 fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_again() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     b.store.admission.disk_is_full(b.io.now());
     b.pass(LOOK_AT_DISK_EVERY);
@@ -165,7 +154,7 @@ fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_aga
 
 #[test]
 fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     let (crcs, payload) = ([BlockCrc::GONE][..].into(), Buf::from_slice(&[0; BLOCK_BYTES]));
     let stamp = Stamp { sequence: Sequence(6), ..Stamp::default() };
@@ -185,7 +174,7 @@ fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
 
 #[test]
 fn damage_below_a_block_of_the_clone_is_not_the_clones() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     let clone = clone_and_write(&mut b, &original);
     let extent = b.store.chunks[ChunkId(1)].extent(1).unwrap();
     b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 20), 0);
@@ -195,26 +184,20 @@ fn damage_below_a_block_of_the_clone_is_not_the_clones() {
 
 #[test]
 fn the_scrub_does_not_skip_a_clone() {
-    let (mut b, original) = with_original(FeatureLevel::NEWEST);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     assert_eq!(b.store.allocated_from(ChunkId(2), 0), Some(0..PAGE_BLOCKS));
 }
 
 #[test]
 fn a_discard_waits_for_a_checkpoint_only_where_the_original_has_data() {
-    for (level, first, waits) in [
-        (FeatureLevel::L9, 544, false),
-        (FeatureLevel::L9, 540, true),
-        (FeatureLevel::L8, 544, false),
-        (FeatureLevel::L8, 540, true),
-        (FeatureLevel::L7, 544, true),
-    ] {
-        let (mut b, original) = with_original(level);
+    for (first, waits) in [(544, false), (540, true)] {
+        let (mut b, original) = with_original();
         let mut clone = clone_and_write(&mut b, &original);
         let checkpoint = b.store.writeback.last();
         let ticket = b.discard(2, first, 20, 6);
         b.ok(ticket);
-        assert_eq!(b.store.writeback.last() > checkpoint, waits, "{level:?}, block {first}");
+        assert_eq!(b.store.writeback.last() > checkpoint, waits, " block {first}");
         clone[first as usize..][..20].fill(0);
         assert_eq!(b.read(2, 0, BLOCKS).unwrap(), clone);
         assert_eq!(b.crash(1).read(2, 0, BLOCKS).unwrap(), clone);
@@ -223,12 +206,8 @@ fn a_discard_waits_for_a_checkpoint_only_where_the_original_has_data() {
 
 #[test]
 fn a_discard_at_each_step_of_the_checkpoint_survives_a_crash_at_each_later_one() {
-    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(discard_at_each_step);
-}
-
-fn discard_at_each_step(level: FeatureLevel) {
     for steps in 0.. {
-        let (mut b, original) = with_original(level);
+        let (mut b, original) = with_original();
         let mut clone = clone_and_write(&mut b, &original);
         b.pass(MAP_CLONES_AFTER);
         if !(0..steps).all(|_| b.step(true)) {
@@ -260,7 +239,7 @@ fn discard_at_each_step(level: FeatureLevel) {
 
 #[test]
 fn clones_that_come_during_a_checkpoint_share_a_later_one() {
-    let (mut b, original) = with_original(FeatureLevel::L8);
+    let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     b.pass(MAP_CLONES_AFTER);
     let running = b.store.writeback.last();
@@ -273,5 +252,4 @@ fn clones_that_come_during_a_checkpoint_share_a_later_one() {
     b.pass(MAP_CLONES_AFTER);
     b.settle();
     assert!(b.store.chunks.pending.is_empty());
-    assert_eq!(b.store.chunks[ChunkId(3)].places, 0b01, "its two map pages are neighbours");
 }

@@ -15,8 +15,8 @@ fn roomy() -> StoreConfig {
 }
 
 /// Chunk 1 has an extent of ones in each of its map pages.
-fn in_use(level: FeatureLevel) -> Bench {
-    let mut b = at_level(level, || Bench::open(TestIo::new(1), &roomy()));
+fn in_use() -> Bench {
+    let mut b = Bench::open(TestIo::new(1), &roomy());
     (0..PAGES).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[1; 16], 1));
     b.store.note_committed(ChunkId(1), Sequence(1));
     b.apply();
@@ -43,7 +43,7 @@ fn assert_ones(b: &mut Bench, chunk: u64) {
 
 #[test]
 fn a_new_chunk_its_fork_and_their_small_writes_write_no_map_page() {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     b.fork(1, 2);
     (0..8).for_each(|page| b.put(2, page * PAGE_BLOCKS + 3, &[2], 2));
     b.apply();
@@ -56,7 +56,7 @@ fn a_new_chunk_its_fork_and_their_small_writes_write_no_map_page() {
 
 #[test]
 fn a_fork_reads_only_the_pages_that_it_needs_and_counts_only_those_that_it_changes() {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     b.compact(1);
     let mut b = b.crash(1);
     let (maps, shares) = (b.contents("maps"), b.contents("shares"));
@@ -75,7 +75,7 @@ fn a_fork_reads_only_the_pages_that_it_needs_and_counts_only_those_that_it_chang
 
 #[test]
 fn no_number_of_forks_makes_a_write_wait_for_a_checkpoint() {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     let checkpoint = b.store.writeback.last();
     for fork in 2..3000 {
         // More writes would be throttled, because this disk does no write-back.
@@ -93,7 +93,7 @@ fn no_number_of_forks_makes_a_write_wait_for_a_checkpoint() {
 
 #[test]
 fn a_copy_keeps_its_source_when_the_shared_page_is_rewritten_changed_and_deleted() {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     b.compact(1);
     b.fork(1, 2);
     b.put(2, 3, &[2], 2);
@@ -117,7 +117,7 @@ fn a_copy_keeps_its_source_when_the_shared_page_is_rewritten_changed_and_deleted
 #[test]
 fn a_shared_page_is_compacted_once_and_can_be_read_at_each_step_of_that() {
     for steps in 0.. {
-        let mut b = in_use(FeatureLevel::NEWEST);
+        let mut b = in_use();
         (2..5).for_each(|fork| b.fork(1, fork));
         b.apply();
         let mut b = b.crash(1);
@@ -142,42 +142,9 @@ fn a_shared_page_is_compacted_once_and_can_be_read_at_each_step_of_that() {
     }
 }
 
-#[test]
-fn the_pages_of_release_0_8_are_shared_where_they_are() {
-    let mut b = in_use(FeatureLevel::L8);
-    b.put(1, 20, &[3], 2);
-    b.store.note_committed(ChunkId(1), Sequence(2));
-    b.apply();
-    // This fork is in the journal when the level rises.
-    b.fork(1, 2);
-    let maps = b.contents("maps");
-    let mut b = b.crash(1);
-    b.fork(2, 3);
-    b.put(3, 21, &[4], 3);
-    b.apply();
-    assert!(b.contents("maps") == maps);
-    // A move of the journal does not know the level.
-    let mut b = at_level(FeatureLevel::L1, || b.crash(2));
-    b.put(4, 0, &[5; 64], 1);
-    b.apply();
-    let mut b = b.crash(3);
-    assert_eq!([1, 2, 3].map(|chunk| b.read(chunk, 20, 2).unwrap()), [[3, 0], [3, 0], [3, 4]]);
-    (1..=3).for_each(|chunk| assert_ones(&mut b, chunk));
-    b.check_extents(0);
-}
-
-#[test]
-fn below_level_9_the_pool_stays_empty() {
-    let mut b = in_use(FeatureLevel::L8);
-    b.fork(1, 2);
-    b.put(2, 3, &[2], 2);
-    b.apply();
-    assert_eq!([b.contents("links").len(), b.contents("pairs").len()], [0, 0]);
-}
-
 /// Chunks 1 to 4 share a page whose block in `maps` is damaged. Only chunk 1 may have it in memory.
 fn with_damaged_shared_page(is_in_memory: bool) -> Bench {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     b.compact(1);
     (2..5).for_each(|fork| b.fork(1, fork));
     b.apply();
@@ -219,7 +186,7 @@ fn a_damaged_page_is_restored_for_all_by_a_sharer_that_has_it_in_memory() {
 
 #[test]
 fn a_write_to_a_shared_page_that_is_in_memory_is_new_data_and_its_extents_are_listed_as_shared() {
-    let mut b = in_use(FeatureLevel::NEWEST);
+    let mut b = in_use();
     b.fork(1, 2);
     b.apply();
     assert_ones(&mut b, 1);

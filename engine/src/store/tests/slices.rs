@@ -29,18 +29,8 @@ fn no_turn_of_a_checkpoint_handles_more_than_a_slice() {
 #[test]
 fn a_page_that_changes_between_two_slices_is_saved_again_wherever_the_checkpoint_is_cut() {
     // The first write is logged or written whole, and so is each of the later ones.
-    for (level, first, later) in [
-        (FeatureLevel::L9, 1, 64),
-        (FeatureLevel::L9, 64, 16),
-        (FeatureLevel::L9, 64, 64),
-        (FeatureLevel::L8, 64, 64),
-    ] {
-        let mut b = at_level(level, Bench::new);
-        if level == FeatureLevel::L8 {
-            b.put(1, 0, &[1; 64], 1);
-            b.apply();
-            b.store.set_level(FeatureLevel::NEWEST);
-        }
+    for (first, later) in [(1, 64), (64, 16), (64, 64)] {
+        let mut b = Bench::new();
         b.put(1, 0, &vec![2; first], 2);
         (2..30).for_each(|chunk| b.put(chunk, 0, &[1; 16], 1));
         let mut expected = b.read(1, 0, 64).unwrap();
@@ -58,7 +48,7 @@ fn a_page_that_changes_between_two_slices_is_saved_again_wherever_the_checkpoint
             }
             let disk = b.io.crash_copy(CrashKind::Power, seed);
             let mut started = Bench::open(TestIo::with_disk(disk, seed), &b.config);
-            assert_eq!(started.read(1, 0, 64).unwrap(), expected, "{level:?}, {first}, {later}, step {seed}");
+            assert_eq!(started.read(1, 0, 64).unwrap(), expected, " {first}, {later}, step {seed}");
             started.check_extents(seed);
             if !b.store.writeback.is_between_slices() && !b.step(false) {
                 break;

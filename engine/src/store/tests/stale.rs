@@ -5,9 +5,9 @@
 //! has cut them off (flips.rs); other replicas can.
 
 use super::*;
-use shards::fields::{crc_without, u64_at};
+use shards::fields::crc_without;
 
-/// The last two are empty below feature level 9, and `checksums` has only the witness from then on.
+/// `checksums` has only the witness. legacy.rs has stores with more in it.
 const FILES: [&str; 11] =
     ["checksums", "data", "index", "maps", "units", "shares", "bases", "deltas", "journal", "links", "pairs"];
 const PHASES: u8 = 3;
@@ -15,27 +15,23 @@ const PHASES: u8 = 3;
 const SPOTS: [u32; 2] = [0, PAGE_BLOCKS];
 const SPAN: u32 = 48;
 
-fn small() -> StoreConfig {
+pub(super) fn small() -> StoreConfig {
     StoreConfig { journal_bytes: 1 << 20, capacity_bytes: 16 << 20, ..config() }
 }
 
-fn files() -> &'static [&'static str] {
-    if LEVEL.get().has(Feature::SharedMapPages) { &FILES } else { &FILES[..9] }
-}
-
-fn path(file: &str) -> String {
+pub(super) fn path(file: &str) -> String {
     format!("shard-000/{file}")
 }
 
-fn open(disk: VirtualDisk) -> Bench {
+pub(super) fn open(disk: VirtualDisk) -> Bench {
     Bench::open(TestIo::with_disk(disk, 1), &small())
 }
 
 /// The acknowledged blocks of each chunk.
-type Model = SortedMap<u64, SortedMap<u32, u8>>;
+pub(super) type Model = SortedMap<u64, SortedMap<u32, u8>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Fate {
+pub(super) enum Fate {
     Refused,
     Damage,
     Harmless,
@@ -85,9 +81,6 @@ impl Work {
     }
 
     fn checkpoint(&mut self) {
-        if !LEVEL.get().has(Feature::SharedMapPages) {
-            return self.b.apply();
-        }
         // So little work would hardly leave the delta log. The last clone keeps a source of chunk 1 and its own deltas.
         self.b.write_tables();
         let loaded = self.b.store.chunks[ChunkId(1)].pages.mask();
@@ -102,7 +95,7 @@ impl Work {
 }
 
 /// Opens a store and reads all of it. Panics on a wrong byte.
-fn judge(disk: VirtualDisk, model: &Model, name: &str) -> Fate {
+pub(super) fn judge(disk: VirtualDisk, model: &Model, name: &str) -> Fate {
     let mut b = open(disk);
     if let Some(why) = &b.broken {
         assert!(why.contains("shard-000/") && why.contains("corrupt"), "{name}: {why}");
@@ -157,14 +150,10 @@ fn writes_to(file: &str) -> Vec<u32> {
 
 #[test]
 fn no_lost_or_misdirected_write_leads_to_a_wrong_byte() {
-    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(|level| at_level(level, lose_each_write));
-}
-
-fn lose_each_write() {
     let block = BLOCK_BYTES as u64;
     let effects = [FaultEffect::Lost, FaultEffect::Misdirected(block), FaultEffect::Misdirected(2 * block)];
     let mut cases = Vec::new();
-    for &file in files() {
+    for file in FILES {
         let counts = writes_to(file);
         let all = *counts.last().unwrap();
         assert!(all >= PHASES.into(), "{file}: {counts:?}");
@@ -200,11 +189,11 @@ fn lose_each_write() {
     assert!(!["data", "maps", "checksums"].into_iter().any(refuses), "{seen:?}");
 }
 
-fn contents(disk: &VirtualDisk, file: &str) -> Vec<u8> {
+pub(super) fn contents(disk: &VirtualDisk, file: &str) -> Vec<u8> {
     disk.peek(&path(file), 0, disk.len_of(&path(file)).unwrap() as usize).unwrap()
 }
 
-fn replace(disk: &VirtualDisk, file: &str, bytes: &[u8]) -> VirtualDisk {
+pub(super) fn replace(disk: &VirtualDisk, file: &str, bytes: &[u8]) -> VirtualDisk {
     let mut disk = disk.clone();
     let number = disk.open(&path(file), shards::OpenHow::default()).unwrap();
     disk.set_len(number, 0);
@@ -216,10 +205,6 @@ fn replace(disk: &VirtualDisk, file: &str, bytes: &[u8]) -> VirtualDisk {
 
 #[test]
 fn no_zeroed_truncated_or_old_file_leads_to_a_wrong_byte() {
-    [FeatureLevel::L8, FeatureLevel::NEWEST].into_iter().for_each(|level| at_level(level, spoil_each_file));
-}
-
-fn spoil_each_file() {
     let mut work = Work::new();
     let mut stops = vec![(work.crashed(), Model::new())];
     for phase in 0..PHASES {
@@ -229,7 +214,7 @@ fn spoil_each_file() {
         stops.push((work.crashed(), work.model.clone()));
     }
     // The last two stops: with records in the journal, and without.
-    let fates = on_all_cores(2 * files().len() as u64, |case| {
+    let fates = on_all_cores(2 * FILES.len() as u64, |case| {
         let (file, now) = (FILES[case as usize / 2], stops.len() - 1 - case as usize % 2);
         let (disk, model) = &stops[now];
         let whole = contents(disk, file);
@@ -250,21 +235,6 @@ fn spoil_each_file() {
 }
 
 #[test]
-fn old_checksums_do_not_vouch_for_old_maps() {
-    LEVEL.set(FeatureLevel::L8);
-    let mut work = Work::new();
-    work.phase(0);
-    work.checkpoint();
-    let old = work.crashed();
-    work.phase(1);
-    work.checkpoint();
-    let disk = replace(&work.crashed(), "checksums", &contents(&old, "checksums"));
-    assert_eq!(open(disk.clone()).repaired, [path("checksums")]);
-    let both = replace(&disk, "maps", &contents(&old, "maps"));
-    assert_eq!(judge(both, &work.model, "both are old"), Fate::Refused);
-}
-
-#[test]
 fn a_write_lost_just_before_a_clean_stop_is_not_taken_for_a_torn_one() {
     for (file, blocks) in [("journal", 1), ("data", 16)] {
         let mut b = open(VirtualDisk::default());
@@ -281,7 +251,7 @@ fn a_write_lost_just_before_a_clean_stop_is_not_taken_for_a_torn_one() {
 }
 
 /// Changes the pages of a file for which `change` returns true, and gives them a right CRC.
-fn forge(disk: &mut VirtualDisk, file: &str, change: impl Fn(&mut [u8]) -> bool) {
+pub(super) fn forge(disk: &mut VirtualDisk, file: &str, change: impl Fn(&mut [u8]) -> bool) {
     for number in disk.pages_of(&path(file)) {
         let at = number * BLOCK_BYTES as u64;
         let mut page = disk.peek(&path(file), at, BLOCK_BYTES).unwrap();
@@ -291,186 +261,6 @@ fn forge(disk: &mut VirtualDisk, file: &str, change: impl Fn(&mut [u8]) -> bool)
             disk.poke(&path(file), at, &page);
         }
     }
-}
-
-/// Makes the index look as if release 0.1 had written all checkpoints after `since`.
-fn written_by_0_1(disk: &mut VirtualDisk, since: u64) {
-    forge(disk, "index", |page| {
-        page[40..64].fill(0);
-        u64_at(page, 16) > since
-    });
-}
-
-fn store_of_0_1(work: &Work) -> VirtualDisk {
-    let mut disk = work.crashed();
-    written_by_0_1(&mut disk, 0);
-    disk.remove(&path("checksums"));
-    disk
-}
-
-/// Lets time pass until the store has read all map pages without a CRC and has written their CRCs.
-fn migrate(b: &mut Bench, mut each_step: impl FnMut(&mut Bench)) {
-    for _ in 0..8 {
-        while b.step(false) {
-            each_step(b);
-        }
-        b.pass(Duration::from_secs(1));
-    }
-}
-
-#[test]
-fn a_store_of_0_1_gets_its_checksums_in_place_wherever_that_is_cut() {
-    LEVEL.set(FeatureLevel::L8);
-    let mut work = Work::new();
-    work.phase(0);
-    work.checkpoint();
-    let old_maps = contents(&work.crashed(), "maps");
-    work.phase(1);
-    work.checkpoint();
-    work.phase(2);
-    let is_protected = |b: &Bench| {
-        let disk = replace(&b.io.crash_copy(CrashKind::Power, 1), "maps", &old_maps);
-        assert_eq!(judge(disk, &work.model, "old maps"), Fate::Damage);
-        let b = open(b.io.crash_copy(CrashKind::Power, 1));
-        let has_crcs = |c: &Chunk| bits(c.exists).all(|n| c.map_crcs.get(n) != checksums::PageCrc::UNKNOWN);
-        assert!(b.store.chunks.iter().map(|(_, chunk)| chunk).all(has_crcs) && b.io.pending().is_empty());
-    };
-    let mut b = Bench::start(TestIo::with_disk(store_of_0_1(&work), 1), &small());
-    let mut cuts = 0;
-    migrate(&mut b, |b| {
-        if b.io.disk().take_changed() {
-            cuts += 1;
-            let mut again = open(b.io.crash_copy(CrashKind::Power, cuts));
-            assert_eq!((&again.broken, &again.repaired), (&None, &Vec::new()), "cut {cuts}");
-            migrate(&mut again, |_| {});
-            is_protected(&again);
-            assert_eq!(read_all(&mut again, &work.model, &format!("cut {cuts}")), Fate::Harmless);
-        }
-    });
-    assert!(cuts > 20, "{cuts} cuts");
-    is_protected(&b);
-}
-
-/// A store of 0.1 whose replay reads only one of its map pages.
-fn store_of_0_1_with_one_record() -> (VirtualDisk, Model) {
-    let mut work = Work::new();
-    work.phase(0);
-    work.checkpoint();
-    work.put(1, 16, 1, 7);
-    (store_of_0_1(&work), work.model)
-}
-
-#[test]
-fn the_migration_waits_for_space_in_the_file_system() {
-    LEVEL.set(FeatureLevel::L8);
-    // Reads give CRCs to all map pages, which leaves nothing for the background pass to read.
-    for is_read in [true, false] {
-        let (mut disk, model) = store_of_0_1_with_one_record();
-        disk.set_capacity(disk.used_bytes() + DISK_RESERVE_BYTES);
-        let mut b = open(disk);
-        if is_read {
-            assert_eq!(read_all(&mut b, &model, "down to the reserve"), Fate::Harmless);
-        }
-        migrate(&mut b, |_| {});
-        assert_eq!(b.io.disk().pages_of(&path("checksums")).len(), 1, "only the witness");
-        b.io.disk().set_capacity(1 << 40);
-        migrate(&mut b, |_| {});
-        assert_eq!(b.io.disk().pages_of(&path("checksums")).len(), 3, "both places of the part");
-
-        // An index page that vouches goes on to do so, however little space there is.
-        b.io.disk().set_capacity(DISK_RESERVE_BYTES);
-        b.pass(LOOK_AT_DISK_EVERY);
-        b.put(1, 16, &[8], 100);
-        b.apply();
-        assert_eq!(open(b.io.crash_copy(CrashKind::Power, 1)).store.chunks.index.checksum_pages, [1]);
-    }
-}
-
-#[test]
-fn checksums_may_be_lost_during_the_migration() {
-    LEVEL.set(FeatureLevel::L8);
-    let (disk, model) = store_of_0_1_with_one_record();
-    let mut disk = open(disk).io.crash_copy(CrashKind::Power, 1);
-    disk.remove(&path("checksums"));
-    assert_eq!(judge(disk, &model, "no checksums"), Fate::Harmless);
-}
-
-#[test]
-fn what_0_1_has_written_meanwhile_is_not_taken_for_damage() {
-    LEVEL.set(FeatureLevel::L8);
-    let mut work = Work::new();
-    work.phase(0);
-    work.checkpoint();
-    let (checksums, since) = (contents(&work.crashed(), "checksums"), work.b.store.durable_checkpoint().0[0]);
-    work.phase(1);
-    work.checkpoint();
-    work.phase(2);
-    let mut disk = replace(&work.crashed(), "checksums", &checksums);
-    written_by_0_1(&mut disk, since);
-    let mut b = open(disk);
-    assert_eq!((read_all(&mut b, &work.model, "back from 0.1"), b.repaired), (Fate::Harmless, Vec::new()));
-}
-
-#[test]
-fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
-    LEVEL.set(FeatureLevel::L8);
-    let config = StoreConfig { capacity_bytes: 128 << 20, overlay_bytes: 8 << 20, ..config() };
-    let mut b = Bench::open(TestIo::new(1), &config);
-    // Two pages of `index`; the first has two of `checksums`.
-    for chunk in 1..=40 {
-        for number in 0..if chunk <= 8 { MAX_PAGES } else { 1 } {
-            b.write(chunk, number * PAGE_BLOCKS, &[chunk as u8], 1);
-        }
-        b.settle();
-    }
-    b.apply();
-    assert!(b.read_back().is_empty());
-    let crcs = |b: &Bench| -> Vec<_> {
-        b.store
-            .chunks
-            .iter()
-            .map(|(_, chunk)| chunk)
-            .flat_map(|c| bits(c.exists).map(|n| c.map_crcs.get(n)))
-            .collect()
-    };
-    let restarted = |disk| Bench::open(TestIo::with_disk(disk, 1), &config);
-    let second = pages::offset(checksums::Part { index_page: 0, part: 1 }.number(), 0);
-    b.io.disk().poke(&path("checksums"), second, &[0; pages::PAIR_BYTES]);
-    let rebuilt = restarted(b.io.crash_copy(CrashKind::Power, 1));
-    assert_eq!((crcs(&rebuilt), &rebuilt.repaired), (crcs(&b), &vec![path("checksums")]));
-    assert_eq!(b.read_back(), [path("checksums")]);
-    b.apply();
-    for repaired in [rebuilt, b] {
-        let again = restarted(repaired.io.crash_copy(CrashKind::Power, 1));
-        assert_eq!((crcs(&again), again.repaired), (crcs(&repaired), Vec::new()));
-    }
-}
-
-#[test]
-fn intact_pages_with_any_contents_cause_no_panic() {
-    LEVEL.set(FeatureLevel::L8);
-    let mut work = Work::new();
-    work.phase(0);
-    work.checkpoint();
-    let old_maps = contents(&work.crashed(), "maps");
-    work.phase(1);
-    work.checkpoint();
-    work.phase(2);
-    // Without CRCs in the index, nothing tells that a map page was changed.
-    let disk = store_of_0_1(&work);
-    let opened = on_all_cores(160, |seed| {
-        let mut random = shards::sim::Rng::new(seed);
-        let mut disk = if seed % 8 == 0 { replace(&disk, "maps", &old_maps) } else { disk.clone() };
-        let (file, words) = [("index", 128), ("maps", 4), ("units", 1), ("shares", 4)][seed as usize / 2 % 4];
-        let at = pages::BODY_AT + 4 * random.below(words) as usize;
-        let word = [random.below(12) as u32, u32::MAX, random.next_u64() as u32][random.below(3) as usize];
-        forge(&mut disk, file, |page| {
-            page[at..at + 4].copy_from_slice(&word.to_le_bytes());
-            true
-        });
-        use_up(open(disk))
-    });
-    assert!(opened.contains(&true) && opened.contains(&false));
 }
 
 #[test]
@@ -501,7 +291,7 @@ fn intact_links_and_pairs_with_any_contents_cause_no_panic() {
 }
 
 /// Reads, writes and deletes all chunks. Returns whether the store had opened.
-fn use_up(mut b: Bench) -> bool {
+pub(super) fn use_up(mut b: Bench) -> bool {
     let opened = b.broken.is_none();
     let chunks: Vec<ChunkId> = b.store.chunks().collect();
     for chunk in chunks.iter().filter(|_| opened) {

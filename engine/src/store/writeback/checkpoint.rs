@@ -105,9 +105,7 @@ impl Checkpoint {
                 return Ok(());
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
-                Step::Load(_) => {
-                    Step::Plan(dirty_chunks(parts), Planner::new(parts.chunks, self.options.may_split))
-                }
+                Step::Load(_) => Step::Plan(dirty_chunks(parts), Planner::new(parts.chunks)),
                 Step::Plan(chunks, planner) => self.plan(parts, slice, chunks, planner)?,
                 Step::Preallocate(_, plan) => Step::Data(plan, Gatherer::default()),
                 Step::Data(plan, _) => {
@@ -266,20 +264,15 @@ impl Checkpoint {
 
     #[cold]
     fn apply(&mut self, parts: &mut Parts, slice: &mut Slice, mut plan: Plan) -> Result<Step, StoreError> {
-        // A chunk is encoded while its pages are in the processor's cache. Without the pool, it must not change again.
-        let encodes = parts.chunks.pool.is_on() || self.reserved.is_none() && self.clones.is_empty();
+        // A chunk is encoded while its pages are in the processor's cache.
         let encoder = self.encoder(parts);
-        let is_done = plan.take_effect(parts, slice, |parts, chunk| {
-            if encodes {
-                encoder.encode_chunk(parts, chunk);
-            }
-        })?;
+        let is_done = plan.take_effect(parts, slice, |parts, chunk| encoder.encode_chunk(parts, chunk))?;
         if !is_done {
             return Ok(Step::Apply(plan));
         }
         self.failed.extend(plan.moves.into_failed());
         Ok(match self.reserved.take() {
-            Some(reserved) => Step::Map(0, reserved, Planner::new(parts.chunks, self.options.may_split)),
+            Some(reserved) => Step::Map(0, reserved, Planner::new(parts.chunks)),
             None => Step::Encode(dirty_chunks(parts)),
         })
     }
@@ -300,7 +293,7 @@ impl Checkpoint {
             }
             let id = self.pending[next];
             self.save_original(parts, parts.chunks.pending.source_of(id).expect("a clone is mapped once"));
-            clone::map_pending(parts, id)?;
+            clone::map_pending(parts, id);
             plan::release_unneeded(parts.chunks, parts.space, id, &reserved);
             planner.add_chunk(parts, id.into(), &all, Some(&reserved))?;
             let clone = &parts.chunks[id];
@@ -311,10 +304,8 @@ impl Checkpoint {
 
     /// Only a map page without unsaved changes can be shared.
     fn save_original(&mut self, parts: &mut Parts, id: ChunkId) {
-        if parts.chunks.pool.is_on() {
-            let handle = parts.chunks[id].handle();
-            self.encoder(parts).encode_chunk(parts, handle);
-        }
+        let handle = parts.chunks[id].handle();
+        self.encoder(parts).encode_chunk(parts, handle);
     }
 
     #[cold]
@@ -324,9 +315,6 @@ impl Checkpoint {
         slice: &mut Slice,
         mut chunks: std::vec::IntoIter<ChunkHandle>,
     ) -> Result<Step, StoreError> {
-        if !parts.chunks.pool.is_on() {
-            return self.encode_rest(parts);
-        }
         while let Some(handle) = chunks.next() {
             if let Some(chunk) = parts.chunks.get(handle) {
                 slice.spend(1 + (chunk.dirty | chunk.pinned).count_ones() as usize + chunk.overlay.len());

@@ -6,13 +6,13 @@ use crate::cache::Version;
 use crate::handle::ChunkHandle;
 use crate::store::chunks::Chunks;
 use crate::store::pages::cache::{PageId, Stored};
-use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
+use crate::store::pages::checksums::{PageCrc, PartCrcs};
 use crate::store::pages::deltas::format::{Entries, GROUP_BLOCKS};
 use crate::store::pages::deltas::{DeltaLog, MAX_WORDS};
 use crate::store::pages::pool::pairs::Entry;
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind, WordTable, set};
-use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit, sharing};
+use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit, legacy, sharing};
 use shards::Buf;
 use shards::sorted::SortedSet;
 
@@ -65,12 +65,12 @@ impl Encoder {
         for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
             encode_index(chunks, number, place, checkpoint, &mut self.writes);
         }
-        let logs_words = self.logs_deltas && chunks.pool.is_on();
-        self.save_table(&mut space.extents, &mut chunks.deltas, logs_words);
-        self.save_table(&mut space.shares, &mut chunks.deltas, logs_words);
-        self.save_table(&mut space.bases.counts, &mut chunks.deltas, logs_words);
-        self.save_table(&mut chunks.pool.links, &mut chunks.deltas, logs_words);
-        self.save_table(&mut chunks.pool.pairs, &mut chunks.deltas, logs_words);
+
+        self.save_table(&mut space.extents, &mut chunks.deltas);
+        self.save_table(&mut space.shares, &mut chunks.deltas);
+        self.save_table(&mut space.bases.counts, &mut chunks.deltas);
+        self.save_table(&mut chunks.pool.links, &mut chunks.deltas);
+        self.save_table(&mut chunks.pool.pairs, &mut chunks.deltas);
         scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
         let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
         for run in blocks.chunk_by(|_, (next, _)| next.number % GROUP_BLOCKS != 0) {
@@ -97,14 +97,13 @@ impl Encoder {
         }
     }
 
-    fn save_table(&mut self, table: &mut impl WordTable, log: &mut DeltaLog, may_log: bool) {
+    fn save_table(&mut self, table: &mut impl WordTable, log: &mut DeltaLog) {
         let kind = table.kind();
-        let changed = set::save(table, self.checkpoint, log, may_log).into_iter();
+        let changed = set::save(table, self.checkpoint, log, self.logs_deltas).into_iter();
         self.writes.extend(changed.map(|(number, place, bytes)| page_write(kind, number, place, bytes)));
     }
 
-    /// Encodes the changed map pages of a chunk, and those to compact. Unless the pool is on, the chunk must not change
-    /// again before [`Encoder::finish`].
+    /// Encodes the changed map pages of a chunk, and those to compact.
     pub fn encode_chunk(&mut self, parts: &mut Parts, handle: ChunkHandle) {
         let chunk = parts.chunks.held(handle);
         let (dirty, pinned, slot) =
@@ -137,8 +136,7 @@ impl Encoder {
 
     fn encode_map(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
         let id = handle.id;
-        let (chunk, _, pool) = parts.chunks.with_storage(handle);
-        let is_pooled = pool.is_on() && !has_bit(chunk.in_slot, number);
+        let chunk = parts.chunks.held(handle);
         chunk.index_dirty = true;
         chunk.note_partial_extents(number);
         if chunk.pages.get(number).is_some_and(|page| page.is_remapped()) {
@@ -160,19 +158,17 @@ impl Encoder {
         if !std::mem::replace(&mut page.listed, true) {
             parts.pages.list((id, number));
         }
-        match is_pooled {
-            true => self.save_pooled(parts, handle, number, may_log),
-            false => self.save_in_slot(parts, handle, number, may_log),
-        }
+        legacy::adopt(parts.chunks, handle, 1 << number);
+        self.save_map(parts, handle, number, may_log);
     }
 
-    fn save_pooled(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
+    fn save_map(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
         let (chunk, deltas, pool) = parts.chunks.with_storage(handle);
-        let in_slot = pages::map_number(chunk.slot, number);
+        let map_page = pages::map_number(chunk.slot, number);
         let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
-        let found = pool.find(in_slot);
+        let found = pool.find(map_page);
         let is_damaged = found.is_some() && page.written == CheckpointId(0);
-        let (pair, stored) = found.unwrap_or_else(|| (pool.create(in_slot), Entry::default()));
+        let (pair, stored) = found.unwrap_or_else(|| (pool.create(map_page), Entry::default()));
         let version = if stored.version == 0 { self.checkpoint.0 as u32 } else { stored.version };
         let extents = page.extent_counts();
         page.written = CheckpointId(version.into());
@@ -188,7 +184,7 @@ impl Encoder {
             return;
         }
         deltas.forget_map_page(pair.0.into());
-        let target = pool.target(in_slot, self.checkpoint);
+        let target = pool.target(map_page, self.checkpoint);
         let in_file = target.block.pair().0.into();
         page.written = self.checkpoint;
         let bytes = page.encode(handle.id, in_file, self.checkpoint);
@@ -197,35 +193,6 @@ impl Encoder {
         // the log the file system is nearly full, and the pair may not be preallocated.
         let takes_pair = target.has_whole_pair && (is_filled || !self.logs_deltas);
         self.write_map(parts, in_file, target.block.place() as u8, bytes, takes_pair);
-    }
-
-    fn save_in_slot(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
-        let (chunk, deltas, pool) = parts.chunks.with_storage(handle);
-        let (in_file, index_page) = (pages::map_number(chunk.slot, number), chunk.slot / INDEX_ENTRIES);
-        let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
-        let is_first = page.written == CheckpointId(0);
-        if may_log && !is_first && deltas.log_map_page(&parts.disk.config, in_file, page, self.checkpoint) {
-            return page.saved_by(self.checkpoint);
-        }
-        if page.written == self.checkpoint {
-            // Its other place belongs to the committed checkpoint.
-            sharing::adopt(parts.chunks, handle, number);
-            return self.save_pooled(parts, handle, number, false);
-        }
-        page.saved_by(self.checkpoint);
-        deltas.forget_map_page(in_file);
-        page.written = self.checkpoint;
-        chunk.places ^= 1 << number;
-        chunk.in_slot |= 1 << number;
-        pool.reserve_in_slot(chunk.slot, 1 << number);
-        let bytes = page.encode(handle.id, in_file, self.checkpoint);
-        chunk.map_crcs.set(number, PageCrc::of(&bytes));
-        // Both places: an overwrite must find space for its map page when the file system is full. A write to a shared
-        // extent is refused long before that.
-        let takes_pair = is_first && !page.is_of_clone;
-        let place = (chunk.places >> number & 1) as u8;
-        self.write_map(parts, in_file, place, bytes, takes_pair);
-        parts.chunks.index.pages.touch(index_page);
     }
 
     /// Writes a map page to this place of a pair, or to both if it `takes_pair`.
@@ -260,28 +227,10 @@ fn encode_index(
     let entries: Vec<_> = chunks.index.owners(number).iter().map(|owner| chunks.entry(*owner)).collect();
     entries.iter().flatten().for_each(|entry| chunks.held(entry.chunk).is_indexed = true);
     chunks.deltas.forget_table_page(PageKind::Index, number as u32);
-    let map_crcs = entries.iter().flatten().flat_map(|entry| {
-        let crcs = &chunks[entry.chunk].map_crcs;
-        bits(entry.pages).map(|page| crcs.get(page))
-    });
-    let mut map_crcs: Vec<_> = map_crcs.collect();
-    let is_first = chunks.index.unmigrated.contains(&number);
-    // A part with an unknown CRC could not be rebuilt from the map pages.
-    if is_first && (map_crcs.contains(&PageCrc::UNKNOWN) || !chunks.index.try_migrate(number)) {
-        map_crcs.clear();
-    }
     let mut part_crcs = PartCrcs::new();
-    for (part, crcs) in map_crcs.chunks(CRCS_PER_PAGE).enumerate() {
-        let part = Part { index_page: number, part };
-        let bytes = part.encode(checkpoint, crcs);
+    for (part, bytes) in legacy::encode_checksums(chunks, number, &entries, checkpoint) {
         part_crcs.push(PageCrc::of(&bytes));
-        let mut write = page_write(PageKind::Checksums, part.number(), place, bytes.clone());
-        if is_first {
-            // Both places, while the file system has space. The committed index page uses neither.
-            write.offset = pages::offset(part.number(), 0);
-            write.buffers.push(bytes);
-        }
-        writes.push(write);
+        writes.push(page_write(PageKind::Checksums, part, place, bytes));
     }
     chunks.index.checksum_pages.resize(chunks.index.pages.written.len(), 0);
     chunks.index.checksum_pages[number as usize] = part_crcs.len() as u8;

@@ -74,8 +74,7 @@ pub(super) struct Options {
     /// It flushes these chunks (scope.rs). Needs `logs_deltas`.
     pub must_flush: Vec<ChunkId>,
     pub logs_deltas: bool,
-    /// Copies on write may leave partial extents.
-    pub may_split: bool,
+
     /// The file system can spare the space of whole extents.
     pub preallocates: bool,
     pub job: Job,

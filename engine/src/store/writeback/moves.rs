@@ -57,20 +57,12 @@ impl Moves {
         self.moves.is_empty()
     }
 
-    /// The waiting blocks of a shared extent go to the new extent `to`. If it `may_split`, most others stay where they are.
-    pub fn copy_on_write(
-        &mut self,
-        (id, nth): ExtentId,
-        chunk: &Chunk,
-        from: Place,
-        to: u32,
-        may_split: bool,
-    ) {
+    /// The waiting blocks of a shared extent go to the new extent `to`. Most others stay where they are.
+    pub fn copy_on_write(&mut self, (id, nth): ExtentId, chunk: &Chunk, from: Place, to: u32) {
         let stored = chunk.stored_blocks(nth);
         let held_by = |extent| Base { extent, blocks: select(stored, |block| from.holder(block) == extent) };
         let base = from.extents().map(held_by).max_by_key(|base| base.blocks.count_ones()).filter(|base| {
-            may_split
-                && base.blocks.count_ones() >= MIN_BASE_BLOCKS
+            base.blocks.count_ones() >= MIN_BASE_BLOCKS
                 && (stored & !base.blocks).count_ones() <= MAX_COPIED_BLOCKS
         });
         self.add((id, nth), from, Place { extent: to, base }, stored);

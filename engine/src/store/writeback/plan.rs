@@ -103,8 +103,6 @@ pub fn release_unneeded(chunks: &Chunks, space: &mut Space, id: ChunkId, reserve
 
 /// Collects the blocks and moves of a [`Plan`].
 pub struct Planner {
-    /// Copies on write may leave partial extents.
-    may_split: bool,
     plan: Plan,
 }
 
@@ -124,7 +122,7 @@ pub struct Plan {
 }
 
 impl Planner {
-    pub fn new(chunks: &mut Chunks, may_split: bool) -> Planner {
+    pub fn new(chunks: &mut Chunks) -> Planner {
         chunks.backlog.removed = Default::default();
         let waiting = chunks.backlog.blocks;
         let plan = Plan {
@@ -133,7 +131,7 @@ impl Planner {
             blocks: Vec::with_capacity(waiting),
             ..Plan::default()
         };
-        Planner { may_split, plan }
+        Planner { plan }
     }
 
     /// Adds the due blocks of a chunk, and allocates missing extents unless they are `reserved`. Blocks that were added
@@ -185,7 +183,7 @@ impl Planner {
             });
         chunk.overlay = overlay;
         for (nth, from, to) in copies {
-            plan.moves.copy_on_write((id, nth), chunk, from, to, self.may_split);
+            plan.moves.copy_on_write((id, nth), chunk, from, to);
         }
         added
     }

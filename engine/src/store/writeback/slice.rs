@@ -14,11 +14,7 @@ pub struct Slice(usize);
 
 impl Slice {
     pub fn new(parts: &Parts) -> Slice {
-        match parts.chunks.pool.is_on() {
-            true => Slice((max_blocks_in_memory(&parts.disk.config) / MIN_SLICES).clamp(1, MAX_WORK)),
-            // A page may change between two slices. Only the pool lets one checkpoint write it a second time.
-            false => Slice(usize::MAX),
-        }
+        Slice((max_blocks_in_memory(&parts.disk.config) / MIN_SLICES).clamp(1, MAX_WORK))
     }
 
     #[inline]

@@ -56,7 +56,7 @@ pub enum Record {
     Entry { slot: u32, entry: IndexEntry },
     /// The checkpoint has the effects of all journal records of the chunk before this position.
     Flushed { chunk: ChunkId, before: Position },
-    /// Changes of a page of one of the [`TABLES`]. They apply if the page is older than the record. Feature level 9.
+    /// Changes of a page of one of the [`TABLES`]. They apply if the page is older than the record.
     TableWords { kind: PageKind, page: u32, words: Words },
 }
 

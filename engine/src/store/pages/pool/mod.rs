@@ -1,11 +1,10 @@
-//! The pool of map pages (docs/internals/chunk-store.md, "The pool of map pages"). From feature level 9 on, a new page
+//! The pool of map pages (docs/internals/chunk-store.md, "The pool of map pages"). A new page
 //! takes any free *pair* of blocks in `maps`, and its chunk *links* to that. A fork links to the pairs of its original.
 //!
 //! A pooled page is a *source*, which is one block of `maps` or nothing, with the page's deltas on top. So a new page and
 //! the copy of a shared one need no write until the delta log is compacted.
 //!
-//! A page of a lower level is *in its slot*: its pair has its own [`map_number`], and `index` and `checksums` describe
-//! it. The pool only keeps that pair free of others, until it adopts the page.
+//! The pool keeps the pair of a page that is still *in its slot* (legacy/) free of others.
 //!
 //! Pages are named by their [`map_number`] here. sharing.rs keeps the chunks and the counts of extents in step.
 //!
@@ -68,7 +67,6 @@ pub struct Target {
 
 #[derive(Default)]
 pub struct Pool {
-    is_on: bool,
     pub links: Links,
     pub pairs: Pairs,
     places: Places,
@@ -79,16 +77,6 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Whether new pages go to the pool. That never ends, because their pairs may be those of any slot.
-    #[inline]
-    pub fn is_on(&self) -> bool {
-        self.is_on
-    }
-
-    pub fn switch_on(&mut self) {
-        self.is_on = true;
-    }
-
     /// The references to extents that shared pages would add if each sharer had a copy.
     pub fn shared_extents(&self) -> u64 {
         self.shared_extents
@@ -133,8 +121,7 @@ impl Pool {
     /// Takes over a page that is at this place of its own pair, with its deltas.
     pub fn adopt(&mut self, number: u64, place: u8, crc: PageCrc, version: u32, extents: ExtentCounts) {
         let pair = Pair::new(number);
-        // The running checkpoint may have written the page. The committed one then has it at the other place.
-        self.places.keep_until_commit(pair.block(1 - place));
+
         self.link(number, pair, Entry { source: Some(pair.block(place)), crc, version, extents });
     }
 
@@ -233,9 +220,7 @@ impl Pool {
 
     /// The running checkpoint writes these bytes to this offset in `maps`.
     pub fn note_write(&mut self, offset: u64, bytes: &Buf) {
-        if self.is_on {
-            self.being_written.insert(offset, bytes.clone());
-        }
+        self.being_written.insert(offset, bytes.clone());
     }
 
     pub fn being_written(&self, offset: u64) -> Option<&Buf> {
@@ -268,7 +253,7 @@ impl Pool {
         if entry.version == 0 || !is_same_page || u64::from(highest) >= Pair::LIMIT {
             return Err(format!("pair {}, which does not have that page", pair.0));
         }
-        self.is_on = true;
+
         self.links.load(map_number(slot, page), pair, sharer);
         match sharer {
             Some(_) => self.shared_extents += u64::from(entry.extents.references),

@@ -85,7 +85,9 @@ impl Places {
     /// No page links to the pair any more.
     pub fn give_back(&mut self, pair: Pair) {
         self.uses.update(pair.0.into(), |uses| uses.holder = 0);
-        self.keep_until_commit(pair.block(0));
+        // The pair stays taken until the next checkpoint is committed.
+        self.add_use(pair.block(0));
+        self.release(pair.block(0));
     }
 
     pub fn is_used(&self, block: Block) -> bool {
@@ -99,11 +101,6 @@ impl Places {
 
     pub fn release(&mut self, block: Block) {
         self.released.push(block);
-    }
-
-    pub fn keep_until_commit(&mut self, block: Block) {
-        self.add_use(block);
-        self.release(block);
     }
 
     /// The running checkpoint has encoded all pages. Returns the pairs to which it should give space.
