@@ -108,7 +108,7 @@ impl ArchiveFiles {
         Ok(())
     }
 
-    pub fn on_command(
+    pub(crate) fn on_command(
         &mut self,
         conn: ConnId,
         command: ArchiveCommand,
@@ -169,7 +169,7 @@ impl ArchiveFiles {
         self.advance(roster, io);
     }
 
-    pub fn take_replies(&mut self) -> Vec<(ConnId, ArchiveReply)> {
+    pub(crate) fn take_replies(&mut self) -> Vec<(ConnId, ArchiveReply)> {
         std::mem::take(&mut self.replies)
     }
 

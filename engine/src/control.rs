@@ -27,7 +27,7 @@ pub const KIND: Kind = Kind {
 };
 
 /// In a shard's directory: the level and identity that the shard has learned from its cluster.
-pub const CLUSTER_INFO_FILE: &str = "cluster";
+pub(crate) const CLUSTER_INFO_FILE: &str = "cluster";
 
 /// The format rises with the level, so that a program that is too old refuses the directory before it opens a store.
 pub const fn format_at(level: FeatureLevel) -> u32 {
@@ -138,7 +138,7 @@ impl CsControl {
     }
 
     /// The files of a shard's `data`, relative to the server's directory.
-    pub fn data_files(&self, shard: u16) -> impl Iterator<Item = String> {
+    pub(crate) fn data_files(&self, shard: u16) -> impl Iterator<Item = String> {
         let data = format!("{}/data", CsControl::shard_dir(shard));
         (0..self.segments().count).map(move |segment| Segments::path(&data, segment))
     }
@@ -317,7 +317,7 @@ fn parse_cluster_info(text: &[u8]) -> Option<ClusterInfo> {
 }
 
 /// Copies what the first shard has learned of its cluster to `control.json`, if that is more than the file says.
-pub fn record_cluster_info(dir: &Path, control: &mut CsControl) -> Result<(), String> {
+pub(crate) fn record_cluster_info(dir: &Path, control: &mut CsControl) -> Result<(), String> {
     let text = std::fs::read(dir.join(CsControl::shard_dir(0)).join(CLUSTER_INFO_FILE)).unwrap_or_default();
     let learned = parse_cluster_info(&text).filter(|cluster_info| cluster_info.check().is_ok());
     let cluster_info =

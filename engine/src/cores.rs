@@ -19,7 +19,7 @@ pub fn usable(wanted: &[u16]) -> Vec<u16> {
 
 /// The core of each shard, or `None` if the kernel places them. It does so too if one of `wanted` is not `allowed`: the
 /// list was made for another host then, or the administrator has confined the service to a cpuset since.
-pub fn of_shards(wanted: &[u16], allowed: &[u16], shards: u16) -> Option<Vec<u16>> {
+pub(crate) fn of_shards(wanted: &[u16], allowed: &[u16], shards: u16) -> Option<Vec<u16>> {
     if let Some(core) = wanted.iter().find(|core| !allowed.contains(core)) {
         tracing::warn!(core, "core_not_available: the shards run on any core; see 'configure-cs --cores'");
         return None;

@@ -2,19 +2,19 @@
 
 pub mod archive;
 mod ballast;
-pub mod budget;
+mod budget;
 pub mod cache;
 pub mod capacity;
 mod coding;
 pub mod control;
 pub mod cores;
 pub mod daemon;
-pub mod disk_time;
+mod disk_time;
 pub mod drives;
-pub mod handle;
+mod handle;
 pub mod host_list;
 pub mod journal_move;
-pub mod latency;
+mod latency;
 pub mod legacy;
 pub mod map_cache;
 pub mod memory;
@@ -23,8 +23,8 @@ mod node;
 pub mod ports;
 mod ranges;
 mod records;
-pub mod replication;
-pub mod scrub;
+mod replication;
+mod scrub;
 pub mod store;
 
 pub use coding::{BaseTable, CodingStats, JobStep};

@@ -40,7 +40,7 @@ pub fn copy_bytes(capacity_bytes: u64) -> u64 {
 
 /// Before the shards of the server in `dir` start: creates their copies, or enlarges those that have become much too
 /// small. The server runs without them if that fails.
-pub fn make_copies(dir: &Path, control: &CsControl) {
+pub(crate) fn make_copies(dir: &Path, control: &CsControl) {
     let Some(ssd) = &control.journal_dir else { return };
     if let Err(error) = try_make_copies(dir, ssd, control) {
         tracing::warn!(ssd = %ssd.display(), %error, "map_copy_not_made: cold reads take two requests of the disk");

@@ -40,7 +40,7 @@ impl Caches {
         self.map_bytes.saturating_add(self.overlay_bytes)
     }
 
-    pub fn per_shard(self, shards: u16) -> Caches {
+    pub(crate) fn per_shard(self, shards: u16) -> Caches {
         let shards = u64::from(shards);
         Caches { map_bytes: self.map_bytes / shards, overlay_bytes: self.overlay_bytes / shards }
     }

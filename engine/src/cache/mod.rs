@@ -93,7 +93,7 @@ impl Piece {
 
 /// The place of a cached piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hit {
+pub(crate) struct Hit {
     slot: SlotIndex,
     pub file: FileHandle,
     pub offset_bytes: u64,
@@ -133,7 +133,7 @@ struct Flush {
     left: usize,
 }
 
-pub struct Cache {
+pub(crate) struct Cache {
     path: String,
     id: [u8; 16],
     /// Decides the format in which table pages are written.

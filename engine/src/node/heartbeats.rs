@@ -63,7 +63,7 @@ impl Rounds {
     }
 
     /// The first shard opens a round after each `interval`.
-    pub fn open_if_due(&mut self, now: Timestamp, interval: Duration) {
+    pub(crate) fn open_if_due(&mut self, now: Timestamp, interval: Duration) {
         if self.me == 0 && self.gathered.is_none() && now.since(self.opened_at) >= interval {
             self.board.round.fetch_add(1, Relaxed);
             (self.opened_at, self.gathered) = (now, Some(Vec::new()));
@@ -99,7 +99,7 @@ impl Rounds {
     }
 
     /// When this shard posted the figures for which the master has vouched since the last call.
-    pub fn take_vouched(&mut self) -> Option<Timestamp> {
+    pub(crate) fn take_vouched(&mut self) -> Option<Timestamp> {
         self.posted_at.take_if(|_| self.board.slots[self.me].vouched.load(Relaxed) == self.posted_round)
     }
 

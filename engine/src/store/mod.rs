@@ -116,12 +116,12 @@ use writeback::{CHECKPOINT_TIME, Options, Progress, Writeback};
 pub const EXTENT_BYTES: u64 = 64 << 10;
 pub const EXTENT_BLOCKS: u32 = (EXTENT_BYTES / BLOCK_BYTES as u64) as u32;
 /// A map page describes this many extents of a chunk (2 MiB).
-pub const PAGE_EXTENTS: u32 = 32;
-pub const PAGE_BLOCKS: u32 = PAGE_EXTENTS * EXTENT_BLOCKS;
+pub(crate) const PAGE_EXTENTS: u32 = 32;
+pub(crate) const PAGE_BLOCKS: u32 = PAGE_EXTENTS * EXTENT_BLOCKS;
 /// Maximum number of map pages of a chunk (256 MiB).
-pub const MAX_PAGES: u32 = 128;
+pub(crate) const MAX_PAGES: u32 = 128;
 const MAX_BLOCKS: u32 = MAX_PAGES * PAGE_BLOCKS;
-pub const MAX_CHUNK_BYTES: u64 = MAX_BLOCKS as u64 * BLOCK_BYTES as u64;
+pub(crate) const MAX_CHUNK_BYTES: u64 = MAX_BLOCKS as u64 * BLOCK_BYTES as u64;
 
 /// Top byte of the ids of the store's operations and timers.
 const NAMESPACE: u64 = 0x02 << 56;
@@ -247,7 +247,7 @@ impl Store {
     }
 
     /// Right after [`Store::open`]: the store becomes ready only when its journal is empty.
-    pub fn drain_journal_first(&mut self) {
+    pub(crate) fn drain_journal_first(&mut self) {
         self.phase.recovery().findings.must_drain = true;
     }
 
@@ -392,16 +392,16 @@ impl Store {
     }
 
     /// The next [`Store::verify`] of this pass begins a new one.
-    pub fn end_pass(&mut self, pass: Pass) {
+    pub(crate) fn end_pass(&mut self, pass: Pass) {
         self.reads.verified.end(pass);
     }
 
-    pub fn forget_idle_checks(&mut self, now: Timestamp) {
+    pub(crate) fn forget_idle_checks(&mut self, now: Timestamp) {
         self.reads.verified.forget_idle_checks(now);
     }
 
     /// Bytes that the scrub has met again in another chunk, since the store was opened.
-    pub fn scrub_skipped_bytes(&self) -> u64 {
+    pub(crate) fn scrub_skipped_bytes(&self) -> u64 {
         self.reads.verified.skipped_bytes()
     }
 
@@ -425,7 +425,7 @@ impl Store {
     }
 
     /// Records a chunk's epoch durably, creating an empty chunk if needed. Never lowers the epoch.
-    pub fn set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
+    pub(crate) fn set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
         self.writes.order.withdraw(chunk);
         // This server may lead the chunk from now on, and the last primary may not have reported all its changes.
         if self.chunks.get(chunk).is_some_and(|chunk| !chunk.is_counted) {
@@ -449,7 +449,7 @@ impl Store {
     /// Creates a copy of a chunk that shares its data. Writes to the original wait meanwhile. Fails if `to` exists or
     /// `from` does not. If that `is_last`, map pages that can't be read are lost in both. The copy records `epoch`
     /// as [`Store::set_epoch`] would.
-    pub fn clone_chunk(
+    pub(crate) fn clone_chunk(
         &mut self,
         io: &mut dyn Io,
         ticket: Ticket,
@@ -462,7 +462,13 @@ impl Store {
     }
 
     /// Lists a chunk's extents, and which of them it shares with these chunks. The outcome is `Done::Extents`.
-    pub fn list_extents(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, relatives: Vec<Version>) {
+    pub(crate) fn list_extents(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkId,
+        relatives: Vec<Version>,
+    ) {
         self.submit(io, Request::List(ticket, chunk, relatives));
     }
 
@@ -503,19 +509,19 @@ impl Store {
     }
 
     /// The first chunk with this id or a higher one.
-    pub fn chunk_from(&self, from: ChunkId) -> Option<ChunkId> {
+    pub(crate) fn chunk_from(&self, from: ChunkId) -> Option<ChunkId> {
         self.chunks.starting_at(from).next().map(|(id, _)| id)
     }
 
     /// Chunks that were created since the last call and still exist.
-    pub fn take_appeared(&mut self) -> Vec<ChunkId> {
+    pub(crate) fn take_appeared(&mut self) -> Vec<ChunkId> {
         self.chunks.take_appeared()
     }
 
     /// Whether a chunk that is not here may have been deleted here. Ids grow and are never used again, so an id above
     /// all deleted ones is new. Survives restarts. Chunks that are being deleted count as not here.
     #[inline]
-    pub fn may_have_been_deleted(&self, chunk: impl Into<ChunkHandle>) -> bool {
+    pub(crate) fn may_have_been_deleted(&self, chunk: impl Into<ChunkHandle>) -> bool {
         self.chunks.may_have_been_deleted(chunk.into())
     }
 
@@ -528,12 +534,12 @@ impl Store {
     /// Block ranges that may contain data and belong in a copy of the chunk: in extents if the map page is in memory,
     /// otherwise whole map pages. Lost blocks are included, so that the copy fails because of the damage instead of
     /// treating them as holes.
-    pub fn allocated_ranges(&self, chunk: ChunkId) -> Vec<Range<u32>> {
+    pub(crate) fn allocated_ranges(&self, chunk: ChunkId) -> Vec<Range<u32>> {
         self.chunks.allocated_ranges(chunk)
     }
 
     /// The first range of blocks at or after `from` that may contain data, within one map page.
-    pub fn allocated_from(&self, chunk: ChunkId, from: u32) -> Option<Range<u32>> {
+    pub(crate) fn allocated_from(&self, chunk: ChunkId, from: u32) -> Option<Range<u32>> {
         self.chunks.get(self.chunks.pending.source_of(chunk).unwrap_or(chunk))?.allocated_from(from)
     }
 
@@ -550,7 +556,7 @@ impl Store {
     }
 
     /// Bytes of all chunks. Extents shared by clones count once for each of them.
-    pub fn bytes_of_all_chunks(&self) -> u64 {
+    pub(crate) fn bytes_of_all_chunks(&self) -> u64 {
         self.used_bytes() + self.shared_bytes()
     }
 
@@ -562,7 +568,7 @@ impl Store {
     }
 
     /// Right after [`Store::open`]: new data must also fit into this capacity, which other shards draw on too.
-    pub fn draw_on(&mut self, budget: crate::budget::Budget) {
+    pub(crate) fn draw_on(&mut self, budget: crate::budget::Budget) {
         self.admission.draw_on(budget);
     }
 
@@ -576,7 +582,7 @@ impl Store {
     }
 
     /// New limits for this shard. The caches shrink as requests come.
-    pub fn limit_caches(&mut self, caches: crate::memory::Caches) {
+    pub(crate) fn limit_caches(&mut self, caches: crate::memory::Caches) {
         self.disk.config.map_cache_bytes = caches.map_bytes;
         self.disk.config.overlay_bytes = caches.overlay_bytes;
     }
@@ -598,26 +604,26 @@ impl Store {
 
     /// Goes on with the counts that the master has asked for. Returns whether there is something to report, and whether
     /// all is counted.
-    pub fn count_extents(&mut self, io: &mut dyn Io) -> (bool, bool) {
+    pub(crate) fn count_extents(&mut self, io: &mut dyn Io) -> (bool, bool) {
         let may_read = self.is_flash() || !self.disk.has_reads() && !self.is_pressed();
         self.census.step(parts!(self, io), may_read);
         (self.census.has_news(&self.chunks), self.census.is_idle())
     }
 
     /// `None` until [`Store::counts_stored`] has followed the last report.
-    pub fn take_count_report(&mut self) -> Option<wire::space::CountReport> {
+    pub(crate) fn take_count_report(&mut self) -> Option<wire::space::CountReport> {
         self.census.take_report(&mut self.chunks)
     }
 
     /// The master has answered the last report, and asks for these counts.
-    pub fn counts_stored(&mut self, queries: Vec<wire::space::CountQuery>) {
+    pub(crate) fn counts_stored(&mut self, queries: Vec<wire::space::CountQuery>) {
         self.census.answered(&mut self.chunks, queries);
     }
 
     // ---- the journal, the cache and the metadata scrub ----
 
     /// Used and total bytes of the journal.
-    pub fn journal_fill(&self) -> (u64, u64) {
+    pub(crate) fn journal_fill(&self) -> (u64, u64) {
         (self.disk.journal.used_bytes(), self.disk.journal.total_bytes())
     }
 
@@ -633,23 +639,23 @@ impl Store {
     }
 
     /// Whether a disk operation is in flight.
-    pub fn waits_for_disk(&self) -> bool {
+    pub(crate) fn waits_for_disk(&self) -> bool {
         self.disk.is_busy()
     }
 
-    pub fn disk_sample(&self, now: Timestamp) -> DiskSample {
+    pub(crate) fn disk_sample(&self, now: Timestamp) -> DiskSample {
         self.disk.sample(self.is_throttling(now))
     }
 
     /// Whether requests wait for a checkpoint on a hard disk.
-    pub fn waits_for_slow_checkpoint(&self) -> bool {
+    pub(crate) fn waits_for_slow_checkpoint(&self) -> bool {
         let waits = self.requests_wait() || self.writeback.has_clones();
         waits && self.writeback.meter().is_slow() && !self.writeback.lacks_space()
     }
 
     /// Whether writes are held back to the rate of write-back. They are slow then, but the disk has no fault.
     #[inline]
-    pub fn is_throttling(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_throttling(&self, now: Timestamp) -> bool {
         self.throttle.is_throttling(now)
     }
 
@@ -658,12 +664,12 @@ impl Store {
         self.disk.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
     }
 
-    pub fn map_stat(&self) -> MapStat {
+    pub(crate) fn map_stat(&self) -> MapStat {
         self.pages.stat(&self.disk.config)
     }
 
     /// Saves the table of the read cache before a shutdown. True when nothing is left to write.
-    pub fn save_cache(&mut self, io: &mut dyn Io) -> bool {
+    pub(crate) fn save_cache(&mut self, io: &mut dyn Io) -> bool {
         self.disk.cache.as_mut().is_none_or(|cache| cache.save(io))
     }
 
@@ -682,7 +688,7 @@ impl Store {
     }
 
     /// Starts a pass of the metadata scrub. Each [`Store::read_back`] reads a part.
-    pub fn start_reading_back(&mut self) {
+    pub(crate) fn start_reading_back(&mut self) {
         let counts = [
             (PageKind::Index, &self.chunks.index.pages),
             (PageKind::Units, &self.space.extents.pages),
