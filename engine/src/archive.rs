@@ -112,7 +112,7 @@ impl ArchiveFiles {
         &mut self,
         conn: ConnId,
         command: ArchiveCommand,
-        roster: &CsMembership,
+        membership: &CsMembership,
         io: &mut dyn Io,
     ) {
         self.queue.retain(|(from, _)| *from == conn);
@@ -121,10 +121,10 @@ impl ArchiveFiles {
             Ok(()) => self.replies.push((conn, refusal("too many commands at once"))),
             Err(error) => self.replies.push((conn, failure(&error))),
         }
-        self.advance(roster, io);
+        self.advance(membership, io);
     }
 
-    pub fn on_disk(&mut self, result: io::Result<Buf>, roster: &CsMembership, io: &mut dyn Io) {
+    pub fn on_disk(&mut self, result: io::Result<Buf>, membership: &CsMembership, io: &mut dyn Io) {
         let (conn, step) = self.running.take().expect("only an operation that was begun ends");
         match (step, result) {
             // A file that can't be read counts as partial, and the master clears it.
@@ -166,20 +166,20 @@ impl ArchiveFiles {
                 self.list(conn, None);
             }
         }
-        self.advance(roster, io);
+        self.advance(membership, io);
     }
 
     pub(crate) fn take_replies(&mut self) -> Vec<(ConnId, ArchiveReply)> {
         std::mem::take(&mut self.replies)
     }
 
-    fn list(&mut self, conn: ConnId, roster: Option<CsMembership>) {
+    fn list(&mut self, conn: ConnId, membership: Option<CsMembership>) {
         let slots = self.slots.iter().map(|slot| slot.contents).collect();
-        self.replies.push((conn, ArchiveReply::Slots { slots, roster }));
+        self.replies.push((conn, ArchiveReply::Slots { slots, roster: membership }));
     }
 
     /// Begins commands until one needs the disk.
-    fn advance(&mut self, roster: &CsMembership, io: &mut dyn Io) {
+    fn advance(&mut self, membership: &CsMembership, io: &mut dyn Io) {
         while self.running.is_none()
             && let Some(&(conn, _)) = self.queue.front()
         {
@@ -191,7 +191,7 @@ impl ArchiveFiles {
             let (_, command) = self.queue.pop_front().expect("it has a front");
             match command {
                 ArchiveCommand::List => self.list(conn, None),
-                ArchiveCommand::ListWithMembership => self.list(conn, Some(roster.clone())),
+                ArchiveCommand::ListWithMembership => self.list(conn, Some(membership.clone())),
                 ArchiveCommand::Write { ref bytes, .. } if !has_space_for(bytes.len(), io) => {
                     self.replies.push((conn, failure(&io::ErrorKind::StorageFull.into())))
                 }

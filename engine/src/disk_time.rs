@@ -1,5 +1,5 @@
 //! How copies get the time of disks (docs/internals/placement.md, "The share of a copy"). A copy takes what clients leave,
-//! and at least its [`Share`]. Backfills and the rebuilds of fragments follow the [`Turns`] that the disks give them, and
+//! and at least its [`Share`]. Backfills and the rebuilds of fragments follow the [`TimeSlices`] that the disks give them, and
 //! `replication/pace.rs` is a disk's side of that.
 
 use shards::mutant::{Mutant, on};
@@ -11,9 +11,9 @@ use wire::turn::CopyTurn;
 
 /// The time between a shard's ticks.
 pub const TICK: Duration = Duration::from_millis(20);
-/// Wakes the copies whose turn comes before the next tick.
-pub const TURN_TIMER: TimerId = TimerId(0x04 << 56 | 1);
-/// For a turn that no passing of time brings.
+/// Wakes the copies whose time slice comes before the next tick.
+pub const TIME_SLICE_TIMER: TimerId = TimerId(0x04 << 56 | 1);
+/// For a time slice that no passing of time brings.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
 /// No copy waits longer for another server's disk.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(2);
@@ -48,16 +48,16 @@ impl Share {
     }
 }
 
-/// For a piece for which no disk has told a turn: beside clients, the copy gets only its share.
-pub fn untold_turn(clients_work: bool, round_trip: Duration) -> CopyTurn {
+/// For a piece for which no disk has told a time slice: beside clients, the copy gets only its share.
+pub fn untold_slice(clients_work: bool, round_trip: Duration) -> CopyTurn {
     let wait = if clients_work { LONGEST_PAUSE } else { Duration::ZERO };
     CopyTurn { wait, piece: round_trip.min(LONGEST_TRIP) }
 }
 
-/// When one copy may begin its pieces. Each answer brings a turn for another piece, and a disk with time to spare gives
+/// When one copy may begin its pieces. Each answer brings a time slice for another piece, and a disk with time to spare gives
 /// two, so that the pieces in flight come to cover the network.
 #[derive(Default)]
-pub struct Turns {
+pub struct TimeSlices {
     /// The earliest first.
     given: Vec<Timestamp>,
     /// As the last answer has told it.
@@ -65,7 +65,7 @@ pub struct Turns {
     began: Timestamp,
 }
 
-impl Turns {
+impl TimeSlices {
     /// When the next piece may begin.
     pub fn next(&self, share: Share, in_flight: usize, now: Timestamp) -> Timestamp {
         if !share.yields() {
@@ -73,7 +73,7 @@ impl Turns {
         }
         let interval = |piece| (share.interval(piece) * u32::from(share.copies)).min(LONGEST_PAUSE);
         let by_share = self.piece.map_or(NEVER, |piece| self.began.after(interval(piece)));
-        // The first piece has no turn, and neither has one that follows a piece without an answer.
+        // The first piece has no time slice, and neither has one that follows a piece without an answer.
         let given = self.given.first().copied().unwrap_or(if in_flight == 0 { now } else { NEVER });
         given.min(by_share)
     }
@@ -86,28 +86,29 @@ impl Turns {
     }
 
     /// `at_once`: how many pieces the copy can have in flight.
-    pub fn answered(&mut self, turn: CopyTurn, at_once: usize, now: Timestamp) {
-        // A disk tells no longer wait than the longest pause, so only fewer turns can lower the rate further.
-        if turn.wait >= LONGEST_PAUSE / 2 {
+    pub fn answered(&mut self, slice: CopyTurn, at_once: usize, now: Timestamp) {
+        // A disk tells no longer wait than the longest pause, so only fewer time slices can lower the rate further.
+        if slice.wait >= LONGEST_PAUSE / 2 {
             self.given.clear();
         }
-        self.given.extend(std::iter::repeat_n(now.after(turn.wait), if turn.wait.is_zero() { 2 } else { 1 }));
+        self.given
+            .extend(std::iter::repeat_n(now.after(slice.wait), if slice.wait.is_zero() { 2 } else { 1 }));
         self.given.sort_unstable();
         self.given.truncate(at_once);
-        self.piece = Some(turn.piece);
+        self.piece = Some(slice.piece);
     }
 }
 
-/// When [`TURN_TIMER`] fires next.
+/// When [`TIME_SLICE_TIMER`] fires next.
 #[derive(Default)]
 pub struct Alarm(Timestamp);
 
 impl Alarm {
-    /// Whether the timer must be set for this turn. A tick or an earlier timer may come first.
-    pub fn is_needed(&mut self, turn: Timestamp, now: Timestamp) -> bool {
-        let is_needed = now < turn && turn < now.after(TICK) && (self.0 <= now || turn < self.0);
+    /// Whether the timer must be set for this time slice. A tick or an earlier timer may come first.
+    pub fn is_needed(&mut self, slice: Timestamp, now: Timestamp) -> bool {
+        let is_needed = now < slice && slice < now.after(TICK) && (self.0 <= now || slice < self.0);
         if is_needed {
-            self.0 = turn;
+            self.0 = slice;
         }
         is_needed
     }
@@ -122,7 +123,7 @@ struct Times {
 }
 
 /// What the shards of a disk share. They touch it at their ticks and for each piece of a copy, never for a client's
-/// request. Two of them may take one turn at the same moment, which costs clients one more piece.
+/// request. Two of them may take one time slice at the same moment, which costs clients one more piece.
 #[derive(Clone, Default)]
 pub struct DiskTime(Arc<Times>);
 
@@ -168,17 +169,17 @@ mod tests {
     const PIECE: Duration = Duration::from_millis(10);
     const SHARE: Share = Share { percent: 25, copies: 5 };
 
-    fn after_answer(wait: Duration) -> Turns {
-        let mut turns = Turns::default();
-        assert_eq!(turns.next(SHARE, 0, NOW), NOW);
-        turns.begin(NOW);
-        assert_eq!(turns.next(SHARE, 1, NOW), NEVER, "nothing is known of the disk");
-        turns.answered(CopyTurn { wait, piece: PIECE }, 4, NOW);
-        turns
+    fn after_answer(wait: Duration) -> TimeSlices {
+        let mut slices = TimeSlices::default();
+        assert_eq!(slices.next(SHARE, 0, NOW), NOW);
+        slices.begin(NOW);
+        assert_eq!(slices.next(SHARE, 1, NOW), NEVER, "nothing is known of the disk");
+        slices.answered(CopyTurn { wait, piece: PIECE }, 4, NOW);
+        slices
     }
 
     #[test]
-    fn a_copy_goes_on_at_its_turn_and_at_the_latest_by_its_share() {
+    fn a_copy_goes_on_at_its_time_slice_and_at_the_latest_by_its_share() {
         assert_eq!(after_answer(3 * PIECE).next(SHARE, 0, NOW), NOW.after(3 * PIECE));
         assert_eq!(after_answer(LONGEST_PAUSE).next(SHARE, 0, NOW), NOW.after(20 * PIECE));
         assert_eq!(after_answer(LONGEST_PAUSE).next(Share::ALL, 3, NOW), NOW);
@@ -186,18 +187,18 @@ mod tests {
 
     #[test]
     fn a_disk_with_time_to_spare_gets_more_pieces_at_once_and_a_full_one_fewer() {
-        let mut turns = after_answer(Duration::ZERO);
+        let mut slices = after_answer(Duration::ZERO);
         for in_flight in 0..2 {
-            assert_eq!(turns.next(SHARE, in_flight, NOW), NOW);
-            turns.begin(NOW);
+            assert_eq!(slices.next(SHARE, in_flight, NOW), NOW);
+            slices.begin(NOW);
         }
-        assert_eq!(turns.next(SHARE, 2, NOW), NOW.after(20 * PIECE));
-        (0..2).for_each(|_| turns.answered(untold_turn(true, PIECE), 4, NOW));
-        assert_eq!(turns.given, [NOW.after(LONGEST_PAUSE)]);
+        assert_eq!(slices.next(SHARE, 2, NOW), NOW.after(20 * PIECE));
+        (0..2).for_each(|_| slices.answered(untold_slice(true, PIECE), 4, NOW));
+        assert_eq!(slices.given, [NOW.after(LONGEST_PAUSE)]);
     }
 
     #[test]
-    fn only_the_earliest_turn_before_the_next_tick_needs_a_timer() {
+    fn only_the_earliest_time_slice_before_the_next_tick_needs_a_timer() {
         let mut alarm = Alarm::default();
         let needs =
             [0, 30, 10, 15, 10, 5].map(|ms| alarm.is_needed(NOW.after(Duration::from_millis(ms)), NOW));

@@ -32,7 +32,7 @@ mod disk_watch;
 mod drives;
 mod fairness;
 mod heartbeats;
-mod ledger;
+mod recovery_records;
 
 mod losses;
 mod master;
@@ -202,7 +202,7 @@ pub struct CsShard {
     config: CsShardConfig,
 
     info_record: cluster_info::InfoRecord,
-    ledger: ledger::LedgerFile,
+    recovery_records: recovery_records::RecoveryRecords,
     archive: ArchiveFiles,
     drives: drives::DriveReport,
     count_reports: counts::CountReports,
@@ -257,7 +257,7 @@ impl CsShard {
             early: (!config.mds.is_empty()).then(Vec::new),
 
             info_record: cluster_info::InfoRecord::default(),
-            ledger: ledger::LedgerFile::default(),
+            recovery_records: recovery_records::RecoveryRecords::default(),
             archive: ArchiveFiles::new(&config.store.dir),
             drives: drives::DriveReport::default(),
             count_reports: counts::CountReports::default(),
@@ -371,7 +371,7 @@ impl CsShard {
         if let Err(why) = self.load_cluster_info(io) {
             return io.stop(Err(why));
         }
-        self.ledger = ledger::LedgerFile::load(&self.config.store.dir, io);
+        self.recovery_records = recovery_records::RecoveryRecords::load(&self.config.store.dir, io);
         match Store::open(io, &self.config.store) {
             Ok(mut store) => {
                 self.config.budget.iter().for_each(|budget| store.draw_on(budget.clone()));
@@ -700,7 +700,14 @@ impl CsShard {
             }
             return;
         }
-        self.accepted.greet(io, conn, &frame, &self.rules, &self.config.credentials, &self.access.roster);
+        self.accepted.greet(
+            io,
+            conn,
+            &frame,
+            &self.rules,
+            &self.config.credentials,
+            &self.access.rights_table,
+        );
     }
 
     fn request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
@@ -951,7 +958,7 @@ impl CsShard {
             self.store.iter().for_each(|store| self.session.report_deleted(io, store));
             self.report_counts(io);
             self.send_inventory(io);
-            self.ledger.tick(io);
+            self.recovery_records.tick(io);
         }
         self.accepted.watch(io);
         self.watch_permits(io);
@@ -1040,9 +1047,11 @@ impl Node for CsShard {
                 }
             }
             Event::Disk { op: probes::PROBE_OP, .. } => self.progress.probes.written(io.now()),
-            Event::Disk { op: ledger::LEDGER_OP, result } => self.ledger.written(result.map(drop)),
+            Event::Disk { op: recovery_records::LEDGER_OP, result } => {
+                self.recovery_records.written(result.map(drop))
+            }
             Event::Disk { op: ARCHIVE_OP, result } => {
-                self.archive.on_disk(result, self.ledger.roster(), io);
+                self.archive.on_disk(result, self.recovery_records.membership(), io);
                 self.send_archive_replies(io);
             }
             Event::Disk { op: cluster_info::CLUSTER_INFO_OP, result } => {
@@ -1059,9 +1068,9 @@ impl Node for CsShard {
                 }
             }
             Event::Timer { id } if id == TICK => self.tick(io),
-            Event::Timer { id: crate::disk_time::TURN_TIMER } => {
+            Event::Timer { id: crate::disk_time::TIME_SLICE_TIMER } => {
                 if let Some(store) = self.store.as_mut() {
-                    self.replication.on_turn(store, io);
+                    self.replication.on_time_slice(store, io);
                     self.act(io);
                 }
             }

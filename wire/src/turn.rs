@@ -42,12 +42,12 @@ mod tests {
     use crate::Kind;
 
     #[test]
-    fn an_answer_carries_a_turn_up_to_the_limits_of_its_fields() {
+    fn an_answer_carries_a_time_slice_up_to_the_limits_of_its_fields() {
         let mut answer = Head { offset_bytes: 4096, ..Head::new(Kind::Stored, 1) };
         assert_eq!(CopyTurn::of(&answer), None);
-        let turn = CopyTurn { wait: Duration::from_secs(2), piece: Duration::from_micros(13_001) };
-        turn.put_into(&mut answer);
-        assert_eq!(CopyTurn::of(&answer), Some(turn));
+        let slice = CopyTurn { wait: Duration::from_secs(2), piece: Duration::from_micros(13_001) };
+        slice.put_into(&mut answer);
+        assert_eq!(CopyTurn::of(&answer), Some(slice));
         CopyTurn { wait: Duration::MAX, piece: Duration::MAX }.put_into(&mut answer);
         assert_eq!(answer.offset_bytes, u32::MAX);
     }

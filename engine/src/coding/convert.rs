@@ -34,8 +34,8 @@ enum Stage {
     Sample,
     Sampled,
     /// The stages of each piece.
-    Look,
-    Looked,
+    Check,
+    Checked,
     /// With what the overlay has, and the part of the piece that the base was asked for.
     Gathered(Blocks, Range<usize>),
     Changed,
@@ -119,8 +119,8 @@ impl Convert {
         match self.stage {
             Stage::Begin | Stage::Opened => "table",
             Stage::Sample | Stage::Sampled => "sums",
-            Stage::Look | Stage::Measure => "header",
-            Stage::Looked => "read",
+            Stage::Check | Stage::Measure => "header",
+            Stage::Checked => "read",
             Stage::Gathered(..) => "gather",
             Stage::Changed => "write",
             Stage::Measured => "list",
@@ -156,7 +156,7 @@ impl Convert {
                 if !was_touched || goal.direction == Direction::Attach && self.tries >= MAX_TRIMS {
                     (self.at, self.tries) = (goal.piece(self.at).end, 0);
                 }
-                self.stage = Stage::Look;
+                self.stage = Stage::Check;
                 Ok(Next::Rest)
             }
             stage => {
@@ -235,35 +235,35 @@ impl Goal {
             Stage::Sampled => {
                 all_done(&answers)?;
                 match step.layer()? {
-                    Some(layer) if layer.base == self.placed.base => Stage::Look,
+                    Some(layer) if layer.base == self.placed.base => Stage::Check,
                     Some(layer) if Some(layer.base.id) == self.replaced => {
                         let with_data = self.table.as_ref().map_err(|status| *status)?.data_blocks();
                         let visible = self.common_blocks(answers)?;
                         step.switch(Layer { base: self.placed.base.clone(), visible }, with_data);
-                        Stage::Look
+                        Stage::Check
                     }
                     None if is_attach && self.replaced.is_none() => {
                         step.attach(Layer {
                             base: self.placed.base.clone(),
                             visible: self.common_blocks(answers)?,
                         });
-                        Stage::Look
+                        Stage::Check
                     }
                     _ => Stage::Measure,
                 }
             }
-            Stage::Look => {
+            Stage::Check => {
                 all_done(&answers)?;
                 if !piece.is_empty() {
                     step.look(&piece, is_attach);
-                    return Ok(Stage::Looked);
+                    return Ok(Stage::Checked);
                 }
                 if !is_attach {
                     step.detach();
                 }
                 Stage::Measure
             }
-            Stage::Looked => {
+            Stage::Checked => {
                 let frame = answers.remove(0)?;
                 let overlay = Blocks { crcs: crcs_of(&frame)?, data: frame.payload };
                 assert_eq!(overlay.crcs.len(), piece.len(), "replication has read other blocks");
@@ -272,7 +272,7 @@ impl Goal {
                     (candidates.iter().position(|is| *is), candidates.iter().rposition(|is| *is))
                 else {
                     *at = piece.end;
-                    return Ok(Stage::Look);
+                    return Ok(Stage::Check);
                 };
                 let span = self.placed.base.geometry.locate(&within(&piece, &(first..last + 1)));
                 step.gather(&self.placed, self.table.as_ref().map_err(|status| *status)?, span);

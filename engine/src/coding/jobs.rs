@@ -76,7 +76,7 @@ impl Step<'_, '_> {
     /// Reads blocks of the overlay, or only their checksums.
     pub fn look(&mut self, blocks: &Range<u32>, with_data: bool) {
         let head = head_for(Kind::Read, self.id, blocks, if with_data { 0 } else { flags::NO_DATA });
-        self.submit(|waiter| Op::Look(waiter, without_data(head)));
+        self.submit(|waiter| Op::Read(waiter, without_data(head)));
     }
 
     fn listing_question(&self) -> Frame {
@@ -88,7 +88,7 @@ impl Step<'_, '_> {
     /// Lists the extents of the overlay.
     pub fn list_extents(&mut self) {
         let question = self.listing_question();
-        self.submit(|waiter| Op::Look(waiter, question));
+        self.submit(|waiter| Op::Read(waiter, question));
     }
 
     /// Lists the extents of the overlay together with those that it reads from its base.
@@ -331,9 +331,9 @@ impl Jobs {
         }
     }
 
-    pub fn told_by_source(&mut self, subject: ChunkId, turn: CopyTurn, now: Timestamp) {
+    pub fn told_by_source(&mut self, subject: ChunkId, slice: CopyTurn, now: Timestamp) {
         if let Some(job) = self.by_subject.get_mut(&subject) {
-            job.pace.told_there(turn, now);
+            job.pace.told_there(slice, now);
         }
     }
 
@@ -369,7 +369,7 @@ impl Jobs {
             _ => None,
         };
         let Some((_, subject)) = self.by_subject.iter().filter_map(may_go_on).min() else { return false };
-        self.by_subject.get_mut(&subject).expect("just seen").pace.turns.begin(now);
+        self.by_subject.get_mut(&subject).expect("just seen").pace.slices.begin(now);
         self.step(&mut tools, subject, now, 0, Vec::new());
         true
     }
@@ -388,8 +388,8 @@ impl Jobs {
         let Activity::Waiting { piece_began, bytes, answers } = &mut job.activity else {
             unreachable!("a job rests before all its calls are answered")
         };
-        if let Some(turn) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head)) {
-            job.pace.told_here(turn, tools.calls.now);
+        if let Some(slice) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head)) {
+            job.pace.told_here(slice, tools.calls.now);
         }
         answers[part] = Some(answer);
         if answers.iter().all(Option::is_some) {

@@ -70,7 +70,7 @@ impl Coding {
         self.calls.stats.direct_reads += 1;
     }
 
-    /// When [`crate::disk_time::TURN_TIMER`] must fire, if that has changed.
+    /// When [`crate::disk_time::TIME_SLICE_TIMER`] must fire, if that has changed.
     pub fn take_timer(&mut self) -> Option<Timestamp> {
         self.jobs.pace.timer.take()
     }
@@ -187,10 +187,10 @@ impl Coding {
                 }
                 Some((Waiter::Table { chunk }, answer)) => bases.on_table(calls, chunk, answer),
                 Some((Waiter::Gather { id, fragment }, answer)) => {
-                    if let Some(turn) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head))
+                    if let Some(slice) = answer.as_ref().ok().and_then(|frame| CopyTurn::of(&frame.head))
                         && let Some(subject) = gathers.job_of(id)
                     {
-                        jobs.told_by_source(subject, turn, now);
+                        jobs.told_by_source(subject, slice, now);
                     }
                     gathers.on_answer(calls, id, fragment, answer)
                 }

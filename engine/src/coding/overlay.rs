@@ -37,7 +37,7 @@ pub(super) struct Layer {
 pub(super) enum Op {
     Client(ConnId, Frame),
     /// A job's read.
-    Look(Waiter, Frame),
+    Read(Waiter, Frame),
     /// A job's write or discard of blocks that it has looked at.
     Change(Waiter, Frame),
     /// Blocks that were touched since the job has looked at them don't become visible.
@@ -52,7 +52,7 @@ impl Op {
     fn refuse(self, calls: &mut Calls, status: Status) {
         match self {
             Op::Client(conn, frame) => calls.refuse(conn, &frame.head, status),
-            Op::Look(waiter, _)
+            Op::Read(waiter, _)
             | Op::Change(waiter, _)
             | Op::Attach(waiter, _)
             | Op::Switch(waiter, ..)
@@ -233,7 +233,7 @@ impl Overlay {
     fn start_for_job(&mut self, calls: &mut Calls, op: Op) {
         let range = |frame: &Frame| blocks_of(frame).expect("a job stays within the chunk's data");
         match (op, &mut self.touched) {
-            (Op::Look(waiter, frame), touched) => {
+            (Op::Read(waiter, frame), touched) => {
                 let touched = touched.get_or_insert_default();
                 if !frame.head.has(flags::EXTENTS) {
                     touched.remove(&range(&frame));

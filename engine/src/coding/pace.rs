@@ -1,8 +1,8 @@
 //! How much of a shard's time its jobs get. While clients are active, here or at a server that a job uses, jobs do one
 //! piece at a time, with pauses so long that fewer than one request in a hundred meets a piece. The rebuild of a
-//! lost fragment follows the [`Turns`] of its disks instead, as that of a replica does, and so does an overdue rebase.
+//! lost fragment follows the [`TimeSlices`] of its disks instead, as that of a replica does, and so does an overdue rebase.
 
-use crate::disk_time::{Alarm, NEVER, Share, Turns, untold_turn};
+use crate::disk_time::{Alarm, NEVER, Share, TimeSlices, untold_slice};
 use shards::Timestamp;
 use std::time::Duration;
 use wire::turn::CopyTurn;
@@ -19,9 +19,9 @@ const CLIENTS_REST: Duration = Duration::from_millis(500);
 pub(super) struct JobPace {
     /// `None`: nothing presses, so it only trickles beside clients.
     pub share: Option<Share>,
-    pub turns: Turns,
-    /// The latest turn that a disk has told during this piece.
-    turn: Option<Timestamp>,
+    pub slices: TimeSlices,
+    /// The latest time slice that a disk has told during this piece.
+    slice: Option<Timestamp>,
     /// What this piece has cost the local disk, and the slowest of its sources.
     cost_here: Duration,
     cost_there: Duration,
@@ -32,20 +32,20 @@ impl JobPace {
         JobPace { share, ..JobPace::default() }
     }
 
-    pub fn told_here(&mut self, turn: CopyTurn, now: Timestamp) {
-        self.turn = self.turn.max(Some(now.after(turn.wait)));
-        self.cost_here += turn.piece;
+    pub fn told_here(&mut self, slice: CopyTurn, now: Timestamp) {
+        self.slice = self.slice.max(Some(now.after(slice.wait)));
+        self.cost_here += slice.piece;
     }
 
-    pub fn told_there(&mut self, turn: CopyTurn, now: Timestamp) {
-        self.turn = self.turn.max(Some(now.after(turn.wait)));
-        self.cost_there = self.cost_there.max(turn.piece);
+    pub fn told_there(&mut self, slice: CopyTurn, now: Timestamp) {
+        self.slice = self.slice.max(Some(now.after(slice.wait)));
+        self.cost_there = self.cost_there.max(slice.piece);
     }
 
-    /// The turn that suits all disks of the piece.
+    /// The time slice that suits all disks of the piece.
     fn take_told(&mut self, now: Timestamp) -> Option<CopyTurn> {
         let piece = std::mem::take(&mut self.cost_here).max(std::mem::take(&mut self.cost_there));
-        self.turn.take().map(|turn| CopyTurn { wait: turn.since(now), piece })
+        self.slice.take().map(|slice| CopyTurn { wait: slice.since(now), piece })
     }
 }
 
@@ -69,21 +69,21 @@ impl Pace {
 
     /// `is_alone`: no other piece is in progress.
     pub fn may_begin(&mut self, job: &JobPace, is_alone: bool, now: Timestamp) -> bool {
-        let turn = match job.share {
-            Some(share) => job.turns.next(share, 0, now),
+        let slice = match job.share {
+            Some(share) => job.slices.next(share, 0, now),
             None if now >= self.clients_work_until || is_alone && now >= self.paused_until => now,
             None => NEVER,
         };
-        if self.alarm.is_needed(turn, now) {
-            self.timer = Some(turn);
+        if self.alarm.is_needed(slice, now) {
+            self.timer = Some(slice);
         }
-        now >= self.within_rate_at.max(turn)
+        now >= self.within_rate_at.max(slice)
     }
 
     pub fn piece_ended(&mut self, job: &mut JobPace, began: Timestamp, bytes: u64, now: Timestamp) {
         let piece = now.since(began);
-        let turn = job.take_told(now).unwrap_or_else(|| untold_turn(now < self.clients_work_until, piece));
-        job.turns.answered(turn, 1, now);
+        let slice = job.take_told(now).unwrap_or_else(|| untold_slice(now < self.clients_work_until, piece));
+        job.slices.answered(slice, 1, now);
         self.paused_until = now.after((piece * PAUSE_FACTOR).min(MAX_PAUSE));
         if let Some(ns) = (bytes * 1_000_000_000).checked_div(self.bytes_per_s) {
             self.within_rate_at = self.within_rate_at.max(began).after(Duration::from_nanos(ns));
@@ -104,7 +104,7 @@ mod tests {
         let mut job = JobPace::new(share);
         let ended = BEGAN.after(10 * MS);
         pace.clients_work(BEGAN);
-        job.turns.begin(BEGAN);
+        job.slices.begin(BEGAN);
         if let Some(wait) = wait {
             job.told_there(CopyTurn { wait, piece: 4 * MS }, ended);
             (0..2).for_each(|_| job.told_here(CopyTurn { wait: Duration::ZERO, piece: 3 * MS }, ended));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_takes_its_turns_or_its_share_and_a_conversion_trickles() {
+    fn a_rebuild_takes_its_time_slices_or_its_share_and_a_conversion_trickles() {
         let share = Some(Share { percent: 25, copies: 1 });
         assert_eq!(rest_ms(share, Some(2 * MS)), Some(2));
         assert_eq!(rest_ms(share, Some(900 * MS)), Some(14), "four times the 6 ms of the local disk");

@@ -21,7 +21,7 @@ enum Stage {
     Begin,
     Opened,
     /// The stages of each piece.
-    Looked(Range<u32>),
+    Checked(Range<u32>),
     /// With the blocks that the bases were asked for, and which of them the chunk reads from the old one.
     Gathered(Range<u32>, Vec<bool>),
     /// The next piece begins at this block.
@@ -86,7 +86,7 @@ impl Rebase {
     pub fn awaited(&self) -> &'static str {
         match &self.stage {
             Stage::Begin | Stage::Opened => "table",
-            Stage::Looked(_) | Stage::Resting => "look",
+            Stage::Checked(_) | Stage::Resting => "look",
             Stage::Gathered(..) => "compare",
             Stage::Copied(_) => "copy",
             Stage::Attach(attach) => attach.awaited(),
@@ -113,7 +113,7 @@ impl Rebase {
                 if on(Mutant::NameBaseBeforeCopy) { self.attach()? } else { self.look(step)? }
             }
             Stage::Resting => self.look(step)?,
-            Stage::Looked(piece) => self.gather(step, &piece, &crcs_of(&answers.remove(0)?)?)?,
+            Stage::Checked(piece) => self.gather(step, &piece, &crcs_of(&answers.remove(0)?)?)?,
             Stage::Gathered(blocks, is_read) => {
                 self.compare(step, &blocks, &is_read, answers)?;
                 Stage::Copied(blocks.end)
@@ -132,14 +132,14 @@ impl Rebase {
 
     /// Looks at the next blocks that are not known to be equal, within one cell of each base.
     fn look(&self, step: &mut Step) -> Result<Stage, Status> {
-        let is_in_doubt = |block: &u32| !self.equal.contains(*block);
-        let Some(first) = (self.at..self.old.placed.base.geometry.blocks).find(is_in_doubt) else {
+        let is_unconfirmed = |block: &u32| !self.equal.contains(*block);
+        let Some(first) = (self.at..self.old.placed.base.geometry.blocks).find(is_unconfirmed) else {
             return self.attach();
         };
         let ends = [&self.old, &self.new].map(|side| side.end_of_piece(first));
         let piece = first..ends.into_iter().flatten().min().expect("the block lies in the old base");
         step.look(&piece, false);
-        Ok(Stage::Looked(piece))
+        Ok(Stage::Checked(piece))
     }
 
     fn gather(&mut self, step: &mut Step, piece: &Range<u32>, overlay: &[BlockCrc]) -> Result<Stage, Status> {
@@ -147,10 +147,10 @@ impl Rebase {
         let Some(layer) = step.layer()?.filter(|layer| layer.base == self.old.placed.base) else {
             return self.attach(); // An earlier try has changed the header.
         };
-        let is_in_doubt = |(block, crc): (u32, &BlockCrc)| {
+        let is_unconfirmed = |(block, crc): (u32, &BlockCrc)| {
             *crc == BlockCrc::HOLE && layer.visible.contains(block) && !self.equal.contains(block)
         };
-        let is_read: Vec<bool> = piece.clone().zip(overlay).map(is_in_doubt).collect();
+        let is_read: Vec<bool> = piece.clone().zip(overlay).map(is_unconfirmed).collect();
         let (Some(first), Some(last)) =
             (is_read.iter().position(|is| *is), is_read.iter().rposition(|is| *is))
         else {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use sysfs::Disk;
 use wire::drive::{Drive, ServerDrives};
 
-const LOOK_EVERY: Duration = Duration::from_secs(20);
+const CHECK_EVERY: Duration = Duration::from_secs(20);
 /// Also without a change, in case the master has dropped a report.
 const REPORT_EVERY: Duration = Duration::from_secs(600);
 
@@ -72,7 +72,7 @@ pub fn watch(
                 report(now.clone());
                 (last, reported_at) = (now, Instant::now());
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CHECK_EVERY);
         }
     };
     std::thread::Builder::new().name("drives".into()).spawn(run).map(drop)

@@ -130,7 +130,7 @@ impl Connections {
         frame: &Frame,
         rules: &Rules,
         credentials: &Credentials,
-        roster: &RightsUpdate,
+        rights_table: &RightsUpdate,
     ) {
         let Some(Accepted::Greeting { acceptor, .. }) = self.by_conn.get_mut(&conn) else { return };
         let version = acceptor.version();
@@ -141,7 +141,7 @@ impl Connections {
                 self.close(io, conn)
             }
             Ok(Step::Finished { send, peer, member, .. }) => {
-                let rights = match self.let_in(io, conn, &peer, member.as_ref(), roster) {
+                let rights = match self.let_in(io, conn, &peer, member.as_ref(), rights_table) {
                     Ok(rights) => rights,
                     Err(failed) => return self.turn_away(io, conn, failed),
                 };
@@ -170,10 +170,10 @@ impl Connections {
         conn: ConnId,
         peer: &Peer,
         member: Option<&Member>,
-        roster: &RightsUpdate,
+        rights_table: &RightsUpdate,
     ) -> Result<Rights, HandshakeFailed> {
         let node = member.map(|member| member.node);
-        let rights = roster.rights_of(member);
+        let rights = rights_table.rights_of(member);
         check_claim(&rights, peer)?;
         if let Some(Accepted::Greeting { replaced_by, .. }) = self.by_conn.get(&conn)
             && replaced_by.contains(&node)
@@ -184,7 +184,7 @@ impl Connections {
         // node's own connections.
         let is_proved = rights.is_admin()
             || rights.has(Roles::CS) && matches!(peer, Peer::Client { .. })
-            || node.is_some_and(|node| roster.is_session_of(node, peer));
+            || node.is_some_and(|node| rights_table.is_session_of(node, peer));
         // Also those that still greet: a client sends its writes right behind its proof, and both may arrive long after
         // it has given that connection up.
         self.by_conn.retain(|old_conn, old| {
@@ -249,10 +249,10 @@ impl Connections {
         });
     }
 
-    pub fn set_rights(&mut self, roster: &RightsUpdate) {
+    pub fn set_rights(&mut self, rights_table: &RightsUpdate) {
         for accepted in self.by_conn.values_mut() {
             if let Accepted::Known { member, rights, .. } = accepted {
-                *rights = roster.rights_of(member.as_ref());
+                *rights = rights_table.rights_of(member.as_ref());
             }
         }
     }

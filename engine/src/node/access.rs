@@ -13,8 +13,8 @@ use wire::{Frame, Kind, NodeId, Status, decode};
 
 #[derive(Default)]
 pub(super) struct Access {
-    pub roster: RightsUpdate,
-    /// The roster of the metadata server at the other end of the session, which may not be the master.
+    pub rights_table: RightsUpdate,
+    /// The rights table of the metadata server at the other end of the session, which may not be the master.
     pub offered: RightsUpdate,
     permits: Permits,
 }
@@ -38,7 +38,7 @@ impl CsShard {
         match kind {
             Kind::Relay
                 if !decode!(Relay, &frame.meta)
-                    .is_ok_and(|relay| self.access.roster.is_session_of(node, &relay.client)) =>
+                    .is_ok_and(|relay| self.access.rights_table.is_session_of(node, &relay.client)) =>
             {
                 self.shut_out(
                     io,
@@ -106,18 +106,18 @@ impl CsShard {
         verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
     }
 
-    /// Adopts the roster of the master, also for connections that are open.
-    pub(super) fn follow_roster(&mut self, io: &mut dyn Io) {
-        if !self.session.is_registered() || self.access.roster == self.access.offered {
+    /// Adopts the rights table of the master, also for connections that are open.
+    pub(super) fn follow_rights(&mut self, io: &mut dyn Io) {
+        if !self.session.is_registered() || self.access.rights_table == self.access.offered {
             return;
         }
-        let Access { roster, offered, permits } = &mut self.access;
-        roster.clone_from(offered);
+        let Access { rights_table, offered, permits } = &mut self.access;
+        rights_table.clone_from(offered);
         let mut verdicts = Vec::new();
-        for (node, rights) in &roster.reassigned {
+        for (node, rights) in &rights_table.reassigned {
             permits.reassign(*node, *rights, &mut verdicts);
         }
-        self.accepted.set_rights(roster);
+        self.accepted.set_rights(rights_table);
         verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     fn shard() -> (CsShard, TestIo) {
         let config = CsShardConfig { credentials: Credentials::for_test(1, 1), ..CsShardConfig::for_test() };
         let mut shard = CsShard::new(config);
-        shard.access.roster.sessions = vec![(ClientId(1), NodeId(2))];
+        shard.access.rights_table.sessions = vec![(ClientId(1), NodeId(2))];
         (shard, TestIo::new(1))
     }
 

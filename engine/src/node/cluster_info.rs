@@ -8,7 +8,7 @@ use super::CsShard;
 use super::peers::LinkEvent;
 use crate::control::{CLUSTER_INFO_FILE, add_shard_record, cluster_info_text};
 use crate::legacy;
-use crate::replication::Doubt;
+use crate::replication::LossPolicy;
 use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
 use std::net::SocketAddr;
@@ -47,11 +47,11 @@ impl CsShard {
 
     fn set_cluster_info(&mut self, cluster_info: ClusterInfo) {
         self.rules.cluster_info = cluster_info;
-        self.replication.set_doubt(
+        self.replication.set_loss_policy(
             match (self.config.accepts_loss, legacy::may_have_raised_versions(cluster_info)) {
-                (true, _) => Doubt::Leads,
-                (false, true) => Doubt::HaltsForClients,
-                (false, false) => Doubt::Halts,
+                (true, _) => LossPolicy::Leads,
+                (false, true) => LossPolicy::HaltsForClients,
+                (false, false) => LossPolicy::Halts,
             },
         );
     }

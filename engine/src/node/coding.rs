@@ -51,7 +51,7 @@ impl CsShard {
             }
         }
         if let Some(at) = self.coding.take_timer() {
-            io.set_timer(at, crate::disk_time::TURN_TIMER);
+            io.set_timer(at, crate::disk_time::TIME_SLICE_TIMER);
         }
     }
 

@@ -34,11 +34,11 @@ impl CsShard {
     pub(super) fn report_counts(&mut self, io: &mut dyn Io) {
         let is_on = self.session.is_registered() && self.early.is_none();
         let Some(store) = self.store.as_mut().filter(|_| is_on) else { return };
-        let (has_news, is_complete) = store.count_extents(io);
+        let (has_pending_changes, is_complete) = store.count_extents(io);
         let reports = &mut self.count_reports;
         let is_due =
             io.now() >= if is_complete { reports.due_at } else { reports.late_at.max(reports.due_at) };
-        if !is_due || !(has_news || reports.is_wanted || reports.to_repeat.is_some()) {
+        if !is_due || !(has_pending_changes || reports.is_wanted || reports.to_repeat.is_some()) {
             return;
         }
         if let Some(report) = reports.to_repeat.take().or_else(|| store.take_count_report().map(Box::new)) {

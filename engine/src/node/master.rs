@@ -103,7 +103,7 @@ impl CsShard {
                     self.silence_timeout = Duration::from_millis(timeout_ms.into());
                 }
                 Ok(CsCommand::Archive(command)) => {
-                    self.archive.on_command(conn, *command, self.ledger.roster(), io);
+                    self.archive.on_command(conn, *command, self.recovery_records.membership(), io);
                     self.send_archive_replies(io);
                 }
                 Ok(CsCommand::Probe(probe)) => self.probe(io, &probe),
@@ -119,8 +119,8 @@ impl CsShard {
                     let bytes = self.replication.stats.replica_write_bytes;
                     self.session.send(io, 0, &CsRequest::ReplicaWrites { bytes });
                 }
-                Ok(CsCommand::CsMembership(roster)) => self.ledger.add_roster(&roster),
-                Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),
+                Ok(CsCommand::CsMembership(told)) => self.recovery_records.add_membership(&told),
+                Ok(CsCommand::Bindings(bindings)) => self.recovery_records.add_bindings(&bindings),
                 Ok(CsCommand::TakeInventory { first_lease }) => {
                     self.replication.revoke_below(first_lease);
                     self.session.want_inventory();
@@ -129,9 +129,9 @@ impl CsShard {
                     self.replication.revoke_fenced(&leases);
                     self.session.send(io, 0, &CsRequest::FenceKnown { fence });
                 }
-                Ok(CsCommand::Rights(roster)) => {
-                    self.access.offered = roster;
-                    self.follow_roster(io);
+                Ok(CsCommand::Rights(table)) => {
+                    self.access.offered = table;
+                    self.follow_rights(io);
                 }
                 Ok(command) => match &mut self.early {
                     // Until our data is known to be current, it must not reach other replicas.
@@ -159,7 +159,7 @@ impl CsShard {
     /// Carries out a command that is about chunks.
     fn obey(&mut self, io: &mut dyn Io, command: CsCommand) {
         if let CsCommand::NewChunks(mut new) = command {
-            self.ledger.add_bindings(&std::mem::take(&mut new.bindings));
+            self.recovery_records.add_bindings(&std::mem::take(&mut new.bindings));
             return new.into_commands().for_each(|command| self.obey(io, command));
         }
         if let CsCommand::Repair { set } = &command {
@@ -173,7 +173,7 @@ impl CsShard {
     pub(super) fn mds_reply(&mut self, io: &mut dyn Io, id: u64, reply: CsReply) {
         match reply {
             CsReply::Registered { silence_timeout_ms, revoked } => {
-                self.follow_roster(io);
+                self.follow_rights(io);
                 self.follow_cluster_info(io);
                 self.silence_timeout = Duration::from_millis(silence_timeout_ms.into());
                 self.replication.revoke(&revoked);
@@ -295,7 +295,7 @@ impl CsShard {
         let is_due =
             self.early.is_none() && self.has_recorded_cluster_info() && self.session.take_inventory_wish();
         let Some(store) = self.store.as_ref().filter(|_| is_due) else { return };
-        for page in self.ledger.inventory(&self.replication, store) {
+        for page in self.recovery_records.inventory(&self.replication, store) {
             self.session.send(io, 0, &CsRequest::Inventory(Box::new(page)));
         }
     }

@@ -99,7 +99,7 @@ impl Permits {
         }
         let tenant = self.tenants.entry(node).or_insert_with(|| Tenant::new(node, rights));
         if tenant.rights != rights {
-            // The node has a new certificate, and the roster that says so has not come yet.
+            // The node has a new certificate, and the rights table that says so has not come yet.
             return Some(Verdict::Refuse(conn, frame.head, Status::Busy));
         }
         tenant.check(conn, frame, now)

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - a block of a learner is only ever replaced by what the primary has there. Until then it may
 //!   be the last good copy, which block repair can fetch;
-//! - a learner's version rises only with the stamp that follows the last piece.
+//! - a learner's version rises only with the no-op write that follows the last piece.
 
 use super::context::Context;
 use super::copy::{self, COPIES_AT_ONCE};
@@ -13,7 +13,7 @@ use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::set::ReplicaSet;
 use super::sharing::Offer;
-use crate::disk_time::{Share, Turns};
+use crate::disk_time::{Share, TimeSlices};
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::Timestamp;
@@ -121,10 +121,10 @@ pub(super) struct Backfill {
     pieces: Vec<Piece>,
     /// The next piece waits for overlapping writes in flight. New ones wait for it, as it might otherwise never start.
     is_blocked: bool,
-    /// The sequence of the stamp that follows the last piece.
-    stamp: Option<u64>,
+    /// The sequence of the no-op write that follows the last piece.
+    no_op: Option<u64>,
     /// Boxed, because most chunks have no learner.
-    turns: Option<Box<Turns>>,
+    slices: Option<Box<TimeSlices>>,
 }
 
 impl Backfill {
@@ -153,7 +153,7 @@ impl Backfill {
 
     /// Whether a peer lacks data that is older than the writes which it is sent now.
     pub fn is_incomplete(&self, peer: SocketAddr) -> bool {
-        self.has_learner(peer) && self.stamp.is_none()
+        self.has_learner(peer) && self.no_op.is_none()
     }
 
     /// A learner gets no watermark: if the backfill is interrupted, its tail must still cover everything that it may hold.
@@ -216,7 +216,7 @@ impl Backfill {
         self.pieces.reverse();
     }
 
-    /// Follows [`Backfill::plan`]: a learner that is sent everything may find extents in these relatives.
+    /// Follows [`Backfill::plan`]: a learner that is sent everything may find extents in these related clones.
     pub fn plan_offer(&mut self, relatives: &[ChunkId], answers: &Preparation) {
         if let [(to, BackfillKind::Full | BackfillKind::Overwrite)] = self.learners[..]
             && !relatives.is_empty()
@@ -227,7 +227,7 @@ impl Backfill {
         }
     }
 
-    /// A learner has taken these blocks from its relatives.
+    /// A learner has taken these blocks from its related clones.
     pub fn skip(&mut self, learner: SocketAddr, taken: &[Range<u32>]) {
         for Piece { blocks, to } in std::mem::take(&mut self.pieces) {
             let (_, left) = split_held(&[blocks], if to == learner { taken } else { &[] });
@@ -235,7 +235,7 @@ impl Backfill {
         }
     }
 
-    /// Starts the offer, the next pieces, and then the stamp. Returns whether the learners are complete.
+    /// Starts the offer, the next pieces, and then the no-op write. Returns whether the learners are complete.
     pub fn advance(&mut self, cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> bool {
         if self.offer.is_some() {
             self.is_blocked = !flights.is_empty();
@@ -249,10 +249,10 @@ impl Backfill {
         while let Some(next) = self.pieces.last().filter(|_| in_flight < COPIES_AT_ONCE) {
             let now = cx.io.now();
             let share = share_of(set);
-            let turns = self.turns.get_or_insert_default();
-            let turn = turns.next(share, in_flight, now);
+            let slices = self.slices.get_or_insert_default();
+            let slice = slices.next(share, in_flight, now);
             let load = cx.disk_load();
-            if !self.is_blocked && !cx.pace.may_read(share, turn, load, cx.io) {
+            if !self.is_blocked && !cx.pace.may_read(share, slice, load, cx.io) {
                 cx.agenda.paced.insert(set.chunk);
                 return false;
             }
@@ -260,20 +260,20 @@ impl Backfill {
             if self.is_blocked {
                 return false;
             }
-            assert!(self.stamp.is_none(), "a piece follows the stamp of its backfill");
+            assert!(self.no_op.is_none(), "a piece follows the no-op write of its backfill");
             let Piece { blocks, to } = self.pieces.pop().expect("just seen");
-            turns.begin(now);
+            slices.begin(now);
             cx.pace.read_begins(blocks.len() as u64 * BLOCK_BYTES as u64, now);
             copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill);
             in_flight += 1;
         }
-        match self.stamp {
+        match self.no_op {
             _ if in_flight > 0 => false,
-            Some(stamp) => !flights.contains(stamp),
+            Some(no_op) => !flights.contains(no_op),
             // The pieces have sequences that only the learners know, and a learner may have needed none.
             None => {
-                self.stamp = Some(flights.last_sequence() + 1);
-                copy::start_stamp(cx, set, flights, self);
+                self.no_op = Some(flights.last_sequence() + 1);
+                copy::start_no_op(cx, set, flights, self);
                 false
             }
         }
@@ -282,8 +282,8 @@ impl Backfill {
     /// A learner has stored a piece.
     #[cold]
     pub fn answered(&mut self, answer: &Head, now: Timestamp) {
-        let Some(turn) = CopyTurn::of(answer) else { return };
-        self.turns.iter_mut().for_each(|turns| turns.answered(turn, COPIES_AT_ONCE, now));
+        let Some(slice) = CopyTurn::of(answer) else { return };
+        self.slices.iter_mut().for_each(|slices| slices.answered(slice, COPIES_AT_ONCE, now));
     }
 
     /// A piece has turned out to contain holes. `runs`: its parts, and whether each is a hole.

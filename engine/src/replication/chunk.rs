@@ -10,7 +10,7 @@ use super::near::{self, Vouching};
 use super::primary::Primary;
 use super::request::ClientRequest;
 use super::set::ReplicaSet;
-use super::version::{Footing, proven_watermark, version_of};
+use super::version::{SyncState, proven_watermark, version_of};
 use crate::handle::ChunkHandle;
 use crate::store::Store;
 use shards::numbers::ByNumber;
@@ -27,7 +27,7 @@ pub(super) enum Chunk {
 
 pub(super) struct Secondary {
     pub set: ReplicaSet,
-    pub footing: Footing,
+    pub sync_state: SyncState,
     pub vouching: Vouching,
 }
 
@@ -60,16 +60,20 @@ impl Chunk {
             old.as_ref().is_none_or(|old| old.set().epoch < set.epoch),
             "the epoch of a chunk does not rise"
         );
-        let (footing, carried) = match old {
+        let (sync_state, carried) = match old {
             None => Default::default(),
-            Some(Chunk::Secondary(secondary)) => (secondary.footing, Vec::new()),
-            Some(Chunk::Primary(primary)) => (primary.footing, near::refuse_marked(primary.resign(), cx.out)),
+            Some(Chunk::Secondary(secondary)) => (secondary.sync_state, Vec::new()),
+            Some(Chunk::Primary(primary)) => {
+                (primary.sync_state, near::refuse_marked(primary.resign(), cx.out))
+            }
         };
         // A replica that has left the set is compared anew, or backfilled.
-        let footing = if set.has_in_sync(cx.rules.me) { footing } else { Footing::Unchecked };
+        let sync_state = if set.has_in_sync(cx.rules.me) { sync_state } else { SyncState::Unchecked };
         match set.grant.primary().is_some_and(|primary| primary.cs == cx.rules.me) {
-            true => (Chunk::Primary(Box::new(Primary::new(set, footing, carried))), Vec::new()),
-            false => (Chunk::Secondary(Secondary { set, footing, vouching: Vouching::Unchecked }), carried),
+            true => (Chunk::Primary(Box::new(Primary::new(set, sync_state, carried))), Vec::new()),
+            false => {
+                (Chunk::Secondary(Secondary { set, sync_state, vouching: Vouching::Unchecked }), carried)
+            }
         }
     }
 }
@@ -219,10 +223,10 @@ impl Chunks {
         store.may_have_been_deleted(chunk) && !self.set(chunk).is_some_and(is_named)
     }
 
-    pub fn advance_footing(&mut self, chunk: ChunkId, next: Footing) {
+    pub fn advance_sync_state(&mut self, chunk: ChunkId, next: SyncState) {
         match self.get_mut(chunk) {
-            Some(Chunk::Primary(primary)) => primary.footing.advance(next),
-            Some(Chunk::Secondary(secondary)) => secondary.footing.advance(next),
+            Some(Chunk::Primary(primary)) => primary.sync_state.advance(next),
+            Some(Chunk::Secondary(secondary)) => secondary.sync_state.advance(next),
             None => {} // The first record of the chunk begins as `Unchecked`.
         }
     }

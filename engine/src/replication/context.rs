@@ -11,7 +11,7 @@ use super::slow::SlowWatch;
 use super::stats::{Latencies, Stats};
 use super::traces::Traces;
 use super::verify::Verify;
-use super::version::Doubt;
+use super::version::LossPolicy;
 use super::written::Written;
 use crate::handle::ChunkHandle;
 use crate::store::{Store, StoreError};
@@ -27,7 +27,7 @@ use wire::{ChunkId, CsId, Epoch, Head, flags};
 pub(super) struct Rules {
     pub me: CsId,
 
-    pub doubt: Doubt,
+    pub loss_policy: LossPolicy,
 }
 
 /// The flag for a write to a replica that lacks older data.
@@ -95,7 +95,7 @@ impl Context<'_> {
             answer.flags |= flags::CLIENTS_WORK;
         }
         let load = self.disk_load();
-        self.pace.give_turn(began, load, now).put_into(answer);
+        self.pace.give_slice(began, load, now).put_into(answer);
     }
 
     /// See [`Verify::met_damage`].

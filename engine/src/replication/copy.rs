@@ -1,4 +1,4 @@
-//! What a primary sends besides its clients' writes: copies of its data and holes, stamps, and watermarks.
+//! What a primary sends besides its clients' writes: copies of its data and holes, no-op writes, and watermarks.
 
 use super::backfill::Backfill;
 use super::context::{Context, partial_flag};
@@ -7,7 +7,7 @@ use super::outbox::{Outbox, PrimaryStep};
 use super::request::head_for;
 use super::set::ReplicaSet;
 use crate::ranges::merged;
-use crate::store::{Stamp, WriteOp};
+use crate::store::{WriteOp, WriteVersion};
 use shards::Buf;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -108,10 +108,10 @@ pub(super) fn store_as_gone(
         cx.note_write(chunk, epoch, &range);
         cx.out.tell_mds(CsRequest::Gone { chunk, first_block, blocks });
     }
-    let stamp = Stamp { epoch, sequence, committed, is_partial: true, ..Stamp::default() };
+    let version = WriteVersion { epoch, sequence, committed, is_partial: true, ..WriteVersion::default() };
     let op = WriteOp {
         chunk: set.handle,
-        stamp,
+        version,
         offset_bytes: first * super::BLOCK,
         payload,
         crcs,
@@ -129,13 +129,13 @@ fn gone_blocks(first: u32, crcs: &BlockCrcs) -> Vec<Range<u32>> {
 
 /// Has all members record the next sequence durably, so that the watermark may pass sequences that only some of them
 /// were sent.
-pub(super) fn start_stamp(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, backfill: &Backfill) {
+pub(super) fn start_no_op(cx: &mut Context, set: &ReplicaSet, flights: &mut Flights, backfill: &Backfill) {
     let waiting = set.peers(cx.rules.me);
     let mut head = head_for(Kind::Stamp, cx.out.next_forward(), set, &(0..0));
     let flight = Flight {
         forward: head.request,
         blocks: 0..0,
-        cargo: Cargo::Stamp,
+        cargo: Cargo::NoOp,
         awaits_store: true,
         waiting: waiting.clone(),
         failed: None,
@@ -148,8 +148,8 @@ pub(super) fn start_stamp(cx: &mut Context, set: &ReplicaSet, flights: &mut Flig
     }
     flights.progressed_at = cx.io.now();
     let ticket = flights.ticket(cx.out, set.chunk, PrimaryStep::Store { sequence });
-    let stamp = Stamp { epoch: set.epoch, sequence: meta.sequence, ..Stamp::default() };
-    cx.store.stamp(cx.io, ticket, set.chunk, stamp);
+    let version = WriteVersion { epoch: set.epoch, sequence: meta.sequence, ..WriteVersion::default() };
+    cx.store.write_no_op(cx.io, ticket, set.chunk, version);
 }
 
 pub(super) fn send_watermark(out: &mut Outbox, set: &ReplicaSet, committed: Sequence, to: SocketAddr) {

@@ -90,13 +90,13 @@ impl Damaged {
         }
     }
 
-    /// No other replica can lead. Returns whether that is news.
+    /// No other replica can lead. Returns whether that is new.
     pub fn keep(&mut self, chunk: ChunkId) -> bool {
-        let is_news = self.is_leaving(chunk);
-        if is_news {
+        let is_new = self.is_leaving(chunk);
+        if is_new {
             self.chunks.insert(chunk, Damage::Kept { reported_in: None, loss: Loss::NotAsked });
         }
-        is_news
+        is_new
     }
 
     pub fn set_loss(&mut self, chunk: ChunkId, next: Loss) {

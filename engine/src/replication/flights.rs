@@ -42,7 +42,7 @@ pub(super) enum Cargo {
         reason: CopyReason,
     },
     /// It changes no data, and only records its sequence on all replicas.
-    Stamp,
+    NoOp,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +95,7 @@ impl SpareFlights {
 
     #[inline]
     pub fn keep(&mut self, mut ended: Box<Flight>) {
-        ended.cargo = Cargo::Stamp; // Drops the payload.
+        ended.cargo = Cargo::NoOp; // Drops the payload.
         if self.0.len() < SpareFlights::MAX {
             self.0.push(ended);
         }
@@ -152,14 +152,14 @@ impl Flights {
         Sequence(self.committed)
     }
 
-    /// Every replica in sync has stored this write or stamp.
+    /// Every replica in sync has stored this write or no-op write.
     pub fn note_recorded(&mut self, sequence: u64) {
         assert!(sequence <= self.last_sequence, "sequence {sequence} was not assigned");
         self.recorded_by_all = self.recorded_by_all.max(sequence);
     }
 
     /// Whether some sequences are not recorded on every replica in sync.
-    pub fn needs_stamp(&self) -> bool {
+    pub fn needs_no_op(&self) -> bool {
         self.recorded_by_all < self.last_sequence
     }
 
@@ -217,7 +217,7 @@ impl Flights {
     pub fn into_requests(self) -> impl Iterator<Item = ClientRequest> {
         self.in_order.into_iter().filter_map(|(_, flight)| match flight.cargo {
             Cargo::Client(write) => Some(write.request),
-            Cargo::Copy { .. } | Cargo::Stamp => None,
+            Cargo::Copy { .. } | Cargo::NoOp => None,
         })
     }
 

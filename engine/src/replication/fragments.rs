@@ -11,7 +11,7 @@ use super::outbox::{Outbox, Purpose};
 use super::repair::PIECE_BLOCKS;
 use super::request::{done_kind, whole_blocks};
 use super::{status_of, time_read};
-use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
+use crate::store::{DiscardOp, Done, Store, StoreError, WriteOp, WriteVersion};
 use shards::{Buf, ConnId, Timestamp};
 use wire::coding::CodingReport;
 use wire::cs_api::CsRequest;
@@ -60,13 +60,14 @@ fn start(cx: &mut Context, conn: ConnId, Frame { head, meta, payload }: Frame) -
     if !is_new && !is_fragment(chunk, cx.store) {
         return Err(Status::UnknownChunk);
     }
-    let (stamp, began) = (Stamp { epoch: Epoch::OF_FRAGMENTS, ..Stamp::default() }, cx.io.now());
+    let (version, began) =
+        (WriteVersion { epoch: Epoch::OF_FRAGMENTS, ..WriteVersion::default() }, cx.io.now());
     let mut ticket = || cx.out.ticket(Purpose::Fragment { conn, head, began });
     match head.kind {
         Kind::Read => cx.store.read(cx.io, ticket(), chunk, offset_bytes, length_bytes),
         Kind::Fetch => cx.store.copy(cx.io, ticket(), chunk, blocks, true),
         Kind::PutFragment if payload.is_empty() => {
-            cx.store.discard(cx.io, ticket(), DiscardOp { chunk, stamp, offset_bytes, length_bytes })
+            cx.store.discard(cx.io, ticket(), DiscardOp { chunk, version, offset_bytes, length_bytes })
         }
         Kind::PutFragment => {
             let crcs = DataMeta::decode(&meta).map_err(|_| Status::BadRequest)?.crcs;
@@ -77,7 +78,7 @@ fn start(cx: &mut Context, conn: ConnId, Frame { head, meta, payload }: Frame) -
             cx.store.write(
                 cx.io,
                 ticket(),
-                WriteOp { chunk: chunk.into(), stamp, offset_bytes, payload, crcs, is_owed, is_last: true },
+                WriteOp { chunk: chunk.into(), version, offset_bytes, payload, crcs, is_owed, is_last: true },
             )
         }
         _ => return Err(Status::BadRequest),

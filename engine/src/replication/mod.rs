@@ -72,7 +72,7 @@ pub(crate) use fragments::is_fragment;
 pub use outbox::Action;
 pub use request::done_kind;
 pub use stats::{Latencies, Stats};
-pub use version::Doubt;
+pub use version::LossPolicy;
 pub(crate) use version::version_of;
 
 use crate::disk_time::{DiskTime, Share};
@@ -150,8 +150,8 @@ pub struct Replication {
     chunks: Chunks,
     follower: Follower,
     forks: Forks,
-    /// The relatives for the set of the next `Repair`.
-    early_relatives: Option<(ChunkId, Epoch, Vec<ChunkId>)>,
+    /// The related clones for the set of the next `Repair`.
+    early_related_clones: Option<(ChunkId, Epoch, Vec<ChunkId>)>,
     out: Outbox,
     agenda: Agenda,
     spare_flights: SpareFlights,
@@ -172,11 +172,11 @@ impl Replication {
     pub fn new(settings: Settings) -> Self {
         let Settings { me, incarnation, slow_after, slow_request, chain_from_bytes } = settings;
         Replication {
-            rules: Rules { me, doubt: Doubt::default() },
+            rules: Rules { me, loss_policy: LossPolicy::default() },
             chunks: Chunks::default(),
             follower: Follower::default(),
             forks: Forks::default(),
-            early_relatives: None,
+            early_related_clones: None,
             out: Outbox::new(incarnation << 40),
             agenda: Agenda::default(),
             spare_flights: SpareFlights::default(),
@@ -196,8 +196,8 @@ impl Replication {
 
     // ---- settings ----
 
-    pub fn set_doubt(&mut self, doubt: Doubt) {
-        self.rules.doubt = doubt;
+    pub fn set_loss_policy(&mut self, loss_policy: LossPolicy) {
+        self.rules.loss_policy = loss_policy;
     }
 
     pub fn share_disk(&mut self, disk: DiskTime) {
@@ -435,7 +435,7 @@ impl Replication {
         self.verify.peer_down(peer, io.now());
         // Of several failed attempts to connect, only the first matters.
         if self.peers.down.insert(peer) {
-            self.doubt_idle_chunks(peer);
+            self.recheck_idle_chunks(peer);
         }
         self.follow_up(store, io);
     }
@@ -443,7 +443,7 @@ impl Replication {
     /// A peer that has not failed gets a new connection, and what was sent on the old one may be lost: its chunks are
     /// reconciled, and their sets stay as they are.
     pub fn peer_reconnects(&mut self, peer: SocketAddr, store: &mut Store, io: &mut dyn Io) {
-        self.doubt_idle_chunks(peer);
+        self.recheck_idle_chunks(peer);
         self.chunks.for_each_busy(context!(self, store, io), &mut |primary, cx| {
             if primary.needs(cx.rules.me, peer) {
                 primary.activate(cx);
@@ -468,9 +468,9 @@ impl Replication {
     }
 
     /// Idle chunks must not assume that the peer has everything that was sent to it. Stale replicas are sent nothing.
-    fn doubt_idle_chunks(&mut self, peer: SocketAddr) {
+    fn recheck_idle_chunks(&mut self, peer: SocketAddr) {
         let me = self.rules.me;
-        self.chunks.primaries_mut().filter(|p| p.set.has_peer(me, peer)).for_each(Primary::doubt_if_idle);
+        self.chunks.primaries_mut().filter(|p| p.set.has_peer(me, peer)).for_each(Primary::recheck_if_idle);
     }
 
     // ---- messages of the metadata service ----
@@ -493,9 +493,9 @@ impl Replication {
             let stays_damaged = of_damage && set.epoch == before && cx.verify.is_damaged(set.chunk);
             if let Some(primary) = chunks.primary_mut(set.chunk) {
                 if stays_damaged {
-                    let is_news = cx.verify.keep(set.chunk);
+                    let is_new = cx.verify.keep(set.chunk);
                     primary.ask_to_give_up(cx);
-                    if is_news && primary.load() > 0 {
+                    if is_new && primary.load() > 0 {
                         primary.activate(cx); // Retries the requests that failed here, and answers them.
                     }
                 }
@@ -538,7 +538,7 @@ impl Replication {
                 let cx = context!(self, store, io);
                 self.chunks.adopt_from_mds(cx, &set);
                 if let Some(primary) = self.chunks.primary_mut(set.chunk) {
-                    if let Some((chunk, epoch, relatives)) = self.early_relatives.take()
+                    if let Some((chunk, epoch, relatives)) = self.early_related_clones.take()
                         && chunk == set.chunk
                         && epoch == primary.set.epoch
                     {
@@ -559,7 +559,7 @@ impl Replication {
                 if let Some(primary) = self.chunks.primary_mut(chunk).filter(|p| p.set.epoch == epoch) {
                     primary.relatives = relatives;
                 } else {
-                    self.early_relatives = Some((chunk, epoch, relatives));
+                    self.early_related_clones = Some((chunk, epoch, relatives));
                 }
             }
             CsCommand::CopyShare { chunk, percent, copies } => {
@@ -741,8 +741,8 @@ impl Replication {
         self.follow_up(store, io);
     }
 
-    /// [`crate::disk_time::TURN_TIMER`] has fired.
-    pub fn on_turn(&mut self, store: &mut Store, io: &mut dyn Io) {
+    /// [`crate::disk_time::TIME_SLICE_TIMER`] has fired.
+    pub fn on_time_slice(&mut self, store: &mut Store, io: &mut dyn Io) {
         self.follow_up(store, io);
     }
 

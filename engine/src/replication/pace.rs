@@ -1,8 +1,8 @@
 //! This shard's disk, as copies meet it (docs/internals/placement.md, "The share of a copy"). It says when a backfill may
-//! read a piece here, and gives turns to the copies that send their pieces here or fetch them. It also limits the bytes
+//! read a piece here, and gives time slices to the copies that send their pieces here or fetch them. It also limits the bytes
 //! per second of this shard's backfills.
 
-use crate::disk_time::{Alarm, DiskTime, NEVER, Share, TICK, TURN_TIMER};
+use crate::disk_time::{Alarm, DiskTime, NEVER, Share, TICK, TIME_SLICE_TIMER};
 use crate::ranges::COPY_BLOCKS;
 use shards::mutant::{Mutant, on};
 use shards::{Io, Timestamp};
@@ -150,14 +150,14 @@ impl Pace {
         if is_flash || is_slowed { COPY_BLOCKS } else { (MAX_IO_BYTES / BLOCK_BYTES) as u32 }
     }
 
-    /// Whether a backfill may read a piece. `turn`: when its receiver allows one.
-    pub fn may_read(&mut self, share: Share, turn: Timestamp, load: DiskLoad, io: &mut dyn Io) -> bool {
+    /// Whether a backfill may read a piece. `slice`: when its receiver allows one.
+    pub fn may_read(&mut self, share: Share, slice: Timestamp, load: DiskLoad, io: &mut dyn Io) -> bool {
         let now = io.now();
-        let due = if turn > now { turn } else { self.next_read(share, load, now) };
+        let due = if slice > now { slice } else { self.next_read(share, load, now) };
         if due > now {
             self.retry_at = self.retry_at.min(due);
             if self.alarm.is_needed(due, now) {
-                io.set_timer(due, TURN_TIMER);
+                io.set_timer(due, TIME_SLICE_TIMER);
             }
         }
         due <= now
@@ -209,9 +209,9 @@ impl Pace {
 
     // ---- other copies ----
 
-    /// A piece that was asked of this disk has ended. The turns of all copies follow one another, so their pieces come
+    /// A piece that was asked of this disk has ended. The time slices of all copies follow one another, so their pieces come
     /// one by one, at the rate that fills the time which clients leave.
-    pub fn give_turn(&mut self, began: Timestamp, load: DiskLoad, now: Timestamp) -> CopyTurn {
+    pub fn give_slice(&mut self, began: Timestamp, load: DiskLoad, now: Timestamp) -> CopyTurn {
         self.piece_ended(began, now);
         let piece = self.piece();
         let has_clients = self.has_clients(now);
@@ -325,14 +325,14 @@ mod tests {
     }
 
     #[test]
-    fn turns_follow_one_another_and_leave_clients_their_time() {
+    fn time_slices_follow_one_another_and_leave_clients_their_time() {
         let waits_ms = |mut pace: Pace, now: Timestamp, pieces| {
             let load = DiskLoad { pieces, ..DiskLoad::default() };
-            let turn = |nth| {
+            let slice = |nth| {
                 let began = now.after(10 * PIECE * nth);
-                pace.give_turn(began, load, began.after(10 * PIECE)).wait.as_millis()
+                pace.give_slice(began, load, began.after(10 * PIECE)).wait.as_millis()
             };
-            [0, 1, 2].map(turn)
+            [0, 1, 2].map(slice)
         };
         assert_eq!(waits_ms(Pace::default(), START, 3), [0, 0, 0], "nobody is disturbed");
         assert_eq!(waits_ms(Pace::default(), START, 6), [0, 10, 20], "its queue is long");

@@ -11,9 +11,9 @@ use super::newest::{Newer, newer_elsewhere};
 use super::outbox::PrimaryStep;
 use super::request::head_for;
 use super::set::ReplicaSet;
-use super::version::{Footing, Member, Part, Verdict, judge, proven_watermark, version_of};
+use super::version::{Member, Part, SyncState, Verdict, judge, proven_watermark, version_of};
 use crate::ranges::merged;
-use crate::store::{DiscardOp, Stamp, WriteOp};
+use crate::store::{DiscardOp, WriteOp, WriteVersion};
 use shards::Buf;
 use shards::mutant::{Mutant, on};
 use std::net::SocketAddr;
@@ -112,7 +112,7 @@ impl Preparation {
     }
 
     /// Compares the versions of all members. `joined`: the learners that were reported as complete.
-    pub fn judge(&self, cx: &Context, set: &ReplicaSet, footing: Footing, joined: &[CsId]) -> Verdict {
+    pub fn judge(&self, cx: &Context, set: &ReplicaSet, sync_state: SyncState, joined: &[CsId]) -> Verdict {
         assert!(!self.waits(), "versions are compared before all are known");
         let version = version_of(set.chunk, cx.store);
         let is_torn = cx.store.chunk(set.chunk).is_some_and(|info| info.is_torn());
@@ -137,7 +137,7 @@ impl Preparation {
             Member { cs, version, complete: holdings.complete, is_torn: state.torn, part }
         };
         let others: Vec<Member> = set.secondaries(cx.rules.me).map(member).collect();
-        judge(&own, footing, &others, cx.rules)
+        judge(&own, sync_state, &others, cx.rules)
     }
 
     /// The union of the tails of all complete members.
@@ -194,7 +194,7 @@ impl Preparation {
         if crcs.len() != blocks.len() || first_mismatch(&payload, &crcs).is_some() {
             return Err(Status::Checksum);
         }
-        let stamp = Stamp { epoch, sequence, is_partial: true, ..Stamp::default() };
+        let version = WriteVersion { epoch, sequence, is_partial: true, ..WriteVersion::default() };
         let kind = |crc: &BlockCrc| [BlockCrc::HOLE, BlockCrc::GONE].contains(crc).then_some(*crc);
         let mut end = 0;
         for run in crcs.chunk_by(|a, b| kind(a) == kind(b)) {
@@ -208,12 +208,12 @@ impl Preparation {
             let ticket = flights.ticket(cx.out, chunk, PrimaryStep::StoreNewer);
             let (offset_bytes, length_bytes) = ((blocks.start + start) * BLOCK, (end - start) * BLOCK);
             if run[0] == BlockCrc::HOLE {
-                cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes });
+                cx.store.discard(cx.io, ticket, DiscardOp { chunk, version, offset_bytes, length_bytes });
             } else {
                 let payload = payload.slice((start * BLOCK) as usize..(end * BLOCK) as usize);
                 let op = WriteOp {
                     chunk: chunk.into(),
-                    stamp,
+                    version,
                     offset_bytes,
                     payload,
                     crcs: run.into(),

@@ -21,10 +21,10 @@ use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::slow::Times;
-use super::version::{Doubt, Footing, Verdict, version_of};
+use super::version::{LossPolicy, SyncState, Verdict, version_of};
 use super::{BLOCK, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
-use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
+use crate::store::{DiscardOp, Done, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
@@ -77,7 +77,7 @@ enum Origin {
 
 pub(super) struct Primary {
     pub set: ReplicaSet,
-    pub footing: Footing,
+    pub sync_state: SyncState,
     /// Chunks that the learner has, and that may share extents with this one.
     pub relatives: Vec<ChunkId>,
     /// Learners that were reported as complete. They are treated like members in sync.
@@ -102,10 +102,10 @@ pub(super) struct Primary {
 
 impl Primary {
     /// [`Primary::activate`] must follow.
-    pub fn new(set: ReplicaSet, footing: Footing, requests: Vec<ClientRequest>) -> Primary {
+    pub fn new(set: ReplicaSet, sync_state: SyncState, requests: Vec<ClientRequest>) -> Primary {
         Primary {
             set,
-            footing,
+            sync_state,
             relatives: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
@@ -228,7 +228,7 @@ impl Primary {
         format!(
             "primary {} {:?} suspecting {} awaits {:?} flights {flights:?} queued {} {}",
             self.phase.name(),
-            self.footing,
+            self.sync_state,
             self.is_suspecting,
             self.unprepared(),
             self.queue.len(),
@@ -321,7 +321,7 @@ impl Primary {
     }
 
     /// The connection to a member broke, so it may lack data: the next request must activate the chunk again.
-    pub fn doubt_if_idle(&mut self) {
+    pub fn recheck_if_idle(&mut self) {
         if self.is_active() && self.flights.is_empty() {
             self.enter(Phase::Idle);
         }
@@ -364,23 +364,23 @@ impl Primary {
         if !preparation.knows_learners(cx, set, &self.backfill) {
             return;
         }
-        let verdict = preparation.judge(cx, set, self.footing, &self.joined);
-        if !matches!(verdict, Verdict::Lead | Verdict::LeadInDoubt(_)) {
+        let verdict = preparation.judge(cx, set, self.sync_state, &self.joined);
+        if !matches!(verdict, Verdict::Lead | Verdict::LeadUnconfirmed(_)) {
             return self.step_back(cx, verdict);
         }
-        if self.footing == Footing::Unchecked
+        if self.sync_state == SyncState::Unchecked
             && preparation.fetch_next(cx, set, &mut self.flights, &self.backfill)
         {
             return;
         }
-        if let Verdict::LeadInDoubt(cs) = verdict {
+        if let Verdict::LeadUnconfirmed(cs) = verdict {
             let message = format!(
                 "has the only replica in sync of chunk {chunk}, with a lower version than CS#{cs}. Unless release 0.1 \
                  wrote that one, this server has lost writes: verify the file"
             );
             cx.out.log_event(Severity::Warn, message);
         }
-        self.footing.advance(Footing::Current);
+        self.sync_state.advance(SyncState::Current);
         preparation.resume_sequences(cx, set, &mut self.flights, &self.backfill);
         let (tails, allocated) =
             (preparation.tails(cx, set, &self.backfill), cx.store.allocated_ranges(chunk));
@@ -401,27 +401,27 @@ impl Primary {
             Verdict::Yield(why) => self.suspect(cx, me, why),
             Verdict::Expel(cs, why) => {
                 if (cs, why) == (me, BEHIND) {
-                    self.footing.advance(Footing::Behind);
+                    self.sync_state.advance(SyncState::Behind);
                 }
                 self.suspect(cx, cs, why)
             }
-            Verdict::Promote(heir) => self.halt(cx, Some(heir)),
+            Verdict::Promote(successor) => self.halt(cx, Some(successor)),
             Verdict::Halt => self.halt(cx, None),
-            Verdict::Lead | Verdict::LeadInDoubt(_) => unreachable!("it leads"),
+            Verdict::Lead | Verdict::LeadUnconfirmed(_) => unreachable!("it leads"),
         }
     }
 
     /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners.
-    fn halt(&mut self, cx: &mut Context, heir: Option<CsId>) {
+    fn halt(&mut self, cx: &mut Context, successor: Option<CsId>) {
         let ReplicaSet { chunk, epoch, .. } = self.set;
-        self.footing.advance(Footing::Behind);
-        self.joined.extend(heir.filter(|cs| !self.joined.contains(cs)));
+        self.sync_state.advance(SyncState::Behind);
+        self.joined.extend(successor.filter(|cs| !self.joined.contains(cs)));
         self.enter(Phase::Idle);
         // Only a client's request or another set begins the next activation.
-        let is_news = !std::mem::replace(&mut self.is_suspecting, true);
-        match heir {
+        let is_new = !std::mem::replace(&mut self.is_suspecting, true);
+        match successor {
             Some(cs) => cx.out.tell_mds(CsRequest::Joined { chunk, epoch, cs }),
-            None if is_news => {
+            None if is_new => {
                 tracing::error!(chunk = chunk.0, "last_replica_outdated");
                 let message = format!(
                     "has the only replica in sync of chunk {chunk}, but another replica or a client knows of later \
@@ -511,9 +511,9 @@ impl Primary {
     #[cold]
     fn check_acknowledged(&mut self, cx: &mut Context, sequence: Sequence) {
         let is_lost = version_of(self.set.chunk, cx.store).sequence() < sequence;
-        let is_news = is_lost && self.footing != Footing::Behind;
-        if is_news && self.set.grant.in_sync().count() == 1 && cx.rules.doubt != Doubt::Leads {
-            self.footing.advance(Footing::Behind);
+        let is_new = is_lost && self.sync_state != SyncState::Behind;
+        if is_new && self.set.grant.in_sync().count() == 1 && cx.rules.loss_policy != LossPolicy::Leads {
+            self.sync_state.advance(SyncState::Behind);
             self.activate_with_prepare(cx);
         }
     }
@@ -540,13 +540,13 @@ impl Primary {
             return self.enter(Phase::Active); // docs/internals/replication.md, invariant 8
         }
         // What a client reads from now on must not depend on a copy that a disk could lose unnoticed.
-        let stamps_first = self.flights.needs_stamp() && !on(Mutant::IgnoreGaps);
-        if !stamps_first {
+        let no_op_first = self.flights.needs_no_op() && !on(Mutant::IgnoreGaps);
+        if !no_op_first {
             self.enter(Phase::Active);
             self.raise_watermark(cx);
         }
-        if self.flights.needs_stamp() {
-            copy::start_stamp(cx, &self.set, &mut self.flights, &self.backfill);
+        if self.flights.needs_no_op() {
+            copy::start_no_op(cx, &self.set, &mut self.flights, &self.backfill);
         }
     }
 
@@ -563,7 +563,7 @@ impl Primary {
             copy::send_watermark(cx.out, &self.set, committed, learner.addr);
             cx.out.tell_mds(CsRequest::Joined { chunk: *chunk, epoch: *epoch, cs: learner.cs });
         }
-        // The backfill of a relative may follow at once, and be led by another member.
+        // The backfill of a related clone may follow at once, and be led by another member.
         if !self.relatives.is_empty() || cx.store.shared_bytes() > 0 {
             self.send_watermark(cx);
         }
@@ -680,11 +680,12 @@ impl Primary {
             self.forward_to_each(cx, head, &mut meta, &payload, chain);
         }
         cx.note_write(chunk, epoch, &request.blocks);
-        let stamp = Stamp { epoch, sequence, committed, lease: request.lease, is_partial: false };
+        let version = WriteVersion { epoch, sequence, committed, lease: request.lease, is_partial: false };
         let Head { offset_bytes, length_bytes, .. } = head;
         let is_last = cx.verify.is_last_and_damaged(&self.set);
         let is_owed = writes_header(&head);
-        let own = WriteOp { chunk: handle, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
+        let own =
+            WriteOp { chunk: handle, version, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         let mut deferred = None;
         if is_deferred {
             cx.store.announce(chunk, sequence);
@@ -693,7 +694,9 @@ impl Primary {
             let ticket = self.flights.ticket(cx.out, handle, PrimaryStep::Store { sequence: sequence.0 });
             match head.kind {
                 Kind::Forward => cx.store.write(cx.io, ticket, own),
-                _ => cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes }),
+                _ => {
+                    cx.store.discard(cx.io, ticket, DiscardOp { chunk, version, offset_bytes, length_bytes })
+                }
             }
         }
         let flight = cx.spare_flights.fill(Flight {
@@ -720,7 +723,7 @@ impl Primary {
         chain: Option<SocketAddr>,
     ) {
         if self.origin != Origin::Proven {
-            self.footing.advance(Footing::PresumedNew);
+            self.sync_state.advance(SyncState::PresumedNew);
             if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
                 head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
             }
@@ -822,7 +825,7 @@ impl Primary {
             Status::OldEpoch => cx.out.ask_set(head.chunk),
             // It holds unexpected data, or has lost its data: reconcile, then send the write again.
             Status::NotEmpty => {
-                self.footing.advance(Footing::Refuted);
+                self.sync_state.advance(SyncState::Refuted);
                 self.activate_with_prepare(cx)
             }
             Status::UnknownChunk => self.activate_with_prepare(cx),
@@ -874,7 +877,7 @@ impl Primary {
             }
             if self.is_active() {
                 self.origin = Origin::Proven;
-                self.footing.advance(Footing::Current);
+                self.sync_state.advance(SyncState::Current);
                 self.raise_watermark(cx);
             }
         }
@@ -883,7 +886,7 @@ impl Primary {
                 self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
 
-            Cargo::Copy { .. } | Cargo::Stamp => {}
+            Cargo::Copy { .. } | Cargo::NoOp => {}
         }
         cx.spare_flights.keep(flight);
         match failed {

@@ -39,7 +39,7 @@ pub(super) struct ClientRequest {
 
 pub(super) enum Body {
     Read,
-    /// The extents of the chunk, compared with those of these relatives.
+    /// The extents of the chunk, compared with those of these related clones.
     List(Vec<Version>),
     Discard,
     Write {

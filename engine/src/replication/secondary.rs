@@ -11,10 +11,10 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
 use super::request::writes_header;
-use super::version::Footing;
+use super::version::SyncState;
 use super::{BLOCK, sharing, status_of};
 use crate::handle::ChunkHandle;
-use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
+use crate::store::{DiscardOp, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Timestamp};
@@ -71,9 +71,14 @@ impl Follower {
         }
         if head.kind == Kind::Stamp {
             let is_partial = head.has(flags::PARTIAL);
-            let stamp = Stamp { epoch: head.epoch, sequence: meta.sequence, is_partial, ..Stamp::default() };
+            let version = WriteVersion {
+                epoch: head.epoch,
+                sequence: meta.sequence,
+                is_partial,
+                ..WriteVersion::default()
+            };
             let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
-            return cx.store.stamp(cx.io, ticket, head.chunk, stamp);
+            return cx.store.write_no_op(cx.io, ticket, head.chunk, version);
         }
         if let Some(grant) = &meta.grant {
             chunks.adopt(cx, head.chunk, head.epoch, grant);
@@ -139,7 +144,7 @@ impl Follower {
         cx.chains.forget(chunk);
         chunks.adopt(cx, chunk, head.epoch, &grant);
         self.mistaken_for_new.remove(&chunk);
-        chunks.advance_footing(chunk, Footing::Unchecked);
+        chunks.advance_sync_state(chunk, SyncState::Unchecked);
         comparison_begins(chunks, chunk);
         // If this server never had the chunk, it is created empty to record the epoch.
         let ticket = cx.out.ticket(Purpose::Prepare { conn, head });
@@ -210,7 +215,7 @@ fn comparison_begins(chunks: &mut Chunks, chunk: ChunkId) {
 #[inline]
 fn primary_is_active(chunks: &mut Chunks, chunk: ChunkHandle, epoch: Epoch, committed: Sequence) {
     if let Some(secondary) = chunks.secondary_mut(chunk).filter(|secondary| secondary.set.epoch == epoch) {
-        secondary.footing.advance(Footing::Current);
+        secondary.sync_state.advance(SyncState::Current);
         secondary.vouching.watermark_came(committed);
     }
 }
@@ -253,7 +258,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forw
     let Forward { conn, head, meta, payload } = write;
     let Head { chunk, epoch, offset_bytes, .. } = head;
     let DataMeta { sequence, committed, lease, .. } = meta;
-    let stamp = Stamp { epoch, sequence, committed, lease, is_partial: head.has(flags::PARTIAL) };
+    let version = WriteVersion { epoch, sequence, committed, lease, is_partial: head.has(flags::PARTIAL) };
     let length_bytes = if head.kind == Kind::Forward { payload.len() as u32 } else { head.length_bytes };
     let blocks = offset_bytes / BLOCK..offset_bytes.saturating_add(length_bytes).div_ceil(BLOCK);
     cx.note_write(chunk, epoch, &blocks);
@@ -270,7 +275,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forw
         let is_thaw = head.epoch.may_have_base() && !head.has(flags::PARTIAL);
         let is_copy = !is_of_client && !is_backfill && !is_thaw;
         let (is_owed, is_last) = (is_copy || writes_header(&head), is_backfill);
-        let op = WriteOp { chunk: handle, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
+        let op = WriteOp { chunk: handle, version, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         return cx.store.write(cx.io, ticket, op);
     }
     let is_valid = !blocks.is_empty() && blocks.end <= EVERYTHING.end;
@@ -279,7 +284,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forw
         let rescue = cx.out.ticket(Purpose::Preliminary);
         cx.store.copy(cx.io, rescue, chunk, blocks.start..blocks.start + 1, true);
     }
-    cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes });
+    cx.store.discard(cx.io, ticket, DiscardOp { chunk, version, offset_bytes, length_bytes });
 }
 
 /// The store has finished a write from the primary.

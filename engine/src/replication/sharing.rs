@@ -1,10 +1,10 @@
 //! Backfill that keeps shared extents shared (docs/internals/clones.md, "Repair"). Before the first piece, the primary
-//! lists the extents that the chunk shares with relatives which the learner has too. The learner takes them from its own
-//! relatives, and only the rest is copied.
+//! lists the extents that the chunk shares with related clones which the learner has too. The learner takes them from its own
+//! related clones, and only the rest is copied.
 //!
 //! Invariants:
 //! - an offer is a flight over the whole chunk, so no write comes between the listing and its effect on the learner;
-//! - a replica that knows of damage neither offers, lends nor takes: a copy would replace the damage, and sharing spread it.
+//! - a replica that knows of damage neither offers, shares nor takes extents: a copy would replace the damage, and sharing spread it.
 
 use super::backfill::EVERYTHING;
 use super::context::Context;
@@ -14,7 +14,7 @@ use super::request::head_for;
 use super::set::ReplicaSet;
 use super::status_of;
 use crate::ranges::merged;
-use crate::store::{Done, EXTENT_BLOCKS, Stamp, StoreError};
+use crate::store::{Done, EXTENT_BLOCKS, StoreError, WriteVersion};
 use shards::{Buf, ConnId};
 use smallvec::smallvec;
 use std::net::SocketAddr;
@@ -74,16 +74,20 @@ pub(super) fn on_offer(cx: &mut Context, conn: ConnId, head: Head, meta: &DataMe
         return cx.out.reply(conn, &head, Kind::Stored, Status::BadRequest);
     };
     let is_sound =
-        |relative: &Version| !cx.verify.is_damaged(relative.chunk) && !cx.verify.is_damaged(head.chunk);
-    let sound =
-        offer.relatives.iter().rev().fold(0, |mask, relative| mask << 1 | u8::from(is_sound(relative)));
+        |related: &Version| !cx.verify.is_damaged(related.chunk) && !cx.verify.is_damaged(head.chunk);
+    let sound = offer.relatives.iter().rev().fold(0, |mask, related| mask << 1 | u8::from(is_sound(related)));
     offer.extents.iter_mut().for_each(|extent| extent.same_as &= sound);
     if !offer.shares_any() {
         return answer(cx, conn, head, Ok(Done::Extents(Box::new(offer))));
     }
     cx.note_write(head.chunk, head.epoch, &EVERYTHING);
-    let stamp = Stamp { epoch: head.epoch, sequence: meta.sequence, is_partial: true, ..Stamp::default() };
-    cx.store.share(cx.io, cx.out.ticket(Purpose::Share { conn, head }), head.chunk, stamp, offer);
+    let version = WriteVersion {
+        epoch: head.epoch,
+        sequence: meta.sequence,
+        is_partial: true,
+        ..WriteVersion::default()
+    };
+    cx.store.share(cx.io, cx.out.ticket(Purpose::Share { conn, head }), head.chunk, version, offer);
 }
 
 pub(super) fn answer(cx: &mut Context, conn: ConnId, head: Head, result: Result<Done, StoreError>) {

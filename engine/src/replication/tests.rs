@@ -6,7 +6,7 @@ mod versions;
 
 use super::*;
 use crate::store::Ticket;
-use crate::store::{DISK_RESERVE_BYTES, EXTENT_BLOCKS, LOOK_AT_DISK_EVERY, StoreConfig};
+use crate::store::{CHECK_DISK_EVERY, DISK_RESERVE_BYTES, EXTENT_BLOCKS, StoreConfig};
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
 use shards::sorted::SortedSet;
@@ -487,7 +487,7 @@ fn what_is_there_can_be_read_and_overwritten_when_a_secondary_is_full() {
     let new = UNITS * EXTENT_BLOCKS;
     let io = &mut b.sides[1].io;
     io.disk().set_capacity(DISK_RESERVE_BYTES);
-    io.advance(LOOK_AT_DISK_EVERY);
+    io.advance(CHECK_DISK_EVERY);
     assert!(!b.change(new - 8..new + 8, Some(2)), "refused");
     assert_eq!((b.read(0), b.read(new)), (Ok(1), Ok(2)), "and decided");
     b.write(3..5, 3);
@@ -525,7 +525,7 @@ fn a_learner_without_room_fails_no_write() {
     b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
     let io = &mut b.sides[2].io;
     io.disk().set_capacity(DISK_RESERVE_BYTES);
-    io.advance(LOOK_AT_DISK_EVERY);
+    io.advance(CHECK_DISK_EVERY);
     let last = UNITS * EXTENT_BLOCKS - 2; // It would be copied last.
     assert!(!b.change(last..last + 2, Some(3)), "it waits for a set without the learner");
     assert_eq!(b.suspected, [cs(2)]);
@@ -618,7 +618,7 @@ fn a_full_primary_refuses_new_data_before_anybody_has_it() {
     b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
     let io = &mut b.sides[0].io;
     io.disk().set_capacity(DISK_RESERVE_BYTES);
-    io.advance(LOOK_AT_DISK_EVERY);
+    io.advance(CHECK_DISK_EVERY);
     let sent = b.sent[0];
     let new = UNITS * EXTENT_BLOCKS;
     assert!(!b.change(new..new + 1, Some(3)), "refused");

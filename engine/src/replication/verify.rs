@@ -16,7 +16,7 @@ use super::set::ReplicaSet;
 use super::version::version_of;
 use super::{BLOCK, status_of};
 use crate::scrub::{Piece, Scrubbed, Verified};
-use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
+use crate::store::{DiscardOp, Done, Store, StoreError, WriteOp, WriteVersion};
 use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Io, Timestamp};
@@ -164,7 +164,7 @@ impl Verify {
         report
     }
 
-    /// The metadata service has no other replica to lead. Returns whether that is news.
+    /// The metadata service has no other replica to lead. Returns whether that is new.
     pub fn keep(&mut self, chunk: ChunkId) -> bool {
         self.damaged.keep(chunk)
     }
@@ -340,13 +340,14 @@ impl Verify {
                 );
             }
             Step::Replace { request, blocks, data } => {
-                let (ticket, stamp) = (out.ticket(Purpose::Repair { chunk, request }), Stamp::default());
+                let (ticket, version) =
+                    (out.ticket(Purpose::Repair { chunk, request }), WriteVersion::default());
                 let (offset_bytes, length_bytes) = bytes_of(&blocks);
                 match data {
                     Some((payload, crcs)) => {
                         let op = WriteOp {
                             chunk: chunk.into(),
-                            stamp,
+                            version,
                             offset_bytes,
                             payload,
                             crcs,
@@ -355,7 +356,9 @@ impl Verify {
                         };
                         store.write(io, ticket, op)
                     }
-                    None => store.discard(io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes }),
+                    None => {
+                        store.discard(io, ticket, DiscardOp { chunk, version, offset_bytes, length_bytes })
+                    }
                 }
             }
             Step::Failed { reason } => {

@@ -16,7 +16,7 @@ use wire::{ChunkId, CsId, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Footing {
+pub(super) enum SyncState {
     /// It was not compared with the others since the process started.
     #[default]
     Unchecked,
@@ -30,10 +30,10 @@ pub(super) enum Footing {
     Current,
 }
 
-impl Footing {
+impl SyncState {
     /// Moves to `next` if that is a legal transition. Other events are late, or say less than is known.
-    pub fn advance(&mut self, next: Footing) {
-        use Footing::*;
+    pub fn advance(&mut self, next: SyncState) {
+        use SyncState::*;
         let is_legal = match (*self, next) {
             (Behind, _) => false,
             (_, Behind | Current) => true,
@@ -78,7 +78,7 @@ pub(super) enum Verdict {
     Lead,
     /// The primary is alone in sync, and below the watermark of this learner, which may have missed writes. Either the
     /// primary is outdated, or release 0.1 has backfilled the learner. The chunk is served, and that is logged.
-    LeadInDoubt(CsId),
+    LeadUnconfirmed(CsId),
     /// Another replica in sync must lead, for this reason.
     Yield(&'static str),
     /// This replica, which may be the primary's own, must leave the set and be backfilled whole.
@@ -103,7 +103,7 @@ pub(super) fn proven_watermark(version: Version) -> Sequence {
 
 /// What the last replica in sync does if others know of later writes, and no complete learner can take over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Doubt {
+pub enum LossPolicy {
     /// The administrator accepts the loss.
     #[default]
     Leads,
@@ -113,10 +113,10 @@ pub enum Doubt {
 }
 
 /// Decides whether the primary `own` may reconcile the chunk from its data.
-pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Rules) -> Verdict {
+pub(super) fn judge(own: &Member, sync_state: SyncState, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
     if !on(Mutant::IgnoreVersions)
-        && let Some(verdict) = find_outdated(own, footing, others, rules.doubt)
+        && let Some(verdict) = find_outdated(own, sync_state, others, rules.loss_policy)
     {
         return verdict;
     }
@@ -125,8 +125,8 @@ pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Ru
         return Verdict::Yield("a large write is incomplete there");
     }
     let is_unchecked =
-        matches!(footing, Footing::Unchecked | Footing::Refuted) && !on(Mutant::OldestTailWins);
-    let own_rank = (!own.is_torn, sequence_of(own, footing));
+        matches!(sync_state, SyncState::Unchecked | SyncState::Refuted) && !on(Mutant::OldestTailWins);
+    let own_rank = (!own.is_torn, sequence_of(own, sync_state));
     if is_unchecked && in_sync().any(|m| (!m.is_torn, m.complete) > own_rank) {
         return Verdict::Yield("another replica has later writes");
     }
@@ -134,35 +134,40 @@ pub(super) fn judge(own: &Member, footing: Footing, others: &[Member], rules: Ru
 }
 
 /// The primary's version, without its writes to a chunk that it took for new.
-fn sequence_of(own: &Member, footing: Footing) -> Sequence {
-    match footing {
-        Footing::PresumedNew | Footing::Refuted => Sequence(0),
+fn sequence_of(own: &Member, sync_state: SyncState) -> Sequence {
+    match sync_state {
+        SyncState::PresumedNew | SyncState::Refuted => Sequence(0),
         _ => own.complete,
     }
 }
 
-fn find_outdated(own: &Member, footing: Footing, others: &[Member], doubt: Doubt) -> Option<Verdict> {
+fn find_outdated(
+    own: &Member,
+    sync_state: SyncState,
+    others: &[Member],
+    loss_policy: LossPolicy,
+) -> Option<Verdict> {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    let has = sequence_of(own, footing);
+    let has = sequence_of(own, sync_state);
     let is_ahead = |m: &Member| proven_watermark(m.version) > has;
     if in_sync().next().is_none() {
         let complete =
             |m: &&Member| matches!(m.part, Part::Joined | Part::Learner { missed_nothing: true, .. });
-        let has_more = |m: &&Member| is_ahead(m) || footing == Footing::Behind && m.complete > has;
-        if let Some(heir) = others.iter().filter(complete).find(has_more) {
-            return Some(Verdict::Promote(heir.cs));
-        } else if footing == Footing::Behind {
+        let has_more = |m: &&Member| is_ahead(m) || sync_state == SyncState::Behind && m.complete > has;
+        if let Some(successor) = others.iter().filter(complete).find(has_more) {
+            return Some(Verdict::Promote(successor.cs));
+        } else if sync_state == SyncState::Behind {
             return Some(Verdict::Halt);
         } else if let Some(learner) = others.iter().find(|m| is_ahead(m)) {
-            return Some(if doubt == Doubt::Halts {
+            return Some(if loss_policy == LossPolicy::Halts {
                 Verdict::Halt
             } else {
-                Verdict::LeadInDoubt(learner.cs)
+                Verdict::LeadUnconfirmed(learner.cs)
             });
         }
-    } else if footing == Footing::Behind || in_sync().any(is_ahead) {
+    } else if sync_state == SyncState::Behind || in_sync().any(is_ahead) {
         return Some(Verdict::Expel(own.cs, BEHIND));
-    } else if footing == Footing::Refuted && in_sync().any(|m| m.version.sequence() > has) {
+    } else if sync_state == SyncState::Refuted && in_sync().any(|m| m.version.sequence() > has) {
         return Some(Verdict::Expel(own.cs, EMPTY));
     }
     let watermark =
@@ -180,10 +185,10 @@ fn find_outdated(own: &Member, footing: Footing, others: &[Member], doubt: Doubt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Footing::*;
+    use SyncState::*;
 
-    fn judge(own: &Member, footing: Footing, others: &[Member]) -> Verdict {
-        super::judge(own, footing, others, Rules { me: own.cs, doubt: Doubt::Leads })
+    fn judge(own: &Member, sync_state: SyncState, others: &[Member]) -> Verdict {
+        super::judge(own, sync_state, others, Rules { me: own.cs, loss_policy: LossPolicy::Leads })
     }
 
     fn member(cs: u32, last: u64, committed: u64) -> Member {
@@ -197,11 +202,14 @@ mod tests {
 
     #[test]
     fn a_replica_below_any_watermark_is_expelled() {
-        for footing in [Unchecked, Current] {
-            assert_eq!(judge(&member(1, 5, 5), footing, &[member(2, 9, 6)]), Verdict::Expel(CsId(1), BEHIND));
+        for sync_state in [Unchecked, Current] {
+            assert_eq!(
+                judge(&member(1, 5, 5), sync_state, &[member(2, 9, 6)]),
+                Verdict::Expel(CsId(1), BEHIND)
+            );
             let others = [member(2, 9, 9), member(3, 8, 8)];
-            assert_eq!(judge(&member(1, 9, 7), footing, &others), Verdict::Expel(CsId(3), BEHIND));
-            assert_eq!(judge(&member(1, 9, 2), footing, &[member(2, 9, 9)]), Verdict::Lead);
+            assert_eq!(judge(&member(1, 9, 7), sync_state, &others), Verdict::Expel(CsId(3), BEHIND));
+            assert_eq!(judge(&member(1, 9, 2), sync_state, &[member(2, 9, 9)]), Verdict::Lead);
         }
         assert_eq!(judge(&member(1, 9, 9), Behind, &[member(2, 9, 9)]), Verdict::Expel(CsId(1), BEHIND));
     }
@@ -244,16 +252,16 @@ mod tests {
     fn a_last_replica_hands_over_only_to_a_learner_that_is_ahead_and_complete() {
         let judged = |learner| judge(&member(1, 3, 3), Unchecked, &[learner]);
         assert_eq!(judged(learner(9, None, true)), Verdict::Promote(CsId(3)));
-        assert_eq!(judged(learner(9, None, false)), Verdict::LeadInDoubt(CsId(3)));
+        assert_eq!(judged(learner(9, None, false)), Verdict::LeadUnconfirmed(CsId(3)));
         assert_eq!(judge(&member(1, 3, 3), Behind, &[]), Verdict::Halt, "the learner has gone away again");
     }
 
     #[test]
     fn a_replica_that_is_behind_stays_so() {
         for next in [Unchecked, PresumedNew, Refuted, Current] {
-            let mut footing = Behind;
-            footing.advance(next);
-            assert_eq!(footing, Behind);
+            let mut sync_state = Behind;
+            sync_state.advance(next);
+            assert_eq!(sync_state, Behind);
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct StoreConfig {
 
 /// Epoch, sequence and lease of a write; stored with the chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Stamp {
+pub struct WriteVersion {
     pub epoch: Epoch,
     pub sequence: Sequence,
     pub committed: Sequence,
@@ -52,7 +52,7 @@ pub struct Stamp {
 #[derive(Clone, Debug)]
 pub struct WriteOp {
     pub chunk: ChunkHandle,
-    pub stamp: Stamp,
+    pub version: WriteVersion,
     pub offset_bytes: u32,
     pub payload: Buf,
     pub crcs: BlockCrcs,
@@ -66,7 +66,7 @@ pub struct WriteOp {
 #[derive(Clone, Copy, Debug)]
 pub struct DiscardOp {
     pub chunk: ChunkId,
-    pub stamp: Stamp,
+    pub version: WriteVersion,
     pub offset_bytes: u32,
     pub length_bytes: u32,
 }

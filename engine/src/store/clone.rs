@@ -11,7 +11,7 @@ use super::chunks::Chunks;
 use super::request::Ended;
 
 use super::writeback::Scope;
-use super::{Done, Parts, Stamp, StoreError, Ticket, relatives, sharing};
+use super::{Done, Parts, StoreError, Ticket, WriteVersion, related_clones, sharing};
 use shards::journal::Position;
 use wire::extents::Listing;
 use wire::{ChunkId, Epoch};
@@ -30,8 +30,8 @@ pub(super) struct Cloning {
 pub(super) enum Work {
     /// The chunk is the original of this one, which begins at this epoch or at the original's, whichever is higher.
     Clone(ChunkId, Epoch),
-    /// The chunk takes extents of its relatives (relatives.rs).
-    Share(Stamp, Box<Listing>),
+    /// The chunk takes extents of its related clones (related_clones.rs).
+    Share(WriteVersion, Box<Listing>),
     Failed(StoreError),
 }
 
@@ -55,7 +55,7 @@ impl Cloning {
                 }
                 Ok(())
             }
-            Work::Share(stamp, offer) => relatives::take(parts, self.chunk, stamp, offer, scope),
+            Work::Share(version, offer) => related_clones::take(parts, self.chunk, version, offer, scope),
             Work::Failed(_) => unreachable!("a clone takes effect twice"),
         }
     }

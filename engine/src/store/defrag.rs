@@ -115,7 +115,7 @@ impl Defrag {
     }
 
     /// Queues a page if it is in memory and has work.
-    pub fn look_at(&mut self, parts: &mut Parts, id: PageId) {
+    pub fn check_page(&mut self, parts: &mut Parts, id: PageId) {
         let Some(page) = page_of(parts.chunks, id) else { return };
         if has_merge(page, parts.space) {
             self.to_merge.insert(id);
@@ -130,7 +130,7 @@ impl Defrag {
     /// `pages`: those of the job that have not failed, and those whose places have changed.
     pub fn checkpoint_committed(&mut self, parts: &mut Parts, pages: Vec<PageId>) {
         self.is_merging = false;
-        pages.into_iter().for_each(|page| self.look_at(parts, page));
+        pages.into_iter().for_each(|page| self.check_page(parts, page));
         self.continue_scan(parts);
     }
 

@@ -31,13 +31,13 @@
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress; `payload` puts the parts of a read together |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
-//! | `relatives` | nothing: it compares chunks, and shares extents among them |
+//! | `related_clones` | nothing: it compares chunks, and shares extents among them |
 //! | `sharing` | nothing: it lets chunks share map pages, and copies one before it changes |
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints, and the measured speed of the disk |
 //! | `defrag` | the map pages whose extents are to be merged or put in order |
-//! | `census` | the counts of extents that the master has asked for |
+//! | `count_scan` | the counts of extents that the master has asked for |
 //! | `throttle` | small writes that wait while write-back is behind |
 //! | `recovery` | opening after a stop or a crash |
 //!
@@ -45,9 +45,9 @@
 //! way at `submit`, and `dispatch` brings it back.
 
 mod api;
-mod census;
 mod chunks;
 mod clone;
+mod count_scan;
 mod defrag;
 mod disk;
 mod legacy;
@@ -61,7 +61,7 @@ mod plant;
 mod read;
 mod record;
 mod recovery;
-mod relatives;
+mod related_clones;
 mod request;
 mod sharing;
 mod space;
@@ -95,9 +95,9 @@ use recovery::{Findings, Recovery};
 use request::{Ended, Lock, Request, Suspended};
 use shards::journal::{Checkpoint, Outcome as JournalOutcome};
 use shards::{Buf, Io, OpId, PushInPlace, TimerId, Timestamp};
-pub(crate) use space::admission::DISK_RESERVE_BYTES;
 #[cfg(test)]
-pub(crate) use space::admission::LOOK_AT_DISK_EVERY;
+pub(crate) use space::admission::CHECK_DISK_EVERY;
+pub(crate) use space::admission::DISK_RESERVE_BYTES;
 use space::admission::{Admission, Needs, Verdict};
 use space::leak_scan::LeakScan;
 use space::{Space, punch};
@@ -195,7 +195,7 @@ pub struct Store {
     defrag: Defrag,
     gate: Gate,
     leak_scan: LeakScan,
-    census: census::Census,
+    count_scan: count_scan::CountScan,
     scrub: MetadataScrub,
     migration: Migration,
     copy_fill: CopyFill,
@@ -235,7 +235,7 @@ impl Store {
             defrag: Defrag::default(),
             gate: Gate::Open,
             leak_scan: LeakScan::default(),
-            census: census::Census::new(),
+            count_scan: count_scan::CountScan::new(),
             scrub: MetadataScrub::default(),
             migration: Migration::default(),
             copy_fill: CopyFill::default(),
@@ -283,7 +283,7 @@ impl Store {
             return self.refuse(ticket, format!("write of {bytes} bytes at {}", op.offset_bytes));
         };
         self.defrag.note_request(blocks.len());
-        self.writes.order.submit(op.chunk.id, &op.stamp, ticket);
+        self.writes.order.submit(op.chunk.id, &op.version, ticket);
         self.admission.refresh(io);
         let lock = Lock { blocks, writes: true };
         let mapped = self.blocks_to_map(&lock.blocks);
@@ -296,7 +296,7 @@ impl Store {
     pub fn discard(&mut self, io: &mut dyn Io, ticket: Ticket, op: DiscardOp) {
         match blocks_at(op.offset_bytes, op.length_bytes.into()) {
             Some(_) => {
-                self.writes.order.submit(op.chunk, &op.stamp, ticket);
+                self.writes.order.submit(op.chunk, &op.version, ticket);
                 self.submit(io, Request::Discard(ticket, op))
             }
             None => {
@@ -431,13 +431,13 @@ impl Store {
         if self.chunks.get(chunk).is_some_and(|chunk| !chunk.is_counted) {
             self.chunks.changes.note_chunk(chunk);
         }
-        self.stamp(io, ticket, chunk, Stamp { epoch, ..Stamp::default() });
+        self.write_no_op(io, ticket, chunk, WriteVersion { epoch, ..WriteVersion::default() });
     }
 
-    /// Like [`Store::set_epoch`], and records the stamp's sequence too, as a write of no blocks would.
-    pub fn stamp(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
-        self.writes.order.submit(chunk, &stamp, ticket);
-        self.submit(io, Request::Stamp(ticket, chunk, stamp));
+    /// Like [`Store::set_epoch`], and records the version's sequence too: a write of no blocks.
+    pub fn write_no_op(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, version: WriteVersion) {
+        self.writes.order.submit(chunk, &version, ticket);
+        self.submit(io, Request::NoOp(ticket, chunk, version));
     }
 
     /// Forgets a chunk, and remembers that it was deleted.
@@ -472,10 +472,17 @@ impl Store {
         self.submit(io, Request::List(ticket, chunk, relatives));
     }
 
-    /// Gives a chunk the extents that another server's listing marks as shared, where the relative here has the same
+    /// Gives a chunk the extents that another server's listing marks as shared, where the related clone here has the same
     /// watermark as there. Requests of the chunk wait meanwhile. `Done::Extents` marks those that it has got.
-    pub fn share(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp, offer: Listing) {
-        self.submit(io, Request::Share(ticket, chunk, stamp, Box::new(offer)));
+    pub fn share(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkId,
+        version: WriteVersion,
+        offer: Listing,
+    ) {
+        self.submit(io, Request::Share(ticket, chunk, version, Box::new(offer)));
     }
 
     /// All sequences up to `sequence` are on all replicas. Stored in memory, and written with the next checkpoint.
@@ -606,18 +613,18 @@ impl Store {
     /// all is counted.
     pub(crate) fn count_extents(&mut self, io: &mut dyn Io) -> (bool, bool) {
         let may_read = self.is_flash() || !self.disk.has_reads() && !self.is_pressed();
-        self.census.step(parts!(self, io), may_read);
-        (self.census.has_news(&self.chunks), self.census.is_idle())
+        self.count_scan.step(parts!(self, io), may_read);
+        (self.count_scan.has_pending_changes(&self.chunks), self.count_scan.is_idle())
     }
 
     /// `None` until [`Store::counts_stored`] has followed the last report.
     pub(crate) fn take_count_report(&mut self) -> Option<wire::space::CountReport> {
-        self.census.take_report(&mut self.chunks)
+        self.count_scan.take_report(&mut self.chunks)
     }
 
     /// The master has answered the last report, and asks for these counts.
     pub(crate) fn counts_stored(&mut self, queries: Vec<wire::space::CountQuery>) {
-        self.census.answered(&mut self.chunks, queries);
+        self.count_scan.answered(&mut self.chunks, queries);
     }
 
     // ---- the journal, the cache and the metadata scrub ----
@@ -1052,9 +1059,9 @@ impl Store {
             let (id, Lock { blocks, .. }) = request.lock();
             let is_all_small = self.chunks.pending.contains(id) || !self.admission.has_room_for_overwrites();
             let cost = pressure.cost(&self.chunks[id], is_all_small, &blocks);
-            if let Some(turn) = self.throttle.charge(io.now(), pressure, op.stamp.lease, cost) {
+            if let Some(position) = self.throttle.charge(io.now(), pressure, op.version.lease, cost) {
                 let id = self.suspended.wait_for_throttle(parts!(self, io), request);
-                return self.throttle.hold(io, turn, id);
+                return self.throttle.hold(io, position, id);
             }
         }
         self.prepare(io, request);
@@ -1096,9 +1103,9 @@ impl Store {
         }
         let (id, Lock { blocks, .. }) = request.lock();
         if let Some(others) = request.relatives() {
-            return match &relatives::missing_pages(&mut self.chunks, id, others)[..] {
+            return match &related_clones::missing_pages(&mut self.chunks, id, others)[..] {
                 [] => self.dispatch(io, request),
-                missing => _ = self.suspended.wait_for_relatives(parts!(self, io), request, missing),
+                missing => _ = self.suspended.wait_for_related_clones(parts!(self, io), request, missing),
             };
         }
         let missing = match request {
@@ -1106,7 +1113,7 @@ impl Store {
                 let needed = self.blocks_to_map(&blocks);
                 self.chunks.held(id).missing_pages(&needed)
             }
-            Request::Stamp(..) => 0,
+            Request::NoOp(..) => 0,
             // The clone shares pooled pages unread.
             Request::Clone { .. } => self.chunks[id].unloaded_pages() & self.chunks[id].in_slot,
             _ => self.chunks.held(id).missing_pages(&blocks),
@@ -1138,15 +1145,15 @@ impl Store {
                 self.admit(io, ticket, op, &blocks)
             }
             Request::Discard(ticket, op) => {
-                self.writes.start_discard(parts!(self, io), ticket, id, op.stamp, blocks)
+                self.writes.start_discard(parts!(self, io), ticket, id, op.version, blocks)
             }
             Request::Read(ticket, _, _, want) => self.start_read(io, ticket, id.into(), blocks, want),
             Request::Sums(ticket, ..) => {
                 self.finish(ticket, Ok(Done::Sums { crcs: self.chunks.crcs(id, blocks) }))
             }
-            Request::Stamp(ticket, _, stamp) => {
+            Request::NoOp(ticket, _, version) => {
                 let Chunk { born, info, .. } = &self.chunks[id];
-                let is_recorded = *born && info.epoch >= stamp.epoch && stamp.sequence == Sequence(0);
+                let is_recorded = *born && info.epoch >= version.epoch && version.sequence == Sequence(0);
                 if is_recorded && !self.writeback.is_cloning_to(id) {
                     // It is durable, as after a restart.
                     return self.finish(ticket, Ok(Done::Stored));
@@ -1154,21 +1161,21 @@ impl Store {
                 // A new replica's tail names all its blocks until its watermark is durable. After a crash they would all
                 // be reconciled, and no longer be shared on any secondary.
                 let committed = if self.shared_bytes() > 0 { info.committed } else { Sequence(0) };
-                let stamp = Stamp { committed: committed.max(stamp.committed), ..stamp };
-                self.writes.start_stamp(parts!(self, io), ticket, id, stamp);
+                let version = WriteVersion { committed: committed.max(version.committed), ..version };
+                self.writes.start_no_op(parts!(self, io), ticket, id, version);
             }
             Request::Delete(ticket, _) => self.writes.start_delete(parts!(self, io), ticket, id),
             Request::Clone { ticket, from, to, epoch, .. } => self.start_clone(io, ticket, from, to, epoch),
             Request::List(ticket, _, others) => {
-                let listing = relatives::list(&*parts!(self, io), id, others);
+                let listing = related_clones::list(&*parts!(self, io), id, others);
                 self.finish(ticket, Ok(Done::Extents(Box::new(listing))));
             }
-            Request::Share(ticket, _, stamp, offer) => self.await_checkpoint(
+            Request::Share(ticket, _, version, offer) => self.await_checkpoint(
                 io,
                 ticket,
                 id,
                 Lock { blocks, writes: true },
-                Work::Share(stamp, offer),
+                Work::Share(version, offer),
             ),
         }
     }
@@ -1222,12 +1229,12 @@ impl Store {
         }
         self.admission.refresh(io);
         if !self.writeback.is_cloning_to(from)
-            && let Some(stamp) = pending::stamp_of_clone(&*parts!(self, io), &self.admission, from, epoch)
+            && let Some(version) = pending::version_of_clone(&*parts!(self, io), &self.admission, from, epoch)
         {
             if self.chunks.pending.is_empty() {
                 self.writeback.set_clone_timer(io);
             }
-            self.writes.start_clone(parts!(self, io), ticket, from, to, stamp);
+            self.writes.start_clone(parts!(self, io), ticket, from, to, version);
 
             return;
         }
@@ -1345,7 +1352,7 @@ impl Store {
             let failed = unreadable.as_ref().map(|error| self.disk.io_error(PageKind::Map, copy_of(error)));
             match waiter {
                 Waiter::Request { id, .. } => {
-                    self.defrag.look_at(parts!(self, io), page);
+                    self.defrag.check_page(parts!(self, io), page);
                     let done = self.suspended.page_done(id, page.1, failed);
                     if let Some(error) = done.give_up {
                         self.give_up_page(io, page, &error);
@@ -1376,11 +1383,11 @@ impl Store {
                         self.writeback.mark_dirty(io);
                     }
                 }
-                Waiter::Census => {
-                    self.census.page_done(parts!(self, io), failed.is_some());
+                Waiter::CountScan => {
+                    self.count_scan.page_done(parts!(self, io), failed.is_some());
                     // A hard disk gets one such read for each tick of the node.
                     if self.is_flash() {
-                        self.census.step(parts!(self, io), true);
+                        self.count_scan.step(parts!(self, io), true);
                     }
                 }
             }

@@ -5,7 +5,7 @@
 //! Invariant: [`Order::complete_after`] is below every write of the chunk that is known here and has not passed its last
 //! record to the journal.
 
-use super::{Stamp, Ticket};
+use super::{Ticket, WriteVersion};
 use wire::{ChunkId, Sequence};
 
 /// A write that has not passed its last record to the journal.
@@ -35,8 +35,8 @@ impl Order {
         self.pending.retain(|write| write.chunk != chunk || write.ticket.is_some());
     }
 
-    pub fn submit(&mut self, chunk: ChunkId, stamp: &Stamp, ticket: Ticket) {
-        let Stamp { sequence, is_partial, .. } = *stamp;
+    pub fn submit(&mut self, chunk: ChunkId, version: &WriteVersion, ticket: Ticket) {
+        let WriteVersion { sequence, is_partial, .. } = *version;
         if sequence == Sequence(0) {
             return; // Epochs and repairs have no place in the order.
         }
@@ -100,7 +100,11 @@ mod tests {
                     }
                     1 if !announced.is_empty() => {
                         let n = take(&mut announced, &mut rng);
-                        order.submit(CHUNK, &Stamp { sequence: Sequence(n), ..Stamp::default() }, Ticket(n));
+                        order.submit(
+                            CHUNK,
+                            &WriteVersion { sequence: Sequence(n), ..WriteVersion::default() },
+                            Ticket(n),
+                        );
                         submitted.push(n);
                     }
                     2 if !submitted.is_empty() => {
@@ -125,11 +129,11 @@ mod tests {
         let mut order = Order::default();
         order.submit(
             CHUNK,
-            &Stamp { sequence: Sequence(4), is_partial: true, ..Stamp::default() },
+            &WriteVersion { sequence: Sequence(4), is_partial: true, ..WriteVersion::default() },
             Ticket(4),
         );
         assert_eq!(order.complete_after(CHUNK, Ticket(4)), Sequence(0));
-        order.submit(CHUNK, &Stamp { sequence: Sequence(9), ..Stamp::default() }, Ticket(9));
+        order.submit(CHUNK, &WriteVersion { sequence: Sequence(9), ..WriteVersion::default() }, Ticket(9));
         assert_eq!(order.complete_after(CHUNK, Ticket(9)), Sequence(3));
         order.remove(Ticket(9));
         assert_eq!(order.complete_after(CHUNK, Ticket(4)), Sequence(9));

@@ -14,24 +14,24 @@ use super::read::Want;
 use super::request::{Lock, Request};
 use super::space::admission::Admission;
 use super::write::fits_journal;
-use super::{Parts, Stamp, bits};
+use super::{Parts, WriteVersion, bits};
 use crate::ranges::overlaps;
 use shards::mutant::{Mutant, on};
 use wire::{BlockCrc, ChunkId, Epoch};
 
-/// The stamp for the record of a clone. `None` if the clone has to wait for a checkpoint.
-pub(super) fn stamp_of_clone(
+/// The version for the record of a clone. `None` if the clone has to wait for a checkpoint.
+pub(super) fn version_of_clone(
     parts: &Parts,
     admission: &Admission,
     from: ChunkId,
     epoch: Epoch,
-) -> Option<Stamp> {
+) -> Option<WriteVersion> {
     let original = &parts.chunks[from];
     let info = &original.info;
     // The record has no room for a tail, and a replay takes all writes up to the watermark for complete.
     let is_committed = info.is_reconciled() && info.committed >= info.complete;
     let may_be_recorded = original.born && is_committed && admission.has_plenty(0, parts.space, parts.chunks);
-    may_be_recorded.then(|| Stamp {
+    may_be_recorded.then(|| WriteVersion {
         epoch: epoch.max(info.epoch),
         sequence: info.last_sequence,
         committed: info.committed,
@@ -57,11 +57,11 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) 
     let (chunks, (id, lock)) = (&*parts.chunks, request.lock());
     let (is_clone, is_original) = (chunks.pending.contains(id), chunks.pending.is_original(id));
     match request {
-        Request::Stamp(..) | Request::Sums(..) => false,
+        Request::NoOp(..) | Request::Sums(..) => false,
         // The shares are not counted yet.
         Request::List(..) | Request::Share(..) => {
             let mut relatives = request.relatives().into_iter().flatten();
-            is_clone || is_original || relatives.any(|relative| chunks.pending.contains(relative.chunk))
+            is_clone || is_original || relatives.any(|related| chunks.pending.contains(related.chunk))
         }
         Request::Write(_, op) if is_clone => {
             !fits_journal(op, parts.disk)

@@ -112,7 +112,7 @@ struct Trouble {
     /// Blocks that could not be read, for `Want::Rescue`.
     given_up: Vec<u32>,
     /// Runs that could not be read at first.
-    doubtful: Vec<Run>,
+    unconfirmed: Vec<Run>,
     failed: Option<StoreError>,
 }
 
@@ -507,8 +507,8 @@ impl Read {
         if self.want == Want::Rescue && run.count > 1 {
             // At least one of the blocks is unreadable: read each separately.
             self.replace_run(io, disk, run.blocks());
-        } else if !self.trouble().doubtful.contains(&run) {
-            self.trouble().doubtful.push(run);
+        } else if !self.trouble().unconfirmed.contains(&run) {
+            self.trouble().unconfirmed.push(run);
             disk.probe(io, run.file, Op::Read(ReadOp::Probe(self.key, run)));
         } else if self.want == Want::Rescue {
             self.trouble().given_up.push(run.first);

@@ -10,7 +10,7 @@
 //! | 40..44, 44..48 | first block, number of blocks |
 //! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent; clone: the original |
 
-use super::{EXTENT_BLOCKS, MAX_BLOCKS, Stamp};
+use super::{EXTENT_BLOCKS, MAX_BLOCKS, WriteVersion};
 use shards::fields::{u32_at, u64_at};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -51,7 +51,7 @@ pub(super) type BorrowedKind<'a> = Kind<&'a [BlockCrc], &'a [u32]>;
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Record<K = Kind> {
     pub chunk: ChunkId,
-    pub stamp: Stamp,
+    pub version: WriteVersion,
     /// With this record, the journal has all writes of the chunk up to this one (order.rs).
     pub complete: Sequence,
     pub blocks: Range<u32>,
@@ -60,8 +60,8 @@ pub(super) struct Record<K = Kind> {
 
 impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>> {
     /// A record that completes nothing.
-    pub fn new(chunk: ChunkId, stamp: Stamp, blocks: Range<u32>, kind: Kind<Crcs, Extents>) -> Self {
-        Record { chunk, stamp, complete: Sequence(0), blocks, kind }
+    pub fn new(chunk: ChunkId, version: WriteVersion, blocks: Range<u32>, kind: Kind<Crcs, Extents>) -> Self {
+        Record { chunk, version, complete: Sequence(0), blocks, kind }
     }
 
     #[cfg(test)]
@@ -84,13 +84,13 @@ impl<Crcs: AsRef<[BlockCrc]>, Extents: AsRef<[u32]>> Record<Kind<Crcs, Extents>>
             Kind::Clone { .. } => 7,
         };
         let mut head = [0; HEAD_BYTES];
-        let lag = (self.stamp.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
+        let lag = (self.version.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
         head[0..4].copy_from_slice(&((lag as i32) << 8 | number).to_le_bytes());
-        head[4..8].copy_from_slice(&self.stamp.epoch.0.to_le_bytes());
+        head[4..8].copy_from_slice(&self.version.epoch.0.to_le_bytes());
         head[8..16].copy_from_slice(&self.chunk.0.to_le_bytes());
-        head[16..24].copy_from_slice(&self.stamp.sequence.0.to_le_bytes());
-        head[24..32].copy_from_slice(&self.stamp.committed.0.to_le_bytes());
-        head[32..40].copy_from_slice(&self.stamp.lease.0.to_le_bytes());
+        head[16..24].copy_from_slice(&self.version.sequence.0.to_le_bytes());
+        head[24..32].copy_from_slice(&self.version.committed.0.to_le_bytes());
+        head[32..40].copy_from_slice(&self.version.lease.0.to_le_bytes());
         head[40..44].copy_from_slice(&self.blocks.start.to_le_bytes());
         head[44..48].copy_from_slice(&(self.blocks.end - self.blocks.start).to_le_bytes());
         out.clear();
@@ -160,7 +160,7 @@ impl Record {
         Ok(Record {
             complete: Sequence(complete),
             chunk: ChunkId(u64_at(b, 8)),
-            stamp: Stamp {
+            version: WriteVersion {
                 epoch: Epoch(u32_at(b, 4)),
                 sequence: Sequence(u64_at(b, 16)),
                 committed: Sequence(u64_at(b, 24)),
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_are_pinned() {
-        let stamp = Stamp {
+        let version = WriteVersion {
             epoch: Epoch(2),
             sequence: Sequence(3),
             committed: Sequence(1),
@@ -209,7 +209,7 @@ mod tests {
             (Kind::Clone { from: ChunkId(5) }, 0),
         ];
         for (kind, count) in kinds {
-            let record = Record::new(ChunkId(8), stamp, 16..16 + count, kind);
+            let record = Record::new(ChunkId(8), version, 16..16 + count, kind);
             let bytes = record.encode();
             assert_eq!(Record::decode(&bytes).unwrap(), record);
             for cut in 0..bytes.len() {
@@ -218,7 +218,7 @@ mod tests {
         }
         let record: Record = Record {
             chunk: ChunkId(8),
-            stamp,
+            version,
             complete: Sequence(3),
             blocks: 16..17,
             kind: Kind::Write { crcs: smallvec![BlockCrc(7)] },
@@ -239,8 +239,8 @@ mod tests {
         for (sequence, complete, lag, read) in
             [(3, 1, [2, 0, 0], 1), (3, 5, [0xfe, 0xff, 0xff], 5), (far, 7, [0xff, 0xff, 0x7f], 0)]
         {
-            let stamp = Stamp { sequence: Sequence(sequence), ..stamp };
-            let bytes = Record { stamp, complete: Sequence(complete), ..record.clone() }.encode();
+            let version = WriteVersion { sequence: Sequence(sequence), ..version };
+            let bytes = Record { version, complete: Sequence(complete), ..record.clone() }.encode();
             assert_eq!((&bytes[1..4], Record::decode(&bytes).unwrap().complete), (&lag[..], Sequence(read)));
         }
     }

@@ -4,7 +4,9 @@
 use super::chunks::Chunks;
 use super::pages::cache::{Need, PageId, Waiter};
 use super::read::Want;
-use super::{DiscardOp, Done, MAX_BLOCKS, PAGE_BLOCKS, Parts, Stamp, StoreError, Ticket, WriteOp, bits};
+use super::{
+    DiscardOp, Done, MAX_BLOCKS, PAGE_BLOCKS, Parts, StoreError, Ticket, WriteOp, WriteVersion, bits,
+};
 use crate::handle::ChunkHandle;
 use shards::numbers::ByNumber;
 use std::collections::VecDeque;
@@ -22,7 +24,7 @@ pub(super) enum Request {
     Read(Ticket, ChunkId, Range<u32>, Want),
     /// The checksums as they are recorded, without reading the blocks.
     Sums(Ticket, ChunkId, Range<u32>),
-    Stamp(Ticket, ChunkId, Stamp),
+    NoOp(Ticket, ChunkId, WriteVersion),
     Delete(Ticket, ChunkId),
     /// `is_last`: the original is damaged and the last copy.
     Clone {
@@ -32,9 +34,9 @@ pub(super) enum Request {
         epoch: Epoch,
         is_last: bool,
     },
-    /// The extents, compared with those of these relatives.
+    /// The extents, compared with those of these related clones.
     List(Ticket, ChunkId, Vec<Version>),
-    Share(Ticket, ChunkId, Stamp, Box<Listing>),
+    Share(Ticket, ChunkId, WriteVersion, Box<Listing>),
 }
 
 /// A lock on blocks of a chunk.
@@ -86,7 +88,7 @@ impl Request {
             Request::Read(_, chunk, blocks, _) | Request::Sums(_, chunk, blocks) => {
                 (*chunk, blocks.clone(), false)
             }
-            Request::Stamp(_, chunk, _) => (*chunk, 0..1, true),
+            Request::NoOp(_, chunk, _) => (*chunk, 0..1, true),
             Request::Delete(_, chunk) => (*chunk, Lock::ALL_BLOCKS, true),
             Request::Clone { from: chunk, .. } | Request::List(_, chunk, _) => {
                 (*chunk, Lock::ALL_BLOCKS, false)
@@ -102,7 +104,7 @@ impl Request {
             | Request::Discard(ticket, _)
             | Request::Read(ticket, ..)
             | Request::Sums(ticket, ..)
-            | Request::Stamp(ticket, ..)
+            | Request::NoOp(ticket, ..)
             | Request::Delete(ticket, _)
             | Request::List(ticket, ..)
             | Request::Share(ticket, ..)
@@ -190,7 +192,12 @@ impl Suspended {
     }
 
     /// Like [`Suspended::wait_for_pages`], for pages of several chunks.
-    pub fn wait_for_relatives(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) -> u64 {
+    pub fn wait_for_related_clones(
+        &mut self,
+        parts: &mut Parts,
+        request: Request,
+        missing: &[PageId],
+    ) -> u64 {
         let id = self.add(parts, request, missing.len() as u32);
         for &(chunk, number) in missing {
             parts.read_page(chunk, number, Waiter::Request { id, need: Need::Usual });
@@ -200,7 +207,7 @@ impl Suspended {
 
     /// Like [`Suspended::wait_for_pages`], for a request of a pending clone and pages of its original.
     pub fn wait_for_original(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) {
-        let id = self.wait_for_relatives(parts, request, missing);
+        let id = self.wait_for_related_clones(parts, request, missing);
         self.entries.get_mut(&id).expect("just added").is_for_original = true;
     }
 

@@ -12,7 +12,7 @@ mod moves;
 mod pace;
 mod passes;
 mod pending;
-mod relatives;
+mod related_clones;
 mod sharing;
 mod slices;
 mod stale;
@@ -210,12 +210,12 @@ impl Bench {
         let mark = |(crc, &value)| if holes && value == 0 { BlockCrc::HOLE } else { crc };
         let op = WriteOp {
             chunk: ChunkId(chunk).into(),
-            stamp: Stamp {
+            version: WriteVersion {
                 is_partial: false,
                 epoch: Epoch(1),
                 sequence: Sequence(sequence),
                 committed: self.committed,
-                ..Stamp::default()
+                ..WriteVersion::default()
             },
             offset_bytes: first * BLOCK_BYTES as u32,
             crcs: block_crcs(&bytes).zip(values).map(mark).collect(),
@@ -238,7 +238,11 @@ impl Bench {
     fn discard(&mut self, chunk: u64, first: u32, count: u32, sequence: u64) -> u64 {
         let op = DiscardOp {
             chunk: ChunkId(chunk),
-            stamp: Stamp { epoch: Epoch(1), sequence: Sequence(sequence), ..Stamp::default() },
+            version: WriteVersion {
+                epoch: Epoch(1),
+                sequence: Sequence(sequence),
+                ..WriteVersion::default()
+            },
             offset_bytes: first * BLOCK_BYTES as u32,
             length_bytes: count * BLOCK_BYTES as u32,
         };
@@ -1436,7 +1440,7 @@ fn a_file_system_that_is_nearly_full_takes_no_new_data_but_overwrites() {
     b.apply();
 
     b.io.disk().set_capacity(DISK_RESERVE_BYTES);
-    b.io.advance(LOOK_AT_DISK_EVERY);
+    b.io.advance(CHECK_DISK_EVERY);
     let (over, new) = (b.write(1, 1, &[2], 2), b.write(1, 3, &[2], 3));
     b.settle();
     let result = |ticket| &b.finished.iter().find(|f| f.0 == ticket).expect("it ended").1;
@@ -1451,7 +1455,7 @@ fn a_file_system_that_another_program_has_filled_takes_overwrites_of_whole_exten
     b.apply();
     let allocated = b.io.disk().allocated(DATA);
     b.io.disk().set_capacity(DISK_RESERVE_BYTES / 2);
-    b.io.advance(LOOK_AT_DISK_EVERY);
+    b.io.advance(CHECK_DISK_EVERY);
     // Several times as much as the journal holds.
     for byte in 2..=200 {
         b.write(1, 15, &[byte; 18], byte.into());
@@ -1478,7 +1482,7 @@ fn the_first_write_to_a_file_system_that_has_filled_up_reads_its_map_page_and_is
     let mut b = b.crash(1);
     assert!(b.space().1 > 0 && b.store.chunks[ChunkId(1)].is_on_disk_only(0));
     b.io.disk().set_capacity(DISK_RESERVE_BYTES);
-    b.io.advance(LOOK_AT_DISK_EVERY);
+    b.io.advance(CHECK_DISK_EVERY);
     let new = b.write(1, 3, &[2], 2);
     b.settle();
     assert!(
@@ -1494,7 +1498,7 @@ fn a_shard_counts_on_its_part_of_the_file_system_alone() {
         let mut b = Bench::open(TestIo::new(1), &StoreConfig { sharers, ..config() });
         let used = b.io.disk().used_bytes();
         b.io.disk().set_capacity(used + DISK_RESERVE_BYTES + 2 * BLOCK_BYTES as u64);
-        b.io.advance(LOOK_AT_DISK_EVERY);
+        b.io.advance(CHECK_DISK_EVERY);
         let ticket = b.write(1, 0, &[1; 2][..blocks], 1);
         b.settle();
         let (_, result) = b.finished.iter().find(|f| f.0 == ticket).expect("it ended");
@@ -1511,7 +1515,7 @@ fn a_large_overwrite_needs_no_room_for_small_ones_that_wait() {
     assert!(waiting > 4 * EXTENT_BLOCKS, "more than the room that is left");
     let used = b.io.disk().used_bytes();
     b.io.disk().set_capacity(used + DISK_RESERVE_BYTES / 2 + 4 * EXTENT_BYTES);
-    b.io.advance(LOOK_AT_DISK_EVERY);
+    b.io.advance(CHECK_DISK_EVERY);
     for n in 0..2 {
         b.put(1, waiting + n * 32, &[2; 32], 100 + u64::from(n));
     }

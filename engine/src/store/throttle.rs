@@ -100,7 +100,7 @@ fn within(range: Range<f64>, value: f64) -> f64 {
 }
 
 /// The place of a write in the queue.
-pub(super) struct Turn {
+pub(super) struct QueuePosition {
     start: Duration,
     cost: Duration,
 }
@@ -119,8 +119,14 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Charges a write to its file. If it gets a turn, it must wait, and [`Throttle::hold`] follows.
-    pub fn charge(&mut self, now: Timestamp, by: Pressure, lease: LeaseId, cost: Duration) -> Option<Turn> {
+    /// Charges a write to its file. If it gets a queue position, it must wait, and [`Throttle::hold`] follows.
+    pub fn charge(
+        &mut self,
+        now: Timestamp,
+        by: Pressure,
+        lease: LeaseId,
+        cost: Duration,
+    ) -> Option<QueuePosition> {
         if cost.is_zero() {
             return None;
         }
@@ -130,14 +136,14 @@ impl Throttle {
         *charged = start + cost;
         if start > self.share + BURST && (self.clock > now || !self.held.is_empty()) {
             self.note_throttling(now, by);
-            return Some(Turn { start, cost });
+            return Some(QueuePosition { start, cost });
         }
-        self.admit(now, by, Turn { start, cost });
+        self.admit(now, by, QueuePosition { start, cost });
         None
     }
 
-    pub fn hold(&mut self, io: &mut dyn Io, turn: Turn, id: u64) {
-        self.held.insert((turn.start, id), turn.cost);
+    pub fn hold(&mut self, io: &mut dyn Io, position: QueuePosition, id: u64) {
+        self.held.insert((position.start, id), position.cost);
         self.set_timer(io);
     }
 
@@ -155,7 +161,7 @@ impl Throttle {
                 return None;
             }
             Some(by) => {
-                self.admit(now, by, Turn { start, cost });
+                self.admit(now, by, QueuePosition { start, cost });
                 self.note_throttling(now, by);
             }
             None => {}
@@ -179,10 +185,10 @@ impl Throttle {
         now < self.throttles_until
     }
 
-    fn admit(&mut self, now: Timestamp, by: Pressure, turn: Turn) {
-        self.share = self.share.max(turn.start.saturating_sub(BURST));
+    fn admit(&mut self, now: Timestamp, by: Pressure, position: QueuePosition) {
+        self.share = self.share.max(position.start.saturating_sub(BURST));
         let earliest = Timestamp(now.0.saturating_sub(SLACK.as_nanos() as u64));
-        self.clock = self.clock.max(earliest).after(turn.cost.mul_f64(by.factor));
+        self.clock = self.clock.max(earliest).after(position.cost.mul_f64(by.factor));
     }
 
     fn note_throttling(&mut self, now: Timestamp, by: Pressure) {

@@ -1,4 +1,4 @@
-//! Writes, discards, stamps, deletes and records of clones, from their start until they have taken effect in memory.
+//! Writes, discards, no-op writes, deletes and records of clones, from their start until they have taken effect in memory.
 //!
 //! A write is split into whole extents (large path: they go to new extents of `data`, with one record per 1 MiB) and
 //! the rest (small path: journal records with the payload). All parts are written at the same time. The write is done
@@ -17,7 +17,9 @@ use super::record::{BorrowedKind, Kind, Record};
 use super::request::Lock;
 use super::space::admission::{Admission, Needs};
 use super::space::{Extents, Space};
-use super::{EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp, pages_of, sharing};
+use super::{
+    EXTENT_BLOCKS, EXTENT_BYTES, Parts, StoreError, Ticket, WriteOp, WriteVersion, pages_of, sharing,
+};
 use crate::handle::ChunkHandle;
 use crate::records::Records;
 use shards::journal::{Full, PayloadCheck, Position, Urgency};
@@ -55,7 +57,7 @@ struct Write {
     id: u64,
     ticket: Ticket,
     chunk: ChunkHandle,
-    stamp: Stamp,
+    version: WriteVersion,
     /// What its last record completes.
     complete: Sequence,
     blocks: Range<u32>,
@@ -73,7 +75,7 @@ struct Write {
 enum Change {
     Data(Data),
     Discard,
-    Stamp,
+    NoOp,
     Clone {
         from: ChunkId,
     },
@@ -183,7 +185,7 @@ impl Writes {
     /// Starts a write that was admitted with these needs.
     #[inline]
     pub fn start_write(&mut self, parts: &mut Parts, ticket: Ticket, op: WriteOp, needs: &Needs) {
-        let WriteOp { chunk, stamp, payload, crcs, .. } = op;
+        let WriteOp { chunk, version, payload, crcs, .. } = op;
         let first = op.offset_bytes / BLOCK_BYTES as u32;
         let blocks = first..first + crcs.len() as u32;
         let whole = if needs.is_all_small { first..first } else { whole_extents(&blocks) };
@@ -200,7 +202,7 @@ impl Writes {
             data_writes_left: 0,
             found_no_space: false,
         };
-        let key = self.add(parts, ticket, chunk, stamp, blocks, || Change::Data(data()));
+        let key = self.add(parts, ticket, chunk, version, blocks, || Change::Data(data()));
         if is_large {
             self.running[key].write_extents(parts, key);
         }
@@ -214,14 +216,14 @@ impl Writes {
         parts: &mut Parts,
         ticket: Ticket,
         chunk: ChunkId,
-        stamp: Stamp,
+        version: WriteVersion,
         blocks: Range<u32>,
     ) {
-        self.start_bare(parts, ticket, chunk, stamp, blocks, Change::Discard);
+        self.start_bare(parts, ticket, chunk, version, blocks, Change::Discard);
     }
 
-    pub fn start_stamp(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
-        self.start_bare(parts, ticket, chunk, stamp, 0..1, Change::Stamp);
+    pub fn start_no_op(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, version: WriteVersion) {
+        self.start_bare(parts, ticket, chunk, version, 0..1, Change::NoOp);
     }
 
     /// Creates the pending clone `to`. No write of `from` is in progress.
@@ -231,15 +233,15 @@ impl Writes {
         ticket: Ticket,
         from: ChunkId,
         to: ChunkId,
-        stamp: Stamp,
+        version: WriteVersion,
     ) {
         parts.chunks.create(to);
         parts.chunks.pending.add(from, to);
-        self.start_bare(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, Change::Clone { from });
+        self.start_bare(parts, ticket, to, version, 0..super::MAX_BLOCKS, Change::Clone { from });
     }
 
     pub fn start_delete(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId) {
-        self.start_bare(parts, ticket, chunk, Stamp::default(), Lock::ALL_BLOCKS, Change::Delete);
+        self.start_bare(parts, ticket, chunk, WriteVersion::default(), Lock::ALL_BLOCKS, Change::Delete);
     }
 
     /// Starts a mutation without data. It may free space, so it does not wait behind the writes that need some.
@@ -248,11 +250,11 @@ impl Writes {
         parts: &mut Parts,
         ticket: Ticket,
         chunk: ChunkId,
-        stamp: Stamp,
+        version: WriteVersion,
         blocks: Range<u32>,
         change: Change,
     ) {
-        let key = self.add(parts, ticket, chunk.into(), stamp, blocks, || change);
+        let key = self.add(parts, ticket, chunk.into(), version, blocks, || change);
         if self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
             self.stalled.push_back(key);
         }
@@ -265,7 +267,7 @@ impl Writes {
         parts: &mut Parts,
         ticket: Ticket,
         chunk: ChunkHandle,
-        stamp: Stamp,
+        version: WriteVersion,
         blocks: Range<u32>,
         change: impl FnOnce() -> Change,
     ) -> WriteKey {
@@ -276,7 +278,7 @@ impl Writes {
             id,
             ticket,
             chunk: chunk.handle(),
-            stamp,
+            version,
             complete: Sequence(0),
             blocks,
             is_appended: false,
@@ -305,7 +307,7 @@ impl Writes {
                 }
                 Change::Discard => (write.blocks.clone(), Kind::Discard, Buf::empty()),
                 Change::Failed(_) => (write.blocks.clone(), Kind::Failed, Buf::empty()),
-                Change::Stamp => (0..0, Kind::Epoch, Buf::empty()),
+                Change::NoOp => (0..0, Kind::Epoch, Buf::empty()),
                 Change::Clone { from } => (0..0, Kind::Clone { from: *from }, Buf::empty()),
                 Change::Delete => (0..0, Kind::Delete, Buf::empty()),
             };
@@ -318,7 +320,7 @@ impl Writes {
                 Kind::Failed => Urgency::Unblocks,
                 _ => Urgency::Urgent,
             };
-            let mut record = Record::new(write.chunk.id, write.stamp, blocks, kind);
+            let mut record = Record::new(write.chunk.id, write.version, blocks, kind);
             if rest.is_empty() {
                 write.complete = self.order.complete_after(write.chunk.id, write.ticket);
                 record.complete = write.complete;
@@ -502,12 +504,12 @@ impl Write {
             _ => {}
         }
         let (chunk, backlog) = chunks.change(self.chunk);
-        chunk.stamp(&self.stamp, self.complete);
-        if matches!(self.change, Change::Stamp | Change::Clone { .. }) {
+        chunk.note_version(&self.version, self.complete);
+        if matches!(self.change, Change::NoOp | Change::Clone { .. }) {
             return Vec::new();
         }
         chunk.written_before = durable_before;
-        chunk.add_to_tail(self.stamp.sequence, &self.blocks);
+        chunk.add_to_tail(self.version.sequence, &self.blocks);
         let Change::Data(data) = &self.change else {
             return chunk.discard(&self.blocks, Awaited::Kept, backlog);
         };

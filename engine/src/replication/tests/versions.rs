@@ -277,7 +277,7 @@ fn a_last_replica_that_is_behind_any_learner_serves_nothing_unless_the_loss_is_a
     b.set(&[(0, InSync), (1, Stale)]);
     b.write(0..1, 2);
     b.roll_back(0, old);
-    b.sides[0].replication.set_doubt(Doubt::Halts);
+    b.sides[0].replication.set_loss_policy(LossPolicy::Halts);
     b.set(&[(0, InSync), (1, Learner)]);
     assert_eq!((b.try_read(16), b.sides[1].contents()[16]), (None, 2));
     b.restart(0);
@@ -397,7 +397,7 @@ fn a_last_replica_that_lacks_what_a_client_had_acknowledged_serves_nothing() {
         } else {
             b.crash(0)
         }
-        b.sides[0].replication.set_doubt(Doubt::HaltsForClients);
+        b.sides[0].replication.set_loss_policy(LossPolicy::HaltsForClients);
         b.tell();
         assert_eq!(b.try_read(5), (!is_lost).then_some(Ok(2)));
         b.restart(0); // With --accept-loss.
@@ -413,7 +413,7 @@ fn a_last_replica_that_a_client_exposes_hands_over_to_one_that_missed_nothing() 
     let reply = b.ask_near(0, 5, Some(2), Sequence(0)).expect("acknowledged");
     b.acknowledged = DataMeta::decode(&reply.meta).unwrap().sequence;
     b.roll_back(0, old);
-    b.sides[0].replication.set_doubt(Doubt::Halts);
+    b.sides[0].replication.set_loss_policy(LossPolicy::Halts);
     b.set(&[(0, InSync), (1, Stale)]);
     assert_eq!(b.try_read(5), None);
     b.set(&[(0, InSync), (1, Learner)]);

@@ -1,4 +1,4 @@
-//! Which chunks have changed since the master has got their counts, and what the census (census.rs) need not read again.
+//! Which chunks have changed since the master has got their counts, and what the count scan (count_scan.rs) need not read again.
 
 use shards::numbers::ByNumber;
 use shards::sorted::SortedSet;

@@ -11,7 +11,8 @@ use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, CheckpointId, MapPage, Place};
 use crate::store::{
-    ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, Tail, bits, has_bit, pages_of,
+    ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Tail, WriteVersion, bits, has_bit,
+    pages_of,
 };
 use shards::journal::Position;
 use std::ops::Range;
@@ -307,13 +308,13 @@ impl Chunk {
 
     /// Applies the epoch, sequence and lease of a request.
     #[inline]
-    pub fn stamp(&mut self, stamp: &Stamp, complete: Sequence) {
+    pub fn note_version(&mut self, version: &WriteVersion, complete: Sequence) {
         let info = &mut self.info;
         info.complete = info.complete.max(complete);
-        info.epoch = info.epoch.max(stamp.epoch);
-        info.last_sequence = info.last_sequence.max(stamp.sequence);
-        info.largest_lease = info.largest_lease.max(stamp.lease);
-        self.commit(stamp.committed);
+        info.epoch = info.epoch.max(version.epoch);
+        info.last_sequence = info.last_sequence.max(version.sequence);
+        info.largest_lease = info.largest_lease.max(version.lease);
+        self.commit(version.committed);
         self.born = true;
         self.index_dirty = true;
     }

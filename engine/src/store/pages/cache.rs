@@ -37,7 +37,7 @@ pub enum Waiter {
     Recovery,
     LeakScan,
     Migration,
-    Census,
+    CountScan,
 }
 
 /// What a request needs a page for.
@@ -137,7 +137,7 @@ pub struct PageCache {
 impl PageCache {
     pub fn read(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, waiter: Waiter) {
         let is_scrub = matches!(waiter, Waiter::Request { need: Need::Scrub, .. });
-        let is_background = matches!(waiter, Waiter::Census | Waiter::Migration);
+        let is_background = matches!(waiter, Waiter::CountScan | Waiter::Migration);
         let waiters = self.waiters.entry(page).or_default();
         waiters.push(waiter);
         if waiters.len() == 1 {

@@ -259,7 +259,7 @@ pub struct IndexEntry {
     pub places: u128,
     /// False only if none of its map pages has a partial extent.
     pub has_partial_extents: bool,
-    /// The master has the count of its extents (census.rs).
+    /// The master has the count of its extents (count_scan.rs).
     pub is_counted: bool,
 }
 

@@ -161,12 +161,12 @@ impl Replay {
             let committed = committed.entry(id).or_insert_with(in_checkpoint);
             if let Kind::LargeWrite { places, .. } = &record.kind {
                 let extents = (0..places.len() as u32).map(|number| (index, number));
-                match record.stamp.sequence <= *committed {
+                match record.version.sequence <= *committed {
                     true => self.accepted.extend(extents),
                     false => self.to_check.extend(extents),
                 }
             }
-            *committed = record.stamp.committed.max(*committed);
+            *committed = record.version.committed.max(*committed);
         }
     }
 
@@ -308,7 +308,7 @@ fn add_clone(
 ) {
     chunks.pending.add(from, record.chunk);
     chunks.pending.recorded(record.chunk, position);
-    chunks.note_committed(from, record.stamp.committed);
+    chunks.note_committed(from, record.version.committed);
     let damage = findings.damaged.iter().filter(|(of, _)| *of == from);
     let inherited: Vec<_> = damage.map(|(_, block)| (record.chunk, *block)).collect();
     findings.damaged.extend(inherited);
@@ -331,7 +331,7 @@ fn apply_record(
         chunks.create(record.chunk);
     }
     let (chunk, backlog) = chunks.change(record.chunk);
-    chunk.stamp(&record.stamp, record.complete);
+    chunk.note_version(&record.version, record.complete);
     match record.kind {
         Kind::Write { crcs } => {
             for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
@@ -351,7 +351,7 @@ fn apply_record(
                     chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
                     torn.remove(&(record.chunk, nth));
                 } else {
-                    torn.insert((record.chunk, nth), (record.stamp.sequence, backlog.generation));
+                    torn.insert((record.chunk, nth), (record.version.sequence, backlog.generation));
                 }
             }
         }
@@ -361,7 +361,7 @@ fn apply_record(
     }
     if !record.blocks.is_empty() {
         chunk.written_before = Position(position.0 + 1);
-        chunk.add_to_tail(record.stamp.sequence, &record.blocks);
+        chunk.add_to_tail(record.version.sequence, &record.blocks);
     }
 }
 

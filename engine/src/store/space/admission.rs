@@ -22,7 +22,7 @@ pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 /// is reserved. Without it, a chunk on a full server could not be reconciled, and therefore not be read.
 const OWED_BYTES: u64 = 32 << 20;
 /// How often to check the free space of the file system.
-pub const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
+pub const CHECK_DISK_EVERY: Duration = Duration::from_millis(100);
 
 /// The space that a write needs, as far as is known without reading map pages.
 pub struct Needs {
@@ -137,13 +137,13 @@ impl Admission {
     #[inline]
     pub fn refresh(&mut self, io: &mut dyn Io) {
         let now = io.now();
-        if self.checked_at.is_none_or(|at| now >= at.after(LOOK_AT_DISK_EVERY)) {
-            self.look_at_disk(io, now);
+        if self.checked_at.is_none_or(|at| now >= at.after(CHECK_DISK_EVERY)) {
+            self.check_disk(io, now);
         }
     }
 
     #[cold]
-    fn look_at_disk(&mut self, io: &mut dyn Io, now: Timestamp) {
+    fn check_disk(&mut self, io: &mut dyn Io, now: Timestamp) {
         self.checked_at = Some(now);
         match io.disk_space() {
             Ok((_, free)) => {

@@ -172,11 +172,11 @@ fn a_start_after_a_torn_large_write_flushes_only_its_chunk() {
         let mut b = b.crash(1);
         assert!(b.store.is_ready() && b.store.chunks.backlog.blocks > BLOCKS as usize / 2);
         // From here on the write would be accepted unread.
-        b.store.stamp(
+        b.store.write_no_op(
             &mut b.io,
             Ticket(0),
             ChunkId(2),
-            Stamp { epoch: Epoch(2), committed: Sequence(2), ..Stamp::default() },
+            WriteVersion { epoch: Epoch(2), committed: Sequence(2), ..WriteVersion::default() },
         );
         b.settle_journal();
         let mut b = b.crash(2);

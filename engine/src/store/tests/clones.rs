@@ -298,7 +298,7 @@ impl Work {
         let is_quiet = self.under_way.values().all(|(c, ..)| *c != chunk)
             && self.sharing.values().all(|(c, _)| *c != chunk);
         match self.random.below(14) {
-            12 | 13 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => self.lend(chunk),
+            12 | 13 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => self.share_from(chunk),
             0..5 => self.change(chunk),
             5 | 6 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => {
                 let of_it = self.model.range((chunk, 0)..(chunk + 1, 0));
@@ -347,19 +347,19 @@ impl Work {
     }
 
     /// Offers the extents of a quiet chunk to another one, which may be busy.
-    fn lend(&mut self, lender: u64) {
+    fn share_from(&mut self, source: u64) {
         let chunk = *self.random.pick(&self.chunks);
         let is_born = self.b.store.chunks.get(ChunkId(chunk)).is_some_and(|chunk| chunk.born);
-        if chunk == lender || !is_born || self.sharing.values().any(|(c, _)| *c == chunk) {
+        if chunk == source || !is_born || self.sharing.values().any(|(c, _)| *c == chunk) {
             return;
         }
         self.sequence += 2;
-        self.b.store.note_committed(ChunkId(lender), Sequence(self.sequence - 1));
-        let offer = self.b.offer_of(lender);
+        self.b.store.note_committed(ChunkId(source), Sequence(self.sequence - 1));
+        let offer = self.b.offer_of(source);
         let offered = (0..).zip(&offer.extents).filter(|(_, extent)| extent.same_as != 0);
         let blocks = offered.flat_map(|(nth, _)| nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS);
         let content: Content = blocks
-            .map(|block| (block, self.model.get(&(lender, block)).cloned().unwrap_or([0].into())))
+            .map(|block| (block, self.model.get(&(source, block)).cloned().unwrap_or([0].into())))
             .collect();
         for (block, values) in &content {
             self.model.entry((chunk, *block)).or_insert([0].into()).extend(values.iter().copied());

@@ -219,7 +219,7 @@ fn on_a_nearly_full_file_system_the_pass_waits_and_an_overwrite_takes_no_new_pai
         let (disk, mut model) = image(name);
         let mut b = open(disk);
         b.io.disk().set_capacity(DISK_RESERVE_BYTES);
-        b.pass(LOOK_AT_DISK_EVERY);
+        b.pass(CHECK_DISK_EVERY);
         b.apply();
         b.apply();
         let (in_slots, pages) = (b.in_slots(), b.io.disk().pages_of(&path("maps")));

@@ -100,7 +100,7 @@ fn records_that_contradict_a_pending_clone_are_refused() {
         let (mut b, original) = with_original();
         clone_and_write(&mut b, &original);
         let blocks = 0..u32::from(kind == Discard);
-        b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), blocks, kind));
+        b.forge(record::Record::new(ChunkId(chunk), WriteVersion::default(), blocks, kind));
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("a pending clone rules out")));
     }
 }
@@ -114,7 +114,7 @@ fn a_delete_gives_room_to_a_checkpoint_with_a_clone() {
         b.io.fault(full(FaultOn::Write, file));
         b.apply();
         assert!(b.store.writeback.lacks_space());
-        b.pass(LOOK_AT_DISK_EVERY);
+        b.pass(CHECK_DISK_EVERY);
         b.space();
         // The checkpoint has reserved no extent for this block.
         b.put(2, 100, &[6], 6);
@@ -138,7 +138,7 @@ fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
     (0..32).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[6], 6 + u64::from(nth)));
     let (total, free) = b.io.disk().space();
     b.io.disk().set_capacity(total - free + DISK_RESERVE_BYTES + (1 << 20));
-    b.pass(LOOK_AT_DISK_EVERY);
+    b.pass(CHECK_DISK_EVERY);
     assert!(b.store.is_full_for(&mut b.io, ChunkId(3), &(0..1)));
 }
 
@@ -147,7 +147,7 @@ fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_aga
     let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     b.store.admission.disk_is_full(b.io.now());
-    b.pass(LOOK_AT_DISK_EVERY);
+    b.pass(CHECK_DISK_EVERY);
     b.put(2, 100, &[6], 6);
     assert!(b.store.chunks.pending.contains(ChunkId(2)));
 }
@@ -157,10 +157,10 @@ fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
     let (mut b, original) = with_original();
     clone_and_write(&mut b, &original);
     let (crcs, payload) = ([BlockCrc::GONE][..].into(), Buf::from_slice(&[0; BLOCK_BYTES]));
-    let stamp = Stamp { sequence: Sequence(6), ..Stamp::default() };
+    let version = WriteVersion { sequence: Sequence(6), ..WriteVersion::default() };
     let op = WriteOp {
         chunk: ChunkId(2).into(),
-        stamp,
+        version,
         offset_bytes: 0,
         crcs,
         payload,

@@ -1,11 +1,11 @@
-//! Checkpoints that take many turns of the loop. The stores of the random tests have slices of a few blocks.
+//! Checkpoints that take many loop iterations. The stores of the random tests have slices of a few blocks.
 
 use super::*;
 
 const CHUNKS: u64 = 3000;
 
 #[test]
-fn no_turn_of_a_checkpoint_handles_more_than_a_slice() {
+fn no_loop_iteration_of_a_checkpoint_handles_more_than_a_slice() {
     let config =
         StoreConfig { capacity_bytes: 1 << 30, journal_bytes: 64 << 20, overlay_bytes: 64 << 20, ..config() };
     writeback::with_budget(100_000, || {

@@ -316,7 +316,7 @@ fn records_that_no_store_writes_are_refused() {
         [(write, 0..1), (large(0), 1..17), (large(0), far..far + 16), (large(u32::MAX), 0..16)]
     {
         let mut b = open(VirtualDisk::default());
-        b.forge(record::Record::new(ChunkId(1), Stamp::default(), blocks, kind));
+        b.forge(record::Record::new(ChunkId(1), WriteVersion::default(), blocks, kind));
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("expected a chunk store record")));
     }
 }

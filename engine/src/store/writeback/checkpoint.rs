@@ -43,7 +43,7 @@ pub enum Step {
     Apply(Plan),
     /// Gives the pending clones their map pages, from this one on, and finds the places for their blocks.
     Map(usize, Reserved, Planner),
-    /// Encodes the changed map pages of these chunks, and then in one turn all that has changed since.
+    /// Encodes the changed map pages of these chunks, and then in one loop iteration all that has changed since.
     Encode(std::vec::IntoIter<ChunkHandle>),
     /// Writes the changed pages while `data` is synced. With the files that they are in, and the root that names them.
     Pages(VecDeque<FileWrite>, Vec<File>, Root),
@@ -68,7 +68,7 @@ pub struct Checkpoint {
     pub compacted: SortedSet<PageId>,
     pub encoder: Option<Encoder>,
     /// For [`Progress::Committed`], unless an optional move has failed there.
-    pub to_look_at: SortedSet<PageId>,
+    pub to_check: SortedSet<PageId>,
     pub failed: SortedSet<PageId>,
     /// The most requests that the disk should have of it at once.
     pub depth: u32,
@@ -100,7 +100,7 @@ impl Checkpoint {
             let slice = slice.get_or_insert_with(|| Slice::new(parts));
             if slice.has_ended() {
                 self.is_between_slices = true;
-                // A timer for the present moment would fire in this turn.
+                // A timer for the present moment would fire in this loop iteration.
                 parts.io.set_timer(parts.io.now().after(Duration::from_nanos(1)), SLICE_TIMER);
                 return Ok(());
             }
@@ -337,7 +337,7 @@ impl Checkpoint {
         let mut encoder = self.encoder.take().expect("a plan was applied");
         let root = encoder.finish(parts, &self.scope);
         let Encoder { writes, remapped, .. } = encoder;
-        self.to_look_at.extend(remapped);
+        self.to_check.extend(remapped);
         let files = PageKind::ALL.into_iter().map(File::from);
         let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();
         self.preallocate_pairs(parts);

@@ -259,7 +259,7 @@ impl Writeback {
             is_between_slices: false,
             pending,
             scope,
-            to_look_at: options.job.pages.iter().copied().collect(),
+            to_check: options.job.pages.iter().copied().collect(),
             options,
             compacted,
             encoder: None,
@@ -483,8 +483,8 @@ impl Writeback {
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
-        let Checkpoint { clones, is_periodic, to_look_at, failed, .. } = checkpoint;
-        Progress::Committed { clones, is_periodic, pages: to_look_at.difference(&failed).copied().collect() }
+        let Checkpoint { clones, is_periodic, to_check, failed, .. } = checkpoint;
+        Progress::Committed { clones, is_periodic, pages: to_check.difference(&failed).copied().collect() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! A checkpoint plans, applies and encodes its blocks in *slices*, one in each turn of the loop. So requests wait for a
+//! A checkpoint plans, applies and encodes its blocks in *slices*, one in each loop iteration. So requests wait for a
 //! fraction of a millisecond, however large the checkpoint is.
 
 use crate::store::Parts;

@@ -17,7 +17,7 @@ pub struct Entry {
     /// The low bits of the checkpoint that has first saved the page, or has last written it whole. Its deltas name that.
     /// 0: no checkpoint has saved it.
     pub version: u32,
-    /// A fork counts what it shares, and the census what a chunk holds, without reading the page.
+    /// A fork counts what it shares, and the count scan what a chunk holds, without reading the page.
     pub extents: ExtentCounts,
 }
 

@@ -1,4 +1,4 @@
-//! What related chunks share, and chunks that take extents of their relatives.
+//! What related chunks share, and chunks that take extents of their related clones.
 
 use super::*;
 
@@ -19,33 +19,37 @@ impl Bench {
         *listing
     }
 
-    pub(super) fn list(&mut self, chunk: u64, relative: u64) -> Listing {
+    pub(super) fn list(&mut self, chunk: u64, related: u64) -> Listing {
         self.next += 1;
-        self.store.list_extents(&mut self.io, Ticket(self.next), ChunkId(chunk), vec![version(relative, 0)]);
+        self.store.list_extents(&mut self.io, Ticket(self.next), ChunkId(chunk), vec![version(related, 0)]);
         self.listing_of(self.next)
     }
 
     /// An offer of all extents of a chunk whose map pages are in memory, as of its watermark.
-    pub(super) fn offer_of(&mut self, lender: u64) -> Listing {
+    pub(super) fn offer_of(&mut self, source: u64) -> Listing {
         let Store { disk, chunks, space, pages, .. } = &mut self.store;
         let parts = Parts { io: &mut self.io, disk, chunks, space, pages };
-        let mut offer = super::super::relatives::list(&parts, ChunkId(lender), Vec::new());
-        offer.relatives = vec![version(lender, parts.chunks[ChunkId(lender)].info.committed.0)];
+        let mut offer = super::super::related_clones::list(&parts, ChunkId(source), Vec::new());
+        offer.relatives = vec![version(source, parts.chunks[ChunkId(source)].info.committed.0)];
         offer.extents.iter_mut().for_each(|extent| extent.same_as = u8::from(extent.blocks != 0));
         offer
     }
 
     pub(super) fn share(&mut self, chunk: u64, offer: Listing, sequence: u64) -> u64 {
-        let stamp =
-            Stamp { epoch: Epoch(1), sequence: Sequence(sequence), is_partial: true, ..Stamp::default() };
+        let version = WriteVersion {
+            epoch: Epoch(1),
+            sequence: Sequence(sequence),
+            is_partial: true,
+            ..WriteVersion::default()
+        };
         self.next += 1;
-        self.store.share(&mut self.io, Ticket(self.next), ChunkId(chunk), stamp, offer);
+        self.store.share(&mut self.io, Ticket(self.next), ChunkId(chunk), version, offer);
         self.gather();
         self.next
     }
 
     /// Chunk 1 has four extents of ones at watermark 1.
-    fn with_lender() -> Bench {
+    fn with_source() -> Bench {
         let mut b = Bench::new();
         b.put(1, 0, &[1; 64], 1);
         b.store.note_committed(ChunkId(1), Sequence(1));
@@ -55,7 +59,7 @@ impl Bench {
 
 #[test]
 fn only_an_extent_in_the_same_place_counts_as_the_same() {
-    let mut b = Bench::with_lender();
+    let mut b = Bench::with_source();
     let ticket = b.clone_chunk(1, 2);
     b.ok(ticket);
     assert_eq!(marked(&b.list(2, 1)), [0, 1, 2, 3]);
@@ -78,7 +82,7 @@ fn only_an_extent_in_the_same_place_counts_as_the_same() {
 
 #[test]
 fn a_chunk_takes_extents_in_the_place_of_its_own_for_good() {
-    let mut b = Bench::with_lender();
+    let mut b = Bench::with_source();
     b.put(2, 16, &[2; 64], 1);
     b.put(2, 5, &[3], 2);
     let offer = b.offer_of(1);
@@ -101,14 +105,18 @@ fn a_chunk_takes_extents_in_the_place_of_its_own_for_good() {
 #[test]
 fn nothing_is_taken_without_proof() {
     let taken = |change: &dyn Fn(&mut Bench, &mut Listing)| {
-        let mut b = Bench::with_lender();
+        let mut b = Bench::with_source();
         b.put(2, 100, &[2], 1);
         let mut offer = b.offer_of(1);
         change(&mut b, &mut offer);
         let ticket = b.share(2, offer, 2);
         marked(&b.listing_of(ticket))
     };
-    assert_eq!(taken(&|_, offer| offer.relatives[0].sequence = Sequence(2)), [0; 0], "the lender is behind");
+    assert_eq!(
+        taken(&|_, offer| offer.relatives[0].sequence = Sequence(2)),
+        [0; 0],
+        "the extent source is behind"
+    );
     assert_eq!(taken(&|b, _| b.store.note_committed(ChunkId(1), Sequence(2))), [0; 0], "it is ahead");
     assert_eq!(taken(&|_, offer| offer.relatives[0].chunk = ChunkId(9)), [0; 0], "it is not here");
     assert_eq!(taken(&|_, offer| offer.extents[1].digest ^= 1), [0, 2, 3], "it has other checksums");

@@ -1,19 +1,19 @@
-//! What related chunks have in common: lists the extents that they share, and lets a chunk take extents of its relatives
+//! What related chunks have in common: lists the extents that they share, and lets a chunk take extents of its related clones
 //! (docs/internals/clones.md).
 //!
 //! Equal checksums never count as equal contents. Two extents are the same if both map pages name one place, with the
-//! same holes and no small write waiting. An extent of a relative is that of its watermark if its tail does not touch it.
+//! same holes and no small write waiting. An extent of a related clone is that of its watermark if its tail does not touch it.
 //!
 //! Extents are taken in a checkpoint, without a record, as a clone is created (clone.rs). Only the chunk that takes them
-//! is locked, so each extent of a relative is checked at that moment. A map page that is not in memory shares nothing.
+//! is locked, so each extent of a related clone is checked at that moment. A map page that is not in memory shares nothing.
 
 use super::chunks::{Chunk, Chunks, blocks_of};
 use super::pages::Place;
 use super::pages::cache::PageId;
 use super::writeback::Scope;
 use super::{
-    EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, Stamp, StoreError, bits,
-    sharing,
+    EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, WriteVersion,
+    bits, sharing,
 };
 use crate::ranges::{merged, overlaps};
 use shards::mutant::{Mutant, on};
@@ -25,10 +25,10 @@ const _: () = assert!(MAX_EXTENTS == (MAX_PAGES * PAGE_EXTENTS) as usize);
 
 type Crcs = [BlockCrc; EXTENT_BLOCKS as usize];
 
-/// The map pages of a chunk and its relatives that must be read.
+/// The map pages of a chunk and its related clones that must be read.
 pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Version]) -> Vec<PageId> {
     let mut missing = Vec::new();
-    for id in relatives.iter().map(|relative| relative.chunk).chain([chunk]) {
+    for id in relatives.iter().map(|related| related.chunk).chain([chunk]) {
         let pages = chunks.get_mut(id).map_or(0, |chunk| chunk.missing_pages(&(0..super::MAX_BLOCKS)));
         missing.extend(bits(pages).map(|number| (id, number)));
     }
@@ -71,11 +71,11 @@ fn committed(chunk: &Chunk, nth: u32) -> Option<(Place, Crcs)> {
     at_rest(chunk, nth).filter(|_| !chunk.info.is_torn() && !is_in_tail())
 }
 
-/// Lists the extents of a chunk, and marks those that it shares with the relatives.
+/// Lists the extents of a chunk, and marks those that it shares with the related clones.
 pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> Listing {
     let chunk = &parts.chunks[id];
     let others: Vec<Option<&Chunk>> =
-        relatives.iter().map(|relative| parts.chunks.get(relative.chunk)).collect();
+        relatives.iter().map(|related| parts.chunks.get(related.chunk)).collect();
     let describe = |nth: u32| {
         let Some(crcs) = crcs_of(chunk, nth) else { return Extent { blocks: u16::MAX, ..Extent::default() } };
         let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
@@ -96,47 +96,49 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
         extents.resize((number * PAGE_EXTENTS) as usize, Extent::default());
         extents.extend((number * PAGE_EXTENTS..(number + 1) * PAGE_EXTENTS).map(describe));
     }
-    // A client learns nothing of a chunk that is no relative.
+    // A client learns nothing of a chunk that is no related clone.
     let shared_with = extents.iter().fold(0, |mask, extent| mask | extent.same_as);
-    for (n, (relative, other)) in relatives.iter_mut().zip(others).enumerate() {
-        relative.sequence =
+    for (n, (related, other)) in relatives.iter_mut().zip(others).enumerate() {
+        related.sequence =
             other.filter(|_| shared_with >> n & 1 == 1).map_or(Sequence(0), |o| o.info.committed);
     }
     Listing { version: Version { chunk: id, sequence: chunk.info.last_sequence }, relatives, extents }
 }
 
-/// An extent of a relative that has provably the contents which the offer means, and that may be shared in a checkpoint
+/// An extent of a related clone that has provably the contents which the offer means, and that may be shared in a checkpoint
 /// of this scope.
-fn lent(
+fn shareable(
     parts: &Parts,
-    relative: Version,
+    related: Version,
     nth: u32,
     offered: &Extent,
     scope: &Scope,
 ) -> Option<(Place, Crcs)> {
-    let cut = scope.cut_of(relative.chunk);
-    let lender = parts.chunks.get(relative.chunk).filter(|lender| lender.written_before <= cut)?;
-    let is_same_version = lender.info.committed == relative.sequence || on(Mutant::ShareFromAnyVersion);
+    let cut = scope.cut_of(related.chunk);
+    let source = parts.chunks.get(related.chunk).filter(|source| source.written_before <= cut)?;
+    let is_same_version = source.info.committed == related.sequence || on(Mutant::ShareFromAnyVersion);
     // A write in progress was admitted as one that needs no new extent.
-    let is_written = lender.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
-    let (place, crcs) = committed(lender, nth).filter(|_| is_same_version && !is_written)?;
+    let is_written = source.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
+    let (place, crcs) = committed(source, nth).filter(|_| is_same_version && !is_written)?;
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
     (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))
 }
 
-/// Makes the chunk `id` name the offered extents of its relatives. Leaves only those marked in the offer that it took.
+/// Makes the chunk `id` name the offered extents of its related clones. Leaves only those marked in the offer that it took.
 pub(super) fn take(
     parts: &mut Parts,
     id: ChunkId,
-    stamp: &Stamp,
+    version: &WriteVersion,
     offer: &mut Listing,
     scope: &Scope,
 ) -> Result<(), StoreError> {
     let mut taken = Vec::new();
     for (nth, offered) in (0..).zip(&mut offer.extents) {
         let (marked, number) = (std::mem::take(&mut offered.same_as), nth / PAGE_EXTENTS);
-        let lend = |n: u32| Some((n, lent(parts, *offer.relatives.get(n as usize)?, nth, offered, scope)?));
-        let found = bits(marked.into()).find_map(lend).filter(|_| !parts.chunks[id].is_on_disk_only(number));
+        let share_from =
+            |n: u32| Some((n, shareable(parts, *offer.relatives.get(n as usize)?, nth, offered, scope)?));
+        let found =
+            bits(marked.into()).find_map(share_from).filter(|_| !parts.chunks[id].is_on_disk_only(number));
         let Some((n, (place, crcs))) = found else { continue };
         offered.same_as = 1 << n;
         taken.push(blocks_of(nth));
@@ -146,15 +148,15 @@ pub(super) fn take(
         let before = chunk.replace_extent(nth, place, &crcs, backlog);
         if before != Some(place) {
             parts.space.share(place);
-            // A leak scan may have passed this chunk, and never see the relative's page.
+            // A leak scan may have passed this chunk, and never see the related clone's page.
             place.extents().for_each(|extent| parts.space.extents.clear(extent));
             before.map(|place| parts.space.vacate_place(parts.disk, place)).transpose()?;
         }
     }
     for blocks in merged(taken) {
         let (chunk, _) = parts.chunks.change(id);
-        chunk.stamp(stamp, Sequence(0));
-        chunk.add_to_tail(stamp.sequence, &blocks);
+        chunk.note_version(version, Sequence(0));
+        chunk.add_to_tail(version.sequence, &blocks);
     }
     Ok(())
 }

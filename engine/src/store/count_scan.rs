@@ -34,7 +34,7 @@ struct Counting {
     places: Vec<Places>,
 }
 
-pub(super) struct Census {
+pub(super) struct CountScan {
     /// The last one is next: what guests have just written goes before what a start has found.
     asked: Vec<CountQuery>,
     counting: Option<Counting>,
@@ -46,10 +46,10 @@ pub(super) struct Census {
     sweep: Option<ChunkId>,
 }
 
-impl Census {
-    pub fn new() -> Census {
+impl CountScan {
+    pub fn new() -> CountScan {
         let sweep = Some(ChunkId(0));
-        Census {
+        CountScan {
             asked: Vec::new(),
             counting: None,
             is_reading: false,
@@ -59,7 +59,7 @@ impl Census {
         }
     }
 
-    pub fn has_news(&self, chunks: &Chunks) -> bool {
+    pub fn has_pending_changes(&self, chunks: &Chunks) -> bool {
         !self.results.is_empty() || chunks.changes.has_unreported() || self.sweep.is_some() && self.is_idle()
     }
 
@@ -129,7 +129,7 @@ impl Census {
             if let Some((id, number)) = missing {
                 if may_read {
                     self.is_reading = true;
-                    parts.read_page(id, number, Waiter::Census);
+                    parts.read_page(id, number, Waiter::CountScan);
                 }
                 return;
             }

@@ -21,9 +21,9 @@ const WRITE_EVERY: Duration = Duration::from_secs(1);
 const INVENTORY_PAGE: usize = 4096;
 
 #[derive(Default)]
-pub(super) struct LedgerFile {
+pub(super) struct RecoveryRecords {
     path: String,
-    ledger: Ledger,
+    records: Ledger,
     /// The ledger has changed since the last write began, or that write has failed.
     is_dirty: bool,
     is_writing: bool,
@@ -42,20 +42,20 @@ fn from_bytes(bytes: &[u8]) -> Option<Ledger> {
     is_intact.then(|| decode!(Ledger, body).ok())?
 }
 
-impl LedgerFile {
-    pub fn load(shard_dir: &str, io: &mut dyn Io) -> LedgerFile {
+impl RecoveryRecords {
+    pub fn load(shard_dir: &str, io: &mut dyn Io) -> RecoveryRecords {
         let path = format!("{shard_dir}/ledger");
         let ledger = io.get_blob(&path).ok().flatten().and_then(|bytes| from_bytes(&bytes));
-        LedgerFile { path, ledger: ledger.unwrap_or_default(), ..LedgerFile::default() }
+        RecoveryRecords { path, records: ledger.unwrap_or_default(), ..RecoveryRecords::default() }
     }
 
-    pub fn roster(&self) -> &CsMembership {
-        &self.ledger.roster
+    pub fn membership(&self) -> &CsMembership {
+        &self.records.roster
     }
 
-    /// Adds to the roster. A recovered master may know less than this shard, so only a removal takes a server off it.
-    pub fn add_roster(&mut self, told: &CsMembership) {
-        let ours = &mut self.ledger.roster;
+    /// Adds to the membership. A recovered master may know less than this shard, so only a removal takes a server off it.
+    pub fn add_membership(&mut self, told: &CsMembership) {
+        let ours = &mut self.records.roster;
         if ours == told {
             return;
         }
@@ -75,10 +75,10 @@ impl LedgerFile {
 
     pub fn add_bindings(&mut self, bindings: &[Binding]) {
         // Each master repeats the newest ones.
-        let known = self.ledger.bindings.len();
+        let known = self.records.bindings.len();
         for binding in bindings {
-            if !self.ledger.bindings[known.saturating_sub(REPEATED_BINDINGS)..known].contains(binding) {
-                self.ledger.bindings.push(*binding);
+            if !self.records.bindings[known.saturating_sub(REPEATED_BINDINGS)..known].contains(binding) {
+                self.records.bindings.push(*binding);
                 self.is_dirty = true;
             }
         }
@@ -87,10 +87,10 @@ impl LedgerFile {
     /// Writes the file if that is due.
     pub fn tick(&mut self, io: &mut dyn Io) {
         if self.is_dirty && !self.is_writing && io.now() >= self.not_before {
-            let surplus = self.ledger.bindings.len().saturating_sub(MAX_BINDINGS);
-            self.ledger.bindings.drain(..surplus);
+            let surplus = self.records.bindings.len().saturating_sub(MAX_BINDINGS);
+            self.records.bindings.drain(..surplus);
             (self.is_dirty, self.is_writing, self.not_before) = (false, true, io.now().after(WRITE_EVERY));
-            io.put_blob(&self.path, to_bytes(&self.ledger), LEDGER_OP);
+            io.put_blob(&self.path, to_bytes(&self.records), LEDGER_OP);
         }
     }
 
@@ -112,7 +112,7 @@ impl LedgerFile {
         };
         let chunks: Vec<ChunkId> = store.chunks().collect();
         let mut pages: Vec<InventoryPage> = chunks.chunks(INVENTORY_PAGE).map(page).collect();
-        pages.push(InventoryPage { ledger: Some(self.ledger.clone()), ..page(&[]) });
+        pages.push(InventoryPage { ledger: Some(self.records.clone()), ..page(&[]) });
         pages
     }
 }
@@ -123,31 +123,31 @@ mod tests {
     use shards::sim::TestIo;
     use wire::{CsId, FileId};
 
-    fn roster(servers: &[u32], removed: &[u32]) -> CsMembership {
+    fn membership(servers: &[u32], removed: &[u32]) -> CsMembership {
         let ids = |ids: &[u32]| ids.iter().copied().map(CsId).collect();
         CsMembership { servers: ids(servers), removed: ids(removed) }
     }
 
     #[test]
-    fn a_ledger_forgets_only_removed_servers_and_the_oldest_bindings() {
+    fn the_records_forget_only_removed_servers_and_the_oldest_bindings() {
         let mut io = TestIo::new(1);
-        let mut file = LedgerFile::load("shard", &mut io);
-        for told in [roster(&[1, 2, 3], &[]), roster(&[1, 3, 4], &[2]), roster(&[1, 2], &[])] {
-            file.add_roster(&told);
+        let mut file = RecoveryRecords::load("shard", &mut io);
+        for told in [membership(&[1, 2, 3], &[]), membership(&[1, 3, 4], &[2]), membership(&[1, 2], &[])] {
+            file.add_membership(&told);
         }
         let binding = |n| Binding { chunk: ChunkId(n), file: FileId(2), index: 3 };
         file.add_bindings(&(0..=MAX_BINDINGS as u64).map(binding).collect::<Vec<_>>());
         file.tick(&mut io);
         file.written(io.complete_next().expect("the file is written").1.map(drop));
-        let loaded = LedgerFile::load("shard", &mut io).ledger;
-        assert_eq!(loaded.roster, roster(&[1, 3, 4], &[2]));
+        let loaded = RecoveryRecords::load("shard", &mut io).records;
+        assert_eq!(loaded.roster, membership(&[1, 3, 4], &[2]));
         assert_eq!((loaded.bindings.len(), loaded.bindings[0]), (MAX_BINDINGS, binding(1)));
     }
 
     #[test]
-    fn a_ledger_has_these_bytes_and_any_damage_is_found() {
+    fn the_records_have_these_bytes_and_any_damage_is_found() {
         let bindings = vec![Binding { chunk: ChunkId(5), file: FileId(6), index: 7 }];
-        let ledger = Ledger { roster: roster(&[1], &[2]), bindings };
+        let ledger = Ledger { roster: membership(&[1], &[2]), bindings };
         let bytes = to_bytes(&ledger);
         let golden = [
             "50534c4544475231559050e800000000",
