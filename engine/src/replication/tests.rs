@@ -401,6 +401,14 @@ impl Bench {
         self.run();
     }
 
+    /// The MDS tells the set to a replica that has restarted, and needs it for a repair.
+    fn answer_for_set(&mut self, n: usize) {
+        let set = self.set_now();
+        let Side { replication, store, io } = &mut self.sides[n];
+        replication.on_sets(vec![set], &[CHUNK], false, store, io);
+        self.run();
+    }
+
     /// The MDS wants a chunk made from this one. Returns whether the replica has it.
     fn fork(&mut self, n: usize, to: ChunkId) -> bool {
         let set = self.set_now();
@@ -1032,7 +1040,8 @@ fn damage_that_a_last_replica_finds_at_its_start_is_known_when_clients_read() {
     b.restart(0);
     let Side { replication, store, io } = &mut b.sides[0];
     replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 32 }], store, io);
-    b.run();
+    b.answer_for_set(0);
+    assert_eq!(b.damaged, 1);
     b.nobody_else_can_lead();
     assert_eq!((b.read(32), b.read(33)), (Err(Status::Damaged), Ok(77)));
 }
@@ -1079,7 +1088,7 @@ fn damage_is_reported_again_when_the_set_changes_until_the_copy_is_made_anew() {
     b.restart(1);
     let Side { replication, store, io } = &mut b.sides[1];
     replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 32 }], store, io);
-    b.run();
+    b.answer_for_set(1);
     assert_eq!(b.damaged, 1);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
     assert_eq!(b.damaged, 2);

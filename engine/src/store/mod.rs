@@ -563,7 +563,8 @@ impl Store {
     }
 
     /// Bytes of all chunks. Extents shared by clones count once for each of them.
-    pub(crate) fn bytes_of_all_chunks(&self) -> u64 {
+    #[cfg(test)]
+    fn bytes_of_all_chunks(&self) -> u64 {
         self.used_bytes() + self.shared_bytes()
     }
 

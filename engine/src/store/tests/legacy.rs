@@ -150,6 +150,12 @@ fn writes_forks_and_deletes_before_the_pass_survive_a_crash_at_each_operation() 
                 .or_default()
                 .extend((first..first + count).map(|block| (block, sequence as u8)));
         }
+        // The first pair of `maps` becomes free, and a new page that is written whole must not get it too early.
+        let ticket = b.discard(3, 0, PAGE_BLOCKS, 104);
+        b.ok(ticket);
+        model.entry(3).or_default().extend((0..16).map(|block| (block, 0)));
+        b.put(7, PAGE_BLOCKS, &[7; 64], 105);
+        model.entry(7).or_default().extend((PAGE_BLOCKS..PAGE_BLOCKS + 64).map(|block| (block, 7)));
         b.store.note_committed(ChunkId(4), Sequence(102));
         let ticket = b.clone_chunk(4, 20);
         b.ok(ticket);
