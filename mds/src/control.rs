@@ -11,9 +11,12 @@
 //! - `bootstrap` is true exactly for the servers that make up the first quorum; all of them were given the same
 //!   `peers`. Every other server starts with an empty log and learns everything from the master.
 
+use crate::legacy;
+use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
 use shards::control::Kind;
 use shards::text::{at, none_if_missing};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 use wire::auth::Foundation;
@@ -45,9 +48,9 @@ pub struct MdsControl {
     /// Always "mds", so that a person or a program sees what the directory is.
     pub service: String,
     pub cluster: String,
-    /// Absent at level 1, as in release 0.1.
-    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    #[serde(default = "legacy::first_level")]
     pub feature_level: FeatureLevel,
+    /// `None` only in an old directory, and before [`MdsControl::with_cluster_info`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<ClusterId>,
     pub id: MdsId,
@@ -114,10 +117,10 @@ impl MdsControl {
 
     fn new(cluster: &str, uuid: String, me: MdsPeer, peers: &[MdsPeer]) -> MdsControl {
         MdsControl {
-            format: FORMAT,
+            format: format_at(FeatureLevel::OLDEST),
             service: "mds".into(),
             cluster: cluster.into(),
-            feature_level: FeatureLevel::L1,
+            feature_level: FeatureLevel::OLDEST,
             cluster_id: None,
             id: me.id,
             uuid,
@@ -134,7 +137,7 @@ impl MdsControl {
         ClusterInfo { level: self.feature_level, id: self.cluster_id }
     }
 
-    /// With the cluster's level and identity. All servers of a first quorum must be given the same.
+    /// With the cluster's level and identity, which a new directory needs. All servers of a first quorum must be given the same.
     pub fn with_cluster_info(self, cluster_info: ClusterInfo) -> MdsControl {
         MdsControl {
             format: format_at(cluster_info.level),
@@ -144,14 +147,29 @@ impl MdsControl {
         }
     }
 
-    /// Reads and checks `dir/control.json`.
+    /// Reads and checks `dir/control.json`, of any release. Whoever changes the directory needs [`MdsControl::check_level`].
     pub fn load(dir: &Path) -> Result<MdsControl, String> {
         KIND.read(dir, MdsControl::check)
+    }
+
+    /// Refuses a directory that has to be migrated before this program writes to it.
+    pub fn check_level(&self, dir: &Path) -> Result<(), String> {
+        match self.feature_level < FeatureLevel::OLDEST {
+            true => Err(format!(
+                "{}: {}",
+                dir.display(),
+                wire::legacy::too_old(self.feature_level, &self.cluster)
+            )),
+            false => Ok(()),
+        }
     }
 
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
         self.cluster_info().check()?;
+        if self.cluster_id.is_none() && self.feature_level >= FeatureLevel::OLDEST {
+            return Err("'cluster_id' is missing".into());
+        }
         if self.id.0 == 0 {
             return Err("id 0 is not a metadata server's".into());
         }
@@ -166,12 +184,18 @@ impl MdsControl {
 /// Refuses a directory that is in use, and says by what.
 pub fn create(dir: &Path, control: &MdsControl, foundation: Option<&Foundation>) -> Result<(), String> {
     control.check()?;
+    control.check_level(dir)?;
     KIND.make_ready(dir)?;
     // An interrupted make-mds may have left one.
     none_if_missing(std::fs::remove_file(dir.join(FOUNDATION))).map_err(at(dir))?;
     foundation.map_or(Ok(()), |foundation| write_foundation(dir, foundation))?;
     // Last: a crash leaves either no server or a whole one.
     shards::control::write(dir, control)
+}
+
+/// One process per directory. The lock ends with the process, however it ends. `None` if another one holds it.
+pub(crate) fn lock(dir: &Path) -> Result<Option<Flock<File>>, String> {
+    shards::predecessor::lock_directory(dir).map_err(at(&dir.join("lock")))
 }
 
 /// Writes keys and password of a new cluster beside the control file of a server of its first quorum: magic, CRC-32 of
@@ -203,6 +227,7 @@ mod tests {
     fn card(cluster: &str) -> MdsControl {
         let peer = MdsPeer::at(MdsId(1), "127.0.0.1:2510".parse().unwrap()).unwrap();
         MdsControl::first_quorum(cluster, "00".repeat(16), MdsId(1), &[peer])
+            .with_cluster_info(ClusterInfo::of_new_cluster([2; 16]))
     }
 
     #[test]
@@ -227,6 +252,11 @@ mod tests {
         std::fs::write(dir.path().join("stuff"), "x").unwrap();
         assert!(create(dir.path(), &card("pcs1"), None).unwrap_err().contains("'stuff'"));
         assert!(create(&dir.path().join("a"), &card("p c"), None).unwrap_err().contains("' '"));
+        let nameless = MdsControl { cluster_id: None, ..card("pcs1") };
+        assert!(create(&dir.path().join("a"), &nameless, None).unwrap_err().contains("'cluster_id'"));
+        let old = MdsControl { feature_level: FeatureLevel(FeatureLevel::OLDEST.0 - 1), ..card("pcs1") };
+        assert!(create(&dir.path().join("a"), &old, None).unwrap_err().contains("upgrade --offline"));
+        assert!(!dir.path().join("a").exists());
         let missing = MdsControl::load(&dir.path().join("b")).unwrap_err();
         assert!(missing.contains("not the directory of a metadata server"), "{missing}");
         let at = dir.path().join("c");
@@ -234,7 +264,8 @@ mod tests {
         let file = at.join("control.json");
         let ours = std::fs::read_to_string(&file).unwrap();
         for (format, said) in [("99", "format 99"), ("1", "trial build from before 0.1")] {
-            std::fs::write(&file, ours.replace("\"format\": 2", &format!("\"format\": {format}"))).unwrap();
+            let [from, to] = [&*KIND.newest_format.to_string(), format].map(|n| format!("\"format\": {n}"));
+            std::fs::write(&file, ours.replace(&from, &to)).unwrap();
             let refused = MdsControl::load(&at).unwrap_err();
             assert!(refused.contains(said), "{refused}");
         }

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use wire::auth::Credentials;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// For a directory that has to be migrated. The systemd unit fails, and does not restart the server.
+const TOO_OLD_STATUS: u8 = 4;
 const LOOK_AFTER_MDNS: Duration = Duration::from_secs(60);
 
 /// Metadata server of a pstorage cluster. Ends cleanly on SIGTERM.
@@ -57,7 +59,12 @@ pub fn main() -> ExitCode {
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
     let args = shards::output::parse_arguments(std::env::args_os(), Args::try_parse_from)
         .unwrap_or_else(|error| error.exit());
-    match run(&args) {
+    let control = MdsControl::load(&args.dir);
+    if let Ok(Err(why)) = control.as_ref().map(|control| control.check_level(&args.dir)) {
+        service::ended("pstorage-mdsd", &args.dir, &why);
+        return TOO_OLD_STATUS.into();
+    }
+    match control.and_then(|control| run(&args, control)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             tracing::error!(why, "mdsd_ends");
@@ -66,8 +73,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Args) -> Result<(), String> {
-    let control = MdsControl::load(&args.dir)?;
+fn run(args: &Args, control: MdsControl) -> Result<(), String> {
     let _lock = lock(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
     service::start_server_log(args.log.as_deref(), &args.dir, "mdsd.log")?;
@@ -163,10 +169,9 @@ fn publish(control: &MdsControl) -> Option<Published> {
     published.inspect_err(|why| tracing::warn!(why, "not_published")).ok()
 }
 
-/// One server per directory. The lock ends with the process, however it ends.
 fn lock(dir: &Path) -> Result<Flock<File>, String> {
     let path = dir.join("lock");
-    shards::predecessor::lock_directory(dir).map_err(shards::text::at(&path))?.ok_or_else(|| {
+    control::lock(dir)?.ok_or_else(|| {
         format!(
             "another pstorage-mdsd runs in this directory (it holds {}): stop that one first",
             path.display()

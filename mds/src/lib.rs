@@ -5,12 +5,13 @@
 //! - [`raft`](crate::raft): the quorum, its log and its snapshots; `net`: the network;
 //! - `server`: what every metadata server does; `master`: what only the master does; `report`: what administrators see;
 //! - [`recovery`]: backups, and the way back after the loss of the quorum; [`archive`]: the metadata on the chunk servers;
-//! - [`control`]: `control.json`, which says whose directory it is.
+//! - [`control`]: `control.json`, which says whose directory it is; [`legacy`]: the directories of old releases.
 
 pub mod archive;
 pub mod control;
 pub mod daemon;
 pub mod entry;
+pub mod legacy;
 mod master;
 mod net;
 pub mod node;

@@ -40,7 +40,7 @@ use wire::mds_api::MdsLoad;
 use wire::rights::{Rights, RightsUpdate};
 use wire::token::{TokenDigest, TokenId};
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
-use wire::{ClientId, ClusterInfo, Frame, Head, Kind, MdsId, NodeId, Status};
+use wire::{ClientId, Frame, Head, Kind, MdsId, NodeId, Status};
 
 /// Wait between two attempts to reach another server.
 const RECONNECT: Duration = Duration::from_millis(200);
@@ -98,10 +98,6 @@ struct Conn {
     heard: Timestamp,
     /// Known once the handshake has finished.
     agreed: Option<Agreed>,
-    /// A shard has said that the cluster's cluster info is on its disk.
-    has_recorded: bool,
-    /// The connecting side has said that it has the identity, which it lacked in the handshake.
-    has_confirmed_identity: bool,
     /// A shard has registered on it.
     is_registered: bool,
     /// The request id of the last command to a shard.
@@ -121,24 +117,14 @@ impl Conn {
             since: now,
             heard: now,
             agreed: None,
-            has_recorded: false,
-            has_confirmed_identity: false,
             is_registered: false,
             last_command: 0,
         }
     }
 
-    fn has_identity(&self) -> bool {
-        self.has_confirmed_identity
-            || self.agreed.as_ref().is_some_and(|agreed| agreed.cluster_info.id.is_some())
-    }
-
     /// Whether it is told of a new cluster info. Other metadata servers have it in their logs.
     fn follows_cluster_info(&self) -> bool {
-        let understands =
-            self.agreed.as_ref().is_some_and(|agreed| agreed.version >= Kind::ClusterInfo.protocol());
-        understands
-            && matches!(self.role, Role::Peer(Peer::Client { .. } | Peer::CsShard { .. } | Peer::Tool))
+        matches!(self.role, Role::Peer(Peer::Client { .. } | Peer::CsShard { .. } | Peer::Tool))
     }
 }
 
@@ -530,14 +516,8 @@ impl Net {
                         _ => Vec::new(),
                     }
                 }
-                Kind::Pong => Vec::new(),
-                Kind::ClusterInfo => {
-                    let cluster_info = wire::decode!(ClusterInfo, &frame.meta);
-                    entry.has_recorded = cluster_info == Ok(self.rules.cluster_info);
-                    entry.has_confirmed_identity =
-                        cluster_info.is_ok_and(|cluster_info| cluster_info.id.is_some());
-                    Vec::new()
-                }
+                // Shards confirm the cluster info that they have recorded.
+                Kind::Pong | Kind::ClusterInfo => Vec::new(),
                 Kind::Identify => {
                     io.send(conn, wire::identity::answer(&frame, io.wall_ms()).encode());
                     Vec::new()
@@ -977,35 +957,6 @@ impl Net {
     /// The protocol of a connection, and what its other end runs.
     pub fn agreed(&self, conn: ConnId) -> Option<&Agreed> {
         self.conns.get(&conn).and_then(|c| c.agreed.as_ref())
-    }
-
-    /// Whether the shard at the other end has the cluster's cluster info on its disk.
-    pub fn has_recorded(&self, conn: ConnId) -> bool {
-        self.conns.get(&conn).is_some_and(|c| c.has_recorded)
-    }
-
-    /// Whether the client at the other end would show the cluster's identity in its next handshake.
-    pub fn has_identity(&self, conn: ConnId) -> bool {
-        self.conns.get(&conn).is_some_and(Conn::has_identity)
-    }
-
-    pub fn mds_has_identity(&self, id: MdsId) -> bool {
-        self.conns
-            .values()
-            .any(|c| matches!(c.role, Role::Peer(Peer::Mds { mds, .. }) if mds == id) && c.has_identity())
-    }
-
-    /// Tells each other metadata server once that this one has the identity on its disk.
-    pub fn confirm_identity(&mut self, recorded: ClusterInfo, io: &mut dyn Io) {
-        for conn in self.lines.values().filter(|line| line.peer.is_some()).filter_map(|line| line.conn) {
-            if self
-                .conns
-                .get_mut(&conn)
-                .is_some_and(|c| !std::mem::replace(&mut c.has_confirmed_identity, true))
-            {
-                io.send(conn, recorded.frame().into_raw());
-            }
-        }
     }
 
     /// The peer says that it knows this generation of the cluster's keys.

@@ -10,7 +10,7 @@ use wire::drive::ServerDrives;
 use wire::mds_api::{Export, HostService, MdsInfo, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
-/// The default is that nothing is known beyond `stat`, as with a master of an older release.
+/// The default is that nothing is known beyond `stat`.
 #[derive(Clone, Default, Debug)]
 pub struct Facts {
     /// The counts of chunks are older than the last change of a server or policy.

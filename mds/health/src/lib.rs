@@ -1,7 +1,7 @@
 //! The health of a cluster: conditions with stable codes, each with its severity, cause and remedy.
 //!
 //! [`judge`] is the only place that decides what is healthy. The master calls it for `stat`, `health`, the event log and
-//! the metrics; the tools call it if the master is too old to do so. It is a pure function of what `stat` shows and of
+//! the metrics. It is a pure function of what `stat` shows and of
 //! the [`Facts`] beyond that.
 //!
 //! [`overview`] adds the hosts, and one statement for all conditions that follow from servers that are down.

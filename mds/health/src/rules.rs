@@ -30,7 +30,7 @@ pub fn access_denied(why: String) -> Health {
     Health { status: "unknown".into(), conditions: vec![Code::AccessDenied.raised(why)] }
 }
 
-/// Judges a cluster. `stat.status` is what the chunk servers' liveness alone gives, as masters of all releases know it.
+/// Judges a cluster. `stat.status` is what the chunk servers' liveness alone gives.
 pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     let mut rules = Rules { stat, facts, raised: Vec::new() };
     let knows_servers = stat.status != "unknown";

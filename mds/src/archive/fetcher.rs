@@ -17,7 +17,7 @@ use wire::cs_api::{CsCommand, CsRequest};
 use wire::hello::{Acceptor, Peer, Rules, Step, check_claim, makes_room};
 use wire::recovery::CsMembership;
 use wire::rights::Roles;
-use wire::{ClusterId, CsId, Feature, Frame, Head, Kind, ShardIndex, decode, encode};
+use wire::{ClusterId, CsId, Frame, Head, Kind, ShardIndex, decode, encode};
 
 const TICK: TimerId = TimerId(1);
 /// Also the time between pings: a shard tries another address after 1.5 s of silence.
@@ -203,10 +203,6 @@ impl Fetcher {
                     return self.close(conn, io);
                 }
                 self.identities.insert(cs, cluster_info.id);
-                if !cluster_info.level.has(Feature::MetadataArchive) {
-                    self.note_answer(cs, io.now());
-                    return self.close(conn, io);
-                }
                 send.into_iter().for_each(|welcome| io.send(conn, welcome.into_raw()));
                 io.trust(conn);
                 self.connections.retain(|old, connection| {

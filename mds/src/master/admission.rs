@@ -167,7 +167,6 @@ impl Master {
             MdsRequest::Properties(request) => properties::check(request, self.registry.servers(cx)),
             MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
             MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
-            MdsRequest::Rights(request) => super::cluster::access::check_roles(request, cx.state),
             MdsRequest::TakeOut { node } => nodes::may_take_out(requester.conn, *node, cx),
             MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
             MdsRequest::RemoveMds { id } => quorum::may_remove(*id, cx),

@@ -3,7 +3,6 @@
 use super::Master;
 use super::chunks::complaints::Complaints;
 use super::chunks::forks::Report;
-use super::cluster::upgrade;
 use super::servers::changes::Change;
 use super::servers::heartbeats;
 use super::servers::registry::{NotAdmitted, Registration};
@@ -100,7 +99,6 @@ impl Master {
                 self.change_or_answer(requester, ids(&chunks), changes, cx);
             }
             CsRequest::Joined { chunk, epoch, cs: learner } => {
-                self.health.paths.works(cs, learner);
                 let change =
                     super::chunks::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
                 self.change_or_answer(requester, vec![chunk], change.into_iter().collect(), cx);
@@ -187,16 +185,13 @@ impl Master {
             return;
         };
         let Some(record) = cx.state.cluster().cs(cs) else {
-            self.recovery.meet_unknown(requester.conn, cs, cx);
+            self.recovery.meet_unknown(cs, cx);
             let why = format!("CS#{cs} is not known to this cluster: create a new server with make-cs");
             return cx.refuse(requester, Status::NotFound, why);
         };
         if record.dropped {
             let why = format!("CS#{cs} {REMOVED}: create a new server with make-cs");
             return turn_away(requester, Status::NotFound, why, cx);
-        }
-        if let Some(why) = upgrade::why_foreign(requester.conn, cs, cx) {
-            return turn_away(requester, Status::WrongCluster, why, cx);
         }
         if let Err(refusal) = cx.net.sender(requester.conn).may_run(cx.state, cs) {
             return turn_away(requester, refusal.status, refusal.detail, cx);

@@ -6,7 +6,7 @@ use super::chunks::placement::Claim;
 use super::chunks::removal;
 use super::chunks::repair::{Action, World};
 use super::chunks::scheduler::{Limits, Scheduler};
-use super::cluster::{access, nodes, quorum, upgrade};
+use super::cluster::{access, nodes, quorum};
 use super::servers::members;
 use crate::server::Context;
 use crate::state::{ChunkView, SetAction, config};
@@ -109,7 +109,6 @@ impl Master {
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
         access::note_owners(&self.registry, &self.sessions, cx);
-        upgrade::note_stamped(&self.registry, cx);
     }
 
     /// Tells chunk servers a changed silence timeout: they have to use the same as this server, and send heartbeats

@@ -181,6 +181,7 @@ impl Master {
         if cluster::lead::witness_must_yield(cx) {
             return;
         }
+        assert!(!cx.state.is_below_oldest_level(), "a master serves at feature level {}", cx.state.level());
         let now = cx.now();
         self.ready = true;
         let clients = cx.state.leases().clients().into_iter().map(|c| c.client);

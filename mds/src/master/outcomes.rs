@@ -12,7 +12,7 @@ use shards::sorted::SortedMap;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::mds_api::Severity;
 use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
-use wire::{ChunkId, ClientId, CsId, Feature, FileId, Kind, Status};
+use wire::{ChunkId, ClientId, CsId, FileId, Kind, Status};
 
 impl Master {
     /// Announces new chunks, proposes the commands that are queued, and asks the quorum to confirm the reads that wait.
@@ -46,6 +46,9 @@ impl Master {
     pub fn applied(&mut self, index: u64, term: u64, outcome: Outcome, cx: &mut Context<'_>) {
         self.delegations.applied(index);
         let waiter = cx.proposals.take(index, term);
+        if cx.state.is_below_oldest_level() {
+            return; // Nobody waits yet, and the master reads the whole state when it is ready.
+        }
         let waiter = self.freezes.waiter_for(waiter, &outcome, cx);
         if let Reply::Wire(MdsReply::Session { client, .. }) = &outcome.reply {
             let conn = match &waiter {
@@ -73,10 +76,7 @@ impl Master {
                 Waiter::Client(requester),
                 Reply::Wire(MdsReply::Failed { status: Status::FileBusy, .. }),
                 [Effect::TellClient { client, note: ClientNote::Settle { .. } }],
-            ) if cx.state.level().has(Feature::AbsentWriters)
-                && cx.net.is_tool(requester.conn)
-                && self.sessions.is_unheard(*client, cx.now()) =>
-            {
+            ) if cx.net.is_tool(requester.conn) && self.sessions.is_unheard(*client, cx.now()) => {
                 cx.reply(requester, &super::files::freezes::writer_is_away(*client, cx.state).into())
             }
             (waiter, reply, _) => self.answer(waiter, reply, cx),

@@ -247,7 +247,7 @@ impl Master {
                 Err(refusal) => return cx.refuse(requester, refusal.status, refusal.detail),
             }
         }
-        let attributed = cx.net.sender(requester.conn).attribute(cx.state, command);
+        let attributed = cx.net.sender(requester.conn).attribute(command);
         cx.propose_for(attributed.as_ref().unwrap_or(command), Waiter::Client(requester));
         let index = cx.consensus.last_index();
         if let Some(growth) = growth.filter(|_| cx.proposals.contains(index)) {
@@ -313,24 +313,15 @@ impl Master {
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
-        let versions = upgrade::versions(&self.registry, &self.sessions, cx);
-        match versions.obstacles(level).filter(|_| level > cx.state.level()) {
+        if level <= cx.state.level() {
+            return cx.reply(requester, &MdsReply::Done);
+        }
+        match upgrade::versions(&self.registry, &self.sessions, cx).obstacles(level) {
             Some(_) if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) => {
                 self.await_servers(requester, MdsRequest::Finalize { level }, deadline, cx);
             }
             Some(why) => cx.refuse(requester, Status::NotSupported, why),
-            None => match upgrade::spread_identity(level, &self.sessions, cx) {
-                Ok(()) => upgrade::raise_level(requester, level, cx),
-                Err(why) if deadline.is_over(cx.now()) => cx.refuse(requester, Status::NotSupported, why),
-                Err(_) => self.waiting.park(
-                    requester,
-                    MdsRequest::Finalize { level },
-                    deadline,
-                    upgrade::IDENTITY_TIMEOUT,
-                    Awaits::Peers,
-                    cx,
-                ),
-            },
+            None => upgrade::raise_level(requester, level, cx),
         }
     }
 

@@ -7,8 +7,8 @@ use crate::server::{Context, Requester};
 use crate::state::{Internal, Site, SiteOp, TwoSites};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use wire::MdsId;
 use wire::mds_api::{MAX_HOST_NAME_BYTES, MdsSite, SiteReport, SiteStat, SiteState, SitesStat};
-use wire::{Feature, MdsId, Status};
 
 /// All clients are told of each server that has lost a split, so the servers of a large site take turns.
 const TELL_APART: Duration = Duration::from_millis(10);
@@ -17,8 +17,7 @@ impl Master {
     pub fn site_reported(&mut self, from: MdsId, report: SiteReport, cx: &mut Context<'_>) {
         let cluster = cx.state.cluster();
         let is_valid = report.host.len().max(report.room.len()) <= MAX_HOST_NAME_BYTES;
-        if !is_valid || !cx.state.level().has(Feature::Sites) || cluster.mds_list().all(|(id, _)| id != from)
-        {
+        if !is_valid || cluster.mds_list().all(|(id, _)| id != from) {
             return;
         }
         if let Some(place) = news_of_place(&report, cluster.place_of(from)).filter(|_| self.ready) {
@@ -34,7 +33,6 @@ impl Master {
         self.lead.tick(now.since(self.since), cx);
         for (nth, cs) in (0u32..).zip(self.split.tick(&self.registry, &self.lead, cx)) {
             self.announce(cs, Change::Probed, cx);
-            self.health.paths.forget_server(cs);
             self.progress.tell_clients_soon(cs, now.after(TELL_APART * nth));
         }
     }
@@ -77,8 +75,5 @@ impl Master {
 }
 
 pub(super) fn set_preferred(requester: Requester, site: String, cx: &mut Context<'_>) {
-    match cx.state.level().require(Feature::Sites) {
-        Ok(()) => cx.propose_for_admin(requester, Internal::Sites(Box::new(SiteOp::Prefer { site }))),
-        Err(missing) => cx.refuse(requester, Status::NotSupported, missing.into()),
-    }
+    cx.propose_for_admin(requester, Internal::Sites(Box::new(SiteOp::Prefer { site })));
 }

@@ -17,6 +17,7 @@ use shards::journal::{Journal, Outcome, Position};
 use shards::{Buf, Event, FileHandle, Io, OpId, OpenHow};
 use std::collections::VecDeque;
 use std::io::ErrorKind;
+use wire::FeatureLevel;
 
 const STARTS: &str = "starts";
 const STARTS_OP: OpId = OpId(0x04 << 56 | 1);
@@ -57,6 +58,11 @@ enum Phase {
 
 impl Boot {
     pub fn start(config: MdsConfig, io: &mut dyn Io) -> Result<Boot, String> {
+        let cluster_info = config.control.cluster_info();
+        assert!(
+            cluster_info.level >= FeatureLevel::OLDEST && cluster_info.id.is_some(),
+            "a start at {cluster_info:?}"
+        );
         if io.get_blob(SUPERSEDED).is_ok_and(|file| file.is_some()) {
             return Err(crate::server::fence::last_words(config.control.id));
         }
@@ -300,6 +306,7 @@ mod tests {
         let peer = MdsPeer::at(MdsId(1), "127.0.0.1:2510".parse().unwrap()).unwrap();
         let mut control = MdsControl::first_quorum("pcs1", "00".repeat(16), peer.id, &[peer]);
         control.journal_bytes = 1 << 20;
+        let control = control.with_cluster_info(wire::ClusterInfo::of_new_cluster([2; 16]));
         let mut boot = Boot::start(MdsConfig::new(control, Credentials::Open), io)?;
         for _ in 0..operations {
             let Some((op, result)) = io.complete_next() else { break };

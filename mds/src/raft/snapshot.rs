@@ -4,7 +4,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0..8 | magic `PSMDSNAP` |
-//! | 8..12 | version: 8 at feature level 1, 9 at level 2 |
+//! | 8..12 | version: 7 plus the feature level |
 //! | 12..16 | 0 |
 //! | 16..24, 24..32 | index and term of the last entry it covers |
 //! | 32..40 | length of the valid part of the file |
@@ -41,7 +41,7 @@ const PIECE_BYTES: usize = 256 << 10;
 const MAX_BLOCK_BYTES: usize = 1 << 30;
 
 /// The position of a snapshot in the log, and the quorum's members at that point.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct SnapshotMeta {
     pub index: u64,
     pub term: u64,
@@ -50,6 +50,19 @@ pub struct SnapshotMeta {
     pub removed: Vec<MdsId>,
     /// Of the state.
     pub level: FeatureLevel,
+}
+
+impl Default for SnapshotMeta {
+    /// Before the first entry.
+    fn default() -> SnapshotMeta {
+        SnapshotMeta {
+            index: 0,
+            term: 0,
+            conf: ConfState::default(),
+            removed: Vec::new(),
+            level: crate::legacy::first_level(),
+        }
+    }
 }
 
 impl SnapshotMeta {
@@ -265,6 +278,16 @@ impl FileReader {
     }
 }
 
+/// The file in one piece, for a directory whose server does not run.
+pub fn whole_file(meta: &SnapshotMeta, state: StateWriter) -> Vec<u8> {
+    let mut file = vec![0; HEAD_BYTES];
+    FileWriter::new(meta, state).for_each(|piece| file.extend_from_slice(&piece));
+    let head =
+        SnapshotHead { index: meta.index, term: meta.term, level: meta.level, file_bytes: file.len() as u64 };
+    file[..HEAD_BYTES].copy_from_slice(&head.encode());
+    file
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -273,7 +296,7 @@ mod tests {
 
     fn meta() -> SnapshotMeta {
         let conf = ConfState::from((vec![1, 2], vec![3]));
-        SnapshotMeta { index: 7, term: 2, conf, removed: vec![MdsId(9)], level: FeatureLevel::L1 }
+        SnapshotMeta { index: 7, term: 2, conf, removed: vec![MdsId(9)], level: State::new().level() }
     }
 
     fn file() -> (Vec<u8>, u64) {
@@ -284,7 +307,7 @@ mod tests {
         let mut bytes = vec![0; HEAD_BYTES];
         bytes.extend(body);
         let head =
-            SnapshotHead { index: 7, term: 2, file_bytes: bytes.len() as u64, level: FeatureLevel::L1 };
+            SnapshotHead { index: 7, term: 2, file_bytes: bytes.len() as u64, level: State::new().level() };
         bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
         (bytes, state.digest())
     }
@@ -321,7 +344,7 @@ mod tests {
         // The blocks of another snapshot behind this one's head.
         let mut other = bytes.clone();
         let head =
-            SnapshotHead { index: 8, term: 2, file_bytes: bytes.len() as u64, level: FeatureLevel::L1 };
+            SnapshotHead { index: 8, term: 2, file_bytes: bytes.len() as u64, level: State::new().level() };
         other[..HEAD_BYTES].copy_from_slice(&head.encode());
         assert!(read(&other, 4096).is_err_and(|why| why.contains("block 0")));
         assert!(read(&vec![0; 8192], 4096).is_err());

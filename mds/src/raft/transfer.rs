@@ -322,8 +322,13 @@ mod tests {
         let (mut store, mut inbox) = (SnapshotStore::new(files, None), Inbox::default());
         let mut head = Head::new(Kind::RaftSnapshot, 7);
         head.length_bytes = 2;
-        let meta = SnapshotHead { index: 7, term: 1, file_bytes: 2 * PIECE_BYTES, level: Default::default() }
-            .encode();
+        let meta = SnapshotHead {
+            index: 7,
+            term: 1,
+            file_bytes: 2 * PIECE_BYTES,
+            level: wire::FeatureLevel::NEWEST,
+        }
+        .encode();
         let first = Frame { head, meta, payload: Buf::empty() };
         inbox.piece(ConnId(1), &first, &mut store, &mut io).unwrap();
         io.advance(STALL_TIMEOUT);

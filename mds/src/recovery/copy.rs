@@ -8,12 +8,12 @@ use crate::control::{MdsControl, MdsPeer};
 use crate::node::{Boot, MdsConfig, MetricsRequest};
 use crate::raft::EntryType;
 use crate::raft::log::RaftStore;
-use crate::raft::snapshot::{FileWriter, HEAD_BYTES, SnapshotHead, SnapshotMeta};
+use crate::raft::snapshot::{self, SnapshotMeta};
 use crate::raft::snapshot_store::FILES;
 use crate::state::{Command, Effect, Rebirth, State};
 use shards::{Event, Io, Node};
-use wire::MdsId;
 use wire::auth::Credentials;
+use wire::{FeatureLevel, MdsId};
 
 /// A file in the directory of a server that has learned of a recovery without it. That server does not start again.
 pub const SUPERSEDED: &str = "superseded";
@@ -148,7 +148,8 @@ impl MetadataCopy {
     }
 
     /// Makes the server of `control` the whole quorum, at the addresses given there. With `is_new` it gets a new number.
-    pub fn recover(mut self, control: MdsControl, is_new: bool, now_ms: u64, random: [u8; 16]) -> Recovered {
+    /// An old copy is raised to the oldest level that this program serves, as a migration would raise its directory.
+    pub fn recover(mut self, control: MdsControl, is_new: bool, now_ms: u64) -> Recovered {
         let MdsControl { id, addr, raft_addr, .. } = control;
         let id = Some(id).filter(|_| !is_new);
         let rebirth = Rebirth {
@@ -157,7 +158,8 @@ impl MetadataCopy {
             raft_addr,
             now_ms,
             copy_time_ms: self.time_ms,
-            random,
+            least_level: FeatureLevel::OLDEST,
+            cluster_id: crate::legacy::identity_of(&control),
             knows_deletions: self.knows_deletions,
         };
         let index = self.index.max(self.journal_end) + 1;
@@ -177,10 +179,7 @@ impl MetadataCopy {
         }
         let (term, level) = (self.voted_term + 1, self.state.level());
         let meta = SnapshotMeta { index, term, removed, level, ..SnapshotMeta::first_quorum(vec![me.0]) };
-        let mut file = vec![0; HEAD_BYTES];
-        FileWriter::new(&meta, self.state.snapshot()).for_each(|piece| file.extend_from_slice(&piece));
-        let head = SnapshotHead { index, term, level, file_bytes: file.len() as u64 };
-        file[..HEAD_BYTES].copy_from_slice(&head.encode());
+        let file = snapshot::whole_file(&meta, self.state.snapshot());
         let peers = vec![MdsPeer { id: me, addr, raft_addr }];
         Recovered {
             snapshot: (FILES[self.slot.map_or(0, |slot| (slot + 1) % FILES.len())], file),

@@ -1,7 +1,6 @@
 //! Which files a recovery marks, and why. Pure functions of the state and of what the chunk servers have told;
 //! docs/internals/recovery.md has the reasoning.
 
-use super::data_ends::DataEnd;
 use crate::state::{ChunkView, Finding, State, queries};
 use shards::sorted::{SortedMap, SortedSet};
 use wire::mds_api::doubt;
@@ -84,10 +83,9 @@ pub(super) fn may_have_grown(view: &ChunkView, state: &State) -> Option<FileId> 
     (attr.size_bytes < (u64::from(view.index) + 1) * u64::from(attr.chunk_bytes)).then_some(file)
 }
 
-pub(super) fn of_growth(file: FileId, index: u32, end: DataEnd, state: &State) -> Option<Finding> {
+pub(super) fn of_growth(file: FileId, index: u32, end_bytes: u32, state: &State) -> Option<Finding> {
     let attr = state.attr(file).ok()?;
-    let in_chunk =
-        if let DataEnd::Bytes(bytes) = end { bytes.min(attr.chunk_bytes) } else { attr.chunk_bytes };
+    let in_chunk = end_bytes.min(attr.chunk_bytes);
     let end = u64::from(index) * u64::from(attr.chunk_bytes) + u64::from(in_chunk);
     let is_image = attr.size_bytes.is_multiple_of(SECTOR_BYTES);
     let size_bytes = if is_image { end.next_multiple_of(BLOCK_BYTES as u64) } else { end };

@@ -20,6 +20,5 @@ mod witness;
 
 pub(crate) use backups::Backups;
 pub use copy::{MetadataCopy, Reader, Recovered, SUPERSEDED};
-pub(crate) use data_ends::Reach;
 pub(crate) use survey::Survey;
 pub(crate) use witness::{newest_bindings, roster, witnesses};

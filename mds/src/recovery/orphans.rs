@@ -6,7 +6,6 @@
 //! | `file-ID.older-N` | the chunks that were at these places before, which snapshots or clones had kept |
 //! | `chunk-ID` | one chunk whose place nobody has recorded |
 
-use super::data_ends::DataEnd;
 use crate::state::LostFile;
 use shards::sorted::SortedMap;
 use std::cmp::Reverse;
@@ -22,7 +21,8 @@ pub(super) struct Orphan {
     pub is_superseded: bool,
     /// The newest that has written it.
     pub lease: LeaseId,
-    pub end: DataEnd,
+    /// Where its data ends, in bytes.
+    pub end: u32,
     pub replicas: u8,
     pub tier: u8,
 }
@@ -62,7 +62,7 @@ pub(super) fn files(mut orphans: Vec<Orphan>, sizes: &ChunkSizes<'_>) -> Vec<Los
     files
 }
 
-/// Masters of 0.6 record no place for the chunk that a file is created with. A lease is of one file, so the chunks that it
+/// The place of the chunk that a file is created with may not be recorded. A lease is of one file, so the chunks that it
 /// has written belong together.
 fn place_first_chunks(orphans: &mut [Orphan]) {
     let placed = orphans.iter().filter_map(|orphan| Some((orphan.lease, orphan.place?.0)));
@@ -89,11 +89,7 @@ fn index_of(orphan: &Orphan) -> u32 {
 
 /// Nothing records the chunk size of a lost file. It is at least the longest chunk, and that if chunks are full.
 fn guess_chunk_bytes(chunks: &[Orphan], in_use: &[u32]) -> u32 {
-    let largest = in_use.iter().copied().max().expect("the root has one");
-    let end = |orphan: &Orphan| match orphan.end {
-        DataEnd::Bytes(bytes) => bytes.next_multiple_of(BLOCK_BYTES as u32),
-        DataEnd::Unknown => largest,
-    };
+    let end = |orphan: &Orphan| orphan.end.next_multiple_of(BLOCK_BYTES as u32);
     let longest = chunks.iter().map(end).max().unwrap_or(0);
     let smallest = longest.next_power_of_two().max(MIN_CHUNK_BYTES);
     let is_full = |orphan: &Orphan| end(orphan) == smallest;
@@ -107,10 +103,7 @@ fn guess_chunk_bytes(chunks: &[Orphan], in_use: &[u32]) -> u32 {
 
 fn lost_file(name: String, chunks: &[Orphan], chunk_bytes: u32) -> LostFile {
     let last = chunks.last().expect("a file is made for a chunk");
-    let in_last = match last.end {
-        DataEnd::Bytes(bytes) => bytes.next_multiple_of(BLOCK_BYTES as u32).min(chunk_bytes),
-        DataEnd::Unknown => chunk_bytes,
-    };
+    let in_last = last.end.next_multiple_of(BLOCK_BYTES as u32).min(chunk_bytes);
     LostFile {
         name,
         size_bytes: u64::from(index_of(last)) * u64::from(chunk_bytes) + u64::from(in_last),
@@ -129,7 +122,7 @@ mod tests {
 
     fn orphan(chunk: u64, place: Option<(u64, u32)>, lease: u64, end_bytes: u32) -> Orphan {
         let (chunk, place) = (ChunkId(chunk), place.map(|(file, index)| (FileId(file), index)));
-        let (lease, end) = (LeaseId(lease), DataEnd::Bytes(end_bytes));
+        let (lease, end) = (LeaseId(lease), end_bytes);
         Orphan { chunk, place, is_superseded: false, lease, end, replicas: 3, tier: 0 }
     }
 

@@ -9,7 +9,7 @@
 //! - a file is marked before the step that removes the reason from the state, so a new master misses no mark;
 //! - only a server whose shards have all sent their inventories is believed.
 
-use super::data_ends::{DataEnd, DataEnds, Reach};
+use super::data_ends::DataEnds;
 use super::doubts::{self, finding};
 use super::orphans::{self, ChunkSizes, Orphan};
 use super::verdict::{Evidence, Testimony, judge, missing_may_matter, newest_by_version};
@@ -52,7 +52,7 @@ pub struct Survey {
     /// Servers that a roster names or that have tried to register, and those that a roster names as removed.
     named: SortedSet<CsId>,
     removed: SortedSet<CsId>,
-    /// Below feature level 3 nobody has recorded which servers there are.
+    /// Servers that were migrated and have not had a master since may have recorded none.
     has_roster: bool,
     heard_at: Timestamp,
     /// The epochs that this master's resolutions were based on, and the files.
@@ -120,7 +120,7 @@ impl Survey {
     /// The chunks to ask about where their data ends. To be called at each tick.
     pub fn questions(
         &mut self,
-        reach: &dyn Fn(CsId, ChunkId) -> Option<Reach>,
+        reach: &dyn Fn(CsId, ChunkId) -> Option<ConnId>,
     ) -> SortedMap<ConnId, Vec<ChunkId>> {
         self.ends.questions(reach)
     }
@@ -415,7 +415,7 @@ impl Survey {
                 && !on(Mutant::DeleteOrphans)
                 && held.epoch != Epoch::OF_FRAGMENTS
                 && held.last_sequence > Sequence(0)
-                && self.ends.get(*chunk) != Some(DataEnd::Bytes(0))
+                && self.ends.get(*chunk) != Some(0)
                 && state.recovery().is_some_and(|open| self.counts(*cs, *chunk, state, open))
                 && last.replace(*chunk) != Some(*chunk)
         };

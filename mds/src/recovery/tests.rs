@@ -1,7 +1,7 @@
 //! Recovery without a network: verdicts, surveys of a state, and the file of a backup.
 
 use super::verdict::{Evidence, Testimony, Verdict, judge};
-use super::{Backups, Reach, Survey, backup};
+use super::{Backups, Survey, backup};
 use crate::control::{MdsControl, MdsPeer};
 use crate::raft::snapshot::FileReader;
 use crate::state::tests::create;
@@ -14,7 +14,10 @@ use std::time::Duration;
 use wire::cs_api::ChunkReport;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
 use wire::recovery::{Binding, CsMembership, HeldReplica, InventoryPage, Ledger, change};
-use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
+use wire::{
+    ChunkId, ClientId, ClusterId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, ROOT, Role, Sequence,
+    ShardIndex,
+};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const CHUNK: ChunkId = ChunkId(1);
@@ -125,7 +128,7 @@ fn register(state: &mut State, cs: u32) {
 /// Two chunk servers, and an open file whose only chunk is on the first.
 fn cluster() -> State {
     let mut state = State::new();
-    apply(&mut state, Internal::RaiseLevel { level: 3, id: [6; 16] });
+    apply(&mut state, Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: [6; 16] });
     for cs in 1..=2 {
         ask(&mut state, 0, Op::NewCs { nonce: [cs as u8; 16], host: String::new() });
         register(&mut state, cs);
@@ -151,7 +154,7 @@ fn restored(file: &[u8], now_ms: u64) -> State {
     let me = MdsPeer::at(MdsId(1), "127.0.0.1:2510".parse().unwrap()).unwrap();
     let control = MdsControl::joining("pcs1", String::new(), me, &[]);
     let mut reader = FileReader::default();
-    reader.take(&backup::decode(file).unwrap().1.recover(control, true, now_ms, [0; 16]).snapshot.1).unwrap();
+    reader.take(&backup::decode(file).unwrap().1.recover(control, true, now_ms).snapshot.1).unwrap();
     reader.finish().unwrap().1
 }
 
@@ -161,7 +164,6 @@ struct Master {
     now: Timestamp,
     /// Other chunks have no data.
     ends: Vec<(ChunkId, u32)>,
-    servers_are_of_0_6: bool,
 }
 
 impl Master {
@@ -180,10 +182,7 @@ impl Master {
     fn work(&mut self, state: &mut State) {
         for _ in 0..200 {
             self.now = self.now.after(Duration::from_millis(50));
-            let is_old = self.servers_are_of_0_6;
-            let reach =
-                |cs: CsId, _| Some(if is_old { Reach::TooOld } else { Reach::On(ConnId(cs.0.into())) });
-            for (conn, chunks) in self.survey.questions(&reach) {
+            for (conn, chunks) in self.survey.questions(&|cs, _| Some(ConnId(cs.0.into()))) {
                 for chunk in chunks {
                     let end_bytes = self.ends.iter().find(|(of, _)| *of == chunk).map_or(0, |(_, end)| *end);
                     self.survey.take_data_end(CsId(conn.0 as u32), chunk, end_bytes, self.now);
@@ -259,7 +258,8 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
         raft_addr: addr,
         now_ms: NOW_MS,
         copy_time_ms: NOW_MS,
-        random: [0; 16],
+        least_level: FeatureLevel::OLDEST,
+        cluster_id: ClusterId([0; 16]),
         knows_deletions: false,
     };
     state.recover(100, &rebirth, &committed);
@@ -291,7 +291,6 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
 #[test]
 fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
     let mut state = cluster();
-    apply(&mut state, Internal::RaiseLevel { level: 4, id: [6; 16] });
     let release = |file, lease| Op::Release {
         leases: vec![ReleasedLease { size_bytes: Some(1), ..ReleasedLease::unchanged(file, lease) }],
     };
@@ -341,7 +340,6 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
     for (knows_deletions, largest_lease, is_marked) in [(true, 0, false), (true, 50, true), (false, 0, true)]
     {
         let mut state = cluster();
-        apply(&mut state, Internal::RaiseLevel { level: 7, id: [6; 16] });
         let closed = ReleasedLease { size_bytes: Some(1), ..ReleasedLease::unchanged(FILE, LeaseId(1)) };
         ask(&mut state, 1, Op::Release { leases: vec![closed] });
         let snapshot = NewSnapshot {
@@ -361,7 +359,8 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
             raft_addr: addr,
             now_ms: NOW_MS,
             copy_time_ms: NOW_MS,
-            random: [0; 16],
+            least_level: FeatureLevel::OLDEST,
+            cluster_id: ClusterId([0; 16]),
             knows_deletions,
         };
         state.recover(100, &rebirth, &committed);
@@ -385,34 +384,30 @@ fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_
 }
 
 #[test]
-fn no_data_is_cut_off_or_deleted_also_if_the_servers_can_not_tell_where_it_ends() {
-    let (orphan, whole) = (ChunkId(6), u64::from(wire::DEFAULT_CHUNK_BYTES));
-    for (servers_are_of_0_6, sizes) in [(false, [8192, 4096]), (true, [whole, whole])] {
-        let mut state = restored(&backup_of(&cluster()), NOW_MS);
-        let mut master =
-            Master { ends: vec![(CHUNK, 5000), (orphan, 1)], servers_are_of_0_6, ..Master::default() };
-        let written = HeldReplica { largest_lease: LeaseId(1), ..held(1, 4, 4) };
-        master.hear(1, vec![written, HeldReplica { chunk: orphan, ..held(1, 1, 1) }], &[1, 2], Vec::new());
-        master.work(&mut state);
-        assert!(state.resolve("/lost+found").is_err(), "the server that is missing may know its place");
-        assert!(!master.survey.is_complete(&state));
-        master.hear(2, Vec::new(), &[1, 2], Vec::new());
-        master.work(&mut state);
-        assert!(master.survey.is_complete(&state));
-        apply(&mut state, Internal::Recovery(Box::new(RecoveryStep::Finish)));
-        assert_eq!(
-            ["/disk", "/lost+found/chunk-6"].map(|path| state.resolve(path).unwrap().size_bytes),
-            sizes
-        );
-        assert!(state.chunks().strays(CsId(1), &[ChunkReport { chunk: orphan, epoch: Epoch(1) }]).is_empty());
+fn no_data_is_cut_off_or_deleted() {
+    let orphan = ChunkId(6);
+    let mut state = restored(&backup_of(&cluster()), NOW_MS);
+    let mut master = Master { ends: vec![(CHUNK, 5000), (orphan, 1)], ..Master::default() };
+    let written = HeldReplica { largest_lease: LeaseId(1), ..held(1, 4, 4) };
+    master.hear(1, vec![written, HeldReplica { chunk: orphan, ..held(1, 1, 1) }], &[1, 2], Vec::new());
+    master.work(&mut state);
+    assert!(state.resolve("/lost+found").is_err(), "the server that is missing may know its place");
+    assert!(!master.survey.is_complete(&state));
+    master.hear(2, Vec::new(), &[1, 2], Vec::new());
+    master.work(&mut state);
+    assert!(master.survey.is_complete(&state));
+    apply(&mut state, Internal::Recovery(Box::new(RecoveryStep::Finish)));
+    assert_eq!(
+        ["/disk", "/lost+found/chunk-6"].map(|path| state.resolve(path).unwrap().size_bytes),
+        [8192, 4096]
+    );
+    assert!(state.chunks().strays(CsId(1), &[ChunkReport { chunk: orphan, epoch: Epoch(1) }]).is_empty());
 
-        // Servers of 0.6 store the same bytes, and carry them through snapshots and rollbacks.
-        let name = crate::state::MARK_XATTR.to_string();
-        let stored = state.query(&wire::mds_api::MdsRequest::GetXattr { file: FILE, name });
-        assert_eq!(stored, Some(Reply::Wire(MdsReply::Xattr { value: vec![8, 0, 0, 0, 0, 0, 0, 0, 0] })));
-        let again = backup::decode(&backup_of(&state)).unwrap().1.state;
-        assert_eq!(queries::marked_files(&again).collect::<Vec<_>>(), [FILE]);
-    }
+    let name = crate::state::MARK_XATTR.to_string();
+    let stored = state.query(&wire::mds_api::MdsRequest::GetXattr { file: FILE, name });
+    assert_eq!(stored, Some(Reply::Wire(MdsReply::Xattr { value: vec![8, 0, 0, 0, 0, 0, 0, 0, 0] })));
+    let again = backup::decode(&backup_of(&state)).unwrap().1.state;
+    assert_eq!(queries::marked_files(&again).collect::<Vec<_>>(), [FILE]);
 }
 
 #[test]
@@ -432,7 +427,8 @@ fn a_chunk_that_nobody_holds_was_never_written_if_the_archive_knows_all_deletion
                 raft_addr: addr,
                 now_ms: NOW_MS,
                 copy_time_ms: NOW_MS,
-                random: [0; 16],
+                least_level: FeatureLevel::OLDEST,
+                cluster_id: ClusterId([0; 16]),
                 knows_deletions,
             };
             state.recover(100, &rebirth, &state.clone());
@@ -443,6 +439,29 @@ fn a_chunk_that_nobody_holds_was_never_written_if_the_archive_knows_all_deletion
             (state.chunks().contains(CHUNK), state.namespace().marks().contains(FILE)),
             (false, is_marked),
             "{recoveries:?}"
+        );
+    }
+}
+
+#[test]
+fn an_old_copy_is_recovered_at_the_oldest_level_with_the_identity_of_its_migrated_chunk_servers() {
+    let me = MdsPeer::at(MdsId(1), "127.0.0.1:2510".parse().unwrap()).unwrap();
+    let (own, of_directory) = (ClusterId([6; 16]), ClusterId([7; 16]));
+    for (level, cluster_id, expected) in [
+        (1, None, ClusterId::of_first_release("pcs1")),
+        (1, Some(of_directory), of_directory),
+        (2, None, own),
+        (8, None, own),
+    ] {
+        let mut state = State::new();
+        apply(&mut state, Internal::RaiseLevel { level, id: own.0 });
+        let control = MdsControl { cluster_id, ..MdsControl::joining("pcs1", String::new(), me, &[]) };
+        let recovered = backup::decode(&backup_of(&state)).unwrap().1.recover(control, true, NOW_MS).control;
+        assert_eq!(recovered.feature_level, FeatureLevel::OLDEST);
+        assert_eq!(
+            recovered.cluster_id.unwrap().compare(expected),
+            Some(std::cmp::Ordering::Greater),
+            "level {level}"
         );
     }
 }

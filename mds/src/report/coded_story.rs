@@ -7,7 +7,7 @@ use super::story::{Teller, list};
 use crate::state::{BaseRecord, ChunkView, Link, Liveness, Stage, Wish, config, queries};
 use shards::{plural, plural_as};
 use wire::coding::FragmentState;
-use wire::{CsId, Epoch, Feature};
+use wire::{CsId, Epoch};
 
 /// An epoch for people. That of a chunk which has had a base counts from 2^31.
 pub fn epoch_text(epoch: Epoch) -> String {
@@ -68,10 +68,8 @@ fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
         0 => String::new(),
         _ => format!(", and longer, because writes have thawed it {}", plural(thaws, "time")),
     };
-    let when =
-        if state.level().has(Feature::Rebases) { "at an age of" } else { "when it was not written for" };
     told.next.push(format!(
-        "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed {when} {} s \
+        "If it holds at least {min_mb} MB (mds.encode.min_size), the chunk is sealed at an age of {} s \
          (mds.encode.after){longer}. 'pstorage encode' seals it now.",
         state.cluster().config_number(config::ENCODE_AFTER_S)
     ));

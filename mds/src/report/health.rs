@@ -14,7 +14,7 @@ use wire::attribute::Policy;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health, Overview};
-use wire::{CsId, Feature, FileId, MdsId, NodeId};
+use wire::{CsId, FileId, MdsId, NodeId};
 
 /// Until then, whoever has interrupted an import or a restore probably knows of it.
 const COPY_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
@@ -284,12 +284,9 @@ impl Report<'_, '_> {
         files.enumerate().map(describe).collect()
     }
 
-    /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.
+    /// A cluster is at least as old as the oldest entry of its event log.
     fn backup(&self) -> Option<Backup> {
         let state = self.cx.state;
-        if !state.level().has(Feature::BackupTimes) {
-            return None;
-        }
         let last_ms = state.recoveries().last_backup_ms();
         let since_ms =
             last_ms.or_else(|| state.cluster().events().after(0, 1).0.first().map(|event| event.time_ms))?;

@@ -8,7 +8,6 @@ use crate::state::{Command, Internal, Op, State};
 use shards::Timestamp;
 use std::collections::VecDeque;
 use std::time::Duration;
-use wire::Feature;
 
 /// A batch of this size waits for nothing, so that applying it holds a server up only for some milliseconds.
 const MAX_BYTES: usize = 32 << 10;
@@ -33,15 +32,14 @@ pub enum Due {
 
 /// Whether the command may wait in a batch. Its proposer then does not learn the index of its entry.
 pub fn takes(command: &Command, state: &State) -> bool {
-    let is_about_chunks = match command {
+    match command {
         // The master counts a new chunk towards its quota until the entry with that index is applied.
         Command::Client { op: Op::Allocate { file, placements, .. }, .. } => {
             placements.is_empty() || !limits::has_quota(state, *file)
         }
         Command::Internal { op: Internal::Forked { .. }, .. } => true,
         _ => false,
-    };
-    is_about_chunks && state.level().has(Feature::ChunkBatches)
+    }
 }
 
 impl OpenBatch {

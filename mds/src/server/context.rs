@@ -10,14 +10,14 @@ use super::times::Times;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::state::{Author, Command, Internal, Op, Refusal, State, config, may_be_recorded, queries};
+use crate::state::{Author, Command, Internal, Op, Refusal, State, config, may_be_recorded};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::frame::MAX_META_BYTES;
 use wire::mds_api::{AuditCaller, MdsLoad, MdsReply, Severity};
-use wire::{ClientId, Feature, FileId, Frame, Head, Kind, MdsId, Status};
+use wire::{ClientId, FileId, Frame, Head, Kind, MdsId, Status};
 
 /// Where the answer to a request goes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -96,24 +96,20 @@ impl Context<'_> {
             || self.consensus.hand_over(may_lead)
     }
 
-    /// Who has asked, if the cluster keeps an audit log.
-    pub fn author_of(&self, requester: Requester) -> Option<Author> {
-        self.state
-            .level()
-            .has(Feature::Audit)
-            .then(|| authors::author_of(requester.conn, self.net, self.state))
+    /// Who has asked, for the audit log.
+    pub fn author_of(&self, requester: Requester) -> Author {
+        authors::author_of(requester.conn, self.net, self.state)
     }
 
-    /// Keeps what an requester says of itself, for its later requests.
+    /// Keeps what a requester says of itself, for its later requests.
     pub fn declare(&mut self, requester: Requester, caller: &AuditCaller) {
         self.net.set_caller(requester.conn, authors::shortened(caller));
     }
 
     /// Makes the requester the author of a resize that the holder of the file's lease is about to ask for.
     pub fn expect_resize(&mut self, requester: Requester, file: FileId, size_bytes: u64) {
-        if let Some(author) = self.author_of(requester) {
-            self.proposals.resizes.note(file, size_bytes, author, self.io.now());
-        }
+        let author = self.author_of(requester);
+        self.proposals.resizes.note(file, size_bytes, author, self.io.now());
     }
 
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal. A client
@@ -124,9 +120,9 @@ impl Context<'_> {
                 .proposals
                 .resizes
                 .take(command, self.state, self.io.now())
-                .or_else(|| self.author_of(requester)),
+                .or_else(|| Some(self.author_of(requester))),
             // A registration brings what `configure-cs` has changed.
-            Waiter::Cs { requester, registration: Some(_) } => self.author_of(requester),
+            Waiter::Cs { requester, registration: Some(_) } => Some(self.author_of(requester)),
             _ => None,
         };
         self.propose_by(author.as_ref(), command, waiter)
@@ -197,7 +193,7 @@ impl Context<'_> {
     /// Proposes a command that an administrator has asked for.
     pub fn propose_for_admin(&mut self, requester: Requester, op: Internal) {
         let (request, time_ms) = (requester.head.request, self.wall_ms());
-        let command = match queries::remembers_answer_to(self.state, request) {
+        let command = match wire::mds_api::is_unique_request(request) {
             true => Command::Client { client: ClientId(0), request, time_ms, op: Op::Admin(Box::new(op)) },
             false => Command::internal(time_ms, op),
         };

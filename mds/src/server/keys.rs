@@ -98,6 +98,7 @@ mod tests {
                 world.crash(host, CrashKind::Process);
                 let mut control = MdsControl::first_quorum("pcs1", "00".repeat(16), peer.id, &peers);
                 control.journal_bytes = 1 << 20;
+                let control = control.with_cluster_info(wire::ClusterInfo::of_new_cluster([2; 16]));
                 let mut config = MdsConfig::new(control, credentials.clone());
                 config.foundation = Some(Box::new(foundation.clone()));
                 config.snapshot_entries = 1; // So that nothing of the state is lost with the process.

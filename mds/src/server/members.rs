@@ -14,7 +14,7 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::{Feature, Frame, Head, Kind, MdsId};
+use wire::{Frame, Head, Kind, MdsId};
 
 /// Silence after which a removed server leaves: several elections long.
 const NOT_NEEDED_AFTER: Duration = Duration::from_secs(5);
@@ -60,16 +60,14 @@ impl Server {
     /// The master, if this server may relay connections to it.
     pub(super) fn master_to_relay_to(&self) -> Option<(MdsId, SocketAddr)> {
         let master = self.consensus.leader().filter(|id| *id != self.me)?;
-        let may_relay = self.state.level().has(Feature::MasterRelays)
-            && !self.removed.contains(&self.me)
-            && self.state.cluster().may_relay(self.me, master);
+        let may_relay = !self.removed.contains(&self.me) && self.state.cluster().may_relay(self.me, master);
         Some((master, client_addr_of(master, &self.state, &self.config).filter(|_| may_relay)?))
     }
 
     /// Tells the master to which other servers this one has no connection, and which ones it hears: the master can't see
     /// that.
     pub(super) fn report_peers_down(&mut self, io: &mut dyn Io) {
-        if io.now() < self.report_peers_at || !self.state.level().has(Feature::HealthReports) {
+        if io.now() < self.report_peers_at {
             return;
         }
         self.report_peers_at = io.now().after(REPORT_PEERS_EVERY);
@@ -81,7 +79,7 @@ impl Server {
             let frame = Frame::new(Head::new(Kind::PeersDown, 0), &wire::encode!(&down), Buf::empty());
             self.net.send(conn, &frame, io);
         }
-        if let Some(conn) = self.net.line(master).filter(|_| self.state.level().has(Feature::MasterRelays)) {
+        if let Some(conn) = self.net.line(master) {
             let heard = wire::encode!(&self.net.peers_heard(io.now()));
             self.net.send(conn, &Frame::new(Head::new(Kind::PeersHeard, 0), &heard, Buf::empty()), io);
         }
@@ -89,7 +87,7 @@ impl Server {
 
     /// Tells all other metadata servers, so that the next master knows this clock when it begins.
     pub(super) fn report_clock(&mut self, io: &mut dyn Io) {
-        if io.now() < self.report_clock_at || !self.state.level().has(Feature::ClockReports) {
+        if io.now() < self.report_clock_at {
             return;
         }
         self.report_clock_at = io.now().after(wire::identity::CLOCK_EVERY);

@@ -92,8 +92,9 @@ pub struct Server {
     inbox: Inbox,
     /// Raft asked for a newer snapshot than the newest one, or the newest one is damaged.
     wants_newer: bool,
-    /// The last entry above the cluster's level. Once a snapshot covers it, the directory is one of that level again.
-    last_above_level: u64,
+    /// The last entry that has raised the feature level. Once a snapshot covers it, this server never again applies an
+    /// entry of the level before.
+    level_raised_at: u64,
     stopping: Option<Timestamp>,
     /// Not 0: the last snapshot could not be written.
     snapshot_not_before: Timestamp,
@@ -148,7 +149,7 @@ impl Server {
             outbox: Outbox::default(),
             inbox: Inbox::default(),
             wants_newer: false,
-            last_above_level: 0,
+            level_raised_at: 0,
             stopping: None,
             snapshot_not_before: Timestamp(0),
             renew_at: Timestamp(0),
@@ -533,7 +534,8 @@ impl Server {
         }
     }
 
-    /// Takes a snapshot if the journal or the log has grown enough, or if a lagging server needs a newer one.
+    /// Takes a snapshot if the journal or the log has grown enough, the level has risen, or a lagging server needs a
+    /// newer one.
     fn snapshots(&mut self, io: &mut dyn Io) {
         let is_leader = self.consensus.is_leader();
         if self.consensus.wants_snapshot() && is_leader {
@@ -547,7 +549,7 @@ impl Server {
         let due = self.log.wants_snapshot()
             || since >= self.snapshot_entries()
             || self.wants_newer
-            || self.last_above_level > self.log.snapshot_index();
+            || self.level_raised_at > self.log.snapshot_index();
         let store = &self.log.snapshots;
         if !due || since == 0 || store.is_writing() || io.now() < self.snapshot_not_before {
             return;
@@ -631,10 +633,12 @@ impl Server {
     }
 
     fn apply_command(&mut self, entry: &Entry, command: &Command, author: Option<&Author>, io: &mut dyn Io) {
+        let level = self.state.level();
         let outcome = self.state.apply_by(entry.index, command, author);
         self.note_members(command, &outcome, io);
-        if command.is_for_recovered_quorum() && command.level() > self.state.level() {
-            self.last_above_level = entry.index;
+        // A new cluster has no servers yet, and no entries before its first level.
+        if self.state.level() > level && self.state.cluster().mds_list().next().is_some() {
+            self.level_raised_at = entry.index;
         }
         if matches!(
             command,

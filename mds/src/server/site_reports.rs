@@ -10,7 +10,7 @@ use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
 use std::time::Duration;
 use wire::mds_api::SiteReport;
-use wire::{Feature, Frame, Head, Kind, MdsId};
+use wire::{Frame, Head, Kind, MdsId};
 
 const REPORT_EVERY: Duration = Duration::from_millis(200);
 /// A report says for so long that its sender is there.
@@ -35,7 +35,7 @@ impl SiteReports {
     /// Sends a report if one is due, and returns it for this server's own master.
     pub fn tick(&mut self, cx: &mut Context<'_>) -> Option<SiteReport> {
         let now = cx.now();
-        if now < self.report_at || !cx.state.level().has(Feature::Sites) || cx.consensus.hangs() {
+        if now < self.report_at || cx.consensus.hangs() {
             return None;
         }
         self.report_at = now.after(REPORT_EVERY);

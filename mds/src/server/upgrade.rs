@@ -1,6 +1,7 @@
-//! The cluster's cluster info (feature level and identity) in this server's directory. [`crate::master::cluster::upgrade`] raises it.
+//! The cluster's feature level and identity in this server's directory. [`crate::master::cluster::upgrade`] raises it.
 //!
-//! Invariant: a server shows cluster info to its peers only if it is committed, or was given to it when it was created.
+//! Invariant: a server shows cluster info to its peers only if it is committed, or was given to its directory when that was created or
+//! migrated.
 
 use super::Server;
 use shards::{Io, OpId, Timestamp};
@@ -46,7 +47,7 @@ impl Recorder {
 }
 
 impl Server {
-    /// The directory's cluster info is ahead of the state's in a new cluster, and while the log is applied after a start.
+    /// The directory's cluster info is ahead of the state's in a new or migrated cluster, and while the log is applied after a start.
     pub(super) fn cluster_info(&self) -> ClusterInfo {
         self.config
             .control
@@ -69,9 +70,6 @@ impl Server {
         cluster_info
             .check()
             .map_err(|why| format!("the cluster is at {why}: start a newer pstorage-mdsd"))?;
-        if self.recorder.recorded.awaits_confirmation() {
-            self.net.confirm_identity(self.recorder.recorded, io);
-        }
         if self.recorder.begins(cluster_info, io.now()) {
             let control = self.config.control.clone().with_cluster_info(cluster_info);
             match (self.config.control_text)(&control) {

@@ -14,10 +14,10 @@
 
 use super::RightsOp;
 use super::format::stored::{self, As};
+use super::legacy::StoredLevel;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::auth::{Foundation, PasswordDigest};
-use wire::level::Leveled;
 use wire::license::SignedLicense;
 use wire::mds_api::{
     AttrChange, FileKind, KeyStep, LeaseMode, MdsRequest, NameChange, NewNode, ReleasedLease, RightsRequest,
@@ -338,7 +338,7 @@ pub enum Internal {
         level: u16,
         id: [u8; 16],
     },
-    /// These chunk servers have recorded the cluster's identity.
+    /// Only in old logs: these chunk servers have recorded the cluster's identity.
     Stamped {
         cs: Vec<CsId>,
     },
@@ -434,22 +434,15 @@ impl Command {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Command::Client { op: Op::SetConfig { key, .. }, .. } => super::config::level_of(key),
-            _ => self.min_level(),
+            _ => self.stored_level(),
         }
     }
 
-    /// Whether the command may enter the log of a cluster at this level.
+    /// Whether the command may enter the log of a cluster at this level. Until a new or migrated state is raised, only
+    /// entries that mean the same at every level do.
     pub fn fits(&self, level: FeatureLevel) -> bool {
-        self.level() <= level
-            || matches!(self, Command::Internal { op: Internal::RaiseLevel { .. }, .. })
-            || self.is_for_recovered_quorum() && level.has(wire::Feature::Recovery)
-    }
-
-    /// Whether it is one of the steps that a recovery takes at any level. The quorum is new then, and the master sees to it
-    /// that all its servers can read them. They leave nothing in the state that level 3 lacks.
-    pub fn is_for_recovered_quorum(&self) -> bool {
-        use super::RecoveryStep::{Adopt, Mark};
-        matches!(self, Command::Internal { op: Internal::Recovery(step), .. } if matches!(**step, Mark(_) | Adopt(_)))
+        matches!(self, Command::Internal { op: Internal::RaiseLevel { .. } | Internal::Noop, .. })
+            || self.level().max(FeatureLevel::OLDEST) <= level
     }
 
     pub fn encode(&self) -> Vec<u8> {

@@ -34,8 +34,6 @@ pub const ENCODE_RESERVE_PERCENT: &str = "mds.encode.reserve";
 
 pub(super) struct Key {
     pub name: &'static str,
-    /// The feature level that added the setting.
-    pub level: FeatureLevel,
     pub default: u64,
     pub least: u64,
     pub most: u64,
@@ -46,7 +44,6 @@ pub(super) struct Key {
 pub(super) const KEYS: &[Key] = &[
     Key {
         name: SCRUB_PERIOD_HOURS,
-        level: FeatureLevel::L1,
         default: 168,
         least: 0,
         most: 8760,
@@ -55,7 +52,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: FILL_MARGIN_PERCENT,
-        level: FeatureLevel::L1,
         default: 5,
         least: 0,
         most: 50,
@@ -64,7 +60,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: FREE_SPACE_MARGIN_MB,
-        level: FeatureLevel::L1,
         default: 512,
         least: 0,
         most: 1 << 20,
@@ -73,7 +68,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MAX_FORKS,
-        level: FeatureLevel::L7,
         default: 16,
         least: 0,
         most: 10_000,
@@ -82,7 +76,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MAX_PARTNERS,
-        level: FeatureLevel::L7,
         default: 12,
         least: 0,
         most: 100,
@@ -92,7 +85,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: LEAD_RATE,
-        level: FeatureLevel::L8,
         default: 1024,
         least: 0,
         most: 2048,
@@ -101,7 +93,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: LEASE_TIMEOUT_MS,
-        level: FeatureLevel::L1,
         default: 10_000,
         least: 1_000,
         most: 600_000,
@@ -110,7 +101,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPY_RATE_MB,
-        level: FeatureLevel::L1,
         default: 0,
         least: 0,
         most: 100_000,
@@ -120,7 +110,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ARCHIVE_COPIES,
-        level: FeatureLevel::L7,
         default: 3,
         least: 0,
         most: 9,
@@ -130,7 +119,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: BACKUP_MAX_AGE_HOURS,
-        level: FeatureLevel::L3,
         default: 24,
         least: 0,
         most: 8760,
@@ -139,7 +127,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: BALANCE_MARGIN_PERCENT,
-        level: FeatureLevel::L1,
         default: 5,
         least: 0,
         most: 100,
@@ -148,7 +135,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_AFTER_S,
-        level: FeatureLevel::L5,
         default: 86_400,
         least: 0,
         most: 31_536_000,
@@ -157,7 +143,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_DAILY_WRITES_PERCENT,
-        level: FeatureLevel::L9,
         default: 10,
         least: 0,
         most: 1000,
@@ -166,7 +151,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_MIN_SIZE_MB,
-        level: FeatureLevel::L5,
         default: 1,
         least: 0,
         most: 128,
@@ -175,7 +159,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_RESERVE_PERCENT,
-        level: FeatureLevel::L9,
         default: 10,
         least: 0,
         most: 100,
@@ -184,7 +167,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPIES_FROM_SHARD,
-        level: FeatureLevel::L1,
         default: 8,
         least: 1,
         most: 1000,
@@ -193,7 +175,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPIES_TO_SERVER,
-        level: FeatureLevel::L1,
         default: 16,
         least: 1,
         most: 1000,
@@ -202,7 +183,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MOVES,
-        level: FeatureLevel::L1,
         default: 4,
         least: 1,
         most: 1000,
@@ -212,7 +192,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPY_SHARE_PERCENT,
-        level: FeatureLevel::L8,
         default: 25,
         least: 1,
         most: 100,
@@ -222,7 +201,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: USAGE_KEEP_DAYS,
-        level: FeatureLevel::L9,
         default: 100,
         least: 1,
         most: 3650,
@@ -231,7 +209,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: AUDIT_SIZE_MB,
-        level: FeatureLevel::L9,
         default: 128,
         least: 1,
         most: 1024,
@@ -240,7 +217,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: TRASH_YIELDS,
-        level: FeatureLevel::L8,
         default: 1,
         least: 0,
         most: 1,
@@ -249,7 +225,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,
-        level: FeatureLevel::L1,
         default: 2,
         least: 0,
         most: 10_000,
@@ -258,7 +233,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: SLOW_TIMEOUT_MS,
-        level: FeatureLevel::L1,
         default: 60_000,
         least: 1_000,
         most: 3_600_000,
@@ -268,7 +242,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: OFFLINE_TIMEOUT_MS,
-        level: FeatureLevel::L1,
         default: 300_000,
         least: 1_000,
         most: 86_400_000,
@@ -277,7 +250,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCRYPT,
-        level: FeatureLevel::L1,
         default: 0,
         least: 0,
         most: 1,
@@ -286,7 +258,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: METRICS_PORT,
-        level: FeatureLevel::L9,
         default: 0,
         least: 0,
         most: 65_000,
@@ -295,7 +266,6 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: SILENCE_TIMEOUT_MS,
-        level: FeatureLevel::L1,
         default: wire::SILENCE_TIMEOUT.as_millis() as u64,
         least: 1_000,
         most: 5_000,
@@ -305,6 +275,9 @@ pub(super) const KEYS: &[Key] = &[
     },
 ];
 
+/// The settings of [`KEYS`] that the last release lacks, each with the feature level that adds it.
+const ADDED: &[(&str, FeatureLevel)] = &[];
+
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|k| k.name == name)
 }
@@ -312,7 +285,8 @@ pub(super) fn find(name: &str) -> Option<&'static Key> {
 /// The lowest feature level at which a setting may be changed: a server that does not know it would refuse the log
 /// entry that the others apply. Names that no server knows are refused by all.
 pub fn level_of(name: &str) -> FeatureLevel {
-    find(name).map_or(FeatureLevel::L1, |key| key.level)
+    let added = ADDED.iter().find(|(key, _)| *key == name);
+    added.map_or_else(|| super::legacy::level_of_setting(name), |(_, level)| *level)
 }
 
 /// Checks a new value, or says what is wrong.
@@ -348,11 +322,7 @@ mod tests {
 
     #[test]
     fn released_levels_gain_no_setting() {
-        let added_at = |level| KEYS.iter().filter(|key| key.level.0 == level).count();
-        assert_eq!(
-            (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [14, 0, 1, 0, 2, 0, 3, 3, 5]
-        );
+        assert_eq!(KEYS.iter().filter(|key| level_of(key.name) <= FeatureLevel::RELEASED).count(), 28);
     }
 
     #[test]

@@ -26,6 +26,7 @@
 //! | `quotas` | what the directories with a quota use, derived from the parts |
 //! | `demand_index` | what the clones of templates ask of their bases, derived from the parts |
 //! | `verify` | the check of all tables against each other |
+//! | `legacy` | what the log entries of old feature levels mean, and the level of each entry and record |
 //! | `format` | raft's snapshots of the whole state, and the disk format of the types of messages |
 
 mod answer;
@@ -38,6 +39,7 @@ pub mod config;
 mod demand_index;
 mod format;
 mod leases;
+mod legacy;
 mod namespace;
 mod ops;
 pub mod queries;

@@ -58,7 +58,13 @@ struct Bench {
 impl Bench {
     /// Three CS and one session, client 1.
     fn new() -> Bench {
+        Bench::at_level(FeatureLevel::NEWEST)
+    }
+
+    /// For what the entries of an old level mean.
+    fn at_level(level: FeatureLevel) -> Bench {
         let mut b = Bench { state: State::new(), index: 0, request: 0 };
+        raise_level(&mut b.state, level);
         for n in 1..=3 {
             b.ask(ClientId(0), Op::NewCs { nonce: [n; 16], host: "h".into() });
         }
@@ -397,8 +403,7 @@ fn chunks_allocated_ahead_are_deleted_when_the_writer_closes_the_file() {
         (L2, true, 2 * CHUNK, 4),
         (L1, false, 2 * CHUNK, 4),
     ] {
-        let mut b = Bench::new();
-        raise_level(&mut b.state, level);
+        let mut b = Bench::at_level(level);
         let (file, lease) = b.file("f");
         let placements = (0..4).map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
         b.ask(ClientId(1), Op::Allocate { file, lease, first: 0, count: 4, placements });
@@ -1299,7 +1304,6 @@ fn golden_command() {
 /// `wire/tests/golden.rs`.
 #[test]
 fn commands_and_snapshots_are_those_of_the_release() {
-    const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/golden-0.1.txt");
     let client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let internal = |op| Command::internal(3, op);
     let text = |text: &str| text.to_string();
@@ -1343,10 +1347,10 @@ fn commands_and_snapshots_are_those_of_the_release() {
     let mut now: String = samples.iter().map(line).collect();
     let state = state_with_all();
     now.extend(state.snapshot().enumerate().map(|(n, block)| format!("snapshot {n}: {}\n", hex(&block))));
-    let all = std::fs::read_to_string(FILE).unwrap();
+    let all = golden::lines_of_level(FeatureLevel::L1);
     // The other lines are those of `golden`.
-    let is_ours = |line: &&str| !line.starts_with("entry ") && !line.starts_with("record ");
-    let golden = all.lines().filter(is_ours).collect::<Vec<_>>().join("\n");
+    let is_ours = |line: &String| !line.starts_with("entry ") && !line.starts_with("record ");
+    let golden = all.into_iter().filter(is_ours).collect::<Vec<_>>().join("\n");
     for (now, golden) in now.lines().zip(golden.lines()) {
         assert_eq!(now, golden, "what the release before this one wrote could not be read");
     }
@@ -1355,7 +1359,7 @@ fn commands_and_snapshots_are_those_of_the_release() {
 
 /// Something of each kind.
 fn state_with_all() -> State {
-    let mut b = Bench::new();
+    let mut b = Bench::at_level(FeatureLevel::L1);
     let (file, chunk) = b.chunk();
     b.create(ROOT, "d", FileKind::Directory);
     b.create(ROOT, "l", FileKind::Symlink);

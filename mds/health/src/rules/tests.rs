@@ -252,8 +252,8 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (BackupOverdue, "degraded", "2 hours old", |_, f| {
             f.backup = Some(Backup { age: 2 * HOUR, exists: true, max_age: HOUR })
         }),
-        (MixedVersions, "degraded", "(CS#1 and 2 more), 0.1 (CS#3)", |_, f| {
-            *release(f) = Some(Release::first())
+        (MixedVersions, "degraded", "(CS#1 and 2 more), 0.9.0 (CS#3)", |_, f| {
+            *release(f) = Some(Release { version: "0.9.0".into(), ..Release::of_this_program() })
         }),
         (DataBackupDamaged, "degraded", "/vms (2 backups)", |_, f| {
             f.damaged_backups = vec![("/vms".into(), 2)]

@@ -13,7 +13,7 @@ use shards::mutant::{Mutant, on};
 use std::cell::LazyCell;
 use wire::cs_api::{BEHIND, ChunkReport, EMPTY};
 use wire::mds_api::Severity;
-use wire::{CsId, Feature, Role, Status};
+use wire::{CsId, Role, Status};
 
 /// A server whose writes take so long on average counts as one whose disk hangs.
 const HANGS_US: u64 = 5_000_000;
@@ -65,13 +65,8 @@ impl Complaints<'_> {
         }
         let servers = self.registry.servers(cx);
         let now = servers.now;
-        if reason == Reason::Path {
-            if self.progress.distrusts(primary, suspects, servers) {
-                return Vec::new();
-            }
-            if !cx.state.level().has(Feature::LinkProbes) {
-                self.health.paths.complaint(primary, suspects, now);
-            }
+        if reason == Reason::Path && self.progress.distrusts(primary, suspects, servers) {
+            return Vec::new();
         }
         tracing::warn!(by = primary.0, ?suspects, chunks = chunks.len(), reason = text, "replicas_suspected");
         if let (&[outdated], Reason::Outdated) = (suspects, reason) {
@@ -187,7 +182,6 @@ impl Complaints<'_> {
         let is_confirmed = slow == primary
             || servers.fitness(slow).is_excluded()
             || servers.fitness(slow).admits_taking(takes_us) && !servers.has_bad_link(primary, slow)
-            || !cx.state.level().has(Feature::LinkProbes)
             || on(Mutant::TrustOwnOutage);
         if let Some(report) = chunks.first().filter(|_| !is_confirmed) {
             self.progress.unreached(report.chunk, &[slow], servers);
@@ -256,7 +250,7 @@ pub fn joined(primary: CsId, report: ChunkReport, learner: CsId, state: &State) 
 mod tests {
     use super::*;
 
-    /// Chunk servers of earlier releases send these texts. With another wording, their complaints would blame the network.
+    /// Chunk servers of the last release send these texts. With another wording, their complaints would blame the network.
     #[test]
     fn the_texts_of_complaints_keep_their_meaning() {
         let outdated =

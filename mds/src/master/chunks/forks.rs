@@ -136,8 +136,8 @@ pub fn send_repair(
         epoch: view.epoch,
         relatives,
     });
-    // The relatives go first, because the copy may begin at once. Servers of 0.7 heed them only after the set.
-    for command in relatives.iter().chain([&set]).chain(&relatives) {
+    // The relatives go first, because the copy may begin at once.
+    for command in relatives.iter().chain([&set]) {
         cx.command_cs(conn, command);
     }
     super::risk::tell_primary(view, repair, conn, cx);

@@ -9,7 +9,7 @@ use crate::server::Context;
 use shards::Timestamp;
 use std::time::Duration;
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, Feature, Role};
+use wire::{ChunkId, Role};
 
 const CHUNKS_AT_ONCE: usize = 16;
 /// The pause after all lossy chunks were asked about.
@@ -24,7 +24,7 @@ pub struct LossyChunks {
 impl LossyChunks {
     pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         let state = cx.state;
-        if cx.now() < self.due || !state.level().has(Feature::RewrittenBlocks) || registry.is_old_copy() {
+        if cx.now() < self.due || registry.is_old_copy() {
             return;
         }
         for _ in 0..CHUNKS_AT_ONCE {

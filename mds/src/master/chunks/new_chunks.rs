@@ -11,7 +11,7 @@ use crate::state::ChunkView;
 use shards::ConnId;
 use shards::sorted::SortedMap;
 use wire::cs_api::{CsCommand, NewChunks};
-use wire::{ChunkId, Feature, Role};
+use wire::{ChunkId, Role};
 
 /// Keeps a message far below the limit of a frame.
 const MAX_CHUNKS: usize = 128;
@@ -55,10 +55,7 @@ impl Announcements {
                 add(&mut messages, chunk, news, registry, cx);
             }
             for (conn, message) in messages {
-                match cx.state.level().has(Feature::ChunkBatches) {
-                    true => cx.command_cs(conn, &CsCommand::NewChunks(Box::new(message))),
-                    false => message.into_commands().for_each(|command| cx.command_cs(conn, &command)),
-                }
+                cx.command_cs(conn, &CsCommand::NewChunks(Box::new(message)));
             }
         }
     }
@@ -80,11 +77,9 @@ fn add(
         return;
     }
     let Some(view) = cx.state.chunk(chunk) else { return };
-    if cx.state.level().has(Feature::Recovery) {
-        let (bindings, conns) = recovery::bindings_for(&view, registry, cx);
-        for conn in conns {
-            messages.entry(conn).or_default().bindings.extend_from_slice(&bindings);
-        }
+    let (bindings, conns) = recovery::bindings_for(&view, registry, cx);
+    for conn in conns {
+        messages.entry(conn).or_default().bindings.extend_from_slice(&bindings);
     }
     if news == News::BoundAndLed
         && let Some(conn) = view.primary().and_then(|primary| registry.conn_for(primary, chunk))

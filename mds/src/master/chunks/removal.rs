@@ -13,7 +13,7 @@ use crate::state::{
 use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
 use wire::mds_api::{MdsReply, RemovalStat};
-use wire::{ChunkId, CsId, Feature, Status};
+use wire::{ChunkId, CsId, Status};
 
 /// Replicas that one log entry takes from a server that is dropped. Each has its chunk activated anew, and in a small
 /// cluster one shard leads half of them.
@@ -105,7 +105,7 @@ impl Removals {
             if known.is_none() {
                 // It gets no new replicas meanwhile, and is drained if the administrator goes away.
                 let drain = Command::internal(cx.wall_ms(), Internal::DrainCs { cs, draining: true });
-                let _ = cx.propose_by(cx.author_of(requester).as_ref(), &drain, Waiter::Nobody);
+                let _ = cx.propose_by(Some(&cx.author_of(requester)), &drain, Waiter::Nobody);
             }
             cx.propose_own(step);
             dropping.index = cx.consensus.last_index();
@@ -133,8 +133,7 @@ impl Dropping {
         let (state, needs) = (servers.state, Needs::new(servers));
         let behind = state.chunks().coded().fragments_behind(cs, self.fragments_after);
         let mut fragments: Vec<ChunkId> = behind.take(FRAGMENTS_AT_ONCE).collect();
-        let has_steps = state.level().has(Feature::SteppedDeletions);
-        self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
+        self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1)?;
         fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
         Some(Internal::Coding(Box::new(CodingOp::Lose { cs, fragments })))
     }

@@ -6,7 +6,7 @@ use crate::server::Context;
 use crate::state::{ChunkView, config};
 use shards::ConnId;
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, Feature, Role};
+use wire::{ChunkId, Role};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Risk {
@@ -46,11 +46,9 @@ pub fn tell_primary(view: &ChunkView, repair: &Repair, conn: ConnId, cx: &mut Co
 
 /// `copies`: how many go to the receiver's disk.
 pub fn tell_share(chunk: ChunkId, risk: Risk, copies: usize, conn: ConnId, cx: &mut Context<'_>) {
-    if cx.state.level().has(Feature::CopyShares) {
-        let percent = risk.percent(cx.state.cluster().config_number(config::COPY_SHARE_PERCENT));
-        let copies = copies.clamp(1, u16::MAX.into()) as u16;
-        cx.command_cs(conn, &CsCommand::CopyShare { chunk, percent, copies });
-    }
+    let percent = risk.percent(cx.state.cluster().config_number(config::COPY_SHARE_PERCENT));
+    let copies = copies.clamp(1, u16::MAX.into()) as u16;
+    cx.command_cs(conn, &CsCommand::CopyShare { chunk, percent, copies });
 }
 
 #[cfg(test)]

@@ -110,9 +110,7 @@ impl Sessions {
         }
         let room = topology.room_of(alive.room.as_deref(), cx.state.leases().host_of(client));
         let note = ClientNote::Neighbours { servers: topology.in_room(room).to_vec() };
-        if cx.net.understands(conn, &note) {
-            self.tell(client, &note, cx);
-        }
+        self.tell(client, &note, cx);
     }
 
     /// True once for each connection and value of the setting.

@@ -14,7 +14,7 @@ use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles, Subtree};
 use wire::token::TokenId;
-use wire::{ChunkId, ClientId, CsId, Feature, FileId, LeaseId, NodeId, Status};
+use wire::{ChunkId, ClientId, CsId, FileId, LeaseId, NodeId, Status};
 
 /// Who has sent a request.
 #[derive(Clone, Copy, Debug)]
@@ -74,13 +74,12 @@ impl Sender {
 
     /// The command with the sender in it, if it creates a session, a chunk server or a node, and the cluster records that.
     /// Or the tenant's form of it.
-    pub fn attribute(self, state: &State, command: &Command) -> Option<Command> {
+    pub fn attribute(self, command: &Command) -> Option<Command> {
         let &Command::Client { client, request, time_ms, ref op } = command else { return None };
-        if let Some(op) = self.is_tenant(state).then(|| TenantOp::of(op)).flatten() {
+        if let Some(op) = self.is_tenant().then(|| TenantOp::of(op)).flatten() {
             return Some(Command::Client { client, request, time_ms, op: Op::Tenant(Box::new(op)) });
         }
         let op = match (self, op) {
-            _ if !state.level().has(Feature::NodeRights) => return None,
             (Sender::Node(Caller { node, .. }), Op::OpenSession { host, mount_point, nonce }) => {
                 RightsOp::OpenSession {
                     node,
@@ -98,9 +97,9 @@ impl Sender {
         Some(Command::Client { client, request, time_ms, op: Op::Rights(Box::new(op)) })
     }
 
-    /// Whether it is confined to a directory, and the cluster records what such nodes do.
-    pub fn is_tenant(self, state: &State) -> bool {
-        self.subtree().is_some() && state.level().has(Feature::Tenants)
+    /// Whether it is confined to a directory.
+    pub fn is_tenant(self) -> bool {
+        self.subtree().is_some()
     }
 
     pub fn is_admin(self) -> bool {
@@ -270,22 +269,6 @@ pub fn reply_permits(
     cx.reply_cs(requester, &CsReply::Permits { permits: views.into_iter().map(permit).collect() });
 }
 
-/// Programs of an older release can't read a certificate with the role `fence`.
-pub fn check_roles(request: &RightsRequest, state: &State) -> Result<(), Refusal> {
-    use RightsChange::{MakeToken, SetNode, SetPassword};
-    match request {
-        RightsRequest::Change(MakeToken { rights, .. } | SetNode { rights, .. } | SetPassword { rights })
-            if rights.has(Roles::FENCE) && !rights.is_admin() =>
-        {
-            state
-                .level()
-                .require(Feature::HostFences)
-                .or_else(|missing| refuse(Status::NotSupported, missing.into()))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// The answer to [`RightsRequest::Own`] and [`RightsRequest::List`].
 pub fn list(requester: Requester, request: &RightsRequest, cx: &Context<'_>) -> MdsReply {
     let state = cx.state;
@@ -312,11 +295,11 @@ pub fn use_token(requester: Requester, id: TokenId, proof: [u8; 32], cx: &mut Co
     MdsReply::Rights(Box::new(RightsList { nodes, tokens: Vec::new(), password: None, mds: cx.mds_addrs() }))
 }
 
-/// Records the nodes of servers that have moved or were made without one, and of sessions from before feature level 3.
+/// Records the nodes of servers that have moved or were made without one, and of sessions that were opened without one.
 /// Such a node can then lose other rights, and keep what it runs.
 pub fn note_owners(registry: &CsRegistry, sessions: &Sessions, cx: &mut Context<'_>) {
     let state = cx.state;
-    if !state.level().has(Feature::NodeRights) || state.cluster().nodes().password().is_none() {
+    if state.cluster().nodes().password().is_none() {
         return;
     }
     let node_at = |conn| cx.net.member_of(conn).map(|member| member.node);

@@ -12,7 +12,7 @@ use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
 use wire::archive::{ArchiveCommand, ArchiveReply, ArchiveStat};
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, ClusterId, CsId, Feature, Frame, Head, Kind, ShardIndex};
+use wire::{ChunkId, ClusterId, CsId, Frame, Head, Kind, ShardIndex};
 
 #[derive(Default)]
 pub struct Archiving {
@@ -24,12 +24,12 @@ pub struct Archiving {
 }
 
 fn is_on(state: &State) -> bool {
-    state.level().has(Feature::MetadataArchive) && state.cluster().config_number(config::ARCHIVE_COPIES) > 0
+    state.cluster().config_number(config::ARCHIVE_COPIES) > 0
 }
 
 /// The identity under which to archive. A state that is an old copy must not replace the archive of a newer one.
 fn history(state: &State, registry: &CsRegistry) -> Option<ClusterId> {
-    state.cluster_info().id.filter(|_| state.level().has(Feature::MetadataArchive) && !registry.is_old_copy())
+    state.cluster_info().id.filter(|_| !registry.is_old_copy())
 }
 
 impl Archiving {

@@ -1,14 +1,14 @@
 //! The master's part in backups and recoveries: it connects [`crate::recovery`] to the network and to the log.
 
 use crate::master::servers::registry::CsRegistry;
-use crate::recovery::{self, Backups, Reach, Survey};
+use crate::recovery::{self, Backups, Survey};
 use crate::server::{Context, Requester, Waiter};
 use crate::state::{ChunkView, Command, Internal, RecoveryStep, Refusal};
 use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, CsMembership, InventoryPage};
-use wire::{ChunkId, CsId, Feature, FileId, LeaseId, MdsId, Status};
+use wire::{ChunkId, CsId, FileId, LeaseId, Status};
 
 /// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
 const MAX_MEMBERSHIP_IDS: usize = 250_000;
@@ -35,17 +35,10 @@ impl Recovery {
             |conn: &ConnId| registry.shard_at(*conn).is_some_and(|(cs, shard)| survey.asks(*conn, cs, shard));
         let first_lease = LeaseId(cx.state.recoveries().first_new_id());
         cx.command_all(&mut registry.conns().filter(asks), &CsCommand::TakeInventory { first_lease });
-        let reach = |cs, chunk| {
-            let conn = registry.conn_for(cs, chunk)?;
-            let understands = cx.net.understands(conn, &CsCommand::FindDataEnds(Vec::new()));
-            Some(if understands { Reach::On(conn) } else { Reach::TooOld })
-        };
-        for (conn, chunks) in survey.questions(&reach) {
+        for (conn, chunks) in survey.questions(&|cs, chunk| registry.conn_for(cs, chunk)) {
             cx.command_cs(conn, &CsCommand::FindDataEnds(chunks));
         }
-        if outdated_mds(cx).is_none()
-            && let Some(step) = survey.step(cx.state, cx.now())
-        {
+        if let Some(step) = survey.step(cx.state, cx.now()) {
             let command = Command::internal(cx.wall_ms(), Internal::Recovery(Box::new(step)));
             if cx.propose(&command, Waiter::Nobody).is_err() {
                 survey.step_refused();
@@ -58,7 +51,7 @@ impl Recovery {
     ///
     /// A recovered master's roster would pass for a complete one, so it first learns what the shards have recorded.
     pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if !cx.state.level().has(Feature::Recovery) || may_serve(cx).is_err() {
+        if may_serve(cx).is_err() {
             return;
         }
         if let Some((conn, (cs, _))) = newcomer.and_then(|conn| Some((conn, registry.shard_at(conn)?))) {
@@ -84,11 +77,8 @@ impl Recovery {
     }
 
     /// A chunk server has tried to register whose number the state does not know.
-    pub fn meet_unknown(&mut self, conn: ConnId, cs: CsId, cx: &Context<'_>) {
-        // The handshake has compared the identity, if the server has shown one.
-        if cx.state.recovery().is_some()
-            && cx.net.agreed(conn).is_some_and(|agreed| agreed.cluster_info.id.is_some())
-        {
+    pub fn meet_unknown(&mut self, cs: CsId, cx: &Context<'_>) {
+        if cx.state.recovery().is_some() {
             self.survey.get_or_insert_default().meet_unknown(cs, cx.now());
         }
     }
@@ -127,18 +117,11 @@ impl Recovery {
             None if survey.is_complete(cx.state) => {
                 cx.propose_for_admin(requester, Internal::Recovery(Box::new(RecoveryStep::Finish)))
             }
-            None => match outdated_mds(cx) {
-                Some(id) => cx.refuse(
-                    requester,
-                    Status::Busy,
-                    format!("MDS#{id} runs an older release: upgrade or remove it"),
-                ),
-                None if is_late => {
-                    let why = "the chunks without a file are not all in /lost+found yet: start all chunk servers, and try again";
-                    cx.refuse(requester, Status::Busy, why.into());
-                }
-                None => return false,
-            },
+            None if is_late => {
+                let why = "the chunks without a file are not all in /lost+found yet: start all chunk servers, and try again";
+                cx.refuse(requester, Status::Busy, why.into());
+            }
+            None => return false,
         }
         true
     }
@@ -161,13 +144,6 @@ impl Recovery {
             }
         }
     }
-}
-
-/// A metadata server that could not read the steps of a recovery ([`Command::fits`]).
-fn outdated_mds(cx: &Context<'_>) -> Option<MdsId> {
-    let level_of = |id: MdsId| Some(cx.net.agreed(cx.net.line(id)?)?.release.level);
-    let mut all = cx.state.cluster().mds_list().map(|(id, _)| id);
-    all.find(|id| level_of(*id).is_some_and(|level| !level.has(Feature::RecoverySteps)))
 }
 
 /// Refuses clients until a recovered master knows which chunks the files have.

@@ -84,10 +84,7 @@ impl Targets {
         let Some((conn, addr)) = registry.shard_conn(cs, shard).zip(registry.shard_addr(cs, shard)) else {
             return;
         };
-        let command = CsCommand::ServeMetrics(first_address(addr.ip(), port));
-        if cx.net.understands(conn, &command) {
-            cx.command_cs(conn, &command);
-        }
+        cx.command_cs(conn, &CsCommand::ServeMetrics(first_address(addr.ip(), port)));
     }
 
     pub fn server_reports(&mut self, cs: CsId, port: u16, registry: &CsRegistry, state: &State) {
@@ -139,10 +136,7 @@ pub fn tell_client(client: ClientId, conn: ConnId, sessions: &mut Sessions, cx: 
     if let Some(ip) = ip_of_client(conn, cx)
         && sessions.must_hear_metrics_port(client, conn, port)
     {
-        let note = ClientNote::ServeMetrics(first_address(ip, port));
-        if cx.net.understands(conn, &note) {
-            sessions.tell(client, &note, cx);
-        }
+        sessions.tell(client, &ClientNote::ServeMetrics(first_address(ip, port)), cx);
     }
 }
 

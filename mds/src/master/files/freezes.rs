@@ -23,7 +23,7 @@ use std::time::Duration;
 use wire::mds_api::{
     ClientNote, LeaseMode, MdsReply, MdsRequest, MirrorRequest, SnapshotReply, SnapshotRequest,
 };
-use wire::{ClientId, Feature, FileId, Status};
+use wire::{ClientId, FileId, Status};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A file that was closed a moment ago still has its lease.
@@ -364,14 +364,10 @@ impl Attempt {
             Goal::Snapshot(new) if new.every_s != 0 && !has_writers(new, cx.state) => {
                 propose(FrozenOp::Create(new.clone()), cx)
             }
-            Goal::Snapshot(new) if cx.state.level().has(Feature::SteppedSnapshots) => {
-                propose(FrozenOp::Begin(new.clone()), cx)
-            }
-            Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
+            Goal::Snapshot(new) => propose(FrozenOp::Begin(new.clone()), cx),
             Goal::Rollback { .. } => self.requester.as_ref().and_then(|(requester, request)| {
                 let (client, op) = Op::from_request(request)?;
-                let has_steps = cx.state.level().has(Feature::SteppedRollbacks);
-                let op = if has_steps { in_steps(op, self.is_by_tenant) } else { op };
+                let op = in_steps(op, self.is_by_tenant);
                 let command =
                     Command::Client { client, request: requester.head.request, time_ms: cx.wall_ms(), op };
                 cx.propose(&command, Waiter::Client(*requester)).ok().map(|()| cx.consensus.last_index())
@@ -576,9 +572,13 @@ impl Master {
                 "too many snapshots are waiting: try again".into(),
             );
         }
-        let is_by_tenant = cx.net.sender(requester.conn).is_tenant(cx.state);
+        let is_by_tenant = cx.net.sender(requester.conn).is_tenant();
         let attempt = Attempt::new(goal, is_by_tenant, Some((requester, request)), cx.now());
-        self.advance_attempt(Attempt { author: cx.author_of(requester), ..attempt }, Occasion::Tick, cx);
+        self.advance_attempt(
+            Attempt { author: Some(cx.author_of(requester)), ..attempt },
+            Occasion::Tick,
+            cx,
+        );
     }
 
     pub fn begin_scheduled(&mut self, new: NewSnapshot, is_by_tenant: bool, cx: &mut Context<'_>) {

@@ -4,7 +4,7 @@ use crate::master::cluster::access::Sender;
 use crate::state::{Refusal, State, queries};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{KeyRequest, MdsReply, MdsRequest, SnapshotRequest};
-use wire::{Feature, ROOT, Status};
+use wire::{ROOT, Status};
 
 /// The checks that the state does not make itself.
 pub fn check(request: &MdsRequest, sender: Sender, state: &State) -> Result<(), Refusal> {
@@ -19,8 +19,6 @@ pub fn check(request: &MdsRequest, sender: Sender, state: &State) -> Result<(), 
         },
         _ => return Ok(()),
     };
-    let required = state.level().require(Feature::Encryption);
-    required.map_err(|missing| Refusal { status: Status::NotSupported, detail: missing.to_string() })?;
     let is_root_of_tenant = sender.subtree().is_some_and(|subtree| subtree.shown(file) == ROOT);
     let new_name = value.and_then(|value| KeyRecord::decode(value)).map(|record| record.name);
     match queries::key_of(state.namespace(), file) {

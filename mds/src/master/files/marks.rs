@@ -24,7 +24,6 @@ pub fn set_salvaged(requester: Requester, file: FileId, cx: &mut Context<'_>) {
     cx.propose_for(&command, Waiter::Client(requester));
 }
 
-/// Uses log entries of level 1, because a recovery marks files at any level.
 pub fn accept(requester: Requester, files: &[FileId], cx: &mut Context<'_>) {
     let marked: Vec<FileId> =
         files.iter().copied().filter(|file| cx.state.namespace().marks().contains(*file)).collect();
@@ -36,7 +35,7 @@ pub fn accept(requester: Requester, files: &[FileId], cx: &mut Context<'_>) {
     for &file in &marked {
         let op = Op::RemoveXattr { file, name: MARK_XATTR.into() };
         let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
-        if cx.propose_by(cx.author_of(requester).as_ref(), &command, Waiter::Nobody).is_err() {
+        if cx.propose_by(Some(&cx.author_of(requester)), &command, Waiter::Nobody).is_err() {
             return cx.refuse_waiter(Waiter::Client(requester));
         }
     }

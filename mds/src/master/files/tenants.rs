@@ -7,7 +7,7 @@ use wire::coding::MAX_CODED_CHUNK_BYTES;
 use wire::mds_api::{MAX_SNAPSHOTS, MdsRequest, PosixChange, SnapshotRequest, TrashRequest};
 use wire::property::{COMPRESSION, ENCODING, KNOWN, PARITY_TIER, PropertyRequest, TRASH, known};
 use wire::schedule::{SNAPSHOT_SCHEDULE, rules};
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 fn deny(why: String) -> Result<(), Refusal> {
     Err(Refusal { status: Status::Denied, detail: format!("permission denied: {why}") })
@@ -56,9 +56,7 @@ pub fn check(request: &MdsRequest, state: &State) -> Result<(), Refusal> {
             }
             _ => Ok(()),
         },
-        MdsRequest::Snapshot(request) if state.level().has(Feature::Tenants) => {
-            check_snapshot(request, state)
-        }
+        MdsRequest::Snapshot(request) => check_snapshot(request, state),
         _ => Ok(()),
     }
 }
@@ -90,9 +88,8 @@ fn check_attribute(files: &[FileId], name: &str, value: &str, state: &State) -> 
 
 fn check_move(file: FileId, to: FileId, state: &State) -> Result<(), Refusal> {
     let Some(name) = queries::attribute_against_move(state, file, to) else { return Ok(()) };
-    let status = if state.level().has(Feature::Tenants) { Status::CrossDevice } else { Status::Denied };
     Err(Refusal {
-        status,
+        status: Status::CrossDevice,
         detail: format!("the administrator has set another {name} there: copy the file instead"),
     })
 }
@@ -104,9 +101,8 @@ fn check_removal(parent: FileId, name: &str, state: &State) -> Result<(), Refusa
     else {
         return Ok(());
     };
-    // Below this level a tenant's own properties look like the administrator's.
-    let mut counted = KNOWN.iter().filter(|known| known.restrains || state.level().has(Feature::Tenants));
-    match counted
+    match KNOWN
+        .iter()
         .find(|known| queries::administrators_property(state.namespace(), directory, known.name).is_some())
     {
         Some(known) => deny(format!("the administrator has set {} on '{name}'", known.name)),

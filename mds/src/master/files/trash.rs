@@ -11,7 +11,7 @@ use shards::{Timestamp, plural};
 use std::time::Duration;
 use wire::mds_api::{FailureDomain, MAX_TRASH_BATCH, Severity};
 use wire::property::TRASH;
-use wire::{ChunkId, ClientId, CsId, Feature, FileId};
+use wire::{ChunkId, ClientId, CsId, FileId};
 
 /// An entry that had expired for longer when this server started shows an outage, or a wrong clock.
 const MAX_OVERDUE_MS: u64 = 60_000;
@@ -43,7 +43,6 @@ fn propose(op: TrashOp, cx: &mut Context<'_>) {
 /// Whether the trash has data that a lack of space may delete.
 pub fn may_yield(state: &State) -> bool {
     state.namespace().trash().totals().used_bytes > 0
-        && state.level().has(Feature::EarlyExpiry)
         && state.cluster().config_number(config::TRASH_YIELDS) != 0
         && state.recovery().is_none()
 }

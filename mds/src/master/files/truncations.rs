@@ -35,7 +35,7 @@ impl Truncations {
             let size_bytes = Some(queries::truncation_step(cx.state, file, size_bytes)?);
             let op = Op::SetAttr { file, change: AttrChange { size_bytes, ..change.clone() } };
             let command = Command::Client { client, request: 0, time_ms: cx.wall_ms(), op };
-            if cx.propose_by(cx.author_of(requester).as_ref(), &command, Waiter::Nobody).is_ok() {
+            if cx.propose_by(Some(&cx.author_of(requester)), &command, Waiter::Nobody).is_ok() {
                 self.steps.insert(file, cx.consensus.last_index());
             }
         }

@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 use wire::mds_api::{FileKind, MdsReply, is_volume};
 use wire::usage::records::{Activity, HOUR_MS, RecordKey, RecordPage, RecordQuery, UsageRecord};
 use wire::usage::{MAX_FILES, UsageReply};
-use wire::{ClientId, Feature, FileId, ROOT};
+use wire::{ClientId, FileId, ROOT};
 
 /// The walk of each hour visits at least so many names at each tick, and more if it would take longer than so many ticks.
 const NAMES_PER_TICK: u64 = 4;
@@ -53,7 +53,7 @@ pub struct Selection {
 
 impl UsageWatch {
     pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if !cx.state.level().has(Feature::UsageRecords) || cx.state.recovery().is_some() {
+        if cx.state.recovery().is_some() {
             return;
         }
         self.record_volumes(cx);
@@ -76,9 +76,6 @@ impl UsageWatch {
     }
 
     pub fn applied(&mut self, changes: &Changes, state: &State) {
-        if !state.level().has(Feature::UsageRecords) {
-            return;
-        }
         let matters = |file: &&FileId| {
             state.namespace().is_directory(**file) || state.usages().recorded_path(**file).is_some()
         };

@@ -66,10 +66,7 @@ impl Master {
                 self.progress.tell_clients_soon(cs, now);
                 (Severity::Warn, text)
             }
-            Readmitted => {
-                self.health.paths.forget_server(cs);
-                (Severity::Info, "is no longer excluded, and is tried again".into())
-            }
+            Readmitted => (Severity::Info, "is no longer excluded, and is tried again".into()),
         };
         cx.log_event("MDS", severity, format!("CS#{cs} {text}"));
     }

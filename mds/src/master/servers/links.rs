@@ -18,7 +18,7 @@ use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::CsCommand;
 use wire::progress::{PathState, Probe, ProbeReport, SLOW_FLOOR, overdue_after};
-use wire::{ChunkId, CsId, Feature};
+use wire::{ChunkId, CsId};
 
 /// The connections of one probe, and the probes that must pass in a row: a bond hashes each connection to one of its cables.
 const CONNECTIONS: usize = 4;
@@ -128,9 +128,7 @@ pub struct Links {
 impl Links {
     /// A primary gets no answer from a replica of this chunk, or late ones.
     pub fn doubt(&mut self, from: CsId, to: CsId, chunk: ChunkId, state: &State) {
-        if let Some(ends) =
-            ends(from, to, state).filter(|_| from != to && state.level().has(Feature::LinkProbes))
-        {
+        if let Some(ends) = ends(from, to, state).filter(|_| from != to) {
             self.by_ends.entry(ends).or_insert(Link {
                 from,
                 to,

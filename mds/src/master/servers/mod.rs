@@ -22,9 +22,9 @@ use registry::CsRegistry;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
+use wire::CsId;
 use wire::cs_api::Space;
 use wire::mds_api::{CsInfo, FsStat};
-use wire::{CsId, Feature};
 
 /// How many chunk servers are in each state.
 pub struct Tally {
@@ -106,8 +106,7 @@ impl<'a> Servers<'a> {
 
     /// 0: there are no copysets.
     pub fn max_partners(&self) -> usize {
-        let is_on = self.state.level().has(Feature::Copysets);
-        if is_on { self.state.cluster().config_number(config::MAX_PARTNERS) as usize } else { 0 }
+        self.state.cluster().config_number(config::MAX_PARTNERS) as usize
     }
 
     /// The servers that may take copies. It reads all.

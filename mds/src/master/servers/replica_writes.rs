@@ -51,7 +51,7 @@ impl ReplicaWrites {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         let command = CsCommand::ReportReplicaWrites;
         for conn in self.to_ask.drain(self.to_ask.len().saturating_sub(SHARDS_PER_TICK)..) {
-            if cx.net.addr_of(conn).is_some() && cx.net.understands(conn, &command) {
+            if cx.net.addr_of(conn).is_some() {
                 cx.command_cs(conn, &command);
             }
         }

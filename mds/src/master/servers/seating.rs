@@ -13,7 +13,7 @@ use crate::state::{CsRecord, Internal, Liveness, Seat, SeatChange};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
-use wire::{CsId, Feature};
+use wire::CsId;
 
 /// A vacant seat waits so long for a new disk. Then the rings close.
 pub const KEPT_VACANT_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -102,8 +102,8 @@ fn present(servers: Servers<'_>) -> Vec<Present<'_>> {
 pub fn changes(servers: Servers<'_>, max_partners: usize, wall_ms: u64) -> Vec<SeatChange> {
     let stored = servers.state.cluster().seats();
     let needs_seats =
-        || !stored.is_empty() || placement::has_copysets(members(servers.state).count(), 2, max_partners);
-    if !servers.state.level().has(Feature::Seats) || !needs_seats() {
+        !stored.is_empty() || placement::has_copysets(members(servers.state).count(), 2, max_partners);
+    if !needs_seats {
         return Vec::new();
     }
     let mut seats: SortedMap<CsId, Seat> =

@@ -80,7 +80,7 @@ impl Topology {
         for (cs, record) in super::members(state).filter(|(_, record)| !record.location.is_empty()) {
             by_room.entry(room_of(&record.location).into()).or_default().push(cs);
         }
-        if by_room.len() < 2 || !state.level().has(wire::Feature::RoomsOfClients) {
+        if by_room.len() < 2 {
             by_room.clear();
         }
         self.rooms_version += u64::from(by_room != self.by_room);

@@ -1,7 +1,9 @@
-//! Three metadata servers in the simulated world, and scripted peers of both protocol versions.
+//! Three metadata servers in the simulated world, and scripted peers of this release and the last.
 
 use crate::control::{MdsControl, MdsPeer};
+use crate::raft::snapshot::{self, SnapshotHead, SnapshotMeta};
 use crate::raft::snapshot_store::FILES;
+use crate::state::{Command, Internal, Op, Rebirth, State};
 use crate::{MdsConfig, MdsNode};
 use shards::sim::{CrashKind, HostId, World};
 use shards::{Buf, ConnId, Event, Io, Node};
@@ -11,11 +13,15 @@ use wire::auth::Credentials;
 use wire::cs_api::{CsReply, CsRequest, Space};
 use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClusterInfo, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode};
+use wire::recovery::InventoryPage;
+use wire::{
+    ClusterId, ClusterInfo, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode,
+};
 
 use wire::frame::VERSION;
 
-const L2: FeatureLevel = FeatureLevel::L2;
+/// A cluster that the last release has made, or that was migrated.
+const RELEASED: ClusterInfo = ClusterInfo { level: FeatureLevel::OLDEST, id: Some(ClusterId([5; 16])) };
 const SHARD: Peer = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
 
 /// One connection to a metadata server. Messages are frames to send.
@@ -43,8 +49,6 @@ impl Node for Caller {
                 io.send(self.conn.expect("connected"), frame.into_raw());
             }
             Event::Frame { conn, frame } => {
-                let is_old = self.greeting.may_send() && self.greeting.version() == 2;
-                assert!(!is_old || frame.head[4] == 2, "release 0.1 would close the connection");
                 let frame = Frame::decode(frame).expect("a frame");
                 if self.is_welcome {
                     return self.got.push(frame);
@@ -70,21 +74,39 @@ struct Quorum {
 
 impl Quorum {
     fn new(cluster_info: ClusterInfo) -> Quorum {
-        let mut world = World::new(1);
-        let addr = |n: u8| SocketAddr::from(([10, 0, 0, n], 2510));
-        let peers = [1, 2, 3].map(|n: u8| MdsPeer::at(MdsId(n.into()), addr(n)).expect("a good port"));
-        let hosts = peers.map(|peer| world.add_host("mds", peer.addr.ip()));
-        let mut quorum = Quorum { world, peers, hosts, callers: 0 };
+        let mut quorum = Quorum::stopped();
         (0..3).for_each(|n| quorum.start(n, cluster_info));
         quorum.world.run_for(Duration::from_secs(10));
         quorum
     }
 
+    fn stopped() -> Quorum {
+        let mut world = World::new(1);
+        let addr = |n: u8| SocketAddr::from(([10, 0, 0, n], 2510));
+        let peers = [1, 2, 3].map(|n: u8| MdsPeer::at(MdsId(n.into()), addr(n)).expect("a good port"));
+        let hosts = peers.map(|peer| world.add_host("mds", peer.addr.ip()));
+        Quorum { world, peers, hosts, callers: 0 }
+    }
+
+    fn put_snapshot(&mut self, n: usize, state: &State, voters: Vec<u64>) {
+        let meta = SnapshotMeta {
+            index: state.applied(),
+            level: state.level(),
+            ..SnapshotMeta::first_quorum(voters)
+        };
+        let disk = self.world.disk(self.hosts[n]);
+        disk.touch(FILES[0]);
+        disk.poke(FILES[0], 0, &snapshot::whole_file(&meta, state.snapshot()));
+    }
+
+    fn state(&self, n: usize) -> &State {
+        self.world.node::<MdsNode>(self.hosts[n]).and_then(MdsNode::state).expect("it runs")
+    }
+
     fn start(&mut self, n: usize, cluster_info: ClusterInfo) {
         let mut control = MdsControl::first_quorum("c", "00".repeat(16), self.peers[n].id, &self.peers);
         control.journal_bytes = 1 << 20;
-        let mut config = MdsConfig::new(control.with_cluster_info(cluster_info), Credentials::Open);
-        (config.snapshot_entries, config.keep_entries) = (1, 0);
+        let config = MdsConfig::new(control.with_cluster_info(cluster_info), Credentials::Open);
         self.world.start(self.hosts[n], MdsNode::new(config));
     }
 
@@ -158,7 +180,7 @@ impl Quorum {
     /// The reason, if it is refused.
     fn finalize(&mut self) -> Result<(), String> {
         let tool = self.tool(VERSION);
-        match self.ask(tool, &MdsRequest::Finalize { level: L2 }) {
+        match self.ask(tool, &MdsRequest::Finalize { level: FeatureLevel::NEWEST }) {
             MdsReply::Done => Ok(()),
             MdsReply::Failed { detail, .. } => Err(detail),
             other => panic!("{other:?}"),
@@ -171,82 +193,125 @@ impl Quorum {
         versions.cluster_info
     }
 
-    /// The newest version among a server's snapshot files, and whether it has replaced its control file.
-    fn on_disk(&mut self, n: usize) -> (u8, bool) {
+    /// The level of a server's newest snapshot, if it has one, and whether it has replaced its control file.
+    fn on_disk(&mut self, n: usize) -> (Option<FeatureLevel>, bool) {
         let disk = self.world.disk(self.hosts[n]);
-        let versions =
-            FILES.map(|file| disk.peek(file, 8, 1).and_then(|bytes| bytes.first().copied()).unwrap_or(0));
-        (versions.into_iter().max().unwrap_or(0), disk.paths().iter().any(|path| path == "control.json"))
+        let head = |file| SnapshotHead::decode(&disk.peek(file, 0, snapshot::HEAD_BYTES)?).unwrap();
+        let newest = FILES.into_iter().filter_map(head).max_by_key(|head| head.index);
+        (newest.map(|head| head.level), disk.paths().iter().any(|path| path == "control.json"))
     }
 }
 
+/// What a quorum of three and a chunk server have left at an old level.
+fn old_state(level: u16, peers: &[MdsPeer]) -> State {
+    let raise = Internal::RaiseLevel { level, id: RELEASED.id.unwrap().0 };
+    let servers =
+        peers.iter().map(|&MdsPeer { id, addr, raft_addr }| Internal::SetMds { id, addr, raft_addr });
+    let op = Op::NewCs { nonce: [1; 16], host: "h".into() };
+    let new_cs = Command::Client { client: wire::ClientId(0), request: 0, time_ms: 1, op };
+    let mut state = State::new();
+    for (index, command) in
+        (2..).zip(servers.chain([raise]).map(|op| Command::internal(1, op)).chain([new_cs]))
+    {
+        state.apply(index, &command);
+    }
+    assert_eq!(state.level().0, level);
+    state
+}
+
 #[test]
-fn the_level_rises_only_when_all_can_follow_and_then_keeps_old_programs_out() {
-    let mut q = Quorum::new(ClusterInfo::default());
-    let (old_tool, old_client, new_client) = (q.tool(2), q.open_session(2), q.open_session(3));
+fn the_level_rises_only_when_all_can_follow_and_every_server_then_takes_a_snapshot() {
+    let mut q = Quorum::new(RELEASED);
+    let (old_tool, client) = (q.tool(RELEASED.level.protocol()), q.open_session(VERSION));
     q.ask(old_tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
+    assert_eq!(q.ask(old_tool, &MdsRequest::Finalize { level: RELEASED.level }), MdsReply::Done);
     let down = (q.master() + 1) % 3;
     q.world.crash(q.hosts[down], CrashKind::Process);
     q.world.run_for(Duration::from_millis(200));
     let why = q.finalize().unwrap_err();
     let mds = format!("MDS#{} ({}) is not connected", down + 1, q.peers[down].addr);
-    for named in [&mds, "CS#1 (h) is not connected", "client 1 (speaks2:/m) runs 0.1"] {
-        assert!(why.contains(named), "{why}");
-    }
-    assert!(!why.contains("speaks3"), "{why}");
-
-    q.start(down, ClusterInfo::default());
-    q.ask(old_client, &MdsRequest::CloseSession { client: wire::ClientId(1) });
-    q.world.run_for(Duration::from_secs(3));
-    q.register(2, ClusterInfo::default());
-    let why = q.finalize().unwrap_err();
-    assert!(why.contains(": CS#1 (h) runs 0.1. "), "{why}");
-    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(8, false); 3], "release 0.1 reads all files");
-
-    let (shard, _) = q.register(3, ClusterInfo::default());
-    assert_eq!(q.finalize(), Ok(()));
-    let cluster_info = q.cluster_info();
     assert!(
-        cluster_info.level == L2 && cluster_info.id.is_some_and(|id| id.is_upgraded()),
-        "{cluster_info:?}"
+        why.contains(&mds) && why.contains("CS#1 (h) is not connected") && !why.contains("speaks"),
+        "{why}"
     );
-    for host in [new_client, shard] {
-        assert_eq!(
-            q.last(host, Kind::ClusterInfo).map(|meta| decode!(ClusterInfo, &meta)),
-            Some(Ok(cluster_info))
-        );
+    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(None, false); 3]);
+
+    q.start(down, RELEASED);
+    q.world.run_for(Duration::from_secs(3));
+    let (shard, _) = q.register(VERSION, RELEASED);
+    assert_eq!(q.finalize(), Ok(()));
+    let raised = ClusterInfo { level: FeatureLevel::NEWEST, ..RELEASED };
+    assert_eq!(q.cluster_info(), raised);
+    for host in [client, shard] {
+        assert_eq!(q.last(host, Kind::ClusterInfo).map(|meta| decode!(ClusterInfo, &meta)), Some(Ok(raised)));
     }
     assert!(q.caller(old_tool).conn.is_none(), "its connection is closed");
-    let again = q.tool(2);
-    let (status, why) = q.caller(again).refused.clone().expect("refused");
-    assert!(status == Status::Version && why.contains("feature level 2"), "{why}");
+    let again = q.tool(RELEASED.level.protocol());
+    assert_eq!(q.caller(again).refused.as_ref().map(|(status, _)| *status), Some(Status::Version));
     q.world.run_for(Duration::from_secs(1));
-    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(9, true); 3]);
+    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(Some(raised.level), true); 3]);
 
-    // Level and identity are in the state: they stay even if no control file has them, and if it is repeated.
+    // The level is in the state: it stays even if no control file has it, and if it is repeated.
     q.hosts.into_iter().for_each(|host| q.world.crash(host, CrashKind::Power));
-    (0..3).for_each(|n| q.start(n, ClusterInfo::default()));
+    (0..3).for_each(|n| q.start(n, RELEASED));
     q.world.run_for(Duration::from_secs(10));
-    assert_eq!((q.finalize(), q.cluster_info()), (Ok(()), cluster_info));
+    assert_eq!((q.finalize(), q.cluster_info()), (Ok(()), raised));
 }
 
 #[test]
-fn a_chunk_server_may_lack_the_identity_only_until_it_has_recorded_it() {
-    let mut q = Quorum::new(ClusterInfo::default());
-    let tool = q.tool(3);
-    q.ask(tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
-    q.register(3, ClusterInfo::default());
-    assert_eq!(q.finalize(), Ok(()));
-    let cluster_info = q.cluster_info();
-    // It has crashed before the cluster info was on its disk.
-    let (shard, reply) = q.register(3, ClusterInfo::default());
+fn a_migrated_quorum_raises_its_state_from_any_level_with_a_follower_that_needs_the_old_snapshot() {
+    for level in 1..RELEASED.level.0 {
+        let mut q = Quorum::stopped();
+        q.put_snapshot(0, &old_state(level, &q.peers), vec![1, 2, 3]);
+        q.start(0, RELEASED);
+        q.world.run_for(Duration::from_secs(2));
+        assert_eq!(q.state(0).level().0, level);
+        // Nothing is committed until the second server has the snapshot.
+        for n in [1, 2] {
+            q.start(n, RELEASED);
+            q.world.run_for(Duration::from_secs(5));
+            assert_eq!((q.cluster_info(), q.state(n).cluster_info()), (RELEASED, RELEASED), "from {level}");
+        }
+        assert_eq!([0, 1, 2].map(|n| q.on_disk(n).0), [Some(RELEASED.level); 3]);
+        assert!((0..3).all(|n| q.state(n).verify().is_empty() && q.state(n).digest() == q.state(0).digest()));
+        assert!(matches!(q.register(VERSION, RELEASED).1, CsReply::Registered { .. }));
+        q.open_session(VERSION);
+    }
+}
+
+#[test]
+fn a_recovery_that_was_open_at_a_migration_goes_on() {
+    let mut q = Quorum::stopped();
+    let (mut state, MdsPeer { id, addr, raft_addr }) = (old_state(3, &q.peers), q.peers[0]);
+    let (least_level, cluster_id) = (state.level(), RELEASED.id.unwrap());
+    let rebirth = Rebirth {
+        id: Some(id),
+        addr,
+        raft_addr,
+        now_ms: 1_800_000_000_000,
+        copy_time_ms: 1,
+        least_level,
+        cluster_id,
+        knows_deletions: false,
+    };
+    state.recover(state.applied() + 1, &rebirth, &state.clone());
+    let migrated = ClusterInfo { level: RELEASED.level, ..state.cluster_info() };
+    q.put_snapshot(0, &state, vec![1]);
+    q.start(0, migrated);
+    q.world.run_for(Duration::from_secs(5));
+    assert_eq!(q.cluster_info(), migrated);
+    let (shard, reply) = q.register(VERSION, RELEASED);
     assert!(matches!(reply, CsReply::Registered { .. }), "{reply:?}");
-    q.send(shard, Kind::ClusterInfo, &encode!(&cluster_info));
-    q.world.run_for(Duration::from_millis(700));
-    let (_, reply) = q.register(3, ClusterInfo::default());
-    assert!(matches!(reply, CsReply::Failed { status: Status::WrongCluster, .. }), "{reply:?}");
-    assert!(q.caller(shard).conn.is_some(), "the real one is not expelled");
-    assert!(matches!(q.register(3, cluster_info).1, CsReply::Registered { .. }));
+    let page = InventoryPage {
+        replicas: Vec::new(),
+        ledger: Some(Default::default()),
+        highest_deleted: wire::ChunkId(0),
+    };
+    q.send(shard, Kind::CsRequest, &encode!(&CsRequest::Inventory(Box::new(page))));
+    q.world.run_for(Duration::from_secs(20));
+    assert!(q.state(0).recovery().is_some_and(|open| open.is_serving));
+    assert_eq!(q.state(0).verify(), []);
+    q.open_session(VERSION);
 }
 
 #[test]
@@ -255,44 +320,13 @@ fn a_new_cluster_begins_at_the_newest_level_and_a_foreign_server_stays_outside_i
     let mut q = Quorum::new(cluster_info);
     assert_eq!(q.cluster_info(), cluster_info);
     let other = (q.master() + 1) % 3;
-    for foreign in [ClusterInfo::of_new_cluster([4; 16]), ClusterInfo::default()] {
-        q.world.crash(q.hosts[other], CrashKind::Process);
-        q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
-        q.start(other, foreign);
-        q.world.run_for(Duration::from_secs(5));
-        let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
-        assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
-        assert_eq!(q.cluster_info(), cluster_info);
-    }
-}
-
-#[test]
-fn an_upgraded_cluster_reaches_level_3_when_all_have_its_identity_and_then_keeps_foreign_ones_out() {
-    let mut q = Quorum::new(ClusterInfo::default());
-    let (client, tool) = (q.open_session(VERSION), q.tool(VERSION));
-    q.send(tool, Kind::MdsRequest, &encode!(&MdsRequest::Finalize { level: FeatureLevel::L3 }));
-    q.world.run_for(Duration::from_secs(2));
-    let cluster_info = q.cluster_info();
-    assert_eq!(
-        (cluster_info.level, q.last(tool, Kind::MdsReply)),
-        (L2, None),
-        "the client would be locked out"
-    );
-    q.send(client, Kind::ClusterInfo, &encode!(&cluster_info));
-    q.world.run_for(Duration::from_secs(2));
-    assert_eq!(q.last(tool, Kind::MdsReply).map(|meta| decode!(MdsReply, &meta)), Some(Ok(MdsReply::Done)));
-    assert_eq!(q.cluster_info(), ClusterInfo { level: FeatureLevel::L3, ..cluster_info });
-
-    let mount =
-        q.connect(Peer::Client { client: wire::ClientId(1), generation: 9 }, VERSION, ClusterInfo::default());
-    assert_eq!(q.caller(mount).refused.as_ref().map(|(status, _)| *status), Some(Status::WrongCluster));
-    let other = (q.master() + 1) % 3;
     q.world.crash(q.hosts[other], CrashKind::Process);
     q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
-    q.start(other, ClusterInfo::default());
+    q.start(other, ClusterInfo::of_new_cluster([4; 16]));
     q.world.run_for(Duration::from_secs(5));
     let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
     assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
+    assert_eq!(q.cluster_info(), cluster_info);
 }
 
 #[test]

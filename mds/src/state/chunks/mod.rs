@@ -35,6 +35,7 @@ pub(super) use rows::{from_head, load, write};
 pub(super) use sharers::first_in_both;
 pub(super) use verify::verify;
 
+use crate::state::legacy::EntryRules;
 use crate::state::namespace::Runs;
 use crate::state::table::Table;
 use ancestry::Ancestry;
@@ -53,7 +54,7 @@ use sharers::Sharers;
 use std::cmp::Reverse;
 use wire::attribute::Policy;
 use wire::cs_api::ChunkReport;
-use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, FileId, Role, Sequence};
+use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
 
 const SHARERS_PER_LOOK: usize = 8;
 /// In place of an index: all chunks of a file.
@@ -519,7 +520,7 @@ impl Chunks {
         to: ChunkId,
         epoch: Epoch,
         sequence: Sequence,
-        level: FeatureLevel,
+        rules: EntryRules,
     ) {
         let Fork { file, index, from, asked, .. } =
             self.forks.remove(to).expect("the caller has looked at the fork");
@@ -530,10 +531,10 @@ impl Chunks {
         if let Some(count) = self.count_of(from) {
             self.counts.insert(to, count.of_fork(from));
         }
-        if level.has(Feature::ChunkFamilies) {
+        if rules.lists_families() {
             self.families.add(from, to);
         }
-        if level.has(Feature::Ancestry) {
+        if rules.records_ancestry() {
             self.ancestry.add(to, Descent { original: from, sequence });
         }
     }

@@ -2,8 +2,7 @@
 //!
 //! Invariants:
 //! - the number of a server is never given again, and a chunk server that was dropped keeps its record;
-//! - the feature level only rises, and the identity is set when the level leaves 1. Only a recovery changes it;
-//! - at level 1 neither of the two is in a log entry or a snapshot, so that release 0.1 can read both.
+//! - the feature level only rises, and the identity is set when it first does. Only a recovery changes the identity.
 
 mod drives;
 mod events;
@@ -28,6 +27,7 @@ pub(super) use verify::verify;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::MOST_CS;
 use crate::state::config;
+use crate::state::legacy::EntryRules;
 use base::cow::CowMap;
 use events::EventLog;
 use nodes::Nodes;
@@ -108,8 +108,8 @@ pub fn no_such_mds(id: MdsId) -> String {
 #[derive(Clone)]
 pub struct Cluster {
     cluster_info: ClusterInfo,
-    /// Chunk servers from before the cluster had an identity that have not recorded it yet. Any other chunk server
-    /// without the identity is of another cluster.
+    /// Chunk servers from before the cluster had an identity that no old log entry has confirmed. Only stored, for the last
+    /// release and for digests.
     unstamped: SortedSet<CsId>,
     cs: BTreeMap<CsId, CsRecord>,
     next_cs: u32,
@@ -201,11 +201,16 @@ impl Cluster {
         self.cluster_info().level
     }
 
+    /// What the next log entry means.
+    pub(in crate::state) fn rules(&self) -> EntryRules {
+        EntryRules::at(self.level())
+    }
+
     pub fn cluster_info(&self) -> ClusterInfo {
         self.cluster_info
     }
 
-    /// Chunk servers that may register without showing the cluster's identity.
+    #[cfg(test)]
     pub fn unstamped(&self) -> &SortedSet<CsId> {
         &self.unstamped
     }

@@ -9,6 +9,7 @@ use super::seats::Seats;
 use super::sites::{self, SiteRows};
 use crate::state::format::stored::Stored;
 use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
+use crate::state::legacy;
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sorted::SortedSet;
@@ -24,7 +25,7 @@ pub(in crate::state) struct LevelRow {
 pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster {
     let Small { revoked: _, cs, mds, config, believed_timeout_ms, membership, license } = small;
     Cluster {
-        cluster_info: ClusterInfo::default(),
+        cluster_info: legacy::FIRST,
         unstamped: SortedSet::new(),
         cs,
         next_cs: counters.next_cs,

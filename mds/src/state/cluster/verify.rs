@@ -4,12 +4,12 @@ use super::Cluster;
 use crate::state::config;
 use crate::state::verify::{ID_WAS_GIVEN, Report, require};
 use shards::sorted::SortedSet;
-use wire::{CsId, Feature, NodeId};
+use wire::{CsId, NodeId};
 
 pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     let level = cluster.level();
-    let is_stamped = cluster.cluster_info.id.is_some() == level.has(Feature::ClusterIdentity);
-    require!(report, is_stamped, "a cluster has an identity from level 2 on", "level {level}");
+    let is_right = cluster.cluster_info.id.is_some() == cluster.rules().has_identity();
+    require!(report, is_right, "a cluster has an identity from level 2 on", "level {level}");
     for (cs, record) in cluster.cs_list() {
         require!(report, cs.0 < cluster.next_cs, ID_WAS_GIVEN, "CS#{cs}");
         require!(

@@ -1,7 +1,6 @@
 //! The whole state as blocks, for snapshots. They are made from a copy while the state goes on, a few thousand rows at
 //! a time, and read block by block.
 
-mod levels;
 mod reader;
 mod sections;
 pub(super) mod stored;

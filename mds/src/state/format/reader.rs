@@ -133,7 +133,7 @@ pub(in crate::state) fn load_block(state: &mut State, block: Block) -> Result<()
                 return Err(ReadError::Miscounted { found, expected: (inodes, records) });
             }
             chunks::load(chunks, block);
-            namespace.set_level(cluster.level());
+            namespace.set_rules(cluster.rules());
             chunks.keep_below(recoveries.first_new_chunk());
             chunks.sort_sharers(|file| snapshots.policy_of(namespace, file));
             drop(namespace.properties_mut().take_schedule_changes());

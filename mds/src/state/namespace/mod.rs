@@ -30,6 +30,7 @@ pub(super) use trash::{Trash, Trashed};
 pub(super) use verify::verify;
 
 use crate::state::answer::{Refusal, name_refusal, refuse};
+use crate::state::legacy::EntryRules;
 use crate::state::table::Table;
 use base::cow::{CowMap, CowSet};
 use inode::used_bytes;
@@ -40,7 +41,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use wire::attribute::Policy;
 use wire::mds_api::{FailureDomain, FileAttr, FileKind, mode_bits};
 use wire::space::FileSpace;
-use wire::{Feature, FeatureLevel, FileId, LeaseId, ROOT, Status};
+use wire::{FileId, LeaseId, ROOT, Status};
 
 /// Replication of a new cluster, as the administrator's guide describes it.
 pub const DEFAULT_POLICY: Policy =
@@ -69,8 +70,8 @@ pub struct Namespace {
     reclaiming: CowSet<FileId>,
     /// Derived from the list of snapshots: the name that the root of each has in a path.
     labels: CowMap<FileId, SmolStr>,
-    /// Derived: the cluster's feature level, which decides what names and attributes there are.
-    level: FeatureLevel,
+    /// Derived from the cluster's feature level.
+    rules: EntryRules,
 }
 
 impl Namespace {
@@ -118,8 +119,8 @@ impl Namespace {
         FileId(self.next_file)
     }
 
-    pub(in crate::state) fn has(&self, feature: Feature) -> bool {
-        self.level.has(feature)
+    pub(in crate::state) fn rules(&self) -> EntryRules {
+        self.rules
     }
 
     pub(in crate::state) fn inode(&self, file: FileId) -> Result<&Inode, Refusal> {
@@ -133,7 +134,7 @@ impl Namespace {
 
     pub(in crate::state) fn attr_of(&self, file: FileId, inode: &Inode) -> FileAttr {
         let mut attr = inode.attr(file);
-        if !self.has(Feature::Posix) {
+        if !self.rules().has_posix() {
             return attr;
         }
         let immutable = if self.is_immutable(file) { mode_bits::IMMUTABLE } else { 0 };
@@ -259,7 +260,7 @@ impl Namespace {
 
     /// Checks a name for a directory entry, which may stand for bytes that are not UTF-8 ([`wire::name`]).
     pub(in crate::state) fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
-        match self.has(Feature::Posix) && wire::name::is_valid(name) {
+        match self.rules().has_posix() && wire::name::is_valid(name) {
             true => Ok(()),
             false => check_name(name),
         }
@@ -400,7 +401,7 @@ impl Namespace {
         self.spaces.get(&file).copied()
     }
 
-    /// Whether a client below feature level 9 has measured the file.
+    /// Whether the file has a fill that a client has measured, before chunk servers counted space.
     pub fn was_measured(&self, file: FileId) -> bool {
         self.has_xattr(file, FILL_XATTR)
     }
@@ -621,8 +622,8 @@ impl Namespace {
         };
     }
 
-    pub(in crate::state) fn set_level(&mut self, level: FeatureLevel) {
-        self.level = level;
+    pub(in crate::state) fn set_rules(&mut self, rules: EntryRules) {
+        self.rules = rules;
     }
 
     pub(in crate::state) fn skip_ids_below(&mut self, first: u64) {

@@ -42,7 +42,7 @@ pub(in crate::state) fn write(namespace: &Namespace, counters: &mut Counters, se
         trash,
         reclaiming,
         labels: _,
-        level: _,
+        rules: _,
     } = namespace.clone();
     counters.next_file = next_file;
     sections.add(Order::Inodes, of_table(inodes, Inode::long_bytes, Block::Inodes));

@@ -3,19 +3,20 @@
 use super::Namespace;
 use super::inode::{Body, Inode};
 use super::marks::MARK_XATTR;
+use crate::state::legacy::EntryRules;
 use crate::state::verify::{ID_WAS_GIVEN, ROW_HAS_FILE, Report, require};
 use roaring::RoaringTreemap;
 use wire::mds_api::FileKind;
-use wire::{FeatureLevel, FileId, ROOT};
+use wire::{FileId, ROOT};
 
 /// `is_kept`: whether another part accounts for an inode without a name.
 pub(in crate::state) fn verify(
     namespace: &Namespace,
-    level: FeatureLevel,
+    rules: EntryRules,
     is_kept: &dyn Fn(FileId, &Inode) -> bool,
     report: &mut Report,
 ) {
-    report.compare("the namespace has the cluster's feature level", [namespace.level], [level]);
+    report.compare("the namespace has the cluster's feature level", [namespace.rules], [rules]);
     let has_root = namespace.is_directory(ROOT) && namespace.directory_of(ROOT).is_none();
     require!(report, has_root, "the root is a directory without a parent", "file {ROOT}");
     let named = verify_names(namespace, report);

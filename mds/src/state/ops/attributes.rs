@@ -6,7 +6,7 @@ use crate::state::answer::refuse;
 use crate::state::namespace::{Body, FILL_XATTR, MARK_XATTR, Namespace, acl};
 use crate::state::queries::mark_of;
 use wire::mds_api::{AttrChange, FileKind, MdsReply};
-use wire::{ChunkId, ClientId, Feature, FileId, Status};
+use wire::{ChunkId, ClientId, FileId, Status};
 
 const MOST_XATTR_BYTES: usize = 64 << 10;
 /// Limit for all attributes of a file together, with their names.
@@ -24,7 +24,7 @@ pub(in crate::state) fn set_attr(
     if cuts && !tables.leases.writes(tables.namespace, client, file) {
         return refuse(Status::LeaseLost, format!("file {file} is not open for writing"));
     }
-    let has_posix = tables.namespace.has(Feature::Posix);
+    let has_posix = tables.namespace.rules().has_posix();
     let inode = tables.namespace.inode_mut(file)?;
     if change.size_bytes.is_some() && inode.kind() != FileKind::File {
         let status =
@@ -71,7 +71,7 @@ pub(in crate::state) fn set_xattr(
     if value.len() > MOST_XATTR_BYTES || name.len() > 255 {
         return refuse(Status::InvalidArgument, "attributes have at most 64 KiB, names 255 bytes");
     }
-    let is_acl = namespace.has(Feature::Posix) && wire::mds_api::is_acl(name);
+    let is_acl = namespace.rules().has_posix() && wire::mds_api::is_acl(name);
     let inode = namespace.inode(file)?;
     let old = inode.xattr(name);
     match (old.is_some(), create_only, replace_only) {

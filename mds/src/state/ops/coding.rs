@@ -17,7 +17,7 @@ use crate::state::cluster::Cluster;
 use crate::state::queries::{chunk_view, line_of};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::mutant::{Mutant, on};
-use wire::{ChunkId, CsId, Epoch, Feature};
+use wire::{ChunkId, CsId, Epoch};
 
 /// A log entry. It does nothing if the state has moved on since the master looked.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -145,7 +145,7 @@ fn begin_base(tables: &mut Tables, source: ChunkId, parity: u8, servers: &[CsId]
         Some(BaseRecord::new(parity, servers, None)),
         tables.effects,
     );
-    if tables.cluster.level().has(Feature::Rebases) {
+    if tables.cluster.rules().prepares_rebases() {
         tables.chunks.coded_mut().note_source(base, source);
     }
     Some(base)
@@ -238,7 +238,7 @@ fn chunk_step(tables: &mut Tables, chunk: ChunkId, step: &ChunkStep, now_ms: u64
             if is_outgrown {
                 tables.chunks.coded_mut().note_outgrown(chunk, link.base);
             }
-            if is_outgrown && tables.cluster.level().has(Feature::Rebases) {
+            if is_outgrown && tables.cluster.rules().prepares_rebases() {
                 tables.chunks.coded_mut().note_thaw(chunk, now_ms);
             }
             Some(Link { stage: Stage::Thawing, ..link })

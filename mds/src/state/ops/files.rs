@@ -13,7 +13,7 @@ use crate::state::command::{Op, Placement};
 use crate::state::namespace::{Body, Inode, Namespace, Runs, acl};
 use crate::state::queries::{check_not_owned, check_removable};
 use wire::mds_api::{ChangedDirectory, FileKind, LeaseMode, MdsReply};
-use wire::{ClientId, CsId, Feature, FileId, ROOT, Status};
+use wire::{ClientId, CsId, FileId, ROOT, Status};
 
 /// An [`Op::Create`].
 pub(in crate::state) struct NewFile<'a> {
@@ -71,7 +71,7 @@ pub(in crate::state) fn create_file(
         ctime_ns: now,
         ..Inode::new(body, policy, chunk_bytes, parent)
     };
-    if tables.namespace.has(Feature::Posix) {
+    if tables.namespace.rules().has_posix() {
         acl::inherit(above, &mut inode);
     }
     inherit_key(tables.namespace, tables.cluster, parent, &mut inode, now);

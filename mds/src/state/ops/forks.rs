@@ -11,7 +11,7 @@ use crate::state::cluster::Cluster;
 use crate::state::namespace::{Body, Inode};
 use crate::state::queries::{awaits_whole_replica, chunk_to_fork, chunk_view};
 use shards::sorted::SortedSet;
-use wire::{ChunkId, CsId, Epoch, Feature, FileId, Sequence, shard_of};
+use wire::{ChunkId, CsId, Epoch, FileId, Sequence, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
 const MOST_IDS: u64 = 1_000_000;
@@ -34,7 +34,7 @@ pub(super) fn begin_fork(tables: &mut Tables, file: FileId, index: u32) {
 /// A new id that belongs to the same shard as `chunk` on each of the servers.
 fn id_beside(chunks: &Chunks, cluster: &Cluster, chunk: ChunkId, servers: &[CsId]) -> Option<ChunkId> {
     let shards: SortedSet<u16> = match common_shards(cluster, servers) {
-        Some(common) if cluster.level().has(Feature::ChunkFamilies) => [common].into(),
+        Some(common) if cluster.rules().lists_families() => [common].into(),
         _ => servers.iter().filter_map(|cs| cluster.cs(*cs)).map(|cs| cs.shards).collect(),
     };
     let first = chunks.next_id().0;
@@ -97,7 +97,7 @@ fn end_fork(tables: &mut Tables, to: ChunkId) {
     let Some(&Some(sequence)) = sequences.iter().next() else { return };
     let Fork { file, index, .. } = fork;
     let epoch = Epoch(view.epoch.0 + 1);
-    tables.chunks.complete_fork(to, epoch, sequence, tables.cluster.level());
+    tables.chunks.complete_fork(to, epoch, sequence, tables.cluster.rules());
     if servers.len() < usize::from(view.policy.minimum) {
         // The original has lost replicas: writes wait here too.
         tables.chunks.history_mut().set_below_minimum(to, Some(epoch));

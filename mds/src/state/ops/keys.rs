@@ -15,7 +15,7 @@ use crate::state::namespace::{Inode, Namespace};
 use crate::state::queries::{foreign_data, is_staged, key_for_new_files, key_of, record_of, salt_of};
 use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{FileKind, MAX_KEY_RECORDS, MdsReply, PosixChange};
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 /// Gives the inode that is created next the key of its directory.
 pub(super) fn inherit_key(
@@ -37,7 +37,7 @@ pub(super) fn inherit_key(
 
 /// Refuses a command that would break an invariant of this module.
 pub(super) fn check_keys(namespace: &Namespace, op: &Op) -> Result<(), Refusal> {
-    if !namespace.has(Feature::Encryption) {
+    if !namespace.rules().has_keys() {
         return Ok(());
     }
     let check_move = |from: FileId, name: &str, to: FileId| match namespace.entry(from, name) {

@@ -10,7 +10,7 @@ use crate::state::namespace::{Body, LeaseRecord, Namespace};
 use crate::state::queries::{check_not_mirror_copy, refuse_while_suspended, standby_against, suspension};
 use shards::mutant::{Mutant, on};
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
-use wire::{ClientId, Feature, FileId, LeaseId, Status};
+use wire::{ClientId, FileId, LeaseId, Status};
 
 pub(in crate::state) fn open_file(
     tables: &mut Tables,
@@ -198,7 +198,7 @@ pub(in crate::state) fn release_leases(
             }
             drop_unwritten(tables, *file);
             // The size that comes with a revoked lease is ignored. A server of 0.1 would keep the chunks.
-            if is_valid && tables.cluster.level().has(Feature::DropAhead) {
+            if is_valid && tables.cluster.rules().drops_chunks_ahead() {
                 drop_allocated_ahead(tables, *file);
             }
         }

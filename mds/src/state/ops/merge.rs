@@ -14,7 +14,7 @@ use crate::state::namespace::Namespace;
 use crate::state::queries::{is_live_within, path_below, placement_policy, salt_of};
 use crate::state::snapshots::{Merge, MergePhase, Pair, Removal, RemovalStep, Snapshots};
 use wire::mds_api::FileKind;
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
@@ -86,7 +86,7 @@ fn may_keep(namespace: &Namespace, snapshots: &Snapshots, merge: &Merge, (child,
     // No file of a mirror's copy is an original, and each round would put those with several names into the trash.
     let is_within_copy = || {
         merge.rollback().mirror.is_some()
-            && namespace.has(Feature::KeptLinks)
+            && namespace.rules().keeps_links_of_copies()
             && namespace.directories_of(child).all(|above| namespace.lies_in(above, merge.rollback().file))
     };
     let is_other_file =

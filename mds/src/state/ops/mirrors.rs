@@ -26,7 +26,7 @@ use smol_str::SmolStr;
 use wire::mds_api::{
     FileKind, LeaseMode, MAX_PEER_BYTES, MdsReply, Mirror, MirrorRequest, MirrorRole, Severity,
 };
-use wire::{ClientId, Feature, FileId, Status};
+use wire::{ClientId, FileId, Status};
 
 /// The log entries for [`MirrorRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -222,7 +222,7 @@ fn set_hold(
 }
 
 fn discard(tables: &mut Tables, parent: FileId, name: SmolStr, file: FileId, now: i64) {
-    if !tables.cluster.level().has(Feature::SteppedRollbacks) {
+    if !tables.cluster.rules().discards_in_steps() {
         return discard_at_once(tables, parent, name, file, now);
     }
     // A rollback of a tree around it may count on this name.

@@ -25,7 +25,7 @@ use crate::state::queries::{
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::mutant::{Mutant, on};
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, OwnerAction, OwnerClaim};
-use wire::{ClientId, Feature, FileId, LeaseId, Status};
+use wire::{ClientId, FileId, LeaseId, Status};
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct OwnerOp {
@@ -155,7 +155,7 @@ fn stand_by(
     // A target that finds no holder has its source among the standbys: a guest that boots, and must stay ahead of it.
     if standby.is_announced
         && holder.is_none()
-        && namespace.has(Feature::BootingSources)
+        && namespace.rules().announces_booting_sources()
         && counting.iter().all(|other| !other.is_announced && other.client != standby.client)
         && let Some(source) = counting.first_mut()
     {
@@ -188,7 +188,7 @@ pub(super) fn suspension_ahead(
     cluster: &Cluster,
     file: FileId,
 ) -> Option<Suspension> {
-    let record = leases.generations_of(file).filter(|_| cluster.level().has(Feature::RecordedOwners))?;
+    let record = leases.generations_of(file).filter(|_| cluster.rules().suspends_generations())?;
     let inode = namespace.get(file)?;
     Some(Suspension {
         lease: leases.next_id(),

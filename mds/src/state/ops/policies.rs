@@ -5,13 +5,14 @@ use super::sets::policy_changed;
 use super::tenants::mark_as_tenants;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
+use crate::state::legacy::{EntryRules, why_unknown_attribute};
 use crate::state::namespace::{Body, Namespace, Saved};
 use crate::state::queries::{is_live_file, is_placement, set_export};
 use crate::state::snapshots::Snapshots;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
 use wire::mds_api::{Export, MdsReply};
-use wire::{ChunkId, Feature, FeatureLevel, FileId, Status, property};
+use wire::{ChunkId, FileId, Status, property};
 
 /// How many files and chunks of files one command changes an attribute of: a few ms of work. Never change it: it
 /// decides what an entry of the log does, and servers with another number would come to another state.
@@ -29,11 +30,13 @@ pub struct SetProperty {
 }
 
 pub(in crate::state) fn parse_attribute(
-    level: FeatureLevel,
+    rules: EntryRules,
     name: &str,
     value: &str,
 ) -> Result<Attribute, Refusal> {
-    Attribute::parse_at(level, name, value).or_else(|why| refuse(Status::InvalidArgument, why))
+    why_unknown_attribute(rules, name, value)
+        .map_or_else(|| Attribute::parse(name, value), Err)
+        .or_else(|why| refuse(Status::InvalidArgument, why))
 }
 
 pub(in crate::state) fn set_policy(
@@ -133,7 +136,7 @@ fn change_below(
     let mut directories = directories.to_vec();
     let mut changed = 0;
     let mut room = MOST_AT_ONCE;
-    let reaches_snapshots = namespace.has(Feature::SnapshotAttributes) && is_placement(attribute);
+    let reaches_snapshots = namespace.rules().saves_attributes() && is_placement(attribute);
     let roots_of =
         |owner| -> Vec<FileId> { snapshots.roots_of(owner).filter(|_| reaches_snapshots).collect() };
     while let Some(directory) = directories.pop() {

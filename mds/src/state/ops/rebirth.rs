@@ -12,7 +12,7 @@ use crate::state::recovery::{Recoveries, Recovery};
 use std::net::SocketAddr;
 use wire::mds_api::{LeaseMode, Severity};
 use wire::recovery::change;
-use wire::{ChunkId, ClientId, ClusterId, Feature, FileId, LeaseId, MdsId, ROOT};
+use wire::{ChunkId, ClientId, ClusterId, FeatureLevel, FileId, LeaseId, MdsId, ROOT};
 
 /// Numbers of servers and nodes are typed by people. They skip so many, and one more for each minute that the copy is old.
 const SKIPPED_NUMBERS: u64 = 1000;
@@ -26,8 +26,10 @@ pub struct Rebirth {
     pub raft_addr: SocketAddr,
     pub now_ms: u64,
     pub copy_time_ms: u64,
-    /// Becomes the identity of a cluster that has none.
-    pub random: [u8; 16],
+    /// An older copy is raised to this level.
+    pub least_level: FeatureLevel,
+    /// Becomes the identity of a copy that has none.
+    pub cluster_id: ClusterId,
     /// No replica was deleted for an entry that the copy lacks: it has all of the archive.
     pub knows_deletions: bool,
 }
@@ -52,8 +54,8 @@ pub(in crate::state) fn begin_recovery(
         tables.chunks,
         tables.cluster,
         now_ms,
-        Feature::Recovery.level(),
-        ClusterId::of_upgraded_cluster(rebirth.random),
+        rebirth.least_level,
+        rebirth.cluster_id,
         tables.effects,
     );
     let has_archive =
@@ -61,7 +63,7 @@ pub(in crate::state) fn begin_recovery(
     tables.namespace.properties_mut().set(ROOT, KNOWS_DELETIONS, has_archive.then_some(""));
     let mut open = first_record(tables.chunks, tables.recoveries, copy_time_ms, committed);
 
-    tables.chunks.unconfirm_all(committed.chunks, tables.namespace.has(Feature::SpaceCounts));
+    tables.chunks.unconfirm_all(committed.chunks, tables.namespace.rules().counts_space());
     end_all_sessions(tables);
     tables.leases.end_all_generations(); // The copy may not know the last owners.
     open.waiting_chunks = tables.chunks.waiting_count();

@@ -9,7 +9,7 @@ use super::Tables;
 use super::chunks::give_up_chunks;
 use super::saved_attributes::save_at_deletion;
 use crate::state::queries::start_of_step;
-use wire::{ChunkId, Feature, FileId};
+use wire::{ChunkId, FileId};
 
 pub(super) fn drop_if_unused(tables: &mut Tables, file: FileId) {
     let is_unused =
@@ -21,7 +21,7 @@ pub(super) fn drop_if_unused(tables: &mut Tables, file: FileId) {
         return;
     }
     tables.leases.forget_file(file);
-    if tables.cluster.level().has(Feature::SteppedDeletions)
+    if tables.cluster.rules().deletes_in_steps()
         && start_of_step(tables.namespace, tables.chunks, file).is_some()
     {
         return tables.namespace.set_reclaiming(file, true);

@@ -13,6 +13,7 @@ use super::servers::{drop_cs, raise_level};
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::{ChunkRecord, Chunks, LostFile, MOST_CS, Replicas};
 use crate::state::cluster::Cluster;
+use crate::state::legacy::LEVEL_OF_CODED_CHUNKS;
 use crate::state::namespace::{Body, Namespace};
 use crate::state::queries::{
     KNOWS_DELETIONS, chunk_map, chunk_policy, chunk_view, contradicts_binding, is_used_since_recovery,
@@ -24,7 +25,7 @@ use shards::plural;
 use wire::data::MAX_REPLICAS;
 use wire::mds_api::{Severity, doubt};
 use wire::recovery::change;
-use wire::{ChunkId, CsId, Epoch, Feature, FileId, LeaseId, Role, Status};
+use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, Role, Status};
 
 /// The lost servers may have given epochs that no replica has adopted yet.
 pub const SKIPPED_EPOCHS: u32 = 1 << 16;
@@ -51,7 +52,7 @@ pub enum RecoveryStep {
         time_ms: u64,
     },
 
-    // Level 7, but see [`crate::state::Command::fits`].
+    // Level 7.
     Mark(Vec<Finding>),
     /// Files of `/lost+found` for chunks that have none. These begin as waiting.
     Adopt(Vec<LostFile>),
@@ -299,14 +300,14 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
     }
     tables.chunks.set_replicas(chunk, epoch, Replicas::new(&set));
     if epoch.may_have_base() {
-        // The copy may be older than the cluster's level.
+        // Earlier releases have recovered copies at a lower level than the chunks had.
         let id = tables.cluster.cluster_info().id.expect("a recovered cluster has an identity");
         raise_level(
             tables.namespace,
             tables.chunks,
             tables.cluster,
             now,
-            Feature::ErasureCoding.level(),
+            LEVEL_OF_CODED_CHUNKS,
             id,
             tables.effects,
         );

@@ -17,7 +17,7 @@ use crate::state::queries::{
 use crate::state::snapshots::{Merge, NewRollback, Pair, Snapshots};
 use wire::property::{KNOWN, known};
 use wire::schedule::SNAPSHOT_SCHEDULE;
-use wire::{ClientId, Feature, FileId, Status};
+use wire::{ClientId, FileId, Status};
 
 const IMMUTABLE: &str = "immutable";
 
@@ -39,7 +39,7 @@ fn write(namespace: &mut Namespace, file: FileId, row: &str, value: Option<&Valu
 }
 
 pub(super) fn save_at_snapshot(namespace: &mut Namespace, file: FileId, frozen: FileId) {
-    if !namespace.has(Feature::SnapshotAttributes) {
+    if !namespace.rules().saves_attributes() {
         return;
     }
     if let Some(schedule) = read(namespace, file, SNAPSHOT_SCHEDULE) {
@@ -52,7 +52,7 @@ pub(super) fn save_at_snapshot(namespace: &mut Namespace, file: FileId, frozen: 
 
 /// The file's inode is about to go.
 pub(super) fn save_at_deletion(namespace: &mut Namespace, snapshots: &Snapshots, file: FileId) {
-    if !namespace.has(Feature::SnapshotAttributes) {
+    if !namespace.rules().saves_attributes() {
         return;
     }
     let policy = namespace.get(file).expect("it is yet to be removed").policy;
@@ -80,7 +80,7 @@ pub(super) fn restores_attributes(
     snapshots: &Snapshots,
     rollback: &NewRollback,
 ) -> bool {
-    namespace.has(Feature::SnapshotAttributes)
+    namespace.rules().saves_attributes()
         && rollback.mirror.is_none()
         && snapshots.counterpart_of(rollback.to) == Some(rollback.file)
 }
@@ -181,7 +181,7 @@ pub(super) fn check_keeps_restraints(
     merge: &Merge,
 ) -> Result<(), Refusal> {
     let rollback = merge.rollback();
-    if !rollback.is_by_tenant || !namespace.has(Feature::SnapshotAttributes) {
+    if !rollback.is_by_tenant || !namespace.rules().saves_attributes() {
         return Ok(());
     }
     let returns = |directory| {

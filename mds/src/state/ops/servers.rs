@@ -7,12 +7,13 @@ use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::chunks::Chunks;
 use crate::state::cluster::Cluster;
 use crate::state::command::{SetAction, SetChange};
+use crate::state::legacy::EntryRules;
 use crate::state::namespace::Namespace;
 use crate::state::queries::chunk_view;
 use crate::state::recovery::Recovery;
 use shards::plural;
 use wire::mds_api::Severity;
-use wire::{ChunkId, ClusterId, CsId, Feature, FeatureLevel, Role, Status};
+use wire::{ChunkId, ClusterId, CsId, FeatureLevel, Role, Status};
 
 /// The deletions that are forgotten when their server is dropped. The master sees to the rest. Never change it:
 /// it decides what an entry does.
@@ -92,8 +93,7 @@ pub(in crate::state) fn drop_cs(tables: &mut Tables, now: u64, cs: CsId, force: 
         let action = SetAction::Remove { cs, force: true };
         change_set(tables, &SetChange { chunk, epoch: view.epoch, action });
     }
-    let most =
-        if tables.cluster.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
+    let most = if tables.cluster.rules().deletes_in_steps() { FORGOTTEN_AT_ONCE } else { usize::MAX };
     let deletes: Vec<ChunkId> = tables.chunks.deletions().on_server(cs).take(most).collect();
     tables.chunks.end_deletions(cs, &deletes);
     tables.effects.push(Effect::CsDropped { cs });
@@ -113,11 +113,11 @@ pub(in crate::state) fn raise_level(
     if level <= cluster.level() {
         return;
     }
-    if !cluster.level().has(Feature::ChunkFamilies) && level.has(Feature::ChunkFamilies) {
+    if !cluster.rules().lists_families() && EntryRules::at(level).lists_families() {
         chunks.begin_families();
     }
     cluster.set_level(level, id);
-    namespace.set_level(level);
+    namespace.set_rules(cluster.rules());
     // A new cluster has no servers yet, and its first level is no event.
     if cluster.mds_list().next().is_some() {
         cluster.log(now, "MDS", Severity::Info, format!("The feature level was raised to {level}"), effects);

@@ -5,7 +5,7 @@ use crate::state::chunks::ChunkRecord;
 use crate::state::namespace::Body;
 use crate::state::{ChunkView, State};
 use wire::mds_api::{ChunkLineage, SnapshotReply};
-use wire::{ChunkId, CsId, Feature, FileId, Role, shard_of};
+use wire::{ChunkId, CsId, FileId, Role, shard_of};
 
 /// Relatives that are looked at on each side of a chunk.
 const REACH: usize = 128;
@@ -40,7 +40,7 @@ pub(super) fn lineage(state: &State, file: FileId, first: u32) -> Result<Snapsho
 
 /// Whether all relatives of a chunk are known.
 pub fn knows_relatives(state: &State, chunk: ChunkId) -> bool {
-    state.level().has(Feature::ChunkFamilies) && chunk >= state.chunks().families().listed_from()
+    chunk >= state.chunks().families().listed_from()
 }
 
 /// The servers that hold near relatives of a chunk in the shard that the chunk would be in, those of the nearest

@@ -114,7 +114,7 @@ pub(in crate::state) fn start_of_step(namespace: &Namespace, chunks: &Chunks, fi
     let mut work = 0;
     let fits = |(_, chunk): &&(u32, ChunkId)| {
         // The forks of a deleted chunk get another original, and a template's chunk has thousands.
-        let is_deleted = namespace.has(wire::Feature::SpaceCounts) && !chunks.is_shared(*chunk);
+        let is_deleted = namespace.rules().counts_space() && !chunks.is_shared(*chunk);
         let forks =
             chunks.ancestry().forks_of(*chunk).take(if is_deleted { RECLAIM_STEP as usize } else { 0 });
         work += RECLAIM_STEP.min((chunks.coded().deletion_weight(*chunk) + forks.skip(1).count()) as u64);

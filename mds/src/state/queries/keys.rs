@@ -6,7 +6,7 @@ use crate::state::answer::Refusal;
 use crate::state::namespace::{Inode, Namespace};
 use wire::encryption::{KEY_XATTR, KeyRecord, Salt};
 use wire::mds_api::{KeyUser, KeyUsers, MAX_KEY_RECORDS};
-use wire::{Feature, FileId, ROOT, Status};
+use wire::{FileId, ROOT, Status};
 
 /// The inodes that one page of [`key_users`] looks at.
 const INODES_PER_PAGE: usize = 100_000;
@@ -23,7 +23,7 @@ pub(in crate::state) fn salt_of(inode: &Inode) -> Option<Salt> {
 
 /// The record of a file; for a directory the nearest one at or above it. Also whose it is.
 pub fn key_of(namespace: &Namespace, file: FileId) -> Option<(FileId, KeyRecord)> {
-    if !namespace.has(Feature::Encryption) {
+    if !namespace.rules().has_keys() {
         return None;
     }
     let own = |at: FileId| Some((at, record_of(namespace.get(at)?)?));

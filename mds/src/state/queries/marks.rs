@@ -7,7 +7,7 @@ use crate::state::namespace::{MARK_XATTR, Namespace};
 use wire::mds_api::{
     MARKS_PER_PAGE, MarkedFile, MdsRequest, MirrorRequest, MirrorRole, PosixChange, SnapshotRequest, doubt,
 };
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 pub(in crate::state) fn mark_of(namespace: &Namespace, file: FileId) -> (u8, Option<u64>) {
     let value = namespace.get(file).and_then(|inode| inode.xattr(MARK_XATTR));
@@ -118,5 +118,5 @@ fn refuse_source(state: &State, file: FileId, top: FileId, what: &str) -> Result
              contents, and run 'pstorage accept' on it{other_way}",
         doubt::words(doubts_of(state, file)).join(", ")
     );
-    refuse(if state.level().has(Feature::Posix) { Status::NotPermitted } else { Status::Denied }, why)
+    refuse(Status::NotPermitted, why)
 }

@@ -73,7 +73,8 @@ pub use recovery::{
 pub(super) use redundancy::chunk_policy;
 pub use redundancy::{Wish, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
 pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
-pub use requests::{answer_query, lookup, read_dir, remembers_answer_to, resolve};
+pub(super) use requests::remembers_answer_to;
+pub use requests::{answer_query, lookup, read_dir, resolve};
 pub use rights::{
     describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,
     valid_leases,

@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::state::answer::{Refusal, Reply, refuse, refuse_name};
 use crate::state::namespace::Body;
 use wire::mds_api::{DirEntry, FileAttr, MdsReply, MdsRequest, NO_XATTRS, is_unique_request};
-use wire::{Feature, FileId, LeaseId, ROOT, Status};
+use wire::{FileId, LeaseId, ROOT, Status};
 
 /// Answers requests that only read the state (Lookup, GetAttr, ReadDir, ReadLink, GetXattr, ListXattr, Map,
 /// Resolve, Events, ListChunks, GetConfig). `None` for all others.
@@ -125,6 +125,6 @@ pub fn read_dir(
 }
 
 /// Whether a request with this number, and without a session, is carried out only once.
-pub fn remembers_answer_to(state: &State, request: u64) -> bool {
-    is_unique_request(request) && state.level().has(Feature::ToolAnswers)
+pub(in crate::state) fn remembers_answer_to(state: &State, request: u64) -> bool {
+    is_unique_request(request) && state.namespace().rules().remembers_tool_answers()
 }

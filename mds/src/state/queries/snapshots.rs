@@ -16,7 +16,7 @@ use wire::mds_api::{
     FileKind, LeaseMode, MAX_SNAPSHOTS, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply,
     SnapshotRequest, check_snapshot_name,
 };
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 /// Files and chunks that one request for unshared chunks looks at.
 const UNSHARED_AT_ONCE: usize = 2048;
@@ -76,10 +76,7 @@ pub fn check_frozen(state: &State, request: &mut MdsRequest) -> Result<(), Refus
         let frozen = leases.iter_mut().filter(|lease| state.snapshots().is_frozen(lease.file));
         frozen.for_each(|lease| (lease.size_bytes, lease.mtime_ns) = (None, None));
     }
-    let places = |name: &str, value: &str| {
-        state.level().has(Feature::SnapshotAttributes)
-            && Attribute::parse(name, value).is_ok_and(is_placement)
-    };
+    let places = |name: &str, value: &str| Attribute::parse(name, value).is_ok_and(is_placement);
     let why = match &*request {
         MdsRequest::SetPolicyBelow { name, value, .. } if places(name, value) => return Ok(()),
         MdsRequest::SetPolicy { name, value, .. } if places(name, value) => {

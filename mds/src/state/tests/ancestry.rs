@@ -6,7 +6,7 @@ use wire::Sequence;
 
 /// A disk whose one chunk is on three servers.
 fn bench() -> (Bench, ChunkId) {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let (file, chunk) = b.chunk();
     b.release(ME, file, b.state.namespace().last_writer(file), Some(1));
     (b, chunk)

@@ -1,8 +1,9 @@
 //! Golden samples of every variant of every log entry and snapshot record.
 //!
 //! A new variant does not compile until [`covers!`] names it, and then fails until a sample below has it.
-//! `PSTORAGE_WRITE_GOLDEN=1 cargo test -p mds golden` appends the lines of new samples to the file of the newest level,
-//! and never changes a line.
+//! `PSTORAGE_WRITE_GOLDEN=1 cargo test -p mds golden` appends the lines of new samples to `golden-unreleased.txt`, and
+//! never changes a line. A release moves them to the end of `golden-released.txt`. In both files, a line `level N` stands
+//! before the samples of each level.
 
 use super::*;
 use crate::state::chunks::{
@@ -10,6 +11,7 @@ use crate::state::chunks::{
 };
 use crate::state::format::stored::{self, Stored};
 use crate::state::leases::{Answer, SessionRow};
+use crate::state::legacy::StoredLevel;
 use crate::state::namespace::Runs;
 use crate::state::recovery::RecoveriesRow;
 use crate::state::snapshots::{Copying, FrozenRows, Merge, Taken, Work};
@@ -21,7 +23,6 @@ use crate::state::{Fence, FenceOp, SalvageOp};
 use crate::state::{Seat, SpaceOp, StoredCount, StoredSpace};
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
-use wire::level::Leveled;
 use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
 use wire::rights::{Rights, Roles};
 use wire::space::{ChunkCount, CountQuery, Counted};
@@ -68,32 +69,24 @@ fn check(kind: &str, samples: Vec<(FeatureLevel, &str, Vec<u8>)>) {
 }
 
 fn golden_file(level: FeatureLevel) -> String {
-    let name = if level == FeatureLevel::L1 { "0.1".to_string() } else { level.to_string() };
+    let name = if level <= FeatureLevel::RELEASED { "released" } else { "unreleased" };
     format!("{}/src/state/golden-{name}.txt", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Level 6 added no entry and no record.
 #[test]
-fn the_golden_files_of_releases_are_frozen() {
-    let crcs = [
-        0x12bc_55dd,
-        0xd80a_1e30,
-        0x43f4_2d72,
-        0x676a_e42a,
-        0x84ae_4096,
-        0x6770_0964,
-        0x6290_1299,
-        0x18a2_1d18,
-    ];
-    for (level, crc) in [1, 2, 3, 4, 5, 7, 8, 9].into_iter().zip(crcs) {
-        let file = golden_file(FeatureLevel(level));
-        assert_eq!(wire::crc(&std::fs::read(&file).unwrap()), crc, "{file} has changed");
-    }
+fn the_golden_file_of_releases_is_frozen() {
+    let file = golden_file(FeatureLevel::RELEASED);
+    assert_eq!(wire::crc(&std::fs::read(&file).unwrap()), 0x24da_c5a4, "{file} has changed");
+}
+
+pub(super) fn lines_of_level(level: FeatureLevel) -> Vec<String> {
+    let (text, head) = (std::fs::read_to_string(golden_file(level)).unwrap(), format!("level {level}"));
+    let from_head = text.lines().skip_while(|line| *line != head).skip(1);
+    from_head.take_while(|line| !line.starts_with("level ")).map(String::from).collect()
 }
 
 fn golden_lines(level: FeatureLevel, kind: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(golden_file(level)).unwrap();
-    text.lines().filter(|line| line.split(' ').next() == Some(kind)).map(String::from).collect()
+    lines_of_level(level).into_iter().filter(|line| line.split(' ').next() == Some(kind)).collect()
 }
 
 const KINDS: [FileKind; 7] = [
@@ -391,12 +384,10 @@ fn every_log_entry_has_its_golden_bytes() {
     let sample = |(command, name): (&Command, &'static str)| {
         let bytes = command.encode();
         assert_eq!(Command::decode(&bytes).as_ref(), Ok(command));
-        // Release 0.1 reads exactly the entries that begin with 1.
         assert_eq!(u16::from(bytes[0]), command.level().0);
-        assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
-        for level in 2..=COMMAND_VERSION {
-            let is_exempt = command.is_for_recovered_quorum() && level >= 3;
-            assert_eq!(command.fits(FeatureLevel(level.into())), bytes[0] <= level || is_exempt, "{name}");
+        for level in 1..=COMMAND_VERSION {
+            let is_read = bytes[0] <= level && FeatureLevel(level.into()) >= FeatureLevel::OLDEST;
+            assert_eq!(command.fits(FeatureLevel(level.into())), is_read || ["RaiseLevel", "Noop"].contains(&name), "{name}");
         }
         (command.level(), name, bytes)
     };
@@ -809,8 +800,8 @@ fn every_snapshot_record_has_its_golden_bytes() {
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {
-        assert!(block.min_level() <= level, "{name} is written at level {level}, whose servers can't read it");
-        if block.min_level() == level || level == FeatureLevel::L7 && ["Level", "Sessions"].contains(&name) {
+        assert!(block.stored_level() <= level, "{name} is written at level {level}, whose servers can't read it");
+        if block.stored_level() == level || level == FeatureLevel::L7 && ["Level", "Sessions"].contains(&name) {
             samples.push((level, name, bytes));
         }
     }

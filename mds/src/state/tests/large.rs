@@ -134,7 +134,7 @@ fn servers_agree_however_many_sharers_each_has_deferred() {
     let mut most_deferred = 0;
     for seed in 0..20 {
         let mut servers = [u64::MAX, seed % 5 * 2].map(|pace| {
-            let mut b = Bench::at_newest_level();
+            let mut b = Bench::new();
             let template = b.large_file("/template", &Vec::from_iter(0..40));
             b.close(template);
             (b, Rng::new(seed), pace)
@@ -165,7 +165,7 @@ fn servers_agree_however_many_sharers_each_has_deferred() {
 
 #[test]
 fn a_large_file_is_snapshotted_truncated_and_rolled_back_in_steps() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let file = b.large_file("/disk", &scattered(3 * 4096));
     let before: Vec<ChunkId> = b.state.namespace().runs_of(file).unwrap().chunks().collect();
     b.close(file);
@@ -227,7 +227,7 @@ impl Bench {
 
 #[test]
 fn a_server_loses_only_the_fragments_that_their_bases_can_spare() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let file = b.large_file("/disk", &[0, 1, 2]);
     b.encode(file);
     b.lose_fragments(CsId(1), 2);
@@ -244,7 +244,7 @@ fn a_server_loses_only_the_fragments_that_their_bases_can_spare() {
 
 #[test]
 fn the_fragments_of_a_coded_file_count_towards_a_step() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let file = b.large_file("/disk", &Vec::from_iter(0..3000));
     b.encode(file);
     b.close(file);
@@ -257,7 +257,7 @@ fn the_fragments_of_a_coded_file_count_towards_a_step() {
 fn figures_of_long_operations() {
     let chunks = std::env::var("CHUNKS").map_or(1 << 20, |text| text.parse().unwrap());
     println!("| operation | steps | longest, ms | all, ms |\n|---|---|---|---|");
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let file = b.large_file("/disk", &scattered(chunks));
     b.close(file);
     b.measure_once("clone", |b| drop(b.clone_file(file, "clone")));

@@ -73,7 +73,7 @@ fn only_staging_directories_are_discarded_and_only_kept_ones_outlive_their_sessi
 
 #[test]
 fn a_hold_survives_a_restart_and_ends_with_its_session() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.put_file("/disk", 1);
     b.take("/disk", "s");
     let (disk, root) = (b.at("/disk"), b.at("/disk@s"));

@@ -196,17 +196,17 @@ pub(super) fn add_records_of_level_8(state: &mut State) {
     load(state, blocks);
 }
 
-/// As [`owned`], at level 8 and with a third session.
-fn owned_at_level_8() -> (Bench, FileId, LeaseId, Generation, ClientId) {
+/// As [`owned`], with a third session.
+fn owned_with_third() -> (Bench, FileId, LeaseId, Generation, ClientId) {
     let (mut b, file, lease, generation) = owned();
-    raise_level(&mut b.state, wire::FeatureLevel::L8);
+
     let third = b.state.leases.open_session("third", "/mnt", 99).unwrap();
     (b, file, lease, generation, third)
 }
 
 #[test]
 fn an_open_that_changes_nothing_fences_nobody() {
-    let (mut b, file, lease, generation, returned) = owned_at_level_8();
+    let (mut b, file, lease, generation, returned) = owned_with_third();
     b.expire(A);
     let foreign = b.write_lease(B, file, LeaseId(0)).unwrap();
     b.state = restored(&b.state);
@@ -228,7 +228,7 @@ fn an_open_that_changes_nothing_fences_nobody() {
 #[test]
 fn a_target_inherits_from_a_guest_that_has_ended_but_not_from_a_silent_one() {
     for has_ended in [true, false] {
-        let (mut b, file, lease, generation, target) = owned_at_level_8();
+        let (mut b, file, lease, generation, target) = owned_with_third();
         assert_eq!(b.owner(target, file, Arrive), Err(Status::FileBusy));
         let change = Box::new(AttachmentChange::Announce { host: "third".into() });
         b.ask(ClientId(0), Op::Attachment { file, change });
@@ -249,7 +249,7 @@ fn a_target_inherits_from_a_guest_that_has_ended_but_not_from_a_silent_one() {
 
 #[test]
 fn a_target_that_never_wrote_is_fenced_by_the_next_one() {
-    let (mut b, file, _, generation, next) = owned_at_level_8();
+    let (mut b, file, _, generation, next) = owned_with_third();
     b.expire(A);
     for client in [B, next] {
         b.owner(client, file, StandByAsTarget(generation)).unwrap();
@@ -262,7 +262,7 @@ fn a_target_that_never_wrote_is_fenced_by_the_next_one() {
 
 #[test]
 fn a_block_device_stays_taken_over_whatever_its_host_reports_without_the_lease() {
-    let (mut b, file, _, _, old) = owned_at_level_8();
+    let (mut b, file, _, _, old) = owned_with_third();
     let mut put = |client, frontend| {
         let record = attachment(b.state.leases().host_of(client).unwrap(), frontend, AttachmentState::Owned);
         b.ask(client, Op::Attachment { file, change: Box::new(AttachmentChange::Put(record)) });
@@ -275,7 +275,7 @@ fn a_block_device_stays_taken_over_whatever_its_host_reports_without_the_lease()
 
 #[test]
 fn fencing_the_source_of_a_migration_leaves_the_disk_to_its_target() {
-    let (mut b, file, _, generation, target) = owned_at_level_8();
+    let (mut b, file, _, generation, target) = owned_with_third();
     b.owner(target, file, StandByAsTarget(generation)).unwrap();
     let host = b.state.leases().host_of(A).unwrap().into();
     let begin = crate::state::FenceOp::Begin { host, by: "third".into() };

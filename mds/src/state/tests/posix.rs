@@ -48,20 +48,6 @@ fn is_done(reply: &Reply) -> bool {
 }
 
 impl Bench {
-    fn at_level_4() -> Bench {
-        let mut b = Bench::new();
-        ops::raise_level(
-            &mut b.state.namespace,
-            &mut b.state.chunks,
-            &mut b.state.cluster,
-            1,
-            FeatureLevel::L4,
-            wire::ClusterId([1; 16]),
-            &mut Vec::new(),
-        );
-        b
-    }
-
     fn posix(&mut self, change: PosixChange) -> Reply {
         self.ask(ClientId(1), posix(change))
     }
@@ -117,7 +103,7 @@ impl Bench {
 fn link_counts_paths_and_lifetimes_follow_any_changes_of_names() {
     let mut most = 0;
     for seed in 0..10 {
-        let (mut b, mut rng) = (Bench::at_level_4(), shards::sim::Rng::new(seed));
+        let (mut b, mut rng) = (Bench::new(), shards::sim::Rng::new(seed));
         let directories = ["a", "b", "c"].map(|name| b.make(ROOT, name, FileKind::Directory, 0o755).file);
         let mut model: BTreeMap<(FileId, String), FileId> = BTreeMap::new();
         let mut files = Vec::new();
@@ -185,7 +171,7 @@ fn link_counts_paths_and_lifetimes_follow_any_changes_of_names() {
 
 #[test]
 fn an_unnamed_file_is_linked_only_by_its_writer_and_a_directory_never() {
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let unnamed = || PosixChange::CreateUnnamed {
         parent: ROOT,
         mode: mode_bits::with_umask(0o666, 0o027),
@@ -212,7 +198,7 @@ fn below_level_4_escapes_acls_and_high_bits_mean_what_they_did() {
     assert!(is_done(&b.set_acl(made.file, ACCESS_ACL_XATTR, b"anything".to_vec())));
     assert_eq!(b.state.attr(made.file).unwrap().mode, mode);
 
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let (file, _) = b.file("caf\0e9");
     assert_eq!(b.state.path_of(file), "/caf\\xe9");
     assert_eq!(status(&b.create(ROOT, "caf\0c3\0a9", FileKind::File)), Status::InvalidArgument);
@@ -221,7 +207,7 @@ fn below_level_4_escapes_acls_and_high_bits_mean_what_they_did() {
 
 #[test]
 fn a_clone_takes_an_escaped_name_from_level_4_on() {
-    for (mut b, is_taken) in [(Bench::new(), false), (Bench::at_level_4(), true)] {
+    for (mut b, is_taken) in [(Bench::at_level(FeatureLevel::L3), false), (Bench::new(), true)] {
         let file = b.make(ROOT, "f", FileKind::File, 0o644).file;
         let cloned = b.ask(ClientId(1), Op::Clone { file, parent: ROOT, name: "caf\0e9".into() });
         assert_eq!(is_done(&cloned), is_taken);
@@ -235,7 +221,7 @@ fn acls_follow_the_mode_and_default_ones_replace_the_umask() {
         let entries = [1, 2, 4, 0x10, 0x20].into_iter().zip(permissions);
         [2, 0, 0, 0].into_iter().chain(entries.flat_map(|(tag, p)| [tag, 0, p, 0, 33, 0, 0, 0])).collect()
     };
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let of = |b: &Bench, file| {
         (
             b.state.attr(file).unwrap().mode,
@@ -265,7 +251,7 @@ fn acls_follow_the_mode_and_default_ones_replace_the_umask() {
 
 #[test]
 fn nothing_changes_an_immutable_file_and_its_clone_is_free() {
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let directory = b.make(ROOT, "d", FileKind::Directory, 0o755).file;
     let inside = b.make(directory, "inside", FileKind::File, 0o644).file;
     let (file, lease) = b.file("f");
@@ -333,7 +319,7 @@ fn nothing_changes_an_immutable_file_and_its_clone_is_free() {
 
 #[test]
 fn a_range_is_shared_once_its_writer_has_paused_and_never_over_other_bytes() {
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let (from, source_lease) = b.image("from", &[0, 1, 3], 4 * MIB - 5);
     let (to, lease) = b.image("to", &[0, 1, 2], 3 * MIB);
     let (theirs, ours) = (b.chunk_ids(from), b.chunk_ids(to));
@@ -366,7 +352,7 @@ fn a_range_is_shared_once_its_writer_has_paused_and_never_over_other_bytes() {
 
 #[test]
 fn a_measured_file_shows_its_data_and_at_least_a_block() {
-    let mut b = Bench::at_level_4();
+    let mut b = Bench::new();
     let (file, lease) = b.image("f", &[0, 7], 7 * MIB + MIB / 2);
     let before = b.state.attr(file).unwrap();
     for (fill, bytes) in [(FULL / 3, MIB / 2), (0, 4096), (u32::MAX, 2 * MIB), (FULL / 2, 3 * MIB / 4)] {

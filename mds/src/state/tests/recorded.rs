@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::str::FromStr;
-use wire::MdsId;
+use wire::{ClusterId, FeatureLevel, MdsId};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/logs");
 /// One mistake shows in many logs.
@@ -75,13 +75,17 @@ impl Replay {
     fn recover(&mut self, fields: &str) -> Result<(), String> {
         let [index, id, addr, raft_addr, now_ms, copy_time_ms, random, knows_deletions, recorded] =
             split(fields);
+        // The recording release raises a copy to level 3, and marks a new identity as that of an upgraded cluster.
+        let mut cluster_id = ClusterId(unhex(random).expect("16 bytes"));
+        cluster_id.0[15] |= 1;
         let rebirth = Rebirth {
             id: (id != "0").then(|| MdsId(parse(id))),
             addr: parse(addr),
             raft_addr: parse(raft_addr),
             now_ms: parse(now_ms),
             copy_time_ms: parse(copy_time_ms),
-            random: unhex(random).expect("16 bytes"),
+            least_level: FeatureLevel::L3,
+            cluster_id,
             knows_deletions: parse(knows_deletions),
         };
         let committed = self.take_snapshot()?;

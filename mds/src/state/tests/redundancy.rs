@@ -5,7 +5,7 @@ use super::*;
 use crate::master::chunks::placement::CsView;
 use crate::report::protection::ProtectionCheck;
 use shards::sim::Rng;
-use wire::FeatureLevel;
+
 use wire::coding::Encoding;
 use wire::mds_api::PosixChange;
 use wire::property::{COMPRESSION, ENCODING, TRASH};
@@ -316,7 +316,7 @@ fn the_index_of_demands_follows_each_kind_of_change() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut b, chunk) = with_clones(70);
-        b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: [1; 16] }));
+
         b.set_at("/", TRASH, "60");
         let template = b.at("/archive/disk");
         for step in 0..500 {

@@ -3,28 +3,10 @@
 use super::frozen::{DONE, ME, id_of};
 use super::*;
 use shards::sim::Rng;
+use wire::FeatureLevel;
 use wire::mds_api::PosixChange;
-use wire::{ClusterId, FeatureLevel};
 
 impl Bench {
-    pub(super) fn at_newest_level() -> Bench {
-        Bench::raised_to(FeatureLevel::NEWEST)
-    }
-
-    pub(super) fn raised_to(level: FeatureLevel) -> Bench {
-        let mut b = Bench::new();
-        ops::raise_level(
-            &mut b.state.namespace,
-            &mut b.state.chunks,
-            &mut b.state.cluster,
-            1,
-            level,
-            ClusterId([1; 16]),
-            &mut Vec::new(),
-        );
-        b
-    }
-
     pub(super) fn begin_rollback(&mut self, path: &str, to: &str) -> Reply {
         let new = NewRollback::plain(self.at(path), self.at(to));
         self.ask(ME, Op::Frozen(Box::new(FrozenOp::BeginRollback(Box::new(new)))))
@@ -138,7 +120,7 @@ fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
 fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
     for seed in 0..50 {
         let level = if seed < 30 { FeatureLevel::L7 } else { FeatureLevel::NEWEST };
-        let mut b = Bench::raised_to(level);
+        let mut b = Bench::at_level(level);
         let mut rng = Rng::new(seed);
         b.make_directory("/d");
         if seed % 2 == 0 {
@@ -183,7 +165,7 @@ fn with_large_tree(top: &str, b: &mut Bench) {
 
 #[test]
 fn no_entry_of_a_large_rollback_does_more_than_a_step_and_its_snapshot_stays() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     with_large_tree("/d", &mut b);
     b.take("/d", "s");
     b.finish_steps();
@@ -202,7 +184,7 @@ fn no_entry_of_a_large_rollback_does_more_than_a_step_and_its_snapshot_stays() {
 
 #[test]
 fn a_rollback_that_is_refused_in_a_later_step_changes_nothing_and_its_repetition_is_refused_too() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     with_large_tree("/d", &mut b);
     b.take("/d", "s");
     b.finish_steps();
@@ -219,7 +201,7 @@ fn a_rollback_that_is_refused_in_a_later_step_changes_nothing_and_its_repetition
 
 #[test]
 fn a_large_staging_directory_loses_its_name_at_once_and_is_deleted_in_steps_with_its_snapshots() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.set_at("/", "trash", "60");
     let files = b.state.namespace().file_count();
     let stage = MirrorOp::Stage { parent: ROOT, name: "staged".into(), like: ROOT, is_kept: false };
@@ -238,7 +220,7 @@ fn a_large_staging_directory_loses_its_name_at_once_and_is_deleted_in_steps_with
 
 #[test]
 fn a_large_file_is_gone_at_once_and_gives_its_chunks_up_in_steps() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     let (file, lease) = b.file("large");
     for first in (0..10).map(|run| run * 2000) {
         let placements =

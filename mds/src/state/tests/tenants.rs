@@ -129,7 +129,7 @@ impl Bench {
 }
 
 pub(super) fn with_tenant() -> Bench {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.make_directory("/t");
     b.put_file("/t/disk", 10 * BLOCK);
     b
@@ -249,7 +249,7 @@ fn a_copy_that_shares_chunks_keeps_the_limit_of_its_file_but_not_of_its_director
 #[test]
 fn a_tenant_that_restores_and_overwrites_again_and_again_stays_within_twice_its_quota() {
     for by_rollback in [false, true] {
-        let mut b = Bench::at_newest_level();
+        let mut b = Bench::new();
         ["/t", "/t/vm"].into_iter().for_each(|path| b.make_directory(path));
         b.put_file("/t/vm/disk", 10 * BLOCK);
         b.set_at("/t", QUOTA, &(16 * BLOCK).to_string());
@@ -398,7 +398,7 @@ fn a_quota_on_a_large_tree_is_counted_in_the_background_also_if_it_comes_and_goe
 
 #[test]
 fn a_file_with_hard_links_counts_once_in_the_size_of_a_tree() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.make_directory("/d");
     b.put_file("/d/a", 4096);
     let link = wire::mds_api::PosixChange::Link { file: b.at("/d/a"), parent: b.at("/d"), name: "b".into() };

@@ -123,7 +123,7 @@ fn a_large_trash_is_listed_and_expired_in_steps() {
 
 #[test]
 fn an_entry_is_named_by_its_former_path() {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.make_directory("/d");
     b.set_at("/d", "trash", "60");
     b.put_file("/d/f", 1);

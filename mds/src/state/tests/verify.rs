@@ -14,7 +14,7 @@ const NO_CHUNK: ChunkId = ChunkId(900);
 
 /// Has a quota, a hard link, a snapshot, a fork, an entry of the trash and an open file.
 fn busy_bench() -> Bench {
-    let mut b = Bench::at_newest_level();
+    let mut b = Bench::new();
     b.make_directory("/d");
     b.make_directory("/d/e");
     b.set_at("/d", "quota", "1000000000");
@@ -105,7 +105,8 @@ fn a_mutant_in_each_part_is_found_there() {
         raft_addr: addr,
         now_ms: 9,
         copy_time_ms: 9,
-        random: [1; 16],
+        least_level: FeatureLevel::OLDEST,
+        cluster_id: wire::ClusterId([1; 16]),
         knows_deletions: false,
     };
     let mut recovered = State::new();

@@ -36,7 +36,7 @@ pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
             || namespace.label_of_root(file).is_some()
     };
     let mut found = Report::of(Part::Namespace, |report| {
-        super::namespace::verify(namespace, cluster.level(), &is_kept, report)
+        super::namespace::verify(namespace, cluster.rules(), &is_kept, report)
     });
     found.extend(Report::of(Part::Chunks, |report| {
         super::chunks::verify(chunks, namespace, snapshots, cluster, report)

@@ -34,7 +34,7 @@ use wire::coding::{
 use wire::cs_api::CsCommand;
 use wire::extents::EXTENT_BYTES;
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Epoch, Feature, FileId, Role, Sequence};
+use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
 
 /// The scan reads no more chunks, whatever its budget, because it asks their primaries.
 const SCAN_PER_TICK: usize = 500;
@@ -187,12 +187,7 @@ pub(super) fn note_births(jobs: &mut Jobs, cx: &mut Context<'_>) {
     let (last, last_ms) = state.chunks().coded().last_birth().unwrap_or_default();
     let is_due = state.chunks().newest() > last
         && cx.wall_ms().abs_diff(last_ms) >= (after_ms / BIRTHS_PER_AGE).max(1000);
-    if is_due
-        && after_ms > 0
-        && state.level().has(Feature::Rebases)
-        && queries::uses_coding(state)
-        && !jobs.is_busy(NO_CHUNK)
-    {
+    if is_due && after_ms > 0 && queries::uses_coding(state) && !jobs.is_busy(NO_CHUNK) {
         jobs.propose(NO_CHUNK, CodingOp::Birth, cx);
     }
 }
@@ -204,7 +199,7 @@ fn age(born_by_ms: Option<u64>, cx: &Context<'_>) -> Duration {
 
 fn daily_bytes(server: &CsView, state: &State) -> u64 {
     let percent = state.cluster().config_number(config::ENCODE_DAILY_WRITES_PERCENT);
-    if state.level().has(Feature::Rebases) { server.total_bytes / 100 * percent } else { 0 }
+    server.total_bytes / 100 * percent
 }
 
 /// Whether the size of its file rules a base out. The chunk may hold still less.
@@ -320,7 +315,7 @@ impl Converter {
             if self.hurried.insert(chunk) {
                 self.awaits_index.remove(&chunk);
             }
-            if state.level().has(Feature::Rebases) && state.chunks().coded().base_link(chunk).is_some() {
+            if state.chunks().coded().base_link(chunk).is_some() {
                 self.seen.entry(chunk).or_default().is_settled = false;
             }
             // The administrator may have removed the cause.
@@ -717,7 +712,7 @@ impl Converter {
         Outlook::Again
     }
 
-    /// Whether a replicated chunk is old enough for a seal. Below feature level 9, its age counts from its last write.
+    /// Whether a replicated chunk is old enough for a seal.
     fn is_due(&self, view: &ChunkView, cx: &Context<'_>) -> bool {
         let (state, coded) = (cx.state, cx.state.chunks().coded());
         let thaws = coded.outgrown(view.chunk).times;
@@ -729,7 +724,7 @@ impl Converter {
                 && Duration::from_millis(cx.wall_ms().saturating_sub(changed_ms)) >= needed
         };
         self.hurried.contains(&view.chunk)
-            || state.level().has(Feature::Rebases) && age(since_ms, cx) >= needed
+            || age(since_ms, cx) >= needed
             || thaws == 0 && (view.is_shared || state.snapshots().is_frozen(view.file))
             || self.seen.get(&view.chunk).is_some_and(|seen| cx.now().since(seen.since) >= needed)
             || state.attr(view.file).is_ok_and(is_unchanged)
@@ -769,8 +764,7 @@ impl Converter {
                 self.measured(chunk, &task, measurement, false, found, cx.state)
             }
             (_, JobEnd::Counted(measurement)) => {
-                let is_counted = cx.state.level().has(Feature::Rebases);
-                self.measured(chunk, &task, *measurement, is_counted, found, cx.state)
+                self.measured(chunk, &task, *measurement, true, found, cx.state)
             }
             (_, JobEnd::Failed(why)) => Err(why),
             (_, _) => Err(OTHER_BASE.into()),
@@ -787,7 +781,7 @@ impl Converter {
         }
     }
 
-    /// The entry for the result of a job, if it needs one. `is_counted`: the extents of data are known, and can be stored.
+    /// The entry for the result of a job, if it needs one. `is_counted`: the extents of data are known.
     fn measured(
         &mut self,
         chunk: ChunkId,
@@ -931,7 +925,7 @@ fn is_goal(base: ChunkId, state: &State) -> bool {
 fn oldest_on_base(chunk: ChunkId, state: &State) -> Option<ChunkId> {
     let chunks = state.chunks();
     let base_of = |chunk| chunks.coded().base_link(chunk).map(|link| link.base);
-    let base = base_of(chunk).filter(|_| state.level().has(Feature::Rebases))?;
+    let base = base_of(chunk)?;
     let is_frozen =
         |chunk| chunks.each_file_of(chunk).next().is_some_and(|file| state.snapshots().is_frozen(file));
     let original = |chunk: &ChunkId| chunks.ancestry().original_of(*chunk);

@@ -3,7 +3,6 @@
 
 use crate::state::{ChunkView, Link, Sealed, Stage, State, Usage, Wish, config, queries};
 use shards::BLOCK_BYTES;
-use wire::Feature;
 use wire::coding::{EXTENT_BLOCKS, Encoding};
 
 /// A rebase must free at least one extent for so many that it writes. With 4+2 that is a twelfth of the chunk in its overlay.
@@ -119,9 +118,6 @@ pub(super) fn verdict(view: &ChunkView, link: Link, wish: Wish, is_young: bool, 
     let Some((record, sealed)) = record.and_then(|record| Some((record, record.sealed.as_ref()?))) else {
         return Verdict::Keep;
     };
-    if !state.level().has(Feature::Rebases) {
-        return verdict_without_rebases(link, sealed, state);
-    }
     let min_extents = u64::from(min_blocks(state) / EXTENT_BLOCKS);
     let sizes = sizes_of(view, link, record.encoding(), sealed, state);
     sizes.map_or(Verdict::Keep, |sizes| sizes.verdict(is_young, min_extents))
@@ -172,22 +168,11 @@ fn sizes_of(
     })
 }
 
-/// For a chunk that was last measured below feature level 9. In doubt, the overlay has replaced data and added none.
+/// For a chunk whose extents of data were never counted. In doubt, the overlay has replaced data and added none.
 fn estimated_data(usage: Usage, sealed: &Sealed) -> u64 {
     let (data, overlay) = (u64::from(sealed.data_extents), u64::from(usage.extents));
     let visible = (data * u64::from(usage.base_blocks)).div_ceil(sealed.data_blocks.max(1).into());
     data.min(visible + overlay).max(overlay)
-}
-
-/// Below feature level 9, a thaw is the only way out of a base.
-fn verdict_without_rebases(link: Link, sealed: &Sealed, state: &State) -> Verdict {
-    let Usage { extents, base_blocks } = link.usage;
-    // A base that others keep costs this chunk nothing, so leaving it pays much later.
-    let is_outgrown = match state.chunks().coded().users_of(link.base).nth(1) {
-        None => 4 * extents >= sealed.data_extents || 2 * base_blocks < sealed.data_blocks,
-        Some(_) => 4 * extents >= 3 * sealed.data_extents || base_blocks == 0,
-    };
-    if is_outgrown { Verdict::Thaw { is_outgrown } } else { Verdict::Keep }
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ use shards::sorted::SortedMap;
 use spread::{lack_of_domains, lack_of_places};
 use wire::coding::{CodingReport, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
-use wire::{ChunkId, CsId, Epoch, Feature, Status};
+use wire::{ChunkId, CsId, Epoch, Status};
 
 /// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
 const VERIFIED_AT_RESTART: usize = 1024;
@@ -149,9 +149,6 @@ impl Coding {
         is_calm: bool,
         cx: &mut Context<'_>,
     ) {
-        if !cx.state.level().has(Feature::ErasureCoding) {
-            return;
-        }
         if cx.state.recovery().is_none() {
             self.found.clear();
         }

@@ -8,7 +8,7 @@ use crate::state::{ChunkView, Refusal, queries};
 use wire::attribute::Policy;
 use wire::coding::{Encoding, MAX_CODED_CHUNK_BYTES};
 use wire::mds_api::FailureDomain;
-use wire::{CsId, Feature, FileId, Status};
+use wire::{CsId, FileId, Status};
 
 /// A server for each fragment. `None` if the failure domains are too few.
 pub(super) fn place(
@@ -54,26 +54,15 @@ pub(super) fn lack_of_places(
 pub fn check_encoding(file: FileId, value: &mut String, servers: Servers<'_>) -> Result<(), Refusal> {
     let state = servers.state;
     let refuse = |status, detail| Err(Refusal { status, detail });
-    if let Err(missing) = state.level().require(Feature::ErasureCoding) {
-        return refuse(Status::NotSupported, missing.to_string());
-    }
     let attr = state.attr(file)?;
     let policy = state.namespace().policy(file)?;
     if value == wire::property::AUTO {
-        if let Err(missing) = state.level().require(Feature::SmallClusterCodes) {
-            return refuse(Status::NotSupported, missing.to_string());
-        }
         let Some(encoding) = cheapest(&policy, servers) else {
             return refuse(Status::TooFewServers, health::why_no_auto(policy.domain));
         };
         *value = encoding.to_string();
     }
     let Ok(encoding) = Encoding::parse(value) else { return Ok(()) };
-    if encoding.level() > state.level() {
-        let detail =
-            wire::level::needs_level(&format!("encoding={encoding}"), encoding.level(), state.level());
-        return refuse(Status::NotSupported, detail);
-    }
     if attr.chunk_bytes > MAX_CODED_CHUNK_BYTES {
         let detail = format!("encoding needs a chunk-size of at most {}M", MAX_CODED_CHUNK_BYTES >> 20);
         return refuse(Status::InvalidArgument, detail);

@@ -17,7 +17,7 @@ use shards::mutant::{Mutant, on};
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::mds_api::LeaseMode;
-use wire::{ChunkId, ClientId, CsId, Feature, FileId, Role};
+use wire::{ChunkId, ClientId, CsId, FileId, Role};
 use writer::Writer;
 
 /// Each step that changes a file's maps recalls the permits of its lanes, so steps are few and large.
@@ -259,10 +259,7 @@ pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
     let Some(host) = writer_of(view.file, state).and_then(|client| state.leases().host_of(client)) else {
         return false;
     };
-    let changes_room = |cs| {
-        state.level().has(Feature::RoomsOfClients)
-            && state.cluster().room_of_cs(cs) != state.cluster().room_of_cs(next)
-    };
+    let changes_room = |cs| state.cluster().room_of_cs(cs) != state.cluster().room_of_cs(next);
     view.primary().is_some_and(|cs| is_on_host(cs, host, state) || changes_room(cs))
         && !is_on_host(next, host, state)
         && max_rate(state) > 0
@@ -270,11 +267,7 @@ pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
 
 /// Leads a second to one host; 0: none moves.
 fn max_rate(state: &State) -> u64 {
-    if state.level().has(Feature::LeadFollowsWriter) {
-        state.cluster().config_number(config::LEAD_RATE)
-    } else {
-        0
-    }
+    state.cluster().config_number(config::LEAD_RATE)
 }
 
 fn writer_of(file: FileId, state: &State) -> Option<ClientId> {

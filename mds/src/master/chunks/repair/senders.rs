@@ -16,7 +16,7 @@ use crate::master::chunks::scheduler::Source;
 use crate::state::{ChunkView, SetAction, SetChange};
 use shards::sorted::SortedMap;
 use wire::mds_api::FailureDomain;
-use wire::{ChunkId, CsId, Feature, Role};
+use wire::{ChunkId, CsId, Role};
 
 const LOOKS_PER_STEP: usize = 128;
 const LOOKS_PER_SOURCE: usize = 16;
@@ -45,9 +45,6 @@ impl Senders {
     /// The changes to propose now. Their chunks have left the queue.
     pub fn step(&mut self, queue: &mut Queue, facts: &Facts<'_>, world: &World<'_>) -> Vec<SetChange> {
         let mut changes = Vec::new();
-        if !world.state.level().has(Feature::LeadFollowsWriter) {
-            return changes;
-        }
         let mut coming = SortedMap::<Source, usize>::new();
         self.in_transit.retain(|chunk, _| {
             !queue.is_waiting(*chunk) && (queue.contains(*chunk) || (facts.is_changing)(*chunk))

@@ -92,6 +92,10 @@ impl Bench {
             request: 0,
             random: 7,
         };
+        b.apply(Command::internal(
+            1,
+            Internal::RaiseLevel { level: wire::FeatureLevel::NEWEST.0, id: [2; 16] },
+        ));
         b.ask(Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce: 1 });
         b
     }

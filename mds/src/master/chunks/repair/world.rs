@@ -11,7 +11,7 @@ use shards::mutant::{Mutant, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::mds_api::FailureDomain;
-use wire::{ChunkId, CsId, Feature, Role};
+use wire::{ChunkId, CsId, Role};
 
 /// What the repair loop needs to know of the world.
 pub struct World<'a> {
@@ -44,11 +44,7 @@ pub(super) struct Version {
 }
 
 pub(super) fn max_forks(state: &State) -> usize {
-    if state.level().has(Feature::ForkLimit) {
-        state.cluster().config_number(config::MAX_FORKS) as usize
-    } else {
-        0
-    }
+    state.cluster().config_number(config::MAX_FORKS) as usize
 }
 
 impl<'a> World<'a> {

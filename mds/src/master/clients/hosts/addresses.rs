@@ -12,6 +12,14 @@ use wire::{MdsId, NodeId, Status};
 pub fn answer_as_follower(requester: Requester, request: Request, cx: &mut Context<'_>) {
     let Request::Mds(MdsRequest::Hosts(inner)) = request else { return cx.not_master(requester) };
     let HostRequest::ConnectBack { to } = &*inner else { return cx.not_master(requester) };
+    if cx.state.is_below_oldest_level() {
+        // It may not know the requester's rights.
+        return cx.refuse(
+            requester,
+            Status::NotReady,
+            "this server has yet to get the metadata: try again".into(),
+        );
+    }
     let to = **to;
     let mut request = MdsRequest::Hosts(inner);
     let verdict = upgrade::check_level(&request, cx)

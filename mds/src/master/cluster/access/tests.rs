@@ -110,22 +110,15 @@ fn open(client: ClientId, file: FileId, mode: LeaseMode) -> MdsRequest {
 
 impl Bench {
     fn new() -> Bench {
-        Bench::at(FeatureLevel::NEWEST)
+        Bench::founded_by(1)
     }
 
-    fn at(level: FeatureLevel) -> Bench {
-        Bench::founded_by(1, level)
-    }
-
-    fn founded_by(node: u32, level: FeatureLevel) -> Bench {
+    fn founded_by(node: u32) -> Bench {
         let (mut world, key) = (World::new(1), Credentials::for_test(1, node));
         let (host, peer) = (world.add_host("mds", MDS.ip()), MdsPeer::at(MdsId(1), MDS).unwrap());
         let mut control = MdsControl::first_quorum("pcs1", "00".repeat(16), peer.id, &[peer]);
         control.journal_bytes = 4 << 20;
-        let mut config = MdsConfig::new(
-            control.with_cluster_info(ClusterInfo { level, ..Bench::cluster_info() }),
-            key.clone(),
-        );
+        let mut config = MdsConfig::new(control.with_cluster_info(Bench::cluster_info()), key.clone());
         let (authority, founder) = (Authority::new([1; 32]), key.certificate().unwrap().clone());
         config.foundation =
             Some(Box::new(Foundation { cluster: "pcs1".into(), authority, password: password(), founder }));
@@ -173,10 +166,7 @@ impl Bench {
 
     fn connect(&mut self, key: &Credentials, me: Peer) -> Result<HostId, Status> {
         let (greeting, mut frame) = Initiator::new(key.clone(), "pcs1", me, [1; 32]);
-        let (line, mut greeting) = (
-            self.dial(),
-            greeting.with_cluster_info(ClusterInfo { level: FeatureLevel::L2, ..Bench::cluster_info() }),
-        );
+        let (line, mut greeting) = (self.dial(), greeting.with_cluster_info(Bench::cluster_info()));
         loop {
             let answer = self.send(line, frame).expect("an answer");
             match greeting
@@ -623,7 +613,7 @@ fn a_refusal_names_nothing_above_the_subtree() {
 /// The numbers below the founder's are skipped, like those of nodes that are newer than a restored backup.
 #[test]
 fn a_limited_node_that_is_not_listed_is_told_to_join_again() {
-    let mut b = Bench::founded_by(100, FeatureLevel::NEWEST);
+    let mut b = Bench::founded_by(100);
     let open = MdsRequest::OpenSession { host: "h".into(), mount_point: String::new(), nonce: 1 };
     let unlisted = |rights| Credentials::for_test_with(1, 77, rights);
     let rights = client_of(ROOT, true);
@@ -773,8 +763,8 @@ fn pages_of_any_size_list_each_volume_of_the_subtree_once() {
 }
 
 #[test]
-fn a_node_of_an_older_level_is_restricted_while_it_runs_and_stays_so_with_new_keys() {
-    let mut b = Bench::at(FeatureLevel::L2);
+fn a_node_is_restricted_while_it_runs_and_stays_so_with_new_keys() {
+    let mut b = Bench::new();
     let (own, key, server) = (b.mkdir(ROOT, "own"), b.join(None).unwrap(), b.join(None).unwrap());
     let (Client { line, id }, cs) = (b.client(&key), b.new_cs(&server));
     let shard = b.register(&server, cs).unwrap();
@@ -784,8 +774,7 @@ fn a_node_of_an_older_level_is_restricted_while_it_runs_and_stays_so_with_new_ke
             other => panic!("{other:?}"),
         });
     let rights = client_of(own, false);
-    assert_eq!(b.set_node(&key, rights), Status::NotSupported);
-    assert_eq!(b.status(b.admin, MdsRequest::Finalize { level: FeatureLevel::L3 }), Status::Ok);
+
     assert_eq!(b.set_node(&key, rights), Status::Ok);
     let MdsReply::Alive { revoked, certificate, .. } = b.keep_alive(line, id) else {
         panic!("its session is lost")

@@ -13,7 +13,7 @@ use wire::cs_api::CsCommand;
 use wire::hello::Peer;
 use wire::master_route::PeerHeard;
 use wire::progress::{PathState, Probe, ProbeReport};
-use wire::{CsId, Feature, MdsId, ShardIndex};
+use wire::{CsId, MdsId, ShardIndex};
 
 /// Followers ping and report every second.
 const HEARING_LASTS: Duration = Duration::from_secs(3);
@@ -60,7 +60,7 @@ impl MasterPaths {
 
     /// Has a chunk server probe one missing server of each host that has lost all of them.
     pub fn probe_missing(&mut self, servers: Servers<'_>, cx: &mut Context<'_>) {
-        if servers.now < self.probe_at || !servers.state.level().has(Feature::MasterRelays) {
+        if servers.now < self.probe_at {
             return;
         }
         self.probe_at = servers.now.after(PROBE_EVERY);

@@ -50,7 +50,6 @@ pub struct HealthWatch {
 impl HealthWatch {
     /// What is known of a server's earlier session says nothing of its next one.
     pub fn forget_server(&mut self, cs: CsId) {
-        self.paths.forget_server(cs);
         self.loops.forget_server(cs);
         self.late_scrubs.remove(&cs);
     }

@@ -3,7 +3,7 @@
 
 use crate::master::servers::Servers;
 use crate::server::Context;
-use health::{BadLink, LinkFault};
+use health::BadLink;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
@@ -11,10 +11,6 @@ use wire::{ClientId, CsId, MdsId};
 
 /// A path counts as broken once failures have gone on for this long: a connection that was reset is back sooner.
 const BROKEN_AFTER: Duration = Duration::from_secs(3);
-/// A chunk server complains only when it uses a path, and repair tries a broken one at least this often.
-const CS_REPORT_LASTS: Duration = Duration::from_secs(600);
-/// Complaints that are further apart are separate accidents, unless the path already counts as broken.
-const SAME_FAULT_WITHIN: Duration = Duration::from_secs(30);
 /// Clients repeat their reports every five seconds, and metadata servers theirs every second.
 const CLIENT_REPORT_LASTS: Duration = Duration::from_secs(15);
 const MDS_REPORT_LASTS: Duration = Duration::from_secs(3);
@@ -38,33 +34,11 @@ impl Seen {
 
 #[derive(Default)]
 pub struct Paths {
-    of_cs: SortedMap<(CsId, CsId), Seen>,
     of_mds: SortedMap<(MdsId, MdsId), Seen>,
     of_clients: SortedMap<ClientId, (Timestamp, Vec<CsId>)>,
 }
 
 impl Paths {
-    /// A primary fails to reach replicas, at a feature level at which links are not probed.
-    pub fn complaint(&mut self, from: CsId, to: &[CsId], now: Timestamp) {
-        for to in to.iter().filter(|to| **to != from) {
-            let seen = self.of_cs.entry((from, *to)).or_insert(Seen::at(now));
-            if !seen.is_lasting() && now.since(seen.last) > SAME_FAULT_WITHIN {
-                seen.first = now;
-            }
-            seen.last = now;
-        }
-    }
-
-    /// A primary has backfilled a replica.
-    pub fn works(&mut self, from: CsId, to: CsId) {
-        self.of_cs.remove(&(from, to));
-        self.of_cs.remove(&(to, from));
-    }
-
-    pub fn forget_server(&mut self, cs: CsId) {
-        self.of_cs.retain(|(from, to), _| *from != cs && *to != cs);
-    }
-
     /// The whole list of metadata servers to which one of them has no connection.
     pub fn mds_report(&mut self, from: MdsId, mut to: Vec<MdsId>, cx: &Context<'_>) {
         let now = cx.now();
@@ -86,22 +60,13 @@ impl Paths {
     }
 
     pub(super) fn expire(&mut self, now: Timestamp) {
-        self.of_cs.retain(|_, seen| now.since(seen.last) < CS_REPORT_LASTS);
         self.of_mds.retain(|_, seen| now.since(seen.last) < MDS_REPORT_LASTS);
         self.of_clients.retain(|_, (at, _)| now.since(*at) < CLIENT_REPORT_LASTS);
     }
 
     pub fn between_cs(&self, servers: Servers<'_>) -> Vec<BadLink> {
         let is_up = |cs: CsId| servers.fitness(cs).answers_master();
-        let unprobed = self.of_cs.iter().filter(|(_, seen)| seen.is_lasting());
-        let unprobed = unprobed.map(|(&(from, to), _)| BadLink { from, to, fault: LinkFault::Cut });
-        servers
-            .registry
-            .links
-            .lasting()
-            .chain(unprobed)
-            .filter(|link| is_up(link.from) && is_up(link.to))
-            .collect()
+        servers.registry.links.lasting().filter(|link| is_up(link.from) && is_up(link.to)).collect()
     }
 
     pub fn between_mds(&self, cx: &Context<'_>) -> Vec<(MdsId, MdsId)> {

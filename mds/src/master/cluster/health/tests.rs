@@ -14,7 +14,6 @@ use std::time::Duration;
 use wire::archive::{ArchiveCommand, ArchiveReply, SLOTS, SlotContents};
 use wire::auth::Credentials;
 use wire::cs_api::{ChunkReport, CsCommand, CsRequest, Load, Space};
-use wire::frame::VERSION;
 use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{
     ChunkMap, FileKind, Health, HostReply, HostRequest, MaintenanceRequest, MdsReply, MdsRequest,
@@ -177,11 +176,10 @@ struct Place {
     host: u8,
     host_id: u8,
     tier: u8,
-    protocol: u16,
 }
 
 fn on_host(host: u8) -> Place {
-    Place { host, host_id: host, tier: 0, protocol: VERSION }
+    Place { host, host_id: host, tier: 0 }
 }
 
 struct Cluster {
@@ -219,7 +217,7 @@ impl Cluster {
         let mut c = Cluster { world, cluster_info, peers, mds, tool, cs: Vec::new(), starts: 0 };
         (0..c.mds.len()).for_each(|n| c.start_mds(n));
         c.run(5);
-        c.start_script(tool, Peer::Tool, VERSION, None);
+        c.start_script(tool, Peer::Tool, None);
         c.expect(&[NoChunkServers]);
         c.set("mds.lease.timeout", 600_000);
         c.set_attr(ROOT, "replicas", "3:2");
@@ -245,8 +243,8 @@ impl Cluster {
         self.mds.iter().position(is_master).expect("a master")
     }
 
-    fn start_script(&mut self, host: HostId, me: Peer, protocol: u16, registration: Option<CsRequest>) {
-        let (greeting, hello) = Initiator::up_to(protocol, Credentials::Open, "c", me, [1; 32]);
+    fn start_script(&mut self, host: HostId, me: Peer, registration: Option<CsRequest>) {
+        let (greeting, hello) = Initiator::new(Credentials::Open, "c", me, [1; 32]);
         let script = Script {
             to: self.peers[self.master()].addr,
             greeting: greeting.with_cluster_info(self.cluster_info),
@@ -291,7 +289,7 @@ impl Cluster {
         let host = self.world.add_host("cs", ip);
         self.cs[cs.0 as usize - 1] = host;
         let me = Peer::CsShard { cs, shard, generation: self.starts };
-        self.start_script(host, me, place.protocol, Some(registration));
+        self.start_script(host, me, Some(registration));
     }
 
     fn stop_cs(&mut self, cs: CsId) {
@@ -468,7 +466,7 @@ fn a_metadata_server_whose_disk_hangs_is_not_called_down() {
         if behind_master == 0 {
             // Scripts do not look for a new master.
             c.world.crash(c.tool, CrashKind::Process);
-            c.start_script(c.tool, Peer::Tool, VERSION, None);
+            c.start_script(c.tool, Peer::Tool, None);
             (1..=3).for_each(|n| c.restart_cs(CsId(n.into()), on_host(n)));
             c.run(5);
         }
@@ -590,9 +588,7 @@ fn a_replica_behind_a_broken_link_is_waited_for_until_the_offline_timeout() {
 
 #[test]
 fn broken_paths_and_the_repair_that_keeps_trying_them() {
-    // At this level links are not probed.
-    let cluster_info = ClusterInfo { level: wire::FeatureLevel::L8, ..ClusterInfo::of_new_cluster([1; 16]) };
-    let mut c = Cluster::at(cluster_info, 1, 3);
+    let mut c = Cluster::new(1, 3);
     // One reset connection is no broken path, and neither is a replica that answers with errors.
     let (chunk, servers) = c.chunk();
     c.order(servers[0], Order::Tell(suspect(chunk.clone(), servers[1], "connection reset")));
@@ -663,7 +659,7 @@ fn what_chunk_servers_report_of_their_disks() {
     while !c.world.node::<MdsNode>(c.mds[0]).unwrap().is_master() {
         c.world.step();
     }
-    c.start_script(c.tool, Peer::Tool, VERSION, None);
+    c.start_script(c.tool, Peer::Tool, None);
     assert_eq!(c.expect(&[HealthUnknown]).status, "unknown");
     (1..=3).for_each(|n| c.restart_cs(CsId(n.into()), on_host(n)));
     c.expect(&[]);
@@ -734,14 +730,6 @@ fn maintenance_backups_and_versions() {
     c.world.set_wall_offset_ms(c.mds[0], 25 * HOUR_MS);
     c.expect(&[BackupOverdue]);
     c.set("mds.backup.max_age", 0);
-    c.expect(&[]);
-
-    // At level 1 no backup can be recorded, and older programs take part.
-    let mut c = Cluster::at(ClusterInfo::default(), 1, 3);
-    c.world.set_wall_offset_ms(c.mds[0], 25 * HOUR_MS);
-    c.restart_cs(CsId(2), Place { protocol: 2, ..on_host(2) });
-    assert!(c.expect(&[MixedVersions]).conditions[0].cause.ends_with(", 0.1 (CS#2)"));
-    c.restart_cs(CsId(2), on_host(2));
     c.expect(&[]);
 }
 

@@ -14,10 +14,10 @@ mod sums;
 use crate::master::servers::registry::CsRegistry;
 use crate::server::Context;
 use crate::server::Requester;
-use crate::state::{Changes, State};
+use crate::state::Changes;
 use shards::ConnId;
+use wire::CsId;
 use wire::space::CountReport;
-use wire::{CsId, Feature};
 
 #[derive(Default)]
 pub struct SpaceWatch {
@@ -38,14 +38,12 @@ impl SpaceWatch {
     }
 
     pub fn applied(&mut self, changes: &Changes, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if is_on(cx.state) {
-            changes.space.iter().for_each(|&(file, index)| self.sums.note(file, index, cx.state, cx.now()));
-            self.sums.note_counted(self.exchange.answer_stored(registry, cx));
-        }
+        changes.space.iter().for_each(|&(file, index)| self.sums.note(file, index, cx.state, cx.now()));
+        self.sums.note_counted(self.exchange.answer_stored(registry, cx));
     }
 
     pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if is_on(cx.state) && cx.state.recovery().is_none() && !registry.is_old_copy() {
+        if cx.state.recovery().is_none() && !registry.is_old_copy() {
             let wanted = self.sums.tick(cx);
             self.exchange.want(wanted, registry, cx);
         }
@@ -59,8 +57,4 @@ impl SpaceWatch {
     pub fn redirect(self, cx: &mut Context<'_>) {
         self.exchange.redirect(cx);
     }
-}
-
-fn is_on(state: &State) -> bool {
-    state.level().has(Feature::SpaceCounts)
 }

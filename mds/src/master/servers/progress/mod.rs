@@ -22,7 +22,7 @@ use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::ClientNote;
 use wire::progress::{MAX_OVERDUE, OverdueRequest, ProbeReport, overdue_after};
-use wire::{ChunkId, CsId, Feature, ShardIndex};
+use wire::{ChunkId, CsId, ShardIndex};
 
 /// Rounds at a time. In a cluster that is overloaded everywhere, all servers are suspects.
 const MAX_ROUNDS: usize = 64;
@@ -113,8 +113,8 @@ impl ProgressWatch {
     /// A request to the chunk can't be sent to the named servers, and the set stays as it is. Such a request never becomes
     /// overdue, so in an idle cluster nothing else would have a closed port probed.
     pub fn unreached(&mut self, chunk: ChunkId, named: &[CsId], servers: Servers<'_>) {
-        let Servers { state, registry, now, .. } = servers;
-        if !state.level().has(Feature::ProgressReports) || on(Mutant::IgnoreUnreached) {
+        let Servers { registry, now, .. } = servers;
+        if on(Mutant::IgnoreUnreached) {
             return;
         }
         for cs in named.iter().take(MAX_OVERDUE).filter(|cs| registry.is_heard(**cs, now)) {
@@ -156,9 +156,7 @@ impl ProgressWatch {
         let now = cx.now();
         while let Some(&(_, cs)) = self.announcements.first().filter(|(at, _)| *at <= now) {
             self.announcements.pop_first();
-            if registry.servers(cx).fitness(cs).is_excluded()
-                && cx.state.level().has(Feature::ProgressReports)
-            {
+            if registry.servers(cx).fitness(cs).is_excluded() {
                 for client in cx.state.leases().clients() {
                     sessions.tell(client.client, &ClientNote::Evacuated { cs }, cx);
                 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::state::queries;
+use wire::Sequence;
 use wire::mds_api::ReleasedLease;
-use wire::{FeatureLevel, Sequence};
 
 const CHUNKS: usize = 6;
 const SNAPSHOTS: usize = 8;
@@ -18,7 +18,6 @@ impl Bench {
     fn with_snapshots(snapshots: usize, servers: u8, down_for_the_last: bool) -> (Bench, Vec<CsId>) {
         let mut b = Bench::new();
         b.balance_margin = 0.0;
-        b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::L4.0, id: [2; 16] }));
         let cs: Vec<CsId> = (1..=servers).map(|host| b.server(host, "")).collect();
         b.set(ROOT, "replicas", "3:2");
         let (file, lease) = created(b.ask(create(ROOT, "image", FileKind::File)));

@@ -2,13 +2,11 @@
 
 use super::*;
 use crate::state::Maintenance;
-use wire::FeatureLevel;
 
 impl Bench {
     /// Four hosts, and a file on the first three. The third is the host of its writer, and leads nothing.
-    fn after_migration(level: FeatureLevel, chunks: usize) -> (Bench, Vec<CsId>, FileId) {
+    fn after_migration(chunks: usize) -> (Bench, Vec<CsId>, FileId) {
         let mut b = Bench::new();
-        b.apply(Command::internal(1, Internal::RaiseLevel { level: level.0, id: [2; 16] }));
         let cs: Vec<CsId> = (1..=4).map(|host| b.server(host, "")).collect();
         b.put_beside_writer(cs[2], 0);
         b.set(ROOT, "replicas", "3:2");
@@ -54,7 +52,7 @@ impl Bench {
 
 #[test]
 fn a_tebibyte_follows_within_a_minute_in_few_entries_and_without_a_copy() {
-    let (mut b, cs, file) = Bench::after_migration(FeatureLevel::NEWEST, 16_384);
+    let (mut b, cs, file) = Bench::after_migration(16_384);
     assert_eq!(b.write_for(&[file], 35), [512; 32]);
     assert_eq!((b.led_by(cs[2]), b.repair.leads_moved(), b.copies()), (16_384, 16_384, 0));
     let next_is_first = b.views().iter().filter(|view| view.replicas[1].0 == cs[0]).count();
@@ -64,7 +62,7 @@ fn a_tebibyte_follows_within_a_minute_in_few_entries_and_without_a_copy() {
 
 #[test]
 fn the_files_of_a_host_share_its_rate_and_a_large_one_holds_up_no_other() {
-    let (mut b, cs, large) = Bench::after_migration(FeatureLevel::NEWEST, 1000);
+    let (mut b, cs, large) = Bench::after_migration(1000);
     let small = b.file("small", &vec![cs[..3].to_vec(); 25]);
     b.set_lead_rate("20");
     assert_eq!(b.write_for(&[large, small], 20), [10; 10]);
@@ -88,23 +86,21 @@ fn no_lead_moves_against_a_reason() {
         ("a broken path", |b, cs, _| b.repair.could_not_fill(cs[2], cs[1], b.now)),
     ];
     for (case, arrange) in cases {
-        let (mut b, cs, file) = Bench::after_migration(FeatureLevel::NEWEST, 10);
+        let (mut b, cs, file) = Bench::after_migration(10);
         // Otherwise repair would take the replica away before the lead could move.
         b.may_place = false;
         arrange(&mut b, &cs, file);
         b.write_for(&[file], 60);
         assert_eq!(b.repair.leads_moved(), 0, "{case}");
     }
-    let (mut b, _, file) = Bench::after_migration(FeatureLevel::L7, 10);
-    assert!(b.write_for(&[file], 60).is_empty(), "not finalized");
-    let (mut b, _, file) = Bench::after_migration(FeatureLevel::NEWEST, 10);
+    let (mut b, _, file) = Bench::after_migration(10);
     assert!(b.write_for(&[file], 10).is_empty() && b.write_for(&[], 60).is_empty(), "a short burst");
 }
 
 #[test]
 fn the_lead_follows_a_guest_whose_last_host_is_in_maintenance_or_down() {
     for leave in [Bench::begin_maintenance, Bench::disconnect] {
-        let (mut b, cs, file) = Bench::after_migration(FeatureLevel::NEWEST, 10);
+        let (mut b, cs, file) = Bench::after_migration(10);
         b.may_place = false;
         leave(&mut b, cs[0]);
         b.write_for(&[file], 40);
@@ -114,7 +110,7 @@ fn the_lead_follows_a_guest_whose_last_host_is_in_maintenance_or_down() {
 
 #[test]
 fn a_server_that_was_slow_gets_the_lead_only_after_five_good_minutes() {
-    let (mut b, cs, file) = Bench::after_migration(FeatureLevel::NEWEST, 10);
+    let (mut b, cs, file) = Bench::after_migration(10);
     b.write_for(&[file], 20);
     b.find_slow(cs[2]);
     b.repair.look_at_server(cs[2], &b.state);

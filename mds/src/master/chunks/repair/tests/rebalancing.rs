@@ -3,7 +3,7 @@
 use super::*;
 use crate::state::Maintenance;
 use wire::mds_api::ReleasedLease;
-use wire::{FeatureLevel, LeaseId, Sequence};
+use wire::{LeaseId, Sequence};
 
 const MB: u64 = 1 << 20;
 
@@ -11,7 +11,6 @@ impl Bench {
     /// With the default limits, and a host for each `disks` servers.
     pub(super) fn of_today(servers: u8, disks: u8) -> (Bench, Vec<CsId>) {
         let mut b = Bench::new();
-        b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: [2; 16] }));
         let cs = (0..servers).map(|n| b.server(n / disks, "")).collect();
         b.set(ROOT, "replicas", "3:2");
         b.pool.set_max_partners(12);

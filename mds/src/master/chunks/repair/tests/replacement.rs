@@ -2,14 +2,12 @@
 
 use super::*;
 use crate::master::servers::seating::KEPT_VACANT_MS;
-use wire::FeatureLevel;
 
 const CHUNKS: usize = 1800;
 
 /// Five hosts with six disks each, which are 35 % full. `first_host` varies the rings.
-fn cluster(level: FeatureLevel, first_host: u8) -> (Bench, Vec<CsId>) {
+fn cluster(first_host: u8) -> (Bench, Vec<CsId>) {
     let mut b = Bench::new();
-    b.apply(Command::internal(1, Internal::RaiseLevel { level: level.0, id: [2; 16] }));
     let cs = (0..30).map(|n| b.server(first_host + n / 6, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.pool.set_max_partners(12);
@@ -46,7 +44,7 @@ impl Bench {
 fn check_replacement(steps: impl Fn(&mut Bench, &[CsId]) -> Vec<CsId>) {
     let mut failures = Vec::new();
     for (first_host, disks) in [(0, 14..15), (10, 3..4), (20, 6..9), (30, 24..30)] {
-        let (mut b, cs) = cluster(FeatureLevel::NEWEST, first_host);
+        let (mut b, cs) = cluster(first_host);
         let old = &cs[disks];
         let lost = b.held(old);
         let before = b.copies();
@@ -133,7 +131,7 @@ fn an_addition_copies_little_more_than_the_new_disks_get() {
     for (host, disks) in [(2, 1), (5, 6)] {
         let (mut copies, mut filled) = (0, 0);
         for first_host in [0, 10, 20, 30] {
-            let (mut b, _) = cluster(FeatureLevel::NEWEST, first_host);
+            let (mut b, _) = cluster(first_host);
             let before = b.copies();
             let new: Vec<CsId> = (0..disks).map(|_| b.server(first_host + host, "")).collect();
             b.settle();
@@ -154,23 +152,8 @@ fn an_addition_copies_little_more_than_the_new_disks_get() {
 }
 
 #[test]
-fn an_upgrade_moves_nothing_whatever_was_replaced_or_is_offline() {
-    let (mut b, cs) = cluster(FeatureLevel::L8, 0);
-    kill(&mut b, &[cs[3], cs[20]]);
-    b.remove(&cs[3..4]);
-    let new = b.add_beside(&cs[3..4])[0];
-    b.settle();
-    assert!(b.state.cluster().seats().is_empty());
-    let before = b.copies();
-    b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::L9.0, id: [2; 16] }));
-    b.settle();
-    assert_eq!((b.copies(), b.repair.outside_copysets()), (before, 0));
-    assert_eq!([new, cs[3], cs[20]].map(|cs| b.number_of(cs)), [Some(new), None, None]);
-}
-
-#[test]
 fn a_seat_passes_on_within_its_host_and_is_given_up_after_a_week() {
-    let (mut b, cs) = cluster(FeatureLevel::NEWEST, 0);
+    let (mut b, cs) = cluster(0);
     kill(&mut b, &cs[..2]);
     b.settle();
     b.connect(cs[1]);

@@ -95,7 +95,7 @@ fn a_forced_removal_that_the_next_master_refuses_says_that_the_server_is_drainin
     (1..=6).for_each(|cs| c.stop_cs(CsId(cs)));
     c.start_mds(0);
     c.run(60);
-    c.start_script(c.tool, Peer::Tool, VERSION, None);
+    c.start_script(c.tool, Peer::Tool, None);
 
     let MdsReply::Removal(stat) = c.ask(MdsRequest::RemovalStat { cs: CsId(3) }) else { panic!("no state") };
     assert!(stat.draining && !stat.dropped, "the removal was not interrupted halfway: {stat:?}");

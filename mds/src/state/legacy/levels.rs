@@ -1,13 +1,14 @@
 //! The feature level that added each log entry and snapshot record, and each variant of the enums within them.
 //!
+//! The first byte of an entry is its level, so no row ever changes, and none depends on the levels of messages.
+//!
 //! A new variant goes into a row above [`FeatureLevel::RELEASED`]. The master proposes no entry above the cluster's level. A
 //! record must be written only for state that an entry of its level has created.
 
-use super::Block;
-use crate::state::SpaceOp;
 use crate::state::chunks::{AncestryRows, CodedRows, Replicas, Stage};
 use crate::state::cluster::{ServerId, SiteOp};
 use crate::state::command::{Command, Internal, Op, SetAction, SetChange};
+use crate::state::format::Block;
 use crate::state::format::stored::Reply;
 use crate::state::leases::Answer;
 use crate::state::namespace::{Body, Runs};
@@ -17,22 +18,87 @@ use crate::state::ops::{
 };
 use crate::state::snapshots::{FrozenRows, MergePhase, MergeRows};
 use crate::state::usage::UsageRows;
+use crate::state::{SpaceOp, config};
 use wire::FeatureLevel;
-use wire::level::Leveled;
+use wire::mds_api::{
+    FileKind, Holding, KeyStep, LeaseMode, LockKind, NameChange, OwnerAction, OwnerClaim, PosixChange,
+    RightsChange, Severity, Special,
+};
 
-impl Leveled for SetChange {
-    fn min_level(&self) -> FeatureLevel {
-        self.action.min_level()
+/// A value that is stored in log entries or snapshots.
+pub(in crate::state) trait StoredLevel {
+    /// The lowest feature level whose servers decode it.
+    fn stored_level(&self) -> FeatureLevel;
+}
+
+impl<T: StoredLevel> StoredLevel for Box<T> {
+    fn stored_level(&self) -> FeatureLevel {
+        T::stored_level(self)
     }
 }
 
-impl Leveled for OwnerOp {
-    fn min_level(&self) -> FeatureLevel {
-        self.action.min_level()
+impl<T: StoredLevel> StoredLevel for Option<T> {
+    fn stored_level(&self) -> FeatureLevel {
+        self.as_ref().map_or(FeatureLevel::L1, T::stored_level)
     }
 }
 
-wire::variant_levels! {
+impl<T: StoredLevel> StoredLevel for Vec<T> {
+    fn stored_level(&self) -> FeatureLevel {
+        self.iter().map(T::stored_level).max().unwrap_or(FeatureLevel::L1)
+    }
+}
+
+impl StoredLevel for SetChange {
+    fn stored_level(&self) -> FeatureLevel {
+        self.action.stored_level()
+    }
+}
+
+impl StoredLevel for OwnerOp {
+    fn stored_level(&self) -> FeatureLevel {
+        self.action.stored_level()
+    }
+}
+
+/// The level of the entry `SetConfig` for a setting of a release, or for a name that none knows.
+pub(in crate::state) fn level_of_setting(name: &str) -> FeatureLevel {
+    match name {
+        config::BACKUP_MAX_AGE_HOURS => FeatureLevel::L3,
+        config::ENCODE_AFTER_S | config::ENCODE_MIN_SIZE_MB => FeatureLevel::L5,
+        config::MAX_FORKS | config::MAX_PARTNERS | config::ARCHIVE_COPIES => FeatureLevel::L7,
+        config::LEAD_RATE | config::COPY_SHARE_PERCENT | config::TRASH_YIELDS => FeatureLevel::L8,
+        config::ENCODE_DAILY_WRITES_PERCENT
+        | config::ENCODE_RESERVE_PERCENT
+        | config::USAGE_KEEP_DAYS
+        | config::AUDIT_SIZE_MB
+        | config::METRICS_PORT => FeatureLevel::L9,
+        _ => FeatureLevel::L1,
+    }
+}
+
+/// Implements [`StoredLevel`] from rows such as `L4: Plain, Tuple(inner), Struct { field };`. A variant without a row does not
+/// compile, and a field that a row names can raise the level.
+macro_rules! stored_levels {
+    ($($enum:ident {
+        $($level:ident: $($variant:ident $(($inner:ident))? $({ $field:ident })?),+;)+
+    })+) => {
+        $(impl StoredLevel for $enum {
+            fn stored_level(&self) -> FeatureLevel {
+                match self {$($(
+                    Self::$variant { $(0: $inner,)? $($field,)? .. } => FeatureLevel::$level
+                        $(.max($inner.stored_level()))?
+                        $(.max($field.stored_level()))?,
+                )+)+}
+            }
+        })+
+
+        #[cfg(test)]
+        const VARIANT_LEVELS: &[FeatureLevel] = &[$($($({ _ = stringify!($variant); FeatureLevel::$level },)+)+)+];
+    };
+}
+
+stored_levels! {
     // Log entries.
     Command { L1: Client { op }, Internal { op }; }
     Op {
@@ -78,6 +144,23 @@ wire::variant_levels! {
     ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; L9: Counted, Reseal, GiveUpRebase, Rebased; }
     FragmentStep { L5: Move, Rebuilt, Found; }
 
+    // The types of messages within entries and records.
+    FileKind { L1: File, Directory, Symlink, Special(inner); }
+    Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }
+    LeaseMode { L1: Read, Write, Look; }
+    KeyStep { L1: Begin, Finish, Cancel; }
+    NameChange { L1: Add, Remove; }
+    Severity { L1: Info, Warn, Err; }
+    RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; }
+    Holding { L4: Locks, Delegation(inner); }
+    LockKind { L4: Shared, Exclusive; }
+    PosixChange { L4: Link, CreateUnnamed, RenameWhiteout, SetImmutable, SetFill, ShareChunks; }
+    OwnerAction {
+        L7: Get, Join, Take(inner), Confirm, Offer, Withdraw;
+        L8: StandBy, StandByAsTarget, Arrive, Inherit, Unchanged;
+    }
+    OwnerClaim { L7: Successor, Owner, Restarted; }
+
     // Snapshot records.
     Block {
         L1: Head, Inodes, Names, Chunks, InSyncUntil, BelowMinimumSince, PendingDeletes, Gone, Sessions, Revoking,
@@ -115,10 +198,10 @@ mod tests {
 
     #[test]
     fn released_levels_gain_no_variant() {
-        let added_at = |level| VARIANT_LEVELS.iter().filter(|(.., of)| of.0 == level).count();
+        let added_at = |level| VARIANT_LEVELS.iter().filter(|of| of.0 == level).count();
         assert_eq!(
             (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
-            [112, 3, 22, 31, 23, 0, 35, 16, 34]
+            [131, 3, 26, 41, 23, 0, 44, 21, 34]
         );
     }
 }
