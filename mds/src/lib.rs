@@ -1,8 +1,8 @@
 //! The metadata server: namespace, chunk map, placement and leases behind a raft quorum.
 //!
-//! - [`state`]: the deterministic state machine every server runs; [`placement`]: where new replicas go;
-//! - [`node`]: the server around it, as a node for either driver;
-//! - [`raft`](crate::raft): the quorum, its log and its snapshots; `net`: the network;
+//! - [`state`]: the deterministic state machine every server runs;
+//! - `node`: the server around it, as a node for either driver;
+//! - `raft`: the quorum, its log and its snapshots; `net`: the network;
 //! - `server`: what every metadata server does; `master`: what only the master does; `report`: what administrators see;
 //! - [`recovery`]: backups, and the way back after the loss of the quorum; [`archive`]: the metadata on the chunk servers;
 //! - [`control`]: `control.json`, which says whose directory it is; [`legacy`]: the directories of old releases.
@@ -14,14 +14,13 @@ pub mod entry;
 pub mod legacy;
 mod master;
 mod net;
-pub mod node;
-pub mod raft;
+mod node;
+mod raft;
 pub mod recovery;
 mod report;
 mod server;
 pub mod state;
 
 pub use crate::raft::snapshot as snapshot_file;
-pub use master::chunks::placement;
 pub use node::{MdsConfig, MdsNode, MetricsRequest};
 pub use report::{copy_time, epoch_text};

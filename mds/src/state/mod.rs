@@ -51,33 +51,40 @@ pub mod usage;
 mod verify;
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;
 
-pub use answer::{Changes, ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
-pub use audit::{AuditLog, Author, may_be_recorded, search_audit};
-pub use chunks::{
-    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Fragment, Link, LostFile, NO_SERVER, Outgrown, Rebase,
-    Sealed, Stage, StoredCount, Totals, Usage, chunks_behind,
+pub(crate) use answer::{Changes, Effect, Outcome, Refusal, SetOutcome};
+pub use answer::{ChunkView, Reply};
+pub(crate) use audit::{AuditLog, Author, may_be_recorded, search_audit};
+pub(crate) use chunks::{
+    ALL_INDEXES, AbandonedChunk, BaseRecord, Chunks, Link, LostFile, NO_SERVER, Outgrown, Rebase, Sealed,
+    StoredCount, Totals, Usage, chunks_behind,
 };
-pub use cluster::{
+pub use chunks::{Fragment, Stage};
+pub(crate) use cluster::{
     Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, Seat, SeatChange, ServerId,
     no_such_mds,
 };
-pub use cluster::{MdsPlace, Site, SiteOp, TwoSites, room_of};
-pub use command::{COMMAND_VERSION, Command, CommandError, Internal, Op, Placement, SetAction, SetChange};
-pub use format::{ReadError, StateReader, StateWriter};
-pub use leases::{Fence, Fences, Leases, Obstacle};
-pub use namespace::{DEFAULT_POLICY, Footprint, LeaseRecord, MARK_XATTR, Namespace, StoredSpace};
-pub use ops::{
+pub(crate) use cluster::{MdsPlace, SiteOp, TwoSites};
+pub use cluster::{Site, room_of};
+pub(crate) use command::{COMMAND_VERSION, CommandError, Internal};
+pub use command::{Command, Op, Placement, SetAction, SetChange};
+pub(crate) use format::{ReadError, StateReader, StateWriter};
+pub(crate) use leases::{Fence, Fences, Leases, Obstacle};
+pub use namespace::DEFAULT_POLICY;
+pub(crate) use namespace::{Footprint, LeaseRecord, MARK_XATTR, Namespace, StoredSpace};
+pub(crate) use ops::{
     ChunkStep, CodingOp, FenceOp, Finding, FragmentStep, FrozenOp, LockOp, MirrorOp, OwnerOp, Rebirth,
     RecoveryStep, Replacement, Resolution, RightsOp, SKIPPED_EPOCHS, SalvageOp, SetProperty, SpaceOp,
     TenantOp, TrashOp,
 };
-pub use queries::{AncestorView, NameWalk, RepairStep, Wish, changed_by, set_export};
-pub use quotas::{Quota, Quotas, Tree, TreeSize};
-pub use recovery::{Recoveries, Recovery};
-pub use snapshots::{NewRollback, NewSnapshot, Snapshots};
-pub use verify::{Part, Violation};
+pub use queries::Wish;
+pub(crate) use queries::{AncestorView, NameWalk, RepairStep, changed_by, set_export};
+pub(crate) use quotas::{Quota, Quotas, Tree, TreeSize};
+pub(crate) use recovery::{Recoveries, Recovery};
+pub(crate) use snapshots::{NewRollback, NewSnapshot, Snapshots};
+pub(crate) use verify::Part;
+pub use verify::Violation;
 
 use format::{Counters, Layout, Small, state_from_head};
 use namespace::{Body, Inode};

@@ -24,69 +24,73 @@ mod requests;
 mod rights;
 mod snapshot_list;
 mod snapshots;
-pub mod space;
+pub(crate) mod space;
 mod tenants;
 mod trash;
 mod views;
 
-pub use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
-pub use attachments::{VolumeScope, few_volumes_below};
+pub(crate) use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
+pub(crate) use attachments::{VolumeScope, few_volumes_below};
+pub use chunks::all_chunks;
 pub(super) use chunks::awaits_whole_replica;
-pub use chunks::{
-    all_chunks, chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable,
-    list_chunks, missing_chunks,
+pub(crate) use chunks::{
+    chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, list_chunks,
+    missing_chunks,
 };
-pub use demands::{Demand, Demands, compression_of_chunk, knows_demands, uses_coding, wish_of_chunk};
-pub use exports::{
+pub use demands::wish_of_chunk;
+pub(crate) use demands::{Demand, Demands, compression_of_chunk, knows_demands, uses_coding};
+pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
 };
-pub use families::{NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders};
-pub use files::{
+pub(crate) use families::{
+    NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders,
+};
+pub(crate) use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
     properties_of, truncation_step,
 };
 pub(super) use files::{path_below, start_of_step};
-pub use keys::{check_rollback_keys, key_of, key_users};
+pub(crate) use keys::{check_rollback_keys, key_of, key_users};
 pub(super) use keys::{foreign_data, is_staged, key_for_new_files, record_of, salt_of};
-pub use leases::{
+pub(crate) use leases::{
     check_claim, delegate_of, delegated_within, is_written, leased_below, leases_within, locked_within,
     may_hold, open_files,
 };
 pub(super) use leases::{describe_lease, ownership, reserved_within};
-pub use lines::{Line, line_of};
+pub(crate) use lines::{Line, line_of};
 pub(super) use marks::mark_of;
-pub use marks::{check_marks, list_marks, marked_files};
+pub(crate) use marks::{check_marks, list_marks, marked_files};
 pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
-pub use mirrors::{
+pub(crate) use mirrors::{
     check_mirrors, holders_of_snapshot, interrupted_copies, mirror_over, mirrors, query_mirrors,
 };
-pub use name_walk::NameWalk;
-pub use owners::{
+pub(crate) use name_walk::NameWalk;
+pub(crate) use owners::{
     check_generation, check_inheritance, first_standby, judged_claim, standby_against, standbys,
 };
 pub(super) use owners::{check_not_owned, holder_of, refuse_while_suspended, suspension};
 pub(super) use recovery::{KNOWS_DELETIONS, lost_found, numbered};
-pub use recovery::{
+pub(crate) use recovery::{
     contradicts_binding, is_used_since_recovery, knows_deletions, lacks_binding, lost_chunk_count,
     may_add_lost_files,
 };
 pub(super) use redundancy::chunk_policy;
-pub use redundancy::{Wish, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
-pub use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
+pub(crate) use redundancy::{Wish, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
+pub(crate) use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
 pub(super) use requests::remembers_answer_to;
-pub use requests::{answer_query, lookup, read_dir, resolve};
-pub use rights::{
+pub(crate) use requests::{answer_query, lookup, read_dir, resolve};
+pub(crate) use rights::{
     describe_nodes, describe_rights, describe_tokens, is_visible, rights_by_proof, sessions_without_node,
     valid_leases,
 };
 pub(super) use snapshots::check_removable;
 pub(super) use snapshots::is_placement;
-pub use snapshots::{
+pub(crate) use snapshots::{
     against_snapshot, changed_by, check_frozen, check_new_snapshot, check_rollback, check_snapshot_now,
     is_live_within, query_snapshots, reaches_into, snapshots_need_step, unshared_chunks,
 };
 pub(super) use tenants::{RATES, Restraints, is_tighter, marker, own_or_saved, restraints_of};
-pub use tenants::{administrators_property, attribute_against_move};
-pub use trash::path_in_trash;
-pub use views::has_view;
+pub(crate) use tenants::{administrators_property, attribute_against_move};
+pub(crate) use trash::path_in_trash;
+pub(crate) use views::has_view;
 pub(super) use views::shown_in;
