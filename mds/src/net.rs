@@ -65,7 +65,7 @@ const OFFER_CERTIFICATE_FOR: Duration = Duration::from_secs(30);
 /// What the replicated state says about the rights of peers.
 #[derive(Default, PartialEq, Debug)]
 pub struct Roll {
-    pub roster: RightsUpdate,
+    pub rights_update: RightsUpdate,
     pub tokens: Vec<(TokenId, TokenDigest)>,
     /// The nodes to which metadata servers belong, where that is known.
     pub mds: Vec<(MdsId, NodeId)>,
@@ -311,8 +311,8 @@ impl Net {
             return Vec::new();
         }
         let old = std::mem::replace(&mut self.roll, roll);
-        if old.roster != self.roll.roster {
-            let frame = self.roster_frame();
+        if old.rights_update != self.roll.rights_update {
+            let frame = self.rights_frame();
             self.cs_conns().into_iter().for_each(|conn| io.send(conn, frame.encode()));
         }
         let mut broken = Vec::new();
@@ -337,8 +337,8 @@ impl Net {
         self.agreed(conn).is_none_or(|agreed| message.min_level().protocol() <= agreed.version)
     }
 
-    fn roster_frame(&mut self) -> Frame {
-        let command = CsCommand::Rights(self.roll.roster.clone());
+    fn rights_frame(&mut self) -> Frame {
+        let command = CsCommand::Rights(self.roll.rights_update.clone());
         Frame::new(self.unasked(Kind::CsCommand), &wire::encode!(&command), Buf::empty())
     }
 
@@ -641,8 +641,9 @@ impl Net {
                 if let Some(frame) = send {
                     io.send(conn, frame.encode());
                 }
-                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsUpdate::default() {
-                    io.send(conn, self.roster_frame().into_raw());
+                if matches!(peer, Peer::CsShard { .. }) && self.roll.rights_update != RightsUpdate::default()
+                {
+                    io.send(conn, self.rights_frame().into_raw());
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {
                     if let Role::Greeting(acceptor) = std::mem::replace(&mut entry.role, Role::Peer(peer)) {
@@ -1010,7 +1011,7 @@ impl Net {
 impl Roll {
     /// The rights of a node that calls itself `peer`, if it may.
     fn rights_as(&self, peer: &Peer, member: Option<&Member>) -> Result<Rights, HandshakeFailed> {
-        let rights = self.roster.rights_of(member);
+        let rights = self.rights_update.rights_of(member);
         check_claim(&rights, peer)?;
         if let (Peer::Mds { mds, .. }, Some(Member { node, .. })) = (peer, member)
             && !rights.is_admin()

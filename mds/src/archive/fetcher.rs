@@ -5,7 +5,7 @@
 
 use super::keys::Keyring;
 use super::replay::{ArchiveError, Replay, is_newer};
-use crate::recovery::{MetadataCopy, roster};
+use crate::recovery::{MetadataCopy, membership};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, ConnId, Event, Io, Node, RawFrame, TimerId, Timestamp};
 use std::cmp::Ordering;
@@ -84,7 +84,7 @@ pub struct Fetcher {
     connections: SortedMap<ConnId, Connection>,
     /// The identity that each server has shown.
     identities: SortedMap<CsId, Option<ClusterId>>,
-    /// Those that have listed their slots, or are too old to have any, and those that a roster names.
+    /// Those that have listed their slots, and those that a membership names.
     answered: SortedSet<CsId>,
     named: SortedSet<CsId>,
     removed: SortedSet<CsId>,
@@ -124,7 +124,7 @@ impl Fetcher {
             if self.credentials.is_open() || !self.credentials.rights().has(Roles::MDS) {
                 self.credentials = state.cluster().nodes().keyless(io.nonce()).unwrap_or_default();
             }
-            self.add_roster(roster(state));
+            self.add_membership(membership(state));
         }
         self.heard_at = io.now();
         match io.listen(self.config.addr) {
@@ -133,9 +133,9 @@ impl Fetcher {
         }
     }
 
-    fn add_roster(&mut self, roster: CsMembership) {
-        self.named.extend(roster.servers);
-        self.removed.extend(roster.removed);
+    fn add_membership(&mut self, membership: CsMembership) {
+        self.named.extend(membership.servers);
+        self.removed.extend(membership.removed);
     }
 
     fn missing(&self) -> impl Iterator<Item = CsId> {
@@ -238,7 +238,7 @@ impl Fetcher {
             self.note_answer(cs, io.now());
             match reply {
                 ArchiveReply::Slots { slots, roster } => {
-                    self.add_roster(roster.unwrap_or_default());
+                    self.add_membership(roster.unwrap_or_default());
                     let heads =
                         (0..).zip(slots).take(SLOTS).filter_map(|(slot, it)| Some((slot, *it.head()?)));
                     self.candidates.extend(heads.map(|(slot, head)| Candidate { cs, slot, head }));
@@ -354,8 +354,8 @@ impl Fetcher {
     fn finish(&mut self, outcome: Result<(), String>, io: &mut dyn Io) {
         let latest = self.latest_history();
         if let Some(copy) = &self.fetched.copy {
-            let (roster, ours) = (roster(&copy.state), copy.state.cluster_info().id);
-            self.add_roster(roster);
+            let (members, ours) = (membership(&copy.state), copy.state.cluster_info().id);
+            self.add_membership(members);
             self.fetched.is_superseded = latest.zip(ours).is_some_and(|(latest, ours)| latest != ours);
         }
         let mut fetched = std::mem::take(&mut self.fetched);

@@ -98,7 +98,7 @@ impl Master {
         self.check_preconditions(requester, request, cx)?;
         self.check_old_guests(request, cx)?;
 
-        // Last, because a writer's turn is granted for the next log entry.
+        // Last, because a writer's queue position is granted for the next log entry.
         self.check_holders(request, deadline, cx)
     }
 
@@ -230,14 +230,15 @@ impl Master {
             holders.extend(queries::standby_against(namespace, leases, client, file));
         }
         let now = cx.now();
-        let is_next = !queues || self.turns.ask(client, file, holders.is_empty(), cx.state.applied(), now);
+        let is_next =
+            !queues || self.writer_queue.ask(client, file, holders.is_empty(), cx.state.applied(), now);
         if holders.is_empty() {
             // Those ahead of a client that has a lease or a reservation, or stands by, are waiting for that client.
             let has_lease = namespace.leases_of_file(file).iter().any(|lease| lease.client == client);
             let keeper = leases.reserved_by(file).or_else(|| queries::first_standby(leases, file));
             if is_next || has_lease || keeper == Some(client) {
                 if queues {
-                    self.turns.granted(client, file, cx.next_index());
+                    self.writer_queue.granted(client, file, cx.next_index());
                 }
                 return Ok(());
             }

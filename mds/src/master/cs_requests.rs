@@ -236,7 +236,7 @@ impl Master {
         self.announce(r.cs, Change::Session, cx);
         match self.registry.in_grace(now) {
             true => self.coding.meet_server(r.cs),
-            false => self.coding.doubt_server(r.cs, false),
+            false => self.coding.unconfirm_server(r.cs, false),
         }
         // The old one may come back: the new one could be an old copy, which its journal tells only later.
         if let Some(old) = replaced {
@@ -248,7 +248,7 @@ impl Master {
         let silence_timeout_ms = cx.state.cluster().config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(requester, &CsReply::Registered { silence_timeout_ms, revoked });
         self.targets.tell_server(r.cs, r.shard, &self.registry, cx);
-        self.recovery.tell_roster(Some(requester.conn), &self.registry, cx);
+        self.recovery.tell_membership(Some(requester.conn), &self.registry, cx);
         super::chunks::salvage::fence(requester.conn, r.cs, &self.registry, cx);
         self.retry_for_peers(cx);
     }
@@ -263,7 +263,7 @@ impl Master {
         if batches < noted {
             // Records the accepted loss, so that the next start needs no flag.
             self.inventory.note_journals_soon(cx.now());
-            self.coding.doubt_server(cs, true);
+            self.coding.unconfirm_server(cs, true);
         }
         cx.reply_cs(requester, &CsReply::Done);
     }

@@ -20,15 +20,15 @@ const SLOW_TICK: Duration = Duration::from_millis(500);
 impl Master {
     pub fn tick(&mut self, cx: &mut Context<'_>) {
         self.reads.notice_pause(cx.now());
-        if super::cluster::lead::witness_must_yield(cx) {
-            return super::cluster::lead::leave_witness(cx.now().since(self.since), cx);
+        if super::cluster::leadership::witness_must_yield(cx) {
+            return super::cluster::leadership::leave_witness(cx.now().since(self.since), cx);
         }
         if !self.ready {
             return;
         }
         self.fencing.tick(&self.registry, cx);
         self.topology.tick(self.registry.servers(cx));
-        self.seating.tick(self.registry.servers(cx), cx);
+        self.position_keeper.tick(self.registry.servers(cx), cx);
         self.keep_silence_timeout(cx);
         self.targets.tick(&self.registry, cx);
         self.replica_writes.tick(cx);
@@ -84,7 +84,7 @@ impl Master {
             self.drop_shard(conn, "no heartbeat for too long", cx);
         }
         self.inventory.note_journals(&self.registry, cx);
-        self.recovery.tell_roster(None, &self.registry, cx);
+        self.recovery.tell_membership(None, &self.registry, cx);
         self.tell_changes(cx);
         self.health.master_paths.probe_missing(self.registry.servers(cx), cx);
         self.tell_health(cx);
@@ -104,7 +104,7 @@ impl Master {
         if !self.registry.is_old_copy() && !self.registry.in_grace(now) {
             self.early_expiry.step(self.topology.pool(), &self.repair, cx);
         }
-        super::clients::volume_list::advance_census(self, cx);
+        super::clients::volume_list::advance_scan(self, cx);
         super::chunks::salvage::reclaim(&self.registry, cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);

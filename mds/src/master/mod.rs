@@ -71,7 +71,7 @@ pub struct Master {
     waiting: Waiting,
     sessions: Sessions,
     leases: Leases,
-    turns: clients::turns::Turns,
+    writer_queue: clients::writer_queue::WriterQueue,
     truncations: files::truncations::Truncations,
     delegations: Delegations,
     forks: chunks::forks::Forks,
@@ -82,7 +82,7 @@ pub struct Master {
     registry: CsRegistry,
     progress: servers::progress::ProgressWatch,
     topology: servers::topology::Topology,
-    seating: servers::seating::Seating,
+    position_keeper: servers::position_keeper::PositionKeeper,
     replica_writes: servers::replica_writes::ReplicaWrites,
     targets: cluster::targets::Targets,
     inventory: Inventory,
@@ -98,7 +98,7 @@ pub struct Master {
     fence_requests: clients::hosts::FenceRequests,
     removals: chunks::removal::Removals,
     quorum: Quorum,
-    lead: cluster::lead::Lead,
+    leadership: cluster::leadership::Leadership,
     split: servers::split::SplitWatch,
     license: LicenseWatch,
     limits: files::limits::LimitWatch,
@@ -106,7 +106,7 @@ pub struct Master {
     usage: files::usage::UsageWatch,
     volumes: clients::volumes::Volumes,
     counting: Counting,
-    volume_census: crate::report::volumes::VolumeCensus,
+    volume_scan: crate::report::volumes::VolumeScan,
     events: Events,
     health: HealthWatch,
     recovery: cluster::recovery::Recovery,
@@ -178,7 +178,7 @@ impl Master {
         if self.ready || !cx.consensus.caught_up() || cluster::upgrade::awaits_first_level(cx) {
             return;
         }
-        if cluster::lead::witness_must_yield(cx) {
+        if cluster::leadership::witness_must_yield(cx) {
             return;
         }
         assert!(!cx.state.is_below_oldest_level(), "a master serves at feature level {}", cx.state.level());
@@ -234,7 +234,7 @@ impl Master {
         if let Request::Mds(request) = &request {
             cx.times.begins(requester.conn, &requester.head, request, cx.io.now());
         }
-        if self.ready && !cluster::lead::witness_must_yield(cx) {
+        if self.ready && !cluster::leadership::witness_must_yield(cx) {
             self.dispatch(requester, request, cx);
         } else if self.waiting.takes_early() {
             self.waiting.keep_early(requester, request);
@@ -253,7 +253,7 @@ impl Master {
         self.reads.notice_pause(cx.now());
         match request {
             // An answer lets a shard accept writes, although another master may have revoked their leases.
-            Request::Cs(_) if self.reads.is_in_doubt() => self.waiting.keep_early(requester, request),
+            Request::Cs(_) if self.reads.is_unconfirmed() => self.waiting.keep_early(requester, request),
             Request::Mds(request) => {
                 cx.times.of_clients += 1;
                 self.on_mds_request(requester, request, Deadline::Fresh, cx);

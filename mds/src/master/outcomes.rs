@@ -151,7 +151,7 @@ impl Master {
 
     fn sets_applied(&mut self, outcomes: &[SetOutcome], cx: &mut Context<'_>) {
         let (groups, own) = self.sets.applied(outcomes);
-        self.tell_moved_leads(&own, cx);
+        self.tell_moved_primaries(&own, cx);
         for (chunk, outcome) in own {
             tracing::debug!(chunk = chunk.0, ?outcome, "repair_change");
             self.health.loops.change_done(chunk, outcome, cx.now());
@@ -163,10 +163,10 @@ impl Master {
     }
 
     /// Sends writers their new maps, which they pass on to the chunk servers.
-    fn tell_moved_leads(&mut self, outcomes: &[(ChunkId, SetOutcome)], cx: &mut Context<'_>) {
+    fn tell_moved_primaries(&mut self, outcomes: &[(ChunkId, SetOutcome)], cx: &mut Context<'_>) {
         let mut moved: SortedMap<(ClientId, FileId), Vec<ChunkMap>> = SortedMap::new();
         for &(chunk, outcome) in outcomes {
-            if let Some(writer) = self.repair.leads().change_done(chunk, outcome)
+            if let Some(writer) = self.repair.primary_roles().change_done(chunk, outcome)
                 && let Some(view) = cx.state.chunk(chunk)
             {
                 moved
@@ -217,7 +217,7 @@ impl Master {
                 self.registry.dropped(cs, cx.now());
                 self.announce(cs, Change::Dropped, cx);
                 self.expel(cs, &format!("the chunk server {REMOVED}"), cx);
-                self.recovery.tell_roster(None, &self.registry, cx);
+                self.recovery.tell_membership(None, &self.registry, cx);
             }
             Effect::PolicyChanged => {
                 self.counting.upheaval();
@@ -225,7 +225,7 @@ impl Master {
                 self.coding.servers_changed();
                 self.repair.scan_anew(cx.state);
                 self.topology.invalidate(); // A server may be about to leave.
-                self.seating.look_soon();
+                self.position_keeper.check_soon();
             }
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.

@@ -45,7 +45,7 @@ impl Master {
 
     /// Answers the reads that the quorum has confirmed.
     pub fn serve_reads(&mut self, applied: u64, cx: &mut Context<'_>) {
-        if self.reads.end_doubt() {
+        if self.reads.end_unconfirmed() {
             self.dispatch_early(cx);
         }
         for mut read in self.reads.take_ready(applied) {

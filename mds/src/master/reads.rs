@@ -32,7 +32,7 @@ pub struct Reads<T> {
     /// When this process was last seen running.
     ran_at: Option<Timestamp>,
     /// The number of the first request after a pause, until that or a later one is answered.
-    doubt: Option<u64>,
+    unconfirmed_from: Option<u64>,
 }
 
 impl<T> Default for Reads<T> {
@@ -44,7 +44,7 @@ impl<T> Default for Reads<T> {
             next_number: 1,
             last_proved: 0,
             ran_at: None,
-            doubt: None,
+            unconfirmed_from: None,
         }
     }
 }
@@ -57,17 +57,17 @@ impl<T> Reads<T> {
     pub fn notice_pause(&mut self, now: Timestamp) {
         let has_paused = self.ran_at.replace(now).is_some_and(|at| now.since(at) > LONGEST_PAUSE);
         if has_paused && !on(Mutant::PausedMasterAnswersServers) {
-            self.doubt = Some(self.next_number);
+            self.unconfirmed_from = Some(self.next_number);
         }
     }
 
-    pub fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    pub fn is_unconfirmed(&self) -> bool {
+        self.unconfirmed_from.is_some()
     }
 
     /// True once after each doubt, when the quorum has confirmed this master.
-    pub fn end_doubt(&mut self) -> bool {
-        self.doubt.take_if(|first| *first <= self.last_proved).is_some()
+    pub fn end_unconfirmed(&mut self) -> bool {
+        self.unconfirmed_from.take_if(|first| *first <= self.last_proved).is_some()
     }
 
     /// The number of the request to send now, if any.
@@ -76,8 +76,8 @@ impl<T> Reads<T> {
             let later = std::mem::replace(&mut self.queued, flying.reads);
             self.queued.extend(later);
         }
-        // A quorum of one answers at once, before anybody has called `end_doubt`.
-        let needs_proof = self.doubt.is_some_and(|first| first > self.last_proved);
+        // A quorum of one answers at once, before anybody has called `end_unconfirmed`.
+        let needs_proof = self.unconfirmed_from.is_some_and(|first| first > self.last_proved);
         if self.flying.is_some() || self.queued.is_empty() && !needs_proof {
             return None;
         }
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(reads.launch(later), Some(1));
         reads.proved(1, 10);
         assert_eq!(reads.launch(later), None);
-        assert!(reads.end_doubt());
+        assert!(reads.end_unconfirmed());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! reads ([`super::queries`]).
 //!
 //! Refresh (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has
-//! noticed the failure itself, and at most [`SECOND_LOOK`] longer if only the client has.
+//! noticed the failure itself, and at most [`SECOND_CHECK`] longer if only the client has.
 
 use super::Master;
 use super::admission::{LONG_WORK, Stop, Wait};
@@ -23,7 +23,7 @@ use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
 /// A client may notice the death of a CS a moment before this server does. Its complaint is checked again until then.
-const SECOND_LOOK: Duration = Duration::from_millis(30);
+const SECOND_CHECK: Duration = Duration::from_millis(30);
 /// Chunks in one Map, Allocate or ListChunks.
 pub(super) const MAX_CHUNKS: u32 = 4096;
 const SET_GROUP_ID: u32 = 0o2000;
@@ -146,7 +146,7 @@ impl Master {
                 let has_servers = room.is_some() || !self.topology.on_host(host).is_empty();
                 if has_servers && !self.quorum.disks_are_full(cx) {
                     files.truncate(wire::mds_api::MAX_WRITING_FILES);
-                    self.repair.leads().report(client, room, &files, cx.state, cx.now());
+                    self.repair.primary_roles().report(client, room, &files, cx.state, cx.now());
                 }
                 cx.reply(requester, &MdsReply::Done);
             }
@@ -393,7 +393,7 @@ impl Master {
         }
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
         if complains && !deadline.is_over(now) {
-            return self.waiting.park(requester, request, deadline, SECOND_LOOK, Awaits::Peers, cx);
+            return self.waiting.park(requester, request, deadline, SECOND_CHECK, Awaits::Peers, cx);
         }
         self.read(requester, Request::Mds(request), deadline, cx);
     }

@@ -2,7 +2,7 @@
 
 use super::Master;
 use super::servers::changes::Change;
-use crate::server::site_reports::news_of_place;
+use crate::server::site_reports::change_of_place;
 use crate::server::{Context, Requester};
 use crate::state::{Internal, Site, SiteOp, TwoSites};
 use std::collections::BTreeSet;
@@ -20,18 +20,18 @@ impl Master {
         if !is_valid || cluster.mds_list().all(|(id, _)| id != from) {
             return;
         }
-        if let Some(place) = news_of_place(&report, cluster.place_of(from)).filter(|_| self.ready) {
+        if let Some(place) = change_of_place(&report, cluster.place_of(from)).filter(|_| self.ready) {
             cx.propose_own(Internal::Sites(Box::new(SiteOp::Place { mds: from, place })));
         }
         if from != cx.me {
-            self.lead.reported(from, report.hears, cx.now());
+            self.leadership.reported(from, report.hears, cx.now());
         }
     }
 
     pub(super) fn watch_sites(&mut self, cx: &mut Context<'_>) {
         let now = cx.now();
-        self.lead.tick(now.since(self.since), cx);
-        for (nth, cs) in (0u32..).zip(self.split.tick(&self.registry, &self.lead, cx)) {
+        self.leadership.tick(now.since(self.since), cx);
+        for (nth, cs) in (0u32..).zip(self.split.tick(&self.registry, &self.leadership, cx)) {
             self.announce(cs, Change::Probed, cx);
             self.progress.tell_clients_soon(cs, now.after(TELL_APART * nth));
         }

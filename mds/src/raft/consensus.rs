@@ -209,8 +209,8 @@ impl Consensus {
             return;
         }
         // The answers would pile up. But a commit may be what lets a full journal be cut.
-        let is_news = !is_heartbeat || message.commit > self.commit();
-        if self.hangs() && !is_news && message.from == self.node.raft.leader_id {
+        let is_change = !is_heartbeat || message.commit > self.commit();
+        if self.hangs() && !is_change && message.from == self.node.raft.leader_id {
             return;
         }
         let is_answer = matches!(

@@ -9,7 +9,7 @@ use wire::{ChunkId, CsId};
 /// Questions without an answer, at most.
 const MAX_ASKED: usize = 256;
 /// Chunks whose servers are looked for in one tick.
-const LOOKS_PER_TICK: usize = 4096;
+const CHECKS_PER_TICK: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct DataEnds {
@@ -19,7 +19,7 @@ pub(super) struct DataEnds {
     wanted: SortedMap<ChunkId, Vec<CsId>>,
     queue: VecDeque<ChunkId>,
     asked: SortedMap<ChunkId, (CsId, ConnId)>,
-    has_news: bool,
+    has_pending_changes: bool,
 }
 
 impl DataEnds {
@@ -41,8 +41,8 @@ impl DataEnds {
     }
 
     /// Whether an answer has come since the last call.
-    pub fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub fn take_pending_changes(&mut self) -> bool {
+        std::mem::take(&mut self.has_pending_changes)
     }
 
     pub fn told(&mut self, cs: CsId, chunk: ChunkId, end_bytes: u32) {
@@ -50,7 +50,7 @@ impl DataEnds {
             self.asked.remove(&chunk);
             self.wanted.remove(&chunk);
             self.known.insert(chunk, end_bytes);
-            self.has_news = true;
+            self.has_pending_changes = true;
         }
     }
 
@@ -65,7 +65,7 @@ impl DataEnds {
             self.queue.push_back(chunk);
         }
         let mut questions: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
-        for _ in 0..self.queue.len().min(LOOKS_PER_TICK) {
+        for _ in 0..self.queue.len().min(CHECKS_PER_TICK) {
             if self.asked.len() >= MAX_ASKED {
                 break;
             }

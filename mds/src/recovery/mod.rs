@@ -21,4 +21,4 @@ mod witness;
 pub(crate) use backups::Backups;
 pub use copy::{MetadataCopy, Reader, Recovered, SUPERSEDED};
 pub(crate) use survey::Survey;
-pub(crate) use witness::{newest_bindings, roster, witnesses};
+pub(crate) use witness::{membership, newest_bindings, witnesses};

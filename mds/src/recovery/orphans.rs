@@ -75,7 +75,7 @@ fn place_first_chunks(orphans: &mut [Orphan]) {
         };
         file.into_iter().for_each(|file| candidates.entry(file).or_default().push(at));
     }
-    // With several, the ledgers have forgotten places, or know the first chunk.
+    // With several, the recovery records have forgotten places, or know the first chunk.
     for (file, found) in candidates {
         if let [at] = found[..] {
             orphans[at].place = Some((file, 0));

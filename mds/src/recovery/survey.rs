@@ -40,7 +40,7 @@ pub struct Survey {
     replicas: SortedMap<(ChunkId, CsId), HeldReplica>,
     /// The newest chunk of each place in a file.
     bindings: SortedMap<(FileId, u32), ChunkId>,
-    /// The place of each chunk that a ledger has, or that a binding has displaced.
+    /// The place of each chunk that recovery records have, or that a binding has displaced.
     places: SortedMap<ChunkId, (FileId, u32)>,
     ends: DataEnds,
     /// Files that get new chunks in this pass, and may have been rolled back before.
@@ -49,11 +49,11 @@ pub struct Survey {
     marked: SortedSet<Finding>,
     /// Steps that are decided, in their order.
     queue: VecDeque<RecoveryStep>,
-    /// Servers that a roster names or that have tried to register, and those that a roster names as removed.
+    /// Servers that a membership names or that have tried to register, and those that a membership names as removed.
     named: SortedSet<CsId>,
     removed: SortedSet<CsId>,
     /// Servers that were migrated and have not had a master since may have recorded none.
-    has_roster: bool,
+    has_membership: bool,
     heard_at: Timestamp,
     /// The epochs that this master's resolutions were based on, and the files.
     resolved: SortedMap<ChunkId, (Epoch, FileId)>,
@@ -105,7 +105,7 @@ impl Survey {
             self.replicas.insert((held.chunk, cs), held);
         }
         let Some(ledger) = page.ledger else { return };
-        self.has_roster |= !ledger.roster.servers.is_empty();
+        self.has_membership |= !ledger.roster.servers.is_empty();
         self.named.extend(ledger.roster.servers);
         self.removed.extend(ledger.roster.removed);
         for binding in ledger.bindings {
@@ -169,7 +169,7 @@ impl Survey {
                 None
             }
             Pass::DataEnds if self.ends.is_waiting() && now.since(self.heard_at) < QUIET => None,
-            Pass::DataEnds if self.ends.take_news() || !self.ends.is_waiting() => {
+            Pass::DataEnds if self.ends.take_pending_changes() || !self.ends.is_waiting() => {
                 self.pass = Pass::Resolve(ChunkId(0));
                 None
             }
@@ -227,7 +227,7 @@ impl Survey {
             |cs: &CsId| state.cluster().cs(*cs).is_none_or(|record| record.shards == 0 && !record.dropped);
         let is_new = |cs: &CsId| is_unknown(cs) && !open.added.contains(cs) && !self.removed.contains(cs);
         let added: Vec<CsId> = self.named.iter().copied().filter(is_new).collect();
-        // A server that the administrator has removed since is on the rosters as removed, but it is lost.
+        // A server that the administrator has removed since is in the memberships as removed, but it is lost.
         let stays = |cs: &CsId| {
             state.cluster().cs(*cs).is_none_or(|record| !record.dropped) && !open.retired.contains(cs)
         };
@@ -239,7 +239,7 @@ impl Survey {
         let is_quiet = now.since(self.heard_at) >= QUIET;
         let may_begin = match missing.is_empty() {
             _ if open.is_serving => true,
-            true => self.has_roster || is_quiet,
+            true => self.has_membership || is_quiet,
             false => is_quiet && self.knows_all_bindings(&missing, state),
         };
         if may_begin {
@@ -445,7 +445,7 @@ impl Survey {
         self.pass = match () {
             () if self.ends.is_waiting() => Pass::DataEnds,
             // An answer has come during this round, perhaps for a chunk that the round had passed.
-            () if self.ends.take_news() => Pass::Resolve(ChunkId(0)),
+            () if self.ends.take_pending_changes() => Pass::Resolve(ChunkId(0)),
             () if orphans.is_empty() || !may_adopt => Pass::Done,
             () => {
                 let of_file = &|file| Some(state.attr(file).ok()?.chunk_bytes);

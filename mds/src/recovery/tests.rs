@@ -486,7 +486,7 @@ fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
             state.cluster_info(),
         )
     };
-    let ((first, first_stamp), (second, second_stamp)) = (ids(NOW_MS), ids(NOW_MS + 600_000));
+    let ((first, first_info), (second, second_info)) = (ids(NOW_MS), ids(NOW_MS + 600_000));
     assert!(
         first
             .iter()
@@ -494,7 +494,7 @@ fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
             .all(|(first, second)| *first > 1000 && second >= first + 10 && second < 1 << 53)
     );
     assert!(
-        cluster().cluster_info().is_superseded_by(first_stamp) && first_stamp.is_superseded_by(second_stamp)
+        cluster().cluster_info().is_superseded_by(first_info) && first_info.is_superseded_by(second_info)
     );
 }
 

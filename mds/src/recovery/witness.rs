@@ -7,16 +7,16 @@ use wire::{ChunkId, CsId};
 /// So many servers record each binding, on two hosts if there are two.
 pub(super) const WITNESSES: usize = 3;
 
-pub fn roster(state: &State) -> CsMembership {
-    let mut roster = CsMembership::default();
+pub fn membership(state: &State) -> CsMembership {
+    let mut membership = CsMembership::default();
     for (cs, record) in state.cluster().cs_list() {
         match record.dropped {
-            true => roster.removed.push(cs),
-            false if record.shards > 0 => roster.servers.push(cs),
+            true => membership.removed.push(cs),
+            false if record.shards > 0 => membership.servers.push(cs),
             false => {}
         }
     }
-    roster
+    membership
 }
 
 /// The servers that record which file a new chunk belongs to: those of its replicas, and others if these are too few.

@@ -52,8 +52,8 @@ pub(super) fn of_chunk(view: &ChunkView, teller: &Teller<'_>) -> Sentences {
 fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
     let state = teller.state;
     let Wish::Coded(encoding) = queries::wish_of_chunk(state, view.chunk) else {
-        let demands = queries::Demands::new(state).of_chunk(view.chunk).unwrap_or_default();
-        if demands.iter().any(|(_, demand)| matches!(demand.wish, Wish::Coded(_))) {
+        let base_policies = queries::BasePolicies::new(state).of_chunk(view.chunk).unwrap_or_default();
+        if base_policies.iter().any(|(_, base_policy)| matches!(base_policy.wish, Wish::Coded(_))) {
             let why = "The chunk is not coded: one of its files has to survive more failures than the encoding of another.";
             told.why.push(why.into());
         }

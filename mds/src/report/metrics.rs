@@ -56,7 +56,7 @@ impl Report<'_, '_> {
         let outside = self.repair.outside_copysets();
         f.gauge("cluster_chunks_outside_copysets", "Chunks whose servers are no copyset", &[], outside);
         f.counter("cluster_repair_copies", "Copies made under this master", &[], stat.repair.copies_total);
-        let moved = self.repair.leads_moved();
+        let moved = self.repair.primaries_moved();
         f.counter("cluster_lead_moves", "Primaries moved to their writers under this master", &[], moved);
         f.gauge("cluster_physical_size_bytes", "Size of all chunk servers", &[], stat.fs.total_bytes);
         f.gauge("cluster_physical_free_bytes", "Free space of all chunk servers", &[], stat.fs.free_bytes);

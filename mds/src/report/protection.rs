@@ -4,7 +4,7 @@
 //! or encoding, so it also finds a chunk for which those are wrong.
 
 use crate::master::chunks::placement::{CsView, domain_of};
-use crate::state::queries::{Demand, Demands};
+use crate::state::queries::{BasePolicies, BasePolicy};
 use crate::state::{ChunkView, Stage, State, queries};
 use shards::sorted::SortedMap;
 use wire::attribute::Policy;
@@ -23,12 +23,12 @@ pub struct Shortfall {
 pub struct ProtectionCheck<'a> {
     state: &'a State,
     servers: &'a SortedMap<CsId, CsView>,
-    demands: Demands<'a>,
+    base_policies: BasePolicies<'a>,
 }
 
 impl<'a> ProtectionCheck<'a> {
     pub fn new(state: &'a State, servers: &'a SortedMap<CsId, CsView>) -> ProtectionCheck<'a> {
-        ProtectionCheck { state, servers, demands: Demands::new(state) }
+        ProtectionCheck { state, servers, base_policies: BasePolicies::new(state) }
     }
 
     /// Some files of a chunk, among which each policy and least parity occurs.
@@ -39,10 +39,11 @@ impl<'a> ProtectionCheck<'a> {
             let policy_of = |file| queries::placement_policy(state.namespace(), state.snapshots(), file);
             return sample.map(|file| (file, policy_of(file), 0)).collect();
         }
-        let demands = self.demands.of_chunk(chunk).unwrap_or_else(|| self.demands.of_files(sample));
-        demands
+        let base_policies =
+            self.base_policies.of_chunk(chunk).unwrap_or_else(|| self.base_policies.of_files(sample));
+        base_policies
             .into_iter()
-            .map(|(file, Demand { policy, min_parity, .. })| (file, policy, min_parity))
+            .map(|(file, BasePolicy { policy, min_parity, .. })| (file, policy, min_parity))
             .collect()
     }
 

@@ -47,10 +47,10 @@ impl Report<'_, '_> {
 
     /// Chunk servers: all that were ever made, or without those dropped long ago.
     fn cs_infos(&self, all: bool) -> Vec<CsInfo> {
-        let is_news = |cs: &CsId| {
+        let is_change = |cs: &CsId| {
             self.servers.registry.dropped_at(*cs).is_some_and(|at| self.servers.now.since(at) < SHOW_DROPPED)
         };
-        let shown = self.cx.state.cluster().cs_list().filter(|(cs, r)| all || !r.dropped || is_news(cs));
+        let shown = self.cx.state.cluster().cs_list().filter(|(cs, r)| all || !r.dropped || is_change(cs));
         shown.filter_map(|(cs, _)| self.servers.info(cs)).collect()
     }
 

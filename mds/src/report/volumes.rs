@@ -181,7 +181,7 @@ impl Lister<'_, '_, '_, '_> {
 /// All volumes of the cluster, as of the last complete walk. One begins when the metrics are asked for, and goes on at the
 /// slow ticks if a page is not enough.
 #[derive(Default)]
-pub struct VolumeCensus {
+pub struct VolumeScan {
     complete: Option<Arc<Tally>>,
     /// With its position.
     unfinished: Option<(Tally, String)>,
@@ -197,7 +197,7 @@ struct Tally {
     volumes: Vec<(VolumeInfo, wire::space::FileSpace)>,
 }
 
-impl VolumeCensus {
+impl VolumeScan {
     /// Where the walk in progress goes on.
     pub fn position(&self) -> Option<&str> {
         self.unfinished.as_ref().map(|(_, after)| after.as_str())

@@ -120,7 +120,7 @@ impl<'a> Planner<'a> {
             .map(|(cs, added)| (view_of_added(*cs, added, state), Availability::Open));
         let mut planner = Planner {
             servers,
-            pool: Pool::new(old.chain(new), real.max_partners()).seated_as(&real),
+            pool: Pool::new(old.chain(new), real.max_partners()).positioned_as(&real),
             lost,
             added,
             sent: SortedMap::new(),

@@ -62,10 +62,10 @@ impl Clock {
             true => self.step,
             false => Some((self.step.map_or(self.offset_ms, |(without_ms, _)| without_ms), now)),
         };
-        let is_in_doubt = |&(without_ms, seen): &(i64, Timestamp)| {
+        let is_unconfirmed = |&(without_ms, seen): &(i64, Timestamp)| {
             !agree(offset_ms, without_ms) && now.since(seen) < STEP_BELIEVED_AFTER
         };
-        Clock { offset_ms, step: step.filter(is_in_doubt), last_read: now, ..self }
+        Clock { offset_ms, step: step.filter(is_unconfirmed), last_read: now, ..self }
     }
 
     fn span(&self) -> Span {

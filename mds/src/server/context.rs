@@ -1,4 +1,4 @@
-//! What a server lends to its master for one call: the state to read, raft to propose to, the network to answer on.
+//! What a server passes to its master for one call: the state to read, raft to propose to, the network to answer on.
 
 use super::authors;
 use super::batch::{self, Due};

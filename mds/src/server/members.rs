@@ -117,7 +117,7 @@ impl Server {
     pub(super) fn send_usage(&mut self, output: Option<Output>, io: &mut dyn Io) {
         match output {
             None => {}
-            Some(Output::Reply(requester, reply)) => self.lend(io).1.reply(requester, &reply),
+            Some(Output::Reply(requester, reply)) => self.with_context(io).1.reply(requester, &reply),
             Some(Output::ToPeer(to, offset, bytes)) => {
                 let frame = Frame::new(Head::new(Kind::UsagePart, 0), &wire::encode!(&offset), bytes);
                 let others = self.state.cluster().mds_list().map(|(id, _)| id).filter(|id| *id != self.me);

@@ -24,7 +24,7 @@ impl Server {
         if address_of_mds(self.me, &self.state).is_none() {
             return Discovery::Targets(Vec::new());
         }
-        let known = match self.lend(io) {
+        let known = match self.with_context(io) {
             (Some(master), cx) => master.targets(&cx).map(Discovery::Targets),
             (None, cx) => {
                 let master = cx.consensus.leader().filter(|id| *id != cx.me);
@@ -65,7 +65,7 @@ impl Server {
                 took,
             );
         }
-        if is_master && let (Some(master), cx) = self.lend(io) {
+        if is_master && let (Some(master), cx) = self.with_context(io) {
             master.report(&cx).metrics(&mut f);
             crate::master::clients::volume_list::metrics(master, &cx, &mut f);
         }

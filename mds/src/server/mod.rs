@@ -176,7 +176,7 @@ impl Server {
     }
 
     /// The master, if this server is it, and what the master works with.
-    fn lend<'a>(&'a mut self, io: &'a mut dyn Io) -> (&'a mut Option<Master>, Context<'a>) {
+    fn with_context<'a>(&'a mut self, io: &'a mut dyn Io) -> (&'a mut Option<Master>, Context<'a>) {
         let cx = Context {
             me: self.me,
             config: &self.config,
@@ -198,7 +198,7 @@ impl Server {
     fn check_role(&mut self, io: &mut dyn Io) {
         let (leads, term) = (self.consensus.is_leader(), self.consensus.term());
         if let Some(master) = self.master.take_if(|m| !leads || m.term() != term) {
-            master.step_down(&mut self.lend(io).1);
+            master.step_down(&mut self.with_context(io).1);
             // Chunk servers look for the new master when their connection ends.
             for conn in self.net.cs_conns() {
                 let events = self.net.drop_conn(conn, "not the master any more", io);
@@ -209,7 +209,7 @@ impl Server {
             tracing::info!(mds = self.me.0, term, "mds_leads");
             self.master = Some(Master::new(term, io.now()));
         }
-        if let (Some(master), mut cx) = self.lend(io) {
+        if let (Some(master), mut cx) = self.with_context(io) {
             master.become_ready(&mut cx);
         }
     }
@@ -295,7 +295,7 @@ impl Server {
         self.state.advance_backlogs();
         self.clocks.tick(io.wall_ms(), now);
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
-        if let (Some(master), mut cx) = self.lend(io) {
+        if let (Some(master), mut cx) = self.with_context(io) {
             master.tick(&mut cx);
         }
         let delay = pause.max(io.now().since(now));
@@ -332,7 +332,7 @@ impl Server {
 
     fn report_site(&mut self, io: &mut dyn Io) {
         let mut reports = std::mem::take(&mut self.site_reports);
-        let (master, mut cx) = self.lend(io);
+        let (master, mut cx) = self.with_context(io);
         if let (Some(report), Some(master)) = (reports.tick(&mut cx), master) {
             master.site_reported(cx.me, report, &mut cx);
         }
@@ -376,7 +376,7 @@ impl Server {
         let mut events = self.net.set_rules(rules, io);
         let tokens = self.state.cluster().rights().token_digests(io.wall_ms());
         let roll = Roll {
-            roster: self.state.cluster().rights().roster(),
+            rights_update: self.state.cluster().rights().rights_update(),
             tokens,
             mds: self.state.cluster().nodes_of_mds(),
         };
@@ -397,7 +397,8 @@ impl Server {
 
     fn shutdown(&mut self, io: &mut dyn Io) {
         let me = self.me;
-        let handing_over = self.consensus.is_leader() && self.lend(io).1.hand_over_to_any(|id| id != me);
+        let handing_over =
+            self.consensus.is_leader() && self.with_context(io).1.hand_over_to_any(|id| id != me);
         tracing::info!(mds = self.me.0, handing_over, "mds_stopping");
         if handing_over {
             self.stopping = Some(io.now());
@@ -418,7 +419,7 @@ impl Server {
         }
         loop {
             self.check_role(io);
-            if let (Some(master), mut cx) = self.lend(io) {
+            if let (Some(master), mut cx) = self.with_context(io) {
                 master.launch(&mut cx);
                 for (requester, part, selection) in master.take_usage_reads() {
                     let output = self.usage_file.query(requester, part, selection, &self.state, io);
@@ -429,7 +430,7 @@ impl Server {
             self.carry_out(batch, io)?;
         }
         let applied = self.applied;
-        if let (Some(master), mut cx) = self.lend(io) {
+        if let (Some(master), mut cx) = self.with_context(io) {
             master.serve_reads(applied, &mut cx);
         }
         // By now raft has installed the snapshot that arrived, or does not need it.
@@ -648,7 +649,7 @@ impl Server {
         {
             self.watch_rules(io); // Now, not with the next tick.
         }
-        if let (Some(master), mut cx) = self.lend(io) {
+        if let (Some(master), mut cx) = self.with_context(io) {
             master.applied(entry.index, entry.term, outcome, &mut cx);
         }
     }
@@ -687,7 +688,7 @@ impl Server {
                 NetEvent::Newcomer { conn, frame } => self.on_newcomer(conn, frame, io),
                 NetEvent::WrongPassword { from, last } => {
                     tracing::warn!(ip = %from.ip(), last, "wrong_password");
-                    if let (Some(master), mut cx) = self.lend(io) {
+                    if let (Some(master), mut cx) = self.with_context(io) {
                         master.wrong_password(from, last, &mut cx);
                     }
                 }
@@ -701,7 +702,7 @@ impl Server {
         self.inbox.forget(conn);
         self.times.gone(conn);
         log_disconnection(peer, why);
-        if let (Some(master), mut cx) = self.lend(io) {
+        if let (Some(master), mut cx) = self.with_context(io) {
             master.disconnected(conn, peer, &mut cx);
         }
     }
@@ -711,25 +712,25 @@ impl Server {
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();
-                if let (Some(master), cx) = self.lend(io) {
+                if let (Some(master), cx) = self.with_context(io) {
                     master.quorum().pinged(mds, load, frame.head.status == Status::NoSpace, &cx);
                 }
             }),
             (Kind::PeersDown, Peer::Mds { mds, .. }) => wire::decode!(Vec<MdsId>, &frame.meta).map(|down| {
-                if let (Some(master), cx) = self.lend(io) {
+                if let (Some(master), cx) = self.with_context(io) {
                     master.peers_down(mds, down, &cx);
                 }
             }),
             (Kind::Site, Peer::Mds { mds, .. }) => {
                 wire::decode!(wire::mds_api::SiteReport, &frame.meta).map(|report| {
                     self.site_reports.heard(mds, io.now());
-                    if let (Some(master), mut cx) = self.lend(io) {
+                    if let (Some(master), mut cx) = self.with_context(io) {
                         master.site_reported(mds, report, &mut cx);
                     }
                 })
             }
             (Kind::PeersHeard, Peer::Mds { .. }) => wire::decode!(Vec<PeerHeard>, &frame.meta).map(|heard| {
-                if let (Some(master), cx) = self.lend(io) {
+                if let (Some(master), cx) = self.with_context(io) {
                     master.peers_heard(&heard, &cx);
                 }
             }),
@@ -755,7 +756,7 @@ impl Server {
                 let is_newest = frame.head.request == self.log.snapshot_index();
                 if is_newest && frame.head.status != Status::Ok {
                     self.wants_newer = true;
-                    if let (Some(_), mut cx) = self.lend(io) {
+                    if let (Some(_), mut cx) = self.with_context(io) {
                         cx.propose_own(Internal::Noop); // A newer snapshot needs a newer entry.
                     }
                 }

@@ -29,12 +29,20 @@ impl Server {
         };
         if is_secret && self.net.channel(conn, io) == Channel::Plain {
             let detail = "passwords and keys are changed through TLS only".to_string();
-            self.lend(io).1.refuse(Requester { conn, head: frame.head }, Status::NotEncrypted, detail);
+            self.with_context(io).1.refuse(
+                Requester { conn, head: frame.head },
+                Status::NotEncrypted,
+                detail,
+            );
             return Ok(());
         }
         if frame.meta.len() > MAX_REQUEST_BYTES {
             let detail = format!("a request of {} bytes is too long", frame.meta.len());
-            self.lend(io).1.refuse(Requester { conn, head: frame.head }, Status::InvalidArgument, detail);
+            self.with_context(io).1.refuse(
+                Requester { conn, head: frame.head },
+                Status::InvalidArgument,
+                detail,
+            );
             return Ok(());
         }
         self.request(Requester { conn, head: frame.head }, Request::Mds(request), io);
@@ -83,7 +91,7 @@ impl Server {
     }
 
     fn request(&mut self, requester: Requester, request: Request, io: &mut dyn Io) {
-        match self.lend(io) {
+        match self.with_context(io) {
             (Some(master), mut cx) => master.request(requester, request, &mut cx),
             (None, mut cx) => crate::master::clients::hosts::answer_as_follower(requester, request, &mut cx),
         }

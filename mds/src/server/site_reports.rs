@@ -4,7 +4,7 @@
 //! witness can a master learn whether the other site is cut off or dead.
 
 use super::Context;
-use crate::master::cluster::lead;
+use crate::master::cluster::leadership;
 use crate::state::{MdsPlace, room_of};
 use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
@@ -39,7 +39,7 @@ impl SiteReports {
             return None;
         }
         self.report_at = now.after(REPORT_EVERY);
-        let yields = cx.consensus.is_leader() && lead::witness_must_yield(cx);
+        let yields = cx.consensus.is_leader() && leadership::witness_must_yield(cx);
         self.yields_since = yields.then(|| self.yields_since.unwrap_or(now));
         if self.yields_since.is_some_and(|since| now.since(since) >= HANDS_OVER_WITHIN) {
             self.muted_until = now.after(MUTED_FOR);
@@ -52,7 +52,7 @@ impl SiteReports {
             hears: self.heard_at.keys().copied().filter(|_| now >= self.muted_until).collect(),
         };
         let cluster = cx.state.cluster();
-        if cluster.two_sites().is_none() && news_of_place(&report, cluster.place_of(cx.me)).is_none() {
+        if cluster.two_sites().is_none() && change_of_place(&report, cluster.place_of(cx.me)).is_none() {
             return None;
         }
         let frame = Frame::new(Head::new(Kind::Site, 0), &wire::encode!(&report), Buf::empty());
@@ -64,7 +64,7 @@ impl SiteReports {
 }
 
 /// The sender's place, unless the state has it.
-pub fn news_of_place(report: &SiteReport, known: Option<&MdsPlace>) -> Option<MdsPlace> {
+pub fn change_of_place(report: &SiteReport, known: Option<&MdsPlace>) -> Option<MdsPlace> {
     let is_witness = known.map_or(report.witness, |known| known.is_witness);
     let place = MdsPlace { host: report.host.clone(), room: report.room.clone(), is_witness };
     (place != known.cloned().unwrap_or_default()).then_some(place)

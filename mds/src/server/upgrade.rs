@@ -1,7 +1,7 @@
 //! The cluster's feature level and identity in this server's directory. [`crate::master::cluster::upgrade`] raises it.
 //!
-//! Invariant: a server shows cluster info to its peers only if it is committed, or was given to its directory when that was created or
-//! migrated.
+//! Invariant: a server shows cluster info to its peers only if it is committed, or was given to its directory when that was
+//! created or migrated.
 
 use super::Server;
 use shards::{Io, OpId, Timestamp};
@@ -47,7 +47,8 @@ impl Recorder {
 }
 
 impl Server {
-    /// The directory's cluster info is ahead of the state's in a new or migrated cluster, and while the log is applied after a start.
+    /// The directory's cluster info is ahead of the state's in a new or migrated cluster, and while the log is applied
+    /// after a start.
     pub(super) fn cluster_info(&self) -> ClusterInfo {
         self.config
             .control

@@ -96,8 +96,8 @@ impl State {
         self.sort_sharers();
         self.quotas.advance(&mut self.namespace, &mut self.chunks, &self.leases, &self.snapshots);
         let members = self.chunks.take_changed_members();
-        let trees = self.namespace.properties_mut().take_demand_changes();
-        self.demand_index = std::mem::take(&mut self.demand_index).advanced(members, trees, self);
+        let trees = self.namespace.properties_mut().take_policy_changes();
+        self.policy_index = std::mem::take(&mut self.policy_index).advanced(members, trees, self);
     }
 
     /// Turns a copy of the state into that of a cluster with one metadata server, whose chunks all wait. `committed`: the
@@ -360,7 +360,9 @@ impl State {
             }
             Internal::DropCs { cs, force } => ops::drop_cs(tables, now, *cs, *force)?,
             Internal::SetDrives { cs, drives } => tables.cluster.drives_mut().set(*cs, (**drives).clone()),
-            Internal::SetSeats { seats } => tables.cluster.set_seats(seats, tables.effects),
+            Internal::SetSeats { ring_positions } => {
+                tables.cluster.set_ring_positions(ring_positions, tables.effects)
+            }
             Internal::Sites(op) => site_op(tables.cluster, now, op, tables.effects)?,
             Internal::JournalsAt { journals } => tables.cluster.note_journals(journals),
             Internal::Stamped { cs } => tables.cluster.note_stamped(cs),

@@ -380,7 +380,7 @@ pub enum Internal {
     // Level 9.
     Space(Box<super::SpaceOp>),
     SetSeats {
-        seats: Vec<super::SeatChange>,
+        ring_positions: Vec<super::PositionChange>,
     },
     Sites(Box<super::SiteOp>),
 }

@@ -24,7 +24,7 @@
 //! | `apply`, `ops` | the dispatch; a function for each log entry, which takes the parts that it uses |
 //! | `queries` | what is read from several tables |
 //! | `quotas` | what the directories with a quota use, derived from the parts |
-//! | `demand_index` | what the clones of templates ask of their bases, derived from the parts |
+//! | `policy_index` | what the clones of templates ask of their bases, derived from the parts |
 //! | `verify` | the check of all tables against each other |
 //! | `legacy` | what the log entries of old feature levels mean, and the level of each entry and record |
 //! | `format` | raft's snapshots of the whole state, and the disk format of the types of messages |
@@ -36,12 +36,12 @@ mod chunks;
 mod cluster;
 mod command;
 pub mod config;
-mod demand_index;
 mod format;
 mod leases;
 mod legacy;
 mod namespace;
 mod ops;
+mod policy_index;
 pub mod queries;
 mod quotas;
 mod recovery;
@@ -62,15 +62,15 @@ pub(crate) use chunks::{
 };
 pub use chunks::{Fragment, Stage};
 pub(crate) use cluster::{
-    Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, NodeRecord, Seat, SeatChange, ServerId,
+    Cluster, CsRecord, KEYLESS, Liveness, Maintenance, MdsRecord, PositionChange, RingPosition, ServerId,
     no_such_mds,
 };
 pub(crate) use cluster::{MdsPlace, SiteOp, TwoSites};
 pub use cluster::{Site, room_of};
 pub(crate) use command::{COMMAND_VERSION, CommandError, Internal};
 pub use command::{Command, Op, Placement, SetAction, SetChange};
-pub(crate) use format::{ReadError, StateReader, StateWriter};
-pub(crate) use leases::{Fence, Fences, Leases, Obstacle};
+pub(crate) use format::{StateReader, StateWriter};
+pub(crate) use leases::{Fence, Leases, Obstacle};
 pub use namespace::DEFAULT_POLICY;
 pub(crate) use namespace::{Footprint, LeaseRecord, MARK_XATTR, Namespace, StoredSpace};
 pub(crate) use ops::{
@@ -104,7 +104,7 @@ pub struct State {
     usages: usage::Usages,
     audit: AuditLog,
     quotas: Quotas,
-    demand_index: demand_index::DemandIndex,
+    policy_index: policy_index::PolicyIndex,
 }
 
 impl Default for State {
@@ -141,8 +141,8 @@ impl State {
         verify_state(self)
     }
 
-    fn demand_index(&self) -> &demand_index::DemandIndex {
-        &self.demand_index
+    fn policy_index(&self) -> &policy_index::PolicyIndex {
+        &self.policy_index
     }
 
     /// Index of the last applied command.

@@ -2,7 +2,7 @@
 //! sets that follow from it.
 
 use super::repair::Repair;
-use super::sets::{lead_around, leave_out, leave_outdated};
+use super::sets::{leave_out, leave_outdated, primary_around};
 use crate::master::cluster::health::HealthWatch;
 use crate::master::servers::progress::ProgressWatch;
 use crate::master::servers::registry::CsRegistry;
@@ -61,7 +61,7 @@ impl Complaints<'_> {
     ) -> Vec<SetChange> {
         let reason = Reason::parse(text);
         if reason == Reason::Path {
-            self.doubt_links(primary, suspects, chunks, cx);
+            self.suspect_links(primary, suspects, chunks, cx);
         }
         let servers = self.registry.servers(cx);
         let now = servers.now;
@@ -92,7 +92,7 @@ impl Complaints<'_> {
                     Screened::Counts
                 };
                 changes.extend(match screened {
-                    Screened::Counts => lead_around(&view, &cs, servers)
+                    Screened::Counts => primary_around(&view, &cs, servers)
                         .or_else(|| leave_out(&view, cs, servers, || &candidates)),
                     Screened::Waits => None,
                     Screened::PrimaryYields => Some(SetChange {
@@ -128,11 +128,11 @@ impl Complaints<'_> {
     }
 
     /// Has the primary probe its links to those of the suspects that the master hears.
-    fn doubt_links(&mut self, primary: CsId, suspects: &[CsId], chunks: &[ChunkReport], cx: &Context<'_>) {
+    fn suspect_links(&mut self, primary: CsId, suspects: &[CsId], chunks: &[ChunkReport], cx: &Context<'_>) {
         let Some(report) = chunks.first() else { return };
         for &cs in suspects {
             if self.registry.servers(cx).fitness(cs).answers_master() {
-                self.registry.links.doubt(primary, cs, report.chunk, cx.state);
+                self.registry.links.suspect(primary, cs, report.chunk, cx.state);
             }
         }
     }
@@ -177,7 +177,7 @@ impl Complaints<'_> {
             "its writes took {takes_us} us, those of others {others_us} us (measured by CS#{primary})"
         );
         let hangs = others_us == 0 || takes_us >= HANGS_US;
-        self.doubt_links(primary, &[slow], chunks, cx);
+        self.suspect_links(primary, &[slow], chunks, cx);
         let servers = self.registry.servers(cx);
         let is_confirmed = slow == primary
             || servers.fitness(slow).is_excluded()

@@ -130,13 +130,12 @@ pub fn send_repair(
 ) {
     let set = CsCommand::Repair { set: registry.chunk_set(view, cx.state) };
     let pair = view.primary().zip(view.with_role(Role::Learner).next());
-    let lenders = pair.map(|(primary, learner)| queries::lenders(cx.state, view.chunk, primary, learner));
-    let relatives = lenders.filter(|lenders| !lenders.is_empty()).map(|relatives| CsCommand::Relatives {
-        chunk: view.chunk,
-        epoch: view.epoch,
-        relatives,
-    });
-    // The relatives go first, because the copy may begin at once.
+    let extent_sources =
+        pair.map(|(primary, learner)| queries::extent_sources(cx.state, view.chunk, primary, learner));
+    let relatives = extent_sources
+        .filter(|extent_sources| !extent_sources.is_empty())
+        .map(|relatives| CsCommand::Relatives { chunk: view.chunk, epoch: view.epoch, relatives });
+    // The related clones go first, because the copy may begin at once.
     for command in relatives.iter().chain([&set]) {
         cx.command_cs(conn, command);
     }

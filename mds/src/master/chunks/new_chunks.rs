@@ -17,7 +17,7 @@ use wire::{ChunkId, Role};
 const MAX_CHUNKS: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum News {
+enum PendingChange {
     ForkWanted,
     /// The chunk has entered its file.
     Bound,
@@ -26,24 +26,24 @@ enum News {
 }
 
 #[derive(Default)]
-pub struct Announcements(SortedMap<ChunkId, News>);
+pub struct Announcements(SortedMap<ChunkId, PendingChange>);
 
 impl Announcements {
     /// A fork has begun, or is asked for again: servers may have been away, or connected to another master.
     pub fn ask_for_fork(&mut self, to: ChunkId) {
-        self.0.insert(to, News::ForkWanted);
+        self.0.insert(to, PendingChange::ForkWanted);
     }
 
     pub fn bound(&mut self, chunk: ChunkId) {
-        self.0.insert(chunk, News::Bound);
+        self.0.insert(chunk, PendingChange::Bound);
     }
 
     /// Takes on telling a set to its primary, if it is that of a chunk that was just bound. Returns whether it does.
     pub fn take_set(&mut self, view: &ChunkView) -> bool {
-        let is_first =
-            self.0.get(&view.chunk) == Some(&News::Bound) && view.with_role(Role::Learner).next().is_none();
+        let is_first = self.0.get(&view.chunk) == Some(&PendingChange::Bound)
+            && view.with_role(Role::Learner).next().is_none();
         if is_first {
-            self.0.insert(view.chunk, News::BoundAndLed);
+            self.0.insert(view.chunk, PendingChange::BoundAndLed);
         }
         is_first
     }
@@ -51,8 +51,8 @@ impl Announcements {
     pub fn send(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
         while !self.0.is_empty() {
             let mut messages = SortedMap::new();
-            for (chunk, news) in std::iter::from_fn(|| self.0.pop_first()).take(MAX_CHUNKS) {
-                add(&mut messages, chunk, news, registry, cx);
+            for (chunk, pending_change) in std::iter::from_fn(|| self.0.pop_first()).take(MAX_CHUNKS) {
+                add(&mut messages, chunk, pending_change, registry, cx);
             }
             for (conn, message) in messages {
                 cx.command_cs(conn, &CsCommand::NewChunks(Box::new(message)));
@@ -64,11 +64,11 @@ impl Announcements {
 fn add(
     messages: &mut SortedMap<ConnId, NewChunks>,
     chunk: ChunkId,
-    news: News,
+    pending_change: PendingChange,
     registry: &CsRegistry,
     cx: &mut Context<'_>,
 ) {
-    if news == News::ForkWanted {
+    if pending_change == PendingChange::ForkWanted {
         if let Some((original, conns)) = forks::pursue(chunk, registry, cx) {
             for conn in conns {
                 messages.entry(conn).or_default().forks.push((original.clone(), chunk));
@@ -81,7 +81,7 @@ fn add(
     for conn in conns {
         messages.entry(conn).or_default().bindings.extend_from_slice(&bindings);
     }
-    if news == News::BoundAndLed
+    if pending_change == PendingChange::BoundAndLed
         && let Some(conn) = view.primary().and_then(|primary| registry.conn_for(primary, chunk))
     {
         messages.entry(conn).or_default().led.push(registry.chunk_set(&view, cx.state));

@@ -15,7 +15,7 @@ mod pool;
 
 pub use bases::BasePolicy;
 pub use claims::{Claim, Missing};
-pub use copysets::{Seat, has_copysets};
+pub use copysets::{RingPosition, has_copysets};
 pub use pool::{Availability, Pool, Random};
 
 use shards::mutant::{Mutant, on};
@@ -26,9 +26,9 @@ use wire::mds_api::FailureDomain;
 
 /// Candidates that are ranked first if there are many.
 const SAMPLE: usize = 64;
-/// A server that is more than so many margins of the balance below its share is *hungry*: it is filled before data moves
+/// A server that is more than so many margins of the balance below its share is *underfull*: it is filled before data moves
 /// between others.
-pub const HUNGRY: f64 = 0.5;
+pub const UNDERFULL: f64 = 0.5;
 
 /// What the master knows about a CS.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -277,12 +277,12 @@ fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Ref
 }
 
 /// The bytes that the replicas on a server still fill, and those that clones among them save by sharing and would take
-/// elsewhere, because their relatives are unknown. A dead server does not report that it holds less and less.
+/// elsewhere, because their related clones are unknown. A dead server does not report that it holds less and less.
 fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
     let (space, chunks) = (servers.registry.space(cs), servers.state.chunks().replica_count(cs));
     let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
     let held = servers.state.chunks().on_server(cs, ChunkId(0));
-    let unrelated = held.take_while(|c| !queries::knows_relatives(servers.state, *c));
+    let unrelated = held.take_while(|c| !queries::knows_related_clones(servers.state, *c));
     let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
     (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
 }

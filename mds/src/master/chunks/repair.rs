@@ -5,28 +5,28 @@
 //! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::chunks::placement`] where; this
 //! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
-//! in no danger moves when the [`rebalancer`] says so, and [`leads`] brings primaries to the hosts of their writers.
-//! In a rebuild, [`senders`] moves the lead to replicas that have nothing to copy.
+//! in no danger moves when the [`rebalancer`] says so, and [`primary_roles`] brings primaries to the hosts of their writers.
+//! In a rebuild, [`senders`] moves the primary role to replicas that have nothing to copy.
 //!
 //! Invariants:
-//! - of the chunks that a shard leads, one that a request waits for is copied first ([`demand`]), then that with the fewest
-//!   in-sync replicas, and those in no danger last;
+//! - of the chunks that a shard leads, one that a request waits for is copied first ([`priority_chunks`]), then that with
+//!   the fewest in-sync replicas, and those in no danger last;
 //! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
-//! - no chunk waits for a copy of a lower priority, neither for its slot nor as a relative;
+//! - no chunk waits for a copy of a lower priority, neither for its slot nor as a related clone;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
 //! - at most one change per chunk is in flight;
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
 
 mod balance;
-mod census;
 mod convergence;
-mod demand;
 mod families;
+mod family_scan;
 mod heat;
-mod leads;
 mod levels;
 mod moves;
 mod planner;
+mod primary_roles;
+mod priority_chunks;
 mod progress;
 mod queue;
 mod rebalancer;
@@ -46,10 +46,10 @@ use crate::master::chunks::scheduler::{Priority, Scheduler, Source};
 use crate::master::cluster::copy_rates::{Copied, Piece};
 use crate::master::servers::registry::CsRegistry;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, queries};
-use demand::Demand;
-use families::{Busy, Turns};
-use leads::Leads;
+use families::{Busy, QueuePositions};
 use moves::{Launcher, Orders};
+use primary_roles::PrimaryRoles;
+use priority_chunks::PriorityChunks;
 use progress::Progress;
 use queue::{Queue, Urgency};
 use rebalancer::Rebalancer;
@@ -65,12 +65,12 @@ use targets::{copy_to, move_closer, new_place};
 use wire::{ChunkId, CsId, Epoch, Role};
 
 /// Chunks looked at in one step.
-const LOOKS_PER_STEP: usize = 256;
+const CHECKS_PER_STEP: usize = 256;
 /// After a change of attributes all chunks may need something, and a queue of them all would take gigabytes. One that
 /// can wait is not queued behind this many.
 const MOST_QUEUED: usize = 100_000;
 /// Chunks without a place that are tried again in one step.
-const HOMELESS_PER_STEP: usize = 128;
+const UNPLACEABLE_PER_STEP: usize = 128;
 /// Pause between the end of a scan and the next one.
 const SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// The pause if no chunk or server has changed since the last scan began, and nothing is to be copied or moved.
@@ -156,10 +156,10 @@ pub struct Repair {
     /// Changes in flight; those that add a learner with the slots they take.
     proposed: SortedMap<ChunkId, Option<(Source, CsId, Priority)>>,
     /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
-    homeless: RoaringTreemap,
+    unplaceable: RoaringTreemap,
     /// Goes through them when they are to be tried again.
-    homeless_round: Round,
-    /// Chunks with surplus replicas for which a server has refused a write. They don't stay as lenders.
+    unplaceable_round: Round,
+    /// Chunks with surplus replicas for which a server has refused a write. They don't stay as extent sources.
     out_of_space: SortedSet<ChunkId>,
     /// Changed servers, and how far their chunks have been read.
     news: VecDeque<(CsId, Round)>,
@@ -167,11 +167,11 @@ pub struct Repair {
     last_source: Option<Source>,
     progress: Progress,
     rebalancer: Rebalancer,
-    leads: Leads,
-    demand: Demand,
+    primary_roles: PrimaryRoles,
+    priority_chunks: PriorityChunks,
     senders: Senders,
     space: FreeSpace,
-    turns: Turns,
+    queue_positions: QueuePositions,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
     scan_round: Round,
@@ -190,7 +190,7 @@ pub struct Repair {
 enum Plan {
     Nothing,
     /// There is no (better) place. The scan, or a new server, brings the chunk back.
-    Homeless,
+    Unplaceable,
     /// Needs no slot.
     Change(SetChange),
     /// A new learner, for which the source and the target need a slot.
@@ -216,7 +216,7 @@ impl Repair {
 
     /// A request can't go on with a chunk. If that is for lack of replicas, it is copied before all others.
     pub fn request_waits(&mut self, view: &ChunkView, now: Timestamp) {
-        if self.demand.note(view, now) {
+        if self.priority_chunks.note(view, now) {
             self.queue.look(view.chunk, Urgency::Awaited);
         }
     }
@@ -224,7 +224,7 @@ impl Repair {
     /// An estimate of the urgency, before it is known what the chunk needs.
     fn first_guess(&self, view: &ChunkView, is_there: impl Fn(&CsId) -> bool) -> Urgency {
         match view.in_sync().filter(is_there).count() as u8 {
-            _ if self.demand.includes(view) => Urgency::Awaited,
+            _ if self.priority_chunks.includes(view) => Urgency::Awaited,
             in_sync if in_sync < view.policy.normal => Urgency::Missing { in_sync },
             _ => Urgency::OtherTier,
         }
@@ -243,7 +243,7 @@ impl Repair {
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
         self.scan_round.begin(state.chunks().count() as usize);
-        self.homeless_round.begin(self.homeless.len() as usize);
+        self.unplaceable_round.begin(self.unplaceable.len() as usize);
         for (cs, _) in state.cluster().cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
@@ -314,9 +314,9 @@ impl Repair {
         self.queue.remove(chunk);
         self.fills.remove(&chunk);
         self.held_up.remove(&chunk);
-        self.homeless.remove(chunk.0);
+        self.unplaceable.remove(chunk.0);
         self.rebalancer.forget(chunk);
-        self.turns.forget(chunk);
+        self.queue_positions.forget(chunk);
     }
 
     /// A file has got a chunk, which may be a fork.
@@ -353,13 +353,13 @@ impl Repair {
         self.rebalancer.outside_copysets()
     }
 
-    pub fn leads(&mut self) -> &mut Leads {
-        &mut self.leads
+    pub fn primary_roles(&mut self) -> &mut PrimaryRoles {
+        &mut self.primary_roles
     }
 
     /// How many leads have followed a writer under this master.
-    pub fn leads_moved(&self) -> u64 {
-        self.leads.moved()
+    pub fn primaries_moved(&self) -> u64 {
+        self.primary_roles.moved()
     }
 
     fn is_move(&self, chunk: ChunkId) -> bool {
@@ -374,7 +374,7 @@ impl Repair {
 
     /// Changes proposed from here will not be applied.
     pub fn changes_lost(&mut self, state: &State) {
-        self.leads.changes_lost();
+        self.primary_roles.changes_lost();
         for chunk in std::mem::take(&mut self.proposed).into_keys() {
             self.look_at(chunk, state);
         }
@@ -385,7 +385,7 @@ impl Repair {
         match () {
             () if self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk) => Stage::Copying,
             () if self.queue.is_waiting(chunk) => Stage::Waiting,
-            () if self.homeless.contains(chunk.0) => Stage::WithoutPlace,
+            () if self.unplaceable.contains(chunk.0) => Stage::WithoutPlace,
             () => Stage::Idle,
         }
     }
@@ -417,7 +417,7 @@ impl Repair {
 
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
-        state.chunks().count_on(cs, &self.homeless)
+        state.chunks().count_on(cs, &self.unplaceable)
     }
 
     /// What to do now.
@@ -428,21 +428,21 @@ impl Repair {
         budget: &mut ScanBudget,
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<Action> {
-        if !self.is_idle() || !self.news.is_empty() || !self.homeless.is_empty() {
+        if !self.is_idle() || !self.news.is_empty() || !self.unplaceable.is_empty() {
             self.calm_at = None;
         }
-        self.demand.expire(world.now);
-        budget.spend(|budget| self.read_news(world, budget));
+        self.priority_chunks.expire(world.now);
+        budget.spend(|budget| self.read_pending_changes(world, budget));
         budget.spend(|budget| self.scan(world, budget));
-        self.try_homeless(world);
+        self.try_unplaceable(world);
         self.review_fills(world);
         self.out_of_space.retain(|chunk| world.state.chunk(*chunk).is_some_and(|view| has_surplus(&view)));
         let mut actions = Vec::new();
-        let mut looks = LOOKS_PER_STEP;
-        while looks > 0
-            && let Some(chunk) = self.queue.next_look()
+        let mut checks = CHECKS_PER_STEP;
+        while checks > 0
+            && let Some(chunk) = self.queue.next_check()
         {
-            looks = looks.saturating_sub(world.looks_for(chunk));
+            checks = checks.saturating_sub(world.looks_for(chunk));
             if self.proposed.contains_key(&chunk) {
                 continue; // looked at again when the change is done
             }
@@ -455,7 +455,7 @@ impl Repair {
         self.hand_out_slots(world, scheduler, random, &mut actions);
         self.even_out_senders(world, &mut actions);
         self.rebalance(world, scheduler, random, &mut actions);
-        self.move_leads(world, &mut actions);
+        self.move_primaries(world, &mut actions);
         self.progress.set_busy(!self.is_idle(), world.now);
         actions
     }
@@ -510,7 +510,7 @@ impl Repair {
             }));
         }
         for view in yields.into_iter().map(view_of) {
-            // The lenders of a chunk that waits for a copy have stayed on its present primary only.
+            // The extent sources of a chunk that waits for a copy have stayed on its present primary only.
             let is_busy = self.proposed.contains_key(&view.chunk) || self.queue.is_waiting(view.chunk);
             if let Some(cs) = view.primary().filter(|_| !is_busy) {
                 self.proposed.insert(view.chunk, None);
@@ -523,7 +523,7 @@ impl Repair {
         }
     }
 
-    fn move_leads(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+    fn move_primaries(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
         let moves = self.rebalancer.moves();
         let consent = |view: &ChunkView, primary: CsId| {
             let chunk = view.chunk;
@@ -539,7 +539,7 @@ impl Repair {
             };
             !is_busy && !view.in_sync().any(is_cut_off) && world.reaches_all(primary, view)
         };
-        for change in self.leads.step(world, &consent) {
+        for change in self.primary_roles.step(world, &consent) {
             self.proposed.insert(change.chunk, None);
             actions.push(Action::Propose(change));
         }
@@ -568,12 +568,12 @@ impl Repair {
         busy
     }
 
-    /// What a chunk with surplus replicas does next. One that stays as a lender is looked at again when its relative has
-    /// been copied. `move_on` plans its own next copy.
+    /// What a chunk with surplus replicas does next. One that stays as an extent source is looked at again when its related
+    /// clone has been copied. `move_on` plans its own next copy.
     fn plan_surplus(&self, view: &ChunkView, world: &World<'_>, move_on: impl FnOnce() -> Plan) -> Plan {
         let wished = self.rebalancer.moves().leaver(view.chunk);
         let Some(spare) = world.spare_replica(view, wished) else { return Plan::Nothing };
-        if self.out_of_space.contains(&view.chunk) || !self.is_lender_on(spare, view, world) {
+        if self.out_of_space.contains(&view.chunk) || !self.is_extent_source_on(spare, view, world) {
             return dismiss(view, spare);
         }
         if self.is_move(view.chunk) {
@@ -581,16 +581,17 @@ impl Repair {
         }
         let staying = world.without_surplus(view);
         let is_replaced = |cs: &CsId| world.is_leaving(*cs) && staying.iter().all(|server| server.cs != *cs);
-        let drained = view.in_sync().filter(is_replaced).find(|cs| !self.is_lender_on(*cs, view, world));
+        let drained =
+            view.in_sync().filter(is_replaced).find(|cs| !self.is_extent_source_on(*cs, view, world));
         drained.map_or_else(move_on, |cs| dismiss(view, cs))
     }
 
-    /// Whether a server is yet to copy a relative with the help of its replica of this chunk.
-    fn is_lender_on(&self, leaver: CsId, lender: &ChunkView, world: &World<'_>) -> bool {
+    /// Whether a server is yet to copy a related clone with the help of its replica of this chunk.
+    fn is_extent_source_on(&self, leaver: CsId, extent_source: &ChunkView, world: &World<'_>) -> bool {
         // A removal waits neither for the rebalancer nor for a change of tier.
         let is_drained = world.is_leaving(leaver);
         let needs_copy = |view: &ChunkView| {
-            let reason = world.reason_to_move(view).filter(|_| !self.homeless.contains(view.chunk.0));
+            let reason = world.reason_to_move(view).filter(|_| !self.unplaceable.contains(view.chunk.0));
             reason.is_some_and(|reason| !is_drained || reason != Urgency::OtherTier)
         };
         let moves = self.rebalancer.moves();
@@ -602,13 +603,13 @@ impl Repair {
                 false => is_copied || needs_copy(view),
             }
         };
-        let borrowers = match self.is_move(lender.chunk) {
+        let extent_sharers = match self.is_move(extent_source.chunk) {
             // A batch moves in its family's order, and a write may wait for the space that it frees.
-            true => families::neighbours(lender.chunk, world.state).collect(),
-            false => queries::borrowers(world.state, lender, leaver, needs_copy(lender)),
+            true => families::neighbours(extent_source.chunk, world.state).collect(),
+            false => queries::extent_sharers(world.state, extent_source, leaver, needs_copy(extent_source)),
         };
-        let mut borrowers = borrowers.into_iter().filter_map(|chunk| world.state.chunk(chunk));
-        borrowers.any(|view| view.primary() == Some(leaver) && will_move(&view))
+        let mut extent_sharers = extent_sharers.into_iter().filter_map(|chunk| world.state.chunk(chunk));
+        extent_sharers.any(|view| view.primary() == Some(leaver) && will_move(&view))
     }
 
     /// Begins what needs no slot; a copy waits for one.
@@ -616,8 +617,8 @@ impl Repair {
         if !matches!(plan, Plan::Fill(_)) {
             self.end_fill(chunk, world.state, world.now);
         }
-        if !matches!(plan, Plan::Homeless) {
-            self.homeless.remove(chunk.0);
+        if !matches!(plan, Plan::Unplaceable) {
+            self.unplaceable.remove(chunk.0);
         }
         match plan {
             Plan::Nothing => {
@@ -627,9 +628,9 @@ impl Repair {
                 }
                 None
             }
-            Plan::Homeless => {
-                self.homeless.insert(chunk.0);
-                self.space.note_homeless(&world.state.chunk(chunk)?, world);
+            Plan::Unplaceable => {
+                self.unplaceable.insert(chunk.0);
+                self.space.note_unplaceable(&world.state.chunk(chunk)?, world);
                 None
             }
             Plan::Change(change) => {
@@ -647,8 +648,10 @@ impl Repair {
     /// A chunk has no learner any more, or needs something else: its slots are free.
     fn end_fill(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
         let Some(fill) = self.fills.remove(&chunk) else { return };
-        for relative in families::neighbours(chunk, state).chain(queries::kept_lenders(state, chunk)) {
-            self.look_at(relative, state);
+        for related_clone in
+            families::neighbours(chunk, state).chain(queries::kept_extent_sources(state, chunk))
+        {
+            self.look_at(related_clone, state);
         }
         let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
         for cs in fill.learners.iter().filter(|cs| joined(cs)) {
@@ -675,7 +678,7 @@ impl Repair {
                 break;
             }
             self.last_source = Some(source);
-            // The search for a branch that can go may read a thousand relatives, so it fails only once for each family.
+            // The search for a branch that can go may read a thousand related clones, so it fails only once for each family.
             let mut searched = SortedSet::new();
             for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 let priority = urgency.priority();
@@ -688,7 +691,7 @@ impl Repair {
                 let ahead = busy.ahead_of(next, source.0, priority, world.state);
                 let turn = match ahead.first() {
                     _ if !self.queue.is_waiting(next) => None,
-                    None => self.turns.take(next, waits, &self.queue, &is_changing, world.state),
+                    None => self.queue_positions.take(next, waits, &self.queue, &is_changing, world.state),
                     Some(_) if !searched.insert(world.state.chunks().families().of(next)) => None,
                     Some(_) => families::next_branch(next, waits, &ahead, &self.queue, world.state),
                 };
@@ -707,7 +710,7 @@ impl Repair {
                         {
                             match self.senders.send_over(chunk, to, &mut self.queue, world) {
                                 Some(lead) => {
-                                    self.turns.forget(chunk);
+                                    self.queue_positions.forget(chunk);
                                     self.proposed.insert(chunk, None);
                                     actions.push(Action::Propose(lead));
                                 }
@@ -716,7 +719,7 @@ impl Repair {
                             continue;
                         }
                         let has_room = |claim| self.space.admits(&world.servers[&target], claim);
-                        let is_ahead = |relative: &ChunkId| ahead.contains(relative);
+                        let is_ahead = |related_clone: &ChunkId| ahead.contains(related_clone);
                         if scheduler.may_receive(target, priority)
                             && claim.is_none_or(has_room)
                             && (ahead.is_empty()
@@ -726,7 +729,7 @@ impl Repair {
                             self.space.copy_begins(chunk, source.0, target, world);
                             scheduler.take(priority, Some(source), &[target]);
                             busy.add(chunk, priority, world.state);
-                            self.turns.forget(chunk);
+                            self.queue_positions.forget(chunk);
                             self.queue.remove(chunk);
                             self.proposed.insert(chunk, Some((source, target, priority)));
                             actions.push(Action::Propose(change));
@@ -758,7 +761,7 @@ impl Repair {
             self.rebalancer.note(&view, world);
             let is_known = self.queue.contains(view.chunk)
                 || self.proposed.contains_key(&view.chunk)
-                || self.homeless.contains(view.chunk.0);
+                || self.unplaceable.contains(view.chunk.0);
             let is_wanting = !is_known && world.wants(&view);
             if is_wanting {
                 self.look(&view, world);
@@ -768,13 +771,13 @@ impl Repair {
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
             self.scanned = true;
-            self.space.retain(&self.homeless);
-            self.homeless_round.begin(self.homeless.len() as usize);
+            self.space.retain(&self.unplaceable);
+            self.unplaceable_round.begin(self.unplaceable.len() as usize);
         }
     }
 
     /// Reads the next chunks of changed servers, of those that are away first, and queues the ones that need something.
-    fn read_news(&mut self, world: &World<'_>, budget: &mut usize) {
+    fn read_pending_changes(&mut self, world: &World<'_>, budget: &mut usize) {
         while *budget > 0 {
             let is_away = |(cs, _): &(CsId, Round)| !world.fitness(*cs).serves_repair();
             let next = self.news.iter().position(is_away).unwrap_or(0);
@@ -794,10 +797,10 @@ impl Repair {
     }
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
-    fn try_homeless(&mut self, world: &World<'_>) {
-        let behind = |after: ChunkId| chunks_behind(&self.homeless, after);
-        for chunk in self.homeless_round.go_on_within(
-            &mut { HOMELESS_PER_STEP },
+    fn try_unplaceable(&mut self, world: &World<'_>) {
+        let behind = |after: ChunkId| chunks_behind(&self.unplaceable, after);
+        for chunk in self.unplaceable_round.go_on_within(
+            &mut { UNPLACEABLE_PER_STEP },
             |chunk| world.looks_for(chunk),
             behind,
         ) {
@@ -842,7 +845,7 @@ impl Repair {
 
     fn plan(&self, chunk: ChunkId, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
         let Some(view) = world.state.chunk(chunk) else { return Plan::Nothing };
-        let is_awaited = self.demand.includes(&view);
+        let is_awaited = self.priority_chunks.includes(&view);
         let mut plan = self.next_step(view, world, random);
         if is_awaited && let Plan::Copy { urgency, .. } = &mut plan {
             *urgency = Urgency::Awaited;
@@ -923,7 +926,7 @@ impl Repair {
             Some(RepairStep::Place) if families::awaits_servers(&view, world) => Plan::Nothing,
             Some(RepairStep::Place) => match new_place(&view, world, random) {
                 Some(cs) => copy_to(cs, &view, missing(&view), world),
-                None => Plan::Homeless,
+                None => Plan::Unplaceable,
             },
         }
     }
@@ -966,7 +969,7 @@ impl Repair {
             let catches_up = view.in_sync_until.iter().any(|(cs, _)| learners.contains(cs));
             let is_drained = |cs: CsId| state.cluster().cs(cs).is_some_and(|record| record.draining);
             let priority = match self.rebalancer.moves().priority(chunk) {
-                _ if self.demand.includes(view) => Priority::Awaited,
+                _ if self.priority_chunks.includes(view) => Priority::Awaited,
                 _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
                 Some(priority) if !view.in_sync().any(is_drained) => priority,
                 _ => Priority::Drain,
@@ -997,7 +1000,7 @@ fn missing(view: &ChunkView) -> Urgency {
 
 /// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum
 /// remains: no request then waits for a host that is switched off, and the others record what is written meanwhile, for a
-/// catch-up. Otherwise they only give up the lead.
+/// catch-up. Otherwise they only give up the primary role.
 pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
     let is_leaving = |cs: &CsId| state.cluster().in_maintenance(*cs);
     let leaving: Vec<CsId> = view.in_sync().chain(view.with_role(Role::Learner)).filter(is_leaving).collect();

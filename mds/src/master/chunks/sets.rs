@@ -140,9 +140,9 @@ fn neighbours_of(lost: &[CsId], view: &ChunkView, cluster: &Cluster) -> Vec<CsId
     view.in_sync().filter(|cs| !lost.contains(cs)).filter(shares_room).collect()
 }
 
-/// The change that gives the lead to a replica that reaches all others, if the set can't spare those that are `lost` behind
-/// a broken link of the primary.
-pub fn lead_around(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> Option<SetChange> {
+/// The change that gives the primary role to a replica that reaches all others, if the set can't spare those that are
+/// `lost` behind a broken link of the primary.
+pub fn primary_around(view: &ChunkView, lost: &[CsId], servers: Servers<'_>) -> Option<SetChange> {
     let primary = view.primary()?;
     let is_spared =
         view.in_sync().filter(|cs| !lost.contains(cs)).count() >= usize::from(view.policy.minimum);

@@ -8,6 +8,6 @@ pub mod locks;
 pub mod owners;
 pub mod sessions;
 pub mod shares;
-pub mod turns;
 pub mod volume_list;
 pub mod volumes;
+pub mod writer_queue;

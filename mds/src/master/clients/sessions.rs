@@ -98,7 +98,7 @@ impl Sessions {
     }
 
     /// Tells a client the chunk servers of its room, unless it knows them. It is called for each KeepAlive, which spreads the
-    /// news of a change over that period.
+    /// change over that period.
     pub fn tell_neighbours(&mut self, client: ClientId, topology: &Topology, cx: &mut Context<'_>) {
         let Some(alive) = self.alive.get_mut(&client).filter(|_| topology.rooms_version() > 0) else {
             return;

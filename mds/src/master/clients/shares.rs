@@ -30,7 +30,7 @@ struct Member {
     /// The last report, and whether that has used up the operations and the bytes.
     reported_at: Timestamp,
     used: Throughput,
-    is_hungry: [bool; 2],
+    is_underfull: [bool; 2],
     share: Throughput,
     /// The smallest shares since the last report, and before that: a report is about both periods.
     least: [Throughput; 2],
@@ -84,15 +84,16 @@ impl Shares {
         now: Timestamp,
     ) {
         let member = self.directories.entry(directory).or_default().member(client, file);
-        let is_hungry =
+        let is_underfull =
             |used: u64, share: u64| used > 0 && used.saturating_mul(100) / USED_UP_PERCENT >= share;
         let least = smaller(member.least[0], member.least[1]);
-        member.is_hungry = [is_hungry(used.operations, least.operations), is_hungry(used.bytes, least.bytes)];
+        member.is_underfull =
+            [is_underfull(used.operations, least.operations), is_underfull(used.bytes, least.bytes)];
         member.least = [member.share, member.least[0]];
         (member.used, member.reported_at, member.heard_at) = (used, now, now);
     }
 
-    pub fn take_news(&mut self) -> Vec<(ClientId, FileId, Throughput)> {
+    pub fn take_pending_changes(&mut self) -> Vec<(ClientId, FileId, Throughput)> {
         std::mem::take(&mut self.news)
     }
 
@@ -118,7 +119,7 @@ impl Directory {
             heard_at: Timestamp(0),
             reported_at: Timestamp(0),
             used: Throughput::default(),
-            is_hungry: [false; 2],
+            is_underfull: [false; 2],
             share: Throughput::default(),
             least: Default::default(),
         })
@@ -135,7 +136,7 @@ impl Directory {
         self.dealt_at = now;
         let demands = |nth: usize, used: fn(Throughput) -> u64| {
             let demand = |member: &Member| match now.since(member.reported_at) < REPORT_LASTS {
-                true if member.is_hungry[nth] => u64::MAX,
+                true if member.is_underfull[nth] => u64::MAX,
                 true => used(member.used).saturating_mul(HEADROOM_PERCENT) / 100,
                 false => 0,
             };

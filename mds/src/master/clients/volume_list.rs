@@ -23,17 +23,17 @@ pub fn answer(
 
 pub fn metrics(master: &mut Master, cx: &Context<'_>, figures: &mut Figures) {
     take_page(master, cx);
-    master.volume_census.metrics(figures);
+    master.volume_scan.metrics(figures);
 }
 
-pub fn advance_census(master: &mut Master, cx: &Context<'_>) {
-    if master.volume_census.position().is_some() {
+pub fn advance_scan(master: &mut Master, cx: &Context<'_>) {
+    if master.volume_scan.position().is_some() {
         take_page(master, cx);
     }
 }
 
 fn take_page(master: &mut Master, cx: &Context<'_>) {
-    let query = VolumeQuery::of_cluster(master.volume_census.position().unwrap_or_default());
+    let query = VolumeQuery::of_cluster(master.volume_scan.position().unwrap_or_default());
     let page = page(&master.report(cx), &master.limits, &query).expect("the root is a directory");
-    master.volume_census.add(page, cx.state);
+    master.volume_scan.add(page, cx.state);
 }

@@ -307,13 +307,13 @@ pub fn note_owners(registry: &CsRegistry, sessions: &Sessions, cx: &mut Context<
     let first_shard = |conn| registry.shard_at(conn).filter(|(_, shard)| shard.0 == 0);
     let cs = registry.conns().filter_map(|conn| Some((ServerId::Cs(first_shard(conn)?.0), node_at(conn)?)));
     let mds = cx.net.mds_nodes().filter_map(|(mds, node)| Some((ServerId::Mds(mds), node?)));
-    let is_news = |&(server, node): &(ServerId, NodeId)| {
+    let is_change = |&(server, node): &(ServerId, NodeId)| {
         let known = state.cluster().rights().node_of_server(server);
         node != KEYLESS
             && state.cluster().has_server(server)
             && known.is_none_or(|known| known != node && state.cluster().rights().rights_of(node).is_admin())
     };
-    let servers: Vec<_> = cs.chain(mds).filter(is_news).collect();
+    let servers: Vec<_> = cs.chain(mds).filter(is_change).collect();
     let found = |client| Some((client, node_at(sessions.conn_of(client)?)?));
     let sessions: Vec<_> = queries::sessions_without_node(state).filter_map(found).collect();
     if !servers.is_empty() || !sessions.is_empty() {

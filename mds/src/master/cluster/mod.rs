@@ -6,7 +6,7 @@ pub mod audit;
 pub mod copy_rates;
 pub mod events;
 pub mod health;
-pub mod lead;
+pub mod leadership;
 pub mod license;
 pub mod nodes;
 pub mod quorum;

@@ -10,7 +10,7 @@ use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, CsMembership, InventoryPage};
 use wire::{ChunkId, CsId, FileId, LeaseId, Status};
 
-/// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
+/// A broadcast of the membership sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
 const MAX_MEMBERSHIP_IDS: usize = 250_000;
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub struct Recovery {
     backups: Backups,
     /// While a recovery is open.
     survey: Option<Survey>,
-    /// The roster with which the last broadcast began, and the shards that it has yet to reach.
+    /// The membership with which the last broadcast began, and the shards that it has yet to reach.
     told: CsMembership,
     untold: Vec<ConnId>,
 }
@@ -46,11 +46,11 @@ impl Recovery {
         }
     }
 
-    /// Sends the roster to a shard that has just registered, with its newest bindings, or else goes on to broadcast it if
+    /// Sends the membership to a shard that has just registered, with its newest bindings, or else goes on to broadcast it if
     /// it has changed.
     ///
-    /// A recovered master's roster would pass for a complete one, so it first learns what the shards have recorded.
-    pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
+    /// A recovered master's membership would pass for a complete one, so it first learns what the shards have recorded.
+    pub fn tell_membership(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
         if may_serve(cx).is_err() {
             return;
         }
@@ -61,18 +61,18 @@ impl Recovery {
                 cx.command_cs(conn, &CsCommand::Bindings(bindings));
             }
         }
-        let roster = recovery::roster(cx.state);
+        let membership = recovery::membership(cx.state);
         if let Some(conn) = newcomer {
-            return cx.command_cs(conn, &CsCommand::CsMembership(Box::new(roster)));
+            return cx.command_cs(conn, &CsCommand::CsMembership(Box::new(membership)));
         }
-        if self.untold.is_empty() && roster != self.told {
-            (self.told, self.untold) = (roster.clone(), registry.conns().collect());
+        if self.untold.is_empty() && membership != self.told {
+            (self.told, self.untold) = (membership.clone(), registry.conns().collect());
         }
         if !self.untold.is_empty() {
-            let count = MAX_MEMBERSHIP_IDS.div_ceil(1 + roster.servers.len() + roster.removed.len());
+            let count = MAX_MEMBERSHIP_IDS.div_ceil(1 + membership.servers.len() + membership.removed.len());
             let next = self.untold.drain(..count.min(self.untold.len()));
             let mut registered = next.filter(|conn| registry.shard_at(*conn).is_some());
-            cx.command_all(&mut registered, &CsCommand::CsMembership(Box::new(roster)));
+            cx.command_all(&mut registered, &CsCommand::CsMembership(Box::new(membership)));
         }
     }
 
@@ -165,7 +165,7 @@ pub fn bindings_for(
 ) -> (Vec<Binding>, Vec<ConnId>) {
     let chunk = view.chunk;
     let witnesses = recovery::witnesses(view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
-    // The chunk that a file is created with is recorded with its second one: small files would flush the ledgers.
+    // The chunk that a file is created with is recorded with its second one: small files would flush the recovery records.
     let mut first_two = cx.state.chunks_of(view.file, 0).take(2);
     let first = first_two.next().filter(|first| first.index == 0 && !first.is_shared);
     let first = first.filter(|_| first_two.next().is_some_and(|second| second.chunk == chunk));

@@ -130,7 +130,7 @@ pub fn address_of_mds(mds: MdsId, state: &State) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port + before as u16))
 }
 
-/// Tells a client the setting, unless it knows it. It is called for each KeepAlive, which spreads the news of a change.
+/// Tells a client the setting, unless it knows it. It is called for each KeepAlive, which spreads the change.
 pub fn tell_client(client: ClientId, conn: ConnId, sessions: &mut Sessions, cx: &mut Context<'_>) {
     let Some(port) = cx.state.cluster().metrics_port() else { return };
     if let Some(ip) = ip_of_client(conn, cx)

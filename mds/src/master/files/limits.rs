@@ -392,7 +392,7 @@ impl LimitWatch {
 
     /// Tells the clients whose shares have changed for the sake of another.
     pub fn tell_shares(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
-        for (client, directory, share) in self.shares.take_news() {
+        for (client, directory, share) in self.shares.take_pending_changes() {
             sessions.tell(client, &ClientNote::Share { directory, share: Box::new(share) }, cx);
         }
     }

@@ -32,9 +32,9 @@ const DELETED_AT_ONCE: usize = 16;
 /// Each attempt may pause the other writers of a directory.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// An owner whose snapshot or deletion has to wait for something else is looked at again after this time.
-const LOOK_AGAIN_S: u64 = 2;
+const CHECK_AGAIN_S: u64 = 2;
 /// Owners that are looked at after an entry or at a tick.
-const LOOKS_AT_ONCE: usize = 64;
+const CHECKS_AT_ONCE: usize = 64;
 /// A new master lists so many owners at each tick.
 const LISTED_PER_TICK: usize = 4096;
 /// A snapshot is late when it has been due for its period, or for this long.
@@ -94,7 +94,7 @@ impl Schedules {
         let period_s = rules_of(owner, state).iter().map(|rule| rule.every_s).min()?;
         let waited_s = now_s.saturating_sub(due_s);
         let waiting = || self.queue.range(..=(now_s, FileId(u64::MAX))).count();
-        (waited_s > period_s.clamp(LOOK_AGAIN_S, LATE_AFTER_S))
+        (waited_s > period_s.clamp(CHECK_AGAIN_S, LATE_AFTER_S))
             .then(|| (waiting(), Duration::from_secs(waited_s)))
     }
 
@@ -105,7 +105,7 @@ impl Schedules {
     pub fn tick(&mut self, cx: &Context<'_>) {
         let now_s = cx.wall_ms() / 1000;
         // A clock that was set back makes the snapshots of an earlier period due.
-        if std::mem::replace(&mut self.ticked_s, now_s) > now_s + LOOK_AGAIN_S {
+        if std::mem::replace(&mut self.ticked_s, now_s) > now_s + CHECK_AGAIN_S {
             self.unlisted = Some(FileId(0));
         }
         let Some(first) = self.unlisted else { return };
@@ -155,7 +155,7 @@ impl Master {
         if cx.clocks.is_compared(self.registry.age(cx.now())) {
             self.prune(now_s, cx);
         }
-        for _ in 0..LOOKS_AT_ONCE {
+        for _ in 0..CHECKS_AT_ONCE {
             let is_due = self.schedules.queue.first().is_some_and(|(due_s, _)| *due_s <= now_s);
             if !is_due || !self.has_room_for_snapshot(cx) {
                 return;
@@ -195,7 +195,7 @@ impl Master {
         let has_failed =
             self.schedules.failed.get(&owner).is_some_and(|(at, _)| cx.now().since(*at) < RETRY_AFTER);
         if has_failed || self.freezes.owners().any(|other| other == owner) || self.quorum.disks_are_full(cx) {
-            return self.schedules.look_at(owner, now_s + LOOK_AGAIN_S);
+            return self.schedules.look_at(owner, now_s + CHECK_AGAIN_S);
         }
         let new = NewSnapshot {
             owner,
@@ -217,7 +217,7 @@ impl Master {
     fn prune(&mut self, now_s: u64, cx: &mut Context<'_>) {
         let (state, schedules) = (cx.state, &mut self.schedules);
         schedules.deleting.retain(|(index, _)| *index > state.applied());
-        for _ in 0..LOOKS_AT_ONCE {
+        for _ in 0..CHECKS_AT_ONCE {
             if schedules.deleting.len() + state.snapshots().doomed_count() >= DELETED_AT_ONCE {
                 return;
             }
@@ -236,7 +236,7 @@ impl Master {
                 .filter(|_| !is_deleting)
                 .map(|oldest| FrozenOp::Delete { file: owner, id: oldest.id });
             schedules.deleting.extend(delete.and_then(|op| propose(op, cx)).map(|index| (index, owner)));
-            schedules.look_at(owner, now_s + LOOK_AGAIN_S);
+            schedules.look_at(owner, now_s + CHECK_AGAIN_S);
         }
     }
 

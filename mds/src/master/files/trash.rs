@@ -18,7 +18,7 @@ const MAX_OVERDUE_MS: u64 = 60_000;
 /// Within this time a server has returned the space of a deleted replica to its file system, and has reported that.
 const FREED_WITHIN: Duration = Duration::from_secs(12);
 /// One step reads so many entries and chunks, and deletes about this part of the cluster's space.
-const LOOKS_PER_STEP: usize = 4096;
+const CHECKS_PER_STEP: usize = 4096;
 const PARTS_PER_STEP: u64 = 200;
 
 /// Deletes some of the entries whose time is over. An open recovery may still need them.
@@ -104,21 +104,21 @@ impl EarlyExpiry {
         let total_bytes: u64 = shortage.pool.servers().values().map(|view| view.total_bytes).sum();
         let mut files = Vec::new();
         let mut bytes = 0;
-        let mut looks = 0;
+        let mut checks = 0;
         for (expires_ms, file) in trash.expiring_from(std::mem::take(&mut self.next)) {
-            if looks >= LOOKS_PER_STEP
+            if checks >= CHECKS_PER_STEP
                 || files.len() == MAX_TRASH_BATCH
                 || bytes > total_bytes / PARTS_PER_STEP
             {
                 self.next = (expires_ms, file);
                 return files;
             }
-            looks += 1;
+            checks += 1;
             if !state.namespace().leases_of_file(file).is_empty() {
                 continue; // An open file keeps its space.
             }
-            let freed = queries::chunks_of(state, file, 0).take(LOOKS_PER_STEP).find_map(|view| {
-                looks += state.chunks().weight_of(view.chunk);
+            let freed = queries::chunks_of(state, file, 0).take(CHECKS_PER_STEP).find_map(|view| {
+                checks += state.chunks().weight_of(view.chunk);
                 let cs = shortage.full_server_of(&view)?;
                 let is_only_trash = state.chunks().each_file_of(view.chunk).all(|file| trash.contains(file));
                 is_only_trash.then_some((cs, view.chunk))

@@ -58,7 +58,7 @@ impl Master {
             Unsuspected => return self.repair.suspicion_ended(cs, cx.state),
             Link => return self.health.loops.forget_server(cs),
             Probed | MaintenanceBegan | MaintenanceEnded => return,
-            // That the servers have found a new master is no news.
+            // That the servers have found a new master is no change.
             Shown(Active, _) if now.since(self.since) < self.registry.grace => return,
             Shown(Active, _) => (Severity::Info, "is active".into()),
             Shown(shown, seconds) => (Severity::Warn, silent_text(shown, seconds)),

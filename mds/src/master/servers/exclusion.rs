@@ -72,7 +72,7 @@ impl Exclusions {
         self.faults.get(&cs).map(|fault| fault.cause)
     }
 
-    /// A primary could not reach this server. Returns whether that is news.
+    /// A primary could not reach this server. Returns whether that is new.
     pub fn suspect(&mut self, cs: CsId, now: Timestamp) -> bool {
         self.suspected_at.insert(cs, now).is_none_or(|at| now.since(at) >= SUSPECTED_FOR)
     }

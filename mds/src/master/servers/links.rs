@@ -127,7 +127,7 @@ pub struct Links {
 
 impl Links {
     /// A primary gets no answer from a replica of this chunk, or late ones.
-    pub fn doubt(&mut self, from: CsId, to: CsId, chunk: ChunkId, state: &State) {
+    pub fn suspect(&mut self, from: CsId, to: CsId, chunk: ChunkId, state: &State) {
         if let Some(ends) = ends(from, to, state).filter(|_| from != to) {
             self.by_ends.entry(ends).or_insert(Link {
                 from,

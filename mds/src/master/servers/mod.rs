@@ -6,10 +6,10 @@ mod exclusion;
 mod fitness;
 pub mod heartbeats;
 pub mod links;
+pub mod position_keeper;
 pub mod progress;
 pub mod registry;
 pub mod replica_writes;
-pub mod seating;
 pub mod split;
 pub mod topology;
 
@@ -100,7 +100,7 @@ impl<'a> Servers<'a> {
     pub fn pool(&self) -> Pool {
         let all = self.entries(self.state.cluster().cs_list().map(|(cs, _)| cs));
         let mut pool = Pool::new(all, self.max_partners());
-        pool.set_seats(seating::of_pool(*self));
+        pool.set_ring_positions(position_keeper::of_pool(*self));
         pool
     }
 

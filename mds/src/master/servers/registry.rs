@@ -162,7 +162,7 @@ impl CsRegistry {
         self.version
     }
 
-    /// A server holds a chunk that is newer than the state. Returns whether that is news.
+    /// A server holds a chunk that is newer than the state. Returns whether that is new.
     pub fn found_ahead(&mut self, cs: CsId) -> bool {
         self.version += 1;
         self.ahead.insert(cs)

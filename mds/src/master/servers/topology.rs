@@ -68,7 +68,7 @@ impl Topology {
         self.read_at = now;
         self.caught_up_at = servers.now;
         self.pool.set_max_partners(servers.max_partners());
-        self.pool.set_seats(super::seating::of_pool(servers));
+        self.pool.set_ring_positions(super::position_keeper::of_pool(servers));
         self.by_host.clear();
         for (cs, record) in state.cluster().cs_list() {
             match record.dropped {

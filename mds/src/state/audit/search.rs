@@ -10,7 +10,7 @@ use wire::mds_api::{AuditAuthor, AuditEntry, AuditPage, AuditQuery, MAX_AUDIT_EN
 use wire::{FileId, ROOT};
 
 /// The rows of the index, and the records, that one page looks at.
-const MAX_LOOKS: usize = 4096;
+const MAX_CHECKS: usize = 4096;
 /// For a path that has had more names, a search reads the whole log and not the index.
 const MAX_NAMES: usize = 32;
 /// A page ends with the record that brings it to this size.
@@ -40,9 +40,9 @@ pub(super) fn page(
     let mut page = AuditPage { last: log.last(), ..AuditPage::default() };
     let mut bytes = 0;
     // Each record is compared once for each file on the path.
-    let max_looks = MAX_LOOKS.min(8 * MAX_LOOKS / wanted.routes.len());
-    for (looks, number) in numbers.enumerate() {
-        if looks == max_looks || page.entries.len() == limit || bytes >= PAGE_BYTES {
+    let max_checks = MAX_CHECKS.min(8 * MAX_CHECKS / wanted.routes.len());
+    for (checks, number) in numbers.enumerate() {
+        if checks == max_checks || page.entries.len() == limit || bytes >= PAGE_BYTES {
             page.next = Some(number);
             break;
         }
@@ -115,8 +115,8 @@ impl<'a> Wanted<'a> {
             return None;
         }
         let rows = paths.iter().flat_map(|path| rows_about(log, path));
-        let mut numbers: Vec<u64> = rows.take(MAX_LOOKS).map(|(.., number)| *number).collect();
-        if numbers.len() == MAX_LOOKS {
+        let mut numbers: Vec<u64> = rows.take(MAX_CHECKS).map(|(.., number)| *number).collect();
+        if numbers.len() == MAX_CHECKS {
             return None;
         }
         numbers.sort_unstable();

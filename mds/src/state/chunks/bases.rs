@@ -96,7 +96,7 @@ impl BaseRecord {
 
 /// ```text
 /// (replicated) ──▶ Sealing ──▶ Attaching ──▶ Coded ──▶ Thawing ──▶ (replicated)
-///      └─ to a relative's base ────▲    └──────────────────▲
+///      └─ to a related clone's base ────▲    └──────────────────▲
 /// ```
 /// A [`Rebase`] leads from `Coded` to `Coded`.
 /// The chunk's header can name the base from `Attaching` on, until the link is removed.

@@ -5,7 +5,7 @@
 //! of their age, however many other files stem from the same template, and neighbours have most in common.
 //!
 //! Invariants:
-//! - a chunk is listed exactly while it exists and has a relative;
+//! - a chunk is listed exactly while it exists and has a related clone;
 //! - nothing is listed below feature level 4.
 
 use super::record::ChunkRecord;
@@ -31,7 +31,7 @@ pub(in crate::state) struct Member {
 #[derive(Clone, Default)]
 pub struct Families {
     members: CowMap<ChunkId, Member>,
-    /// Chunks below this one are older than level 4, and may have relatives that are not listed.
+    /// Chunks below this one are older than level 4, and may have related clones that are not listed.
     listed_from: ChunkId,
 }
 
@@ -40,8 +40,8 @@ impl Families {
         self.members.get(&chunk).map(|member| member.family)
     }
 
-    /// The relatives before a chunk, and those after it, each with the nearest first.
-    pub fn relatives(&self, chunk: ChunkId) -> [impl Iterator<Item = ChunkId> + '_; 2] {
+    /// The related clones before a chunk, and those after it, each with the nearest first.
+    pub fn related_clones(&self, chunk: ChunkId) -> [impl Iterator<Item = ChunkId> + '_; 2] {
         [self.walk(chunk, |member| member.before), self.walk(chunk, |member| member.after)]
     }
 

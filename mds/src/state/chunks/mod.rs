@@ -56,7 +56,7 @@ use wire::attribute::Policy;
 use wire::cs_api::ChunkReport;
 use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
 
-const SHARERS_PER_LOOK: usize = 8;
+const SHARERS_PER_CHECK: usize = 8;
 /// In place of an index: all chunks of a file.
 pub const ALL_INDEXES: u32 = u32::MAX;
 
@@ -219,16 +219,16 @@ impl Chunks {
     }
 
     /// The sharers of a chunk that has many: those in its bitmap, and those whose rows are deferred.
-    pub(in crate::state) fn crowd_of(&self, chunk: ChunkId) -> Option<(&RoaringTreemap, Vec<FileId>)> {
-        self.sharers.crowd_of(chunk, &self.records)
+    pub(in crate::state) fn wide_sharers_of(&self, chunk: ChunkId) -> Option<(&RoaringTreemap, Vec<FileId>)> {
+        self.sharers.wide_sharers_of(chunk, &self.records)
     }
 
     /// The files that are in the bitmap of a chunk with many sharers, or have been.
-    pub(in crate::state) fn members_of_crowds(&self) -> RoaringTreemap {
+    pub(in crate::state) fn wide_sharers_of_all(&self) -> RoaringTreemap {
         self.sharers.members()
     }
 
-    /// Those of [`Chunks::members_of_crowds`] that are new, gone, or may have another policy since the last call.
+    /// Those of [`Chunks::wide_sharers_of_all`] that are new, gone, or may have another policy since the last call.
     pub(in crate::state) fn take_changed_members(&mut self) -> RoaringTreemap {
         self.sharers.take_changed()
     }
@@ -243,10 +243,10 @@ impl Chunks {
         self.sharers.len()
     }
 
-    /// A look at this chunk costs as much as one at so many that are not shared: its policy is made of those of all its files.
+    /// A check of this chunk costs as much as one of so many that are not shared: its policy is made of those of all its files.
     /// A single snapshot already doubles the cost.
     pub fn weight_of(&self, chunk: ChunkId) -> usize {
-        1 + (self.file_count(chunk) - 1).div_ceil(SHARERS_PER_LOOK)
+        1 + (self.file_count(chunk) - 1).div_ceil(SHARERS_PER_CHECK)
     }
 
     /// The number of [`Chunks::files_of`], for a chunk that exists.
@@ -572,10 +572,10 @@ impl Chunks {
 
     /// One of a chunk's files no longer has it. Returns false, and changes nothing, if that is the only one.
     pub(in crate::state) fn unshare(&mut self, chunk: ChunkId, file: FileId) -> bool {
-        let Some(heir) = self.sharers(chunk).next() else { return false };
+        let Some(successor) = self.sharers(chunk).next() else { return false };
         let Some(own) = self.records.get(chunk).map(|record| record.file) else { return false };
-        self.sharers.remove((chunk, if own == file { heir } else { file }), &self.records);
-        self.records.get_mut(chunk).expect("seen above").file = if own == file { heir } else { own };
+        self.sharers.remove((chunk, if own == file { successor } else { file }), &self.records);
+        self.records.get_mut(chunk).expect("seen above").file = if own == file { successor } else { own };
         self.changed.extend(self.index_of(chunk).map(|index| (file, index)));
         self.note_changed(chunk);
         true

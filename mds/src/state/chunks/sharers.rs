@@ -4,8 +4,8 @@
 //! are *deferred*: its list of chunks stands for them until later commands and ticks have entered them. Each server does
 //! that at its own pace.
 //!
-//! The policy of a chunk is made of those of all its files, of which a template's chunk has thousands. So such a *crowd* is
-//! also a bitmap, whose intersections with the files of each policy say which policies occur.
+//! The policy of a chunk is made of those of all its files, of which a template's chunk has thousands. So the files of such
+//! a *widely shared* chunk are also a bitmap, whose intersections with the files of each policy say which policies occur.
 //!
 //! Invariants:
 //! - no answer depends on whether a row is deferred;
@@ -28,8 +28,8 @@ const FEW_CHUNKS: u64 = 16;
 /// So many deferred files are searched one by one, as a template's chunk may have thousands of sources.
 const FEW_FILES: usize = 16;
 
-/// A chunk with so many rows has a *crowd*, until half of them are left.
-const CROWD: usize = 64;
+/// A chunk with so many rows is *widely shared*, until half of them are left.
+const WIDELY_SHARED: usize = 64;
 
 type Row = (ChunkId, FileId);
 
@@ -45,8 +45,8 @@ pub(in crate::state) struct Sharers {
     /// How many rows are deferred.
     deferred: u64,
     /// Derived: the rows of the chunks that have many, as those of a template do.
-    crowds: CowMap<ChunkId, Arc<RoaringTreemap>>,
-    /// Derived: the files that are or were in a crowd, by the policy that holds for their data.
+    widely_shared: CowMap<ChunkId, Arc<RoaringTreemap>>,
+    /// Derived: the files that have or had a widely shared chunk, by the policy that holds for their data.
     by_policy: Vec<(Policy, Arc<RoaringTreemap>)>,
     /// Those that [`Sharers::sort`] has yet to enter there.
     unsorted: CowSet<FileId>,
@@ -111,7 +111,7 @@ impl Sharers {
         let sharer = |(&(_, copy), runs): (&(FileId, FileId), &Runs)| {
             (runs.get(record.index) == Some(chunk) && !self.entered.contains(&(chunk, copy))).then_some(copy)
         };
-        if self.backlog.len() <= FEW_FILES || self.crowds.contains_key(&chunk) {
+        if self.backlog.len() <= FEW_FILES || self.widely_shared.contains_key(&chunk) {
             return self.backlog.iter().filter_map(sharer).collect();
         }
         let copies_of =
@@ -131,13 +131,13 @@ impl Sharers {
 
     fn insert(&mut self, (chunk, file): Row) {
         self.rows.insert((chunk, file));
-        if let Some(crowd) = self.crowds.get_mut(&chunk) {
-            Arc::make_mut(crowd).insert(file.0);
+        if let Some(wide_sharers) = self.widely_shared.get_mut(&chunk) {
+            Arc::make_mut(wide_sharers).insert(file.0);
             self.note_member(file);
-        } else if self.rows_of(chunk).nth(CROWD - 1).is_some() {
-            let crowd: RoaringTreemap = self.rows_of(chunk).map(|file| file.0).collect();
-            crowd.iter().for_each(|file| self.note_member(FileId(file)));
-            self.crowds.insert(chunk, Arc::new(crowd));
+        } else if self.rows_of(chunk).nth(WIDELY_SHARED - 1).is_some() {
+            let wide_sharers: RoaringTreemap = self.rows_of(chunk).map(|file| file.0).collect();
+            wide_sharers.iter().for_each(|file| self.note_member(FileId(file)));
+            self.widely_shared.insert(chunk, Arc::new(wide_sharers));
         }
     }
 
@@ -176,23 +176,31 @@ impl Sharers {
         std::mem::take(&mut self.changed)
     }
 
-    /// The files that are or were in a crowd, as of the last [`Sharers::sort`].
+    /// The files that have or had a widely shared chunk, as of the last [`Sharers::sort`].
     pub fn members(&self) -> RoaringTreemap {
         self.by_policy.iter().fold(RoaringTreemap::new(), |all, (_, files)| all | files.as_ref())
     }
 
     /// With the files whose rows are deferred.
-    pub fn crowd_of(&self, chunk: ChunkId, chunks: &Records) -> Option<(&RoaringTreemap, Vec<FileId>)> {
-        Some((self.crowds.get(&chunk)?, self.deferred_of(chunk, chunks)))
+    pub fn wide_sharers_of(
+        &self,
+        chunk: ChunkId,
+        chunks: &Records,
+    ) -> Option<(&RoaringTreemap, Vec<FileId>)> {
+        Some((self.widely_shared.get(&chunk)?, self.deferred_of(chunk, chunks)))
     }
 
-    /// Some of [`Sharers::of`] in the same order, among them the first one with each policy. Those of a crowd are few.
+    /// Some of [`Sharers::of`] in the same order, among them the first one with each policy. Those of a widely shared chunk
+    /// are few.
     pub fn sample_of(&self, chunk: ChunkId, chunks: &Records) -> impl Iterator<Item = FileId> + use<'_> {
-        let crowd = self.crowds.get(&chunk).filter(|crowd| self.unsorted.len() < crowd.len() as usize);
-        let sample = crowd.map(|crowd| {
+        let wide_sharers = self
+            .widely_shared
+            .get(&chunk)
+            .filter(|wide_sharers| self.unsorted.len() < wide_sharers.len() as usize);
+        let sample = wide_sharers.map(|wide_sharers| {
             let mut sample = self.deferred_of(chunk, chunks);
-            sample.extend(self.unsorted.iter().filter(|file| crowd.contains(file.0)));
-            sample.extend(self.by_policy.iter().filter_map(|(_, files)| first_in_both(crowd, files)));
+            sample.extend(self.unsorted.iter().filter(|file| wide_sharers.contains(file.0)));
+            sample.extend(self.by_policy.iter().filter_map(|(_, files)| first_in_both(wide_sharers, files)));
             sample.sort_unstable();
             sample
         });
@@ -202,19 +210,21 @@ impl Sharers {
 
     /// How many files [`Sharers::of`] returns.
     pub fn count_of(&self, chunk: ChunkId, chunks: &Records) -> usize {
-        let rows =
-            self.crowds.get(&chunk).map_or_else(|| self.rows_of(chunk).count(), |crowd| crowd.len() as usize);
+        let rows = self
+            .widely_shared
+            .get(&chunk)
+            .map_or_else(|| self.rows_of(chunk).count(), |wide_sharers| wide_sharers.len() as usize);
         rows + self.deferred_of(chunk, chunks).len()
     }
 
-    pub fn verify_crowds(&self, policy_of: impl Fn(FileId) -> Option<Policy>, report: &mut Report) {
-        for (chunk, crowd) in &self.crowds {
+    pub fn verify_widely_shared(&self, policy_of: impl Fn(FileId) -> Option<Policy>, report: &mut Report) {
+        for (chunk, wide_sharers) in &self.widely_shared {
             let is_sorted = |file| {
                 self.unsorted.contains(&FileId(file))
                     || self.by_policy.iter().any(|(_, files)| files.contains(file))
             };
-            let is_right =
-                crowd.iter().eq(self.rows_of(*chunk).map(|file| file.0)) && crowd.iter().all(is_sorted);
+            let is_right = wide_sharers.iter().eq(self.rows_of(*chunk).map(|file| file.0))
+                && wide_sharers.iter().all(is_sorted);
             require!(
                 report,
                 is_right,
@@ -257,10 +267,10 @@ impl Sharers {
             self.deferred -= 1;
         }
         self.rows.remove(&(chunk, file));
-        if let Some(crowd) = self.crowds.get_mut(&chunk) {
-            Arc::make_mut(crowd).remove(file.0);
-            if crowd.len() < CROWD as u64 / 2 {
-                self.crowds.remove(&chunk);
+        if let Some(wide_sharers) = self.widely_shared.get_mut(&chunk) {
+            Arc::make_mut(wide_sharers).remove(file.0);
+            if wide_sharers.len() < WIDELY_SHARED as u64 / 2 {
+                self.widely_shared.remove(&chunk);
             }
         }
     }
@@ -297,15 +307,18 @@ impl Sharers {
 }
 
 /// Each set skips to the other's next file, so the work follows the smaller set at worst, and is small if they share many.
-pub(in crate::state) fn first_in_both(crowd: &RoaringTreemap, files: &RoaringTreemap) -> Option<FileId> {
+pub(in crate::state) fn first_in_both(
+    wide_sharers: &RoaringTreemap,
+    files: &RoaringTreemap,
+) -> Option<FileId> {
     let next_from = |set: &RoaringTreemap, from: u64| {
         let mut rest = set.iter();
         rest.advance_to(from);
         rest.next()
     };
-    let mut candidate = crowd.min()?;
+    let mut candidate = wide_sharers.min()?;
     while !files.contains(candidate) {
-        candidate = next_from(crowd, next_from(files, candidate)?)?;
+        candidate = next_from(wide_sharers, next_from(files, candidate)?)?;
     }
     Some(FileId(candidate))
 }
@@ -319,8 +332,8 @@ mod tests {
         #[test]
         fn the_first_file_in_both_sets_is_found(sets: [Vec<(bool, bool, u8)>; 2]) {
             let file = |(is_recovered, is_late, low)| u64::from(is_recovered) << 51 | u64::from(is_late) << 16 | u64::from(low);
-            let [crowd, files]: [RoaringTreemap; 2] = sets.map(|set| set.into_iter().map(file).collect());
-            prop_assert_eq!(first_in_both(&crowd, &files), (&crowd & &files).min().map(FileId));
+            let [wide_sharers, files]: [RoaringTreemap; 2] = sets.map(|set| set.into_iter().map(file).collect());
+            prop_assert_eq!(first_in_both(&wide_sharers, &files), (&wide_sharers & &files).min().map(FileId));
         }
     }
 }

@@ -35,7 +35,7 @@ pub(in crate::state) fn verify(
     for (chunk, _) in chunks.counts.iter() {
         require!(report, chunks.contains(chunk), ROW_HAS_CHUNK, "chunk {chunk} in the counts");
     }
-    chunks.sharers.verify_crowds(|file| snapshots.policy_of(namespace, file), report);
+    chunks.sharers.verify_widely_shared(|file| snapshots.policy_of(namespace, file), report);
     chunks.index.verify(&chunks.records, report);
     chunks.history.verify(&chunks.records, report);
     chunks.families.verify(&chunks.records, report);

@@ -8,8 +8,8 @@ mod drives;
 mod events;
 mod nodes;
 mod rights;
+mod ring_positions;
 mod rows;
-mod seats;
 mod sites;
 mod verify;
 
@@ -18,8 +18,8 @@ pub(super) use nodes::Membership;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use rights::ServerId;
 pub(super) use rights::{RightsTable, TokenRecord};
+pub use ring_positions::{PositionChange, RingPosition, RingPositions};
 pub(super) use rows::{LevelRow, from_head, load, write};
-pub use seats::{Seat, SeatChange, Seats};
 pub use sites::{MdsPlace, Site, SiteOp, TwoSites, room_of};
 pub(super) use sites::{SiteOfServers, SiteRows, site_op};
 pub(super) use verify::verify;
@@ -123,7 +123,7 @@ pub struct Cluster {
     believed_timeout_ms: u64,
     license: Option<SignedLicense>,
     drives: Drives,
-    seats: Seats,
+    ring_positions: RingPositions,
     site_rows: SiteRows,
     two_sites: Option<TwoSites>,
     nodes: Nodes,
@@ -140,13 +140,17 @@ impl Cluster {
         &mut self.drives
     }
 
-    pub fn seats(&self) -> &Seats {
-        &self.seats
+    pub fn ring_positions(&self) -> &RingPositions {
+        &self.ring_positions
     }
 
-    pub(in crate::state) fn set_seats(&mut self, seats: &[SeatChange], effects: &mut Vec<Effect>) {
-        let known = seats.iter().filter(|(cs, _)| self.cs.contains_key(cs));
-        if known.filter(|change| self.seats.set(**change)).count() > 0 {
+    pub(in crate::state) fn set_ring_positions(
+        &mut self,
+        ring_positions: &[PositionChange],
+        effects: &mut Vec<Effect>,
+    ) {
+        let known = ring_positions.iter().filter(|(cs, _)| self.cs.contains_key(cs));
+        if known.filter(|change| self.ring_positions.set(**change)).count() > 0 {
             effects.push(Effect::PolicyChanged);
         }
     }

@@ -96,7 +96,7 @@ impl RightsTable {
         self.servers.get(&server).copied()
     }
 
-    pub fn roster(&self) -> RightsUpdate {
+    pub fn rights_update(&self) -> RightsUpdate {
         let RightsTable { nodes, sessions, .. } = self;
         let reassigned = nodes.iter().filter(|(_, record)| record.is_reassigned);
         let sessions = sessions.iter().filter(|(_, node)| !self.rights_of(**node).is_admin());

@@ -5,7 +5,7 @@ use super::drives::Drives;
 use super::events::EventLog;
 use super::nodes::Nodes;
 use super::rights::RightsTable;
-use super::seats::Seats;
+use super::ring_positions::RingPositions;
 use super::sites::{self, SiteRows};
 use crate::state::format::stored::Stored;
 use crate::state::format::{Block, Counters, FEW_ROWS, Order, ROWS, Sections, Small, of_map, once};
@@ -37,7 +37,7 @@ pub(in crate::state) fn from_head(counters: &Counters, small: Small) -> Cluster 
         believed_timeout_ms,
         license,
         drives: Drives::default(),
-        seats: Seats::default(),
+        ring_positions: RingPositions::default(),
         site_rows: SiteRows::default(),
         two_sites: None,
         nodes: Nodes::from_row(membership),
@@ -56,7 +56,9 @@ pub(in crate::state) fn load(cluster: &mut Cluster, block: Block) {
         Block::Journals(rows) => cluster.note_journals(&rows),
         Block::Maintenance(hosts) => cluster.maintenance = hosts,
         Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| cluster.drives.set(cs, drives)),
-        Block::Seats(rows) => rows.into_iter().for_each(|(cs, seat)| _ = cluster.seats.set((cs, Some(seat)))),
+        Block::Seats(rows) => rows
+            .into_iter()
+            .for_each(|(cs, ring_position)| _ = cluster.ring_positions.set((cs, Some(ring_position)))),
         Block::Sites(rows) => {
             cluster.site_rows = *rows;
             sites::refresh(cluster);
@@ -86,7 +88,7 @@ pub(in crate::state) fn write(
         believed_timeout_ms,
         license,
         drives,
-        seats,
+        ring_positions,
         site_rows,
         two_sites: _,
         nodes,
@@ -111,8 +113,8 @@ pub(in crate::state) fn write(
     if rights != RightsTable::default() {
         sections.add(Order::Rights, once(Block::Rights(Box::new(rights))));
     }
-    if !seats.is_empty() {
-        sections.add(Order::Seats, once(Block::Seats(seats.all().collect())));
+    if !ring_positions.is_empty() {
+        sections.add(Order::RingPositions, once(Block::Seats(ring_positions.all().collect())));
     }
     if site_rows != SiteRows::default() {
         sections.add(Order::Sites, once(Block::Sites(Box::new(site_rows))));

@@ -28,11 +28,11 @@ pub(in crate::state) fn verify(cluster: &Cluster, report: &mut Report) {
     cluster.unstamped.iter().for_each(|cs| is_known("those without the identity", *cs));
     cluster.journals.keys().for_each(|(cs, _)| is_known("the journals", *cs));
     cluster.drives.after(CsId(0)).for_each(|(cs, _)| is_known("the drives", cs));
-    cluster.seats.all().for_each(|(cs, _)| is_known("the seats", cs));
+    cluster.ring_positions.all().for_each(|(cs, _)| is_known("the seats", cs));
     cluster.maintenance.iter().flat_map(|host| &host.cs).for_each(|cs| is_known("a maintenance", *cs));
     let mut numbers = SortedSet::new();
-    for (cs, seat) in cluster.seats.all() {
-        require!(report, numbers.insert(seat.number), "a seat has one server", "CS#{cs}");
+    for (cs, ring_position) in cluster.ring_positions.all() {
+        require!(report, numbers.insert(ring_position.number), "a seat has one server", "CS#{cs}");
     }
     for (key, value) in &cluster.config {
         require!(

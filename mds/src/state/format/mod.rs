@@ -93,7 +93,7 @@ pub(in crate::state) enum Block {
     Counts(Vec<(ChunkId, super::StoredCount)>),
     Spaces(Vec<(FileId, super::StoredSpace)>),
     Usage(Box<super::usage::UsageRows>),
-    Seats(Vec<(CsId, super::Seat)>),
+    Seats(Vec<(CsId, super::RingPosition)>),
     Sites(Box<super::cluster::SiteRows>),
     Audit(Vec<super::audit::Record>),
 }

@@ -68,7 +68,7 @@ pub(in crate::state) fn state_from_head(counters: &Counters, small: Small) -> St
         cluster: cluster::from_head(counters, small),
         recoveries: Recoveries::default(),
         quotas: Quotas::default(),
-        demand_index: Default::default(),
+        policy_index: Default::default(),
         usages: Default::default(),
         audit: Default::default(),
     }

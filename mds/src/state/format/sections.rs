@@ -60,7 +60,7 @@ pub(in crate::state) enum Order {
     Maintenance,
     Space,
     Usage,
-    Seats,
+    RingPositions,
     Sites,
     Audit,
     End,

@@ -92,12 +92,12 @@ impl Namespace {
     }
 
     pub(in crate::state) fn put_in_trash(&mut self, file: FileId, record: Trashed) {
-        self.properties.note_demand_change(file);
+        self.properties.note_policy_change(file);
         self.trash.insert(file, record);
     }
 
     pub(in crate::state) fn take_from_trash(&mut self, file: FileId) -> Option<Trashed> {
-        self.properties.note_demand_change(file);
+        self.properties.note_policy_change(file);
         self.trash.remove(file)
     }
 
@@ -604,7 +604,7 @@ impl Namespace {
         if let Some(inode) = self.inodes.get_mut(file)
             && std::mem::replace(&mut inode.parent, parent) != parent
         {
-            self.properties.note_demand_change(file);
+            self.properties.note_policy_change(file);
         }
     }
 

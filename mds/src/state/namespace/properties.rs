@@ -7,10 +7,10 @@ use smol_str::SmolStr;
 use wire::FileId;
 use wire::property::{COMPRESSION, ENCODING, QUOTA};
 
-/// The inherited properties that a [`crate::state::queries::Demand`] depends on.
-const OF_DEMANDS: [&str; 3] = [ENCODING, COMPRESSION, STAGING];
-/// Bounds the list of [`Properties::take_demand_changes`] while a long log is replayed.
-const MAX_DEMAND_CHANGES: usize = 1024;
+/// The inherited properties that a [`crate::state::queries::BasePolicy`] depends on.
+const OF_BASE_POLICIES: [&str; 3] = [ENCODING, COMPRESSION, STAGING];
+/// Bounds the list of [`Properties::take_policy_changes`] while a long log is replayed.
+const MAX_POLICY_CHANGES: usize = 1024;
 
 /// When an attribute of a live file was saved on a frozen inode. The row's name has a prefix, so that nothing acts on it.
 #[derive(Clone, Copy)]
@@ -45,8 +45,8 @@ pub struct Properties {
     schedule_changes: Vec<FileId>,
     /// The directories whose quota was set or removed since the accounts have last looked.
     quota_changes: Vec<FileId>,
-    /// The files that have another value of [`OF_DEMANDS`], or inherit from another directory, since the last tick.
-    demand_changes: Vec<FileId>,
+    /// The files that have another value of [`OF_BASE_POLICIES`], or inherit from another directory, since the last tick.
+    policy_changes: Vec<FileId>,
 }
 
 impl Properties {
@@ -105,8 +105,8 @@ impl Properties {
         if name == wire::schedule::SNAPSHOT_SCHEDULE {
             self.schedule_changes.push(file);
         }
-        if OF_DEMANDS.contains(&name) && self.own(file, name) != value {
-            self.note_demand_change(file);
+        if OF_BASE_POLICIES.contains(&name) && self.own(file, name) != value {
+            self.note_policy_change(file);
         }
         let key = (file, SmolStr::new(name));
         match value {
@@ -126,8 +126,8 @@ impl Properties {
             let key = key.clone();
             self.rows.remove(&key);
             self.schedule_changes.extend((key.1 == wire::schedule::SNAPSHOT_SCHEDULE).then_some(file));
-            if OF_DEMANDS.contains(&key.1.as_str()) {
-                self.note_demand_change(file);
+            if OF_BASE_POLICIES.contains(&key.1.as_str()) {
+                self.note_policy_change(file);
             }
             self.by_name.remove(&(key.1, file));
         }
@@ -141,15 +141,15 @@ impl Properties {
         std::mem::take(&mut self.quota_changes)
     }
 
-    pub(super) fn note_demand_change(&mut self, file: FileId) {
-        if self.demand_changes.len() < MAX_DEMAND_CHANGES {
-            self.demand_changes.push(file);
+    pub(super) fn note_policy_change(&mut self, file: FileId) {
+        if self.policy_changes.len() < MAX_POLICY_CHANGES {
+            self.policy_changes.push(file);
         }
     }
 
-    /// The files at and below which demands may have changed. `None` if there were too many to list.
-    pub(in crate::state) fn take_demand_changes(&mut self) -> Option<Vec<FileId>> {
-        Some(std::mem::take(&mut self.demand_changes)).filter(|files| files.len() < MAX_DEMAND_CHANGES)
+    /// The files at and below which base policies may have changed. `None` if there were too many to list.
+    pub(in crate::state) fn take_policy_changes(&mut self) -> Option<Vec<FileId>> {
+        Some(std::mem::take(&mut self.policy_changes)).filter(|files| files.len() < MAX_POLICY_CHANGES)
     }
 
     pub(super) fn write(self, sections: &mut Sections) {

@@ -55,7 +55,7 @@ pub enum ChunkStep {
         parity: u8,
         servers: Vec<CsId>,
     },
-    /// Attaches to the base of a relative.
+    /// Attaches to the base of a related clone.
     Share {
         base: ChunkId,
     },
@@ -342,7 +342,7 @@ fn lose_fragment(chunks: &mut Chunks, cluster: &Cluster, cs: CsId, id: ChunkId, 
 }
 
 /// A recovery has found a chunk that may have a base.
-pub(super) fn doubt_base(chunks: &mut Chunks, chunk: ChunkId) {
+pub(super) fn unconfirm_base(chunks: &mut Chunks, chunk: ChunkId) {
     chunks.coded_mut().put_link(chunk, Some(new_link(ChunkId(0), Stage::Unconfirmed)));
 }
 

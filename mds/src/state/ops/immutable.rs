@@ -33,7 +33,7 @@ pub(super) fn set_immutable(
         return refuse(Status::FileBusy, format!("open for writing on {host} (client {writer})"));
     } else {
         namespace.set_immutable_flag(file, true);
-        // A client removes names without asking in a delegated directory, and takes none whose ctime is news to it.
+        // A client removes names without asking in a delegated directory, and takes none whose ctime is new to it.
         for directory in namespace.directories_of(file).collect::<Vec<_>>() {
             namespace.inode_mut(directory)?.changed(i64::MIN);
         }

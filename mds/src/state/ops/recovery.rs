@@ -7,7 +7,7 @@
 use super::Tables;
 use super::attributes::add_mark;
 use super::chunks::{delete_chunks, leave_chunk};
-use super::coding::doubt_base;
+use super::coding::unconfirm_base;
 use super::lost_found::add_lost_file;
 use super::servers::{drop_cs, raise_level};
 use crate::state::answer::{Effect, Refusal, refuse};
@@ -311,7 +311,7 @@ fn resolve_chunk(tables: &mut Tables, now: u64, resolution: &Resolution) {
             id,
             tables.effects,
         );
-        doubt_base(tables.chunks, chunk);
+        unconfirm_base(tables.chunks, chunk);
     }
     if in_sync < usize::from(policy.normal) || in_sync < set.len() {
         tables.effects.extend(

@@ -5,8 +5,8 @@
 
 mod ancestors;
 mod attachments;
+mod base_policies;
 mod chunks;
-mod demands;
 mod exports;
 mod families;
 mod files;
@@ -31,19 +31,22 @@ mod views;
 
 pub(crate) use ancestors::{AncestorView, ancestors, ancestors_elsewhere};
 pub(crate) use attachments::{VolumeScope, few_volumes_below};
+pub use base_policies::wish_of_chunk;
+pub(crate) use base_policies::{
+    BasePolicies, BasePolicy, compression_of_chunk, knows_base_policies, uses_coding,
+};
 pub use chunks::all_chunks;
 pub(super) use chunks::awaits_whole_replica;
 pub(crate) use chunks::{
     chunk_map, chunk_to_fork, chunk_view, chunks_of, is_base_own, is_used_below, is_writable, list_chunks,
     missing_chunks,
 };
-pub use demands::wish_of_chunk;
-pub(crate) use demands::{Demand, Demands, compression_of_chunk, knows_demands, uses_coding};
 pub(crate) use exports::{
     exported_by, exports, exports_except, exports_of, is_export_row, is_live_file, set_export,
 };
 pub(crate) use families::{
-    NEIGHBOURS, borrowers, homes_of_relatives, kept_lenders, knows_relatives, lenders,
+    NEIGHBOURS, extent_sharers, extent_sources, homes_of_related_clones, kept_extent_sources,
+    knows_related_clones,
 };
 pub(crate) use files::{
     chunk_ids_of, chunk_sizes, differing_indexes, footprint, is_within, may_truncate, policies_from,
@@ -57,7 +60,7 @@ pub(crate) use leases::{
     may_hold, open_files,
 };
 pub(super) use leases::{describe_lease, ownership, reserved_within};
-pub(crate) use lines::{Line, line_of};
+pub(crate) use lines::line_of;
 pub(super) use marks::mark_of;
 pub(crate) use marks::{check_marks, list_marks, marked_files};
 pub(super) use mirrors::{HOLDS, MIRROR, STAGING, check_not_mirror_copy, is_read_only, role_in};
@@ -74,9 +77,10 @@ pub(crate) use recovery::{
     contradicts_binding, is_used_since_recovery, knows_deletions, lacks_binding, lost_chunk_count,
     may_add_lost_files,
 };
+pub use redundancy::Wish;
 pub(super) use redundancy::chunk_policy;
-pub(crate) use redundancy::{Wish, parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
-pub(crate) use repair::{GiveUpError, RepairStep, may_give_up, repair_step};
+pub(crate) use redundancy::{parity_tier_of_base, parity_tier_of_file, placement_policy, wish_of_file};
+pub(crate) use repair::{RepairStep, may_give_up, repair_step};
 pub(super) use requests::remembers_answer_to;
 pub(crate) use requests::{answer_query, lookup, read_dir, resolve};
 pub(crate) use rights::{

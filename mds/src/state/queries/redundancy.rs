@@ -3,7 +3,7 @@
 //! Invariant: a chunk survives as many failures, in as large a failure domain, as the most demanding of them asks for.
 //! [`Redundancy::with`] alone decides that. `health` checks the result by other means (`report/protection.rs`).
 
-use super::Demand;
+use super::BasePolicy;
 use crate::state::State;
 use crate::state::chunks::Chunks;
 use crate::state::namespace::{DEFAULT_POLICY, Namespace};
@@ -130,9 +130,10 @@ pub fn wish_of_file(state: &State, file: FileId) -> Wish {
     wish_of(value.map(|(_, value)| value))
 }
 
-/// What satisfies all these demands. `base`: the encoding that their chunk has at present.
-pub(super) fn combined_wish(demands: impl Iterator<Item = Demand>, base: Option<Encoding>) -> Wish {
-    let each = demands.map(|demand| Redundancy::of_file(demand.policy, demand.wish, demand.min_parity));
+/// What satisfies all these base policies. `base`: the encoding that their chunk has at present.
+pub(super) fn combined_wish(base_policies: impl Iterator<Item = BasePolicy>, base: Option<Encoding>) -> Wish {
+    let each = base_policies
+        .map(|base_policy| Redundancy::of_file(base_policy.policy, base_policy.wish, base_policy.min_parity));
     each.reduce(Redundancy::with).map_or(Wish::Unset, |all| all.wish(base))
 }
 

@@ -51,8 +51,8 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}
     }
-    let demand = request.permission();
-    demand.files.iter().filter(|_| demand.writes).map(|file| **file).collect()
+    let base_policy = request.permission();
+    base_policy.files.iter().filter(|_| base_policy.writes).map(|file| **file).collect()
 }
 
 /// Whether a [`crate::state::FrozenOp::Step`] has anything to do.

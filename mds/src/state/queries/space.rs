@@ -183,7 +183,7 @@ impl<'a> Disk<'a> {
 /// What a coded chunk reads from its base.
 #[derive(Clone, Copy)]
 struct BasePart {
-    /// During a rebase the new one, so that relatives have the same whichever of them is done first.
+    /// During a rebase the new one, so that related clones have the same whichever of them is done first.
     base: ChunkId,
     /// The extents that the overlay has nothing of, as last measured.
     extents: u16,

@@ -20,7 +20,7 @@ use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Rebase, Sealed, Stage, Usage,
 };
 use crate::state::{Fence, FenceOp, SalvageOp};
-use crate::state::{Seat, SpaceOp, StoredCount, StoredSpace};
+use crate::state::{RingPosition, SpaceOp, StoredCount, StoredSpace};
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
 use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
@@ -257,7 +257,7 @@ fn internals() -> Vec<Internal> {
         Internal::Space(Box::new(SpaceOp::Record(vec![FileId(3)]))),
         Internal::Space(Box::new(SpaceOp::Close { hour: 4 })),
         Internal::Space(Box::new(SpaceOp::Expire { before_hour: 5 })),
-        Internal::SetSeats { seats: vec![(cs, Some(SEAT)), (CsId(9), None)] },
+        Internal::SetSeats { ring_positions: vec![(cs, Some(RING_POSITION)), (CsId(9), None)] },
         Internal::Sites(Box::new(crate::state::SiteOp::Place { mds: MdsId(1), place: witness_place() })),
         Internal::Sites(Box::new(crate::state::SiteOp::SetWitness { mds: MdsId(1), is_witness: true })),
         Internal::Sites(Box::new(crate::state::SiteOp::Prefer { site: "a".into() })),
@@ -697,7 +697,7 @@ fn state_at_level_8() -> State {
     state
 }
 
-const SEAT: Seat = Seat { number: CsId(6), is_new: true, vacant_since_ms: Some(7) };
+const RING_POSITION: RingPosition = RingPosition { number: CsId(6), is_new: true, vacant_since_ms: Some(7) };
 const STORED_SPACE: StoredSpace = StoredSpace { used_bytes: 2, own_bytes: 3, snapshots_bytes: 4, chunks: 5 };
 
 fn stored_count() -> StoredCount {
@@ -719,8 +719,8 @@ fn state_at_level_9() -> State {
         &mut state,
         [Block::Counts(vec![(ChunkId(1), stored_count())]), Block::Spaces(vec![(FileId(2), STORED_SPACE)])],
     );
-    let taken = Seat { number: CsId(8), is_new: false, vacant_since_ms: None };
-    load(&mut state, [Block::Seats(vec![(CsId(9), SEAT), (CsId(10), taken)])]);
+    let taken = RingPosition { number: CsId(8), is_new: false, vacant_since_ms: None };
+    load(&mut state, [Block::Seats(vec![(CsId(9), RING_POSITION), (CsId(10), taken)])]);
     let places = [(MdsId(1), witness_place())].into();
     let sites = crate::state::cluster::SiteRows { places, preferred: Some("a".into()), lost: None };
     load(&mut state, [Block::Sites(Box::new(sites))]);

@@ -29,23 +29,24 @@ impl Bench {
         queries::wish_of_chunk(&self.state, self.chunk_of(self.at(path)).chunk)
     }
 
-    /// The ticks that the index of demands takes to have all changes.
-    fn settle_demands(&mut self, chunk: ChunkId) -> usize {
+    /// The ticks that the index of base policies takes to have all changes.
+    fn settle_policies(&mut self, chunk: ChunkId) -> usize {
         let is_known = |_: &usize| {
             self.state.advance_backlogs();
-            queries::knows_demands(&self.state, chunk, self.state.applied())
+            queries::knows_base_policies(&self.state, chunk, self.state.applied())
         };
         (1..100).find(is_known).expect("a round ends")
     }
 
-    /// A file of the chunk whose demand is wrong in the index, although that has settled.
-    fn stale_demand(&mut self, chunk: ChunkId) -> Option<FileId> {
-        self.settle_demands(chunk);
-        let mut demands = queries::Demands::new(&self.state);
-        let (crowd, _) = self.state.chunks().crowd_of(chunk).expect("the clones are many");
-        let is_stale =
-            |file: &FileId| self.state.demand_index().demand_of(*file) != Some(demands.of_file(*file));
-        crowd.iter().map(FileId).find(is_stale)
+    /// A file of the chunk whose base policy is wrong in the index, although that has settled.
+    fn stale_policy(&mut self, chunk: ChunkId) -> Option<FileId> {
+        self.settle_policies(chunk);
+        let mut base_policies = queries::BasePolicies::new(&self.state);
+        let (wide_sharers, _) = self.state.chunks().wide_sharers_of(chunk).expect("the clones are many");
+        let is_stale = |file: &FileId| {
+            self.state.policy_index().base_policy_of(*file) != Some(base_policies.of_file(*file))
+        };
+        wide_sharers.iter().map(FileId).find(is_stale)
     }
 }
 
@@ -188,30 +189,30 @@ fn with_clones(count: usize) -> (Bench, ChunkId) {
 fn the_index_of_demands_misses_no_clone() {
     let (mut b, chunk) = with_clones(1100);
     assert_eq!(b.wish_at("/archive/disk"), Wish::Unset, "a turn does not visit so many");
-    assert_eq!((b.settle_demands(chunk), b.wish_at("/archive/disk")), (3, coded("2+1")));
+    assert_eq!((b.settle_policies(chunk), b.wish_at("/archive/disk")), (3, coded("2+1")));
     for nth in [0, 1, 499, 500, 501, 1099] {
         let clone = format!("/archive/{nth}");
         b.set_at(&clone, ENCODING, "2+2");
-        assert!(queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
-        assert_eq!(b.settle_demands(chunk), 1, "one file starts no round");
-        assert!(!queries::Demands::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
+        assert!(queries::BasePolicies::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
+        assert_eq!(b.settle_policies(chunk), 1, "one file starts no round");
+        assert!(!queries::BasePolicies::new(&b.state).lags_behind(chunk, Some(b.at(&clone))));
         assert_eq!(
             (b.wish_at("/archive/disk"), underprotected(&b, &clone)),
             (coded("2+2"), Some(clone.clone()))
         );
         b.set_at(&clone, ENCODING, "2+1");
     }
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
     b.move_path("/archive/700", "/prod/700");
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated);
 }
 
 #[test]
 fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
     let (mut b, chunk) = with_clones(1100);
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     b.clone_path("/archive/disk", "/prod/last");
     b.state.advance_backlogs();
     assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated);
@@ -224,11 +225,11 @@ fn the_index_of_demands_has_new_and_deleted_clones_at_the_next_tick() {
 #[test]
 fn the_index_of_demands_is_known_to_lag_until_it_has_the_last_clone_of_a_changed_directory() {
     let (mut b, chunk) = with_clones(1100);
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     b.set_at("/archive", ENCODING, "none");
     let lags = [(); 3].map(|()| {
         b.state.advance_backlogs();
-        queries::Demands::new(&b.state).lags_behind(chunk, None)
+        queries::BasePolicies::new(&b.state).lags_behind(chunk, None)
     });
     assert_eq!((lags, b.wish_at("/archive/disk")), ([true, true, false], Wish::Replicated));
 }
@@ -242,7 +243,7 @@ fn a_change_during_a_round_takes_one_round_and_steady_changes_delay_none() {
     let is_read = ["lz4", "none", "lz4"].map(|compression| {
         b.state.advance_backlogs();
         b.set_at("/", COMPRESSION, compression);
-        queries::knows_demands(&b.state, chunk, applied)
+        queries::knows_base_policies(&b.state, chunk, applied)
     });
     assert_eq!((is_read, b.wish_at("/archive/disk")), ([false, false, true], coded("2+2")));
 }
@@ -251,15 +252,15 @@ fn a_change_during_a_round_takes_one_round_and_steady_changes_delay_none() {
 fn one_clone_among_many_prevents_compression() {
     let (mut b, chunk) = with_clones(300);
     b.set_at("/archive", COMPRESSION, "lz4");
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     assert_eq!(queries::compression_of_chunk(&b.state, chunk), Some(wire::coding::Compression::Lz4));
     b.set_at("/archive/200", COMPRESSION, "none");
-    b.settle_demands(chunk);
+    b.settle_policies(chunk);
     assert_eq!(queries::compression_of_chunk(&b.state, chunk), None);
 }
 
 /// Changes a file or directory below the root at random. Many such commands are refused.
-fn stir_demands(b: &mut Bench, template: FileId, rng: &mut Rng) {
+fn stir_policies(b: &mut Bench, template: FileId, rng: &mut Rng) {
     let namespace = b.state.namespace();
     let mut pick = |is_fit: &dyn Fn(FileId) -> bool| {
         let all = namespace.inodes_from(ROOT).map(|(file, _)| file);
@@ -322,9 +323,9 @@ fn the_index_of_demands_follows_each_kind_of_change() {
         for step in 0..500 {
             match queries::snapshots_need_step(&b.state) {
                 true => drop(b.frozen(FrozenOp::Step)),
-                false => stir_demands(&mut b, template, &mut rng),
+                false => stir_policies(&mut b, template, &mut rng),
             }
-            assert_eq!(b.stale_demand(chunk), None, "seed {seed}, step {step}");
+            assert_eq!(b.stale_policy(chunk), None, "seed {seed}, step {step}");
         }
     }
 }
@@ -341,8 +342,8 @@ fn the_index_of_demands_follows_a_snapshot_that_is_deleted_in_steps() {
     b.take("/archive/guests", "old");
     b.finish_steps();
     clones.iter().for_each(|clone| _ = b.remove_path(clone));
-    assert_eq!(b.stale_demand(chunk), None);
+    assert_eq!(b.stale_policy(chunk), None);
     b.drop_snapshot("/archive/guests", "old");
     assert!(queries::snapshots_need_step(&b.state));
-    assert_eq!(b.stale_demand(chunk), None);
+    assert_eq!(b.stale_policy(chunk), None);
 }

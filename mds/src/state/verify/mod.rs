@@ -26,7 +26,7 @@ pub(in crate::state) fn verify_state(state: &State) -> Vec<Violation> {
         usages,
         audit,
         quotas,
-        demand_index: _,
+        policy_index: _,
     } = state;
     let in_progress: BTreeSet<FileId> = snapshots.unnamed_in_progress().collect();
     let is_kept = |file, inode: &Inode| {

@@ -5,10 +5,11 @@
 //! - a move for space brings two servers closer even if all moves before it are complete, which their reports may not show
 //!   yet. So moves come to an end;
 //! - it leaves copysets only if its server is full or [`FAR_ABOVE`] the mean, and a move onto them fills no server that far;
-//! - while [`HUNGRY`] servers are being filled, and from a stand-in for a vacant seat, it goes only to hungry servers.
+//! - while [`UNDERFULL`] servers are being filled, and from a stand-in for a vacant ring position, it goes only to
+//!   underfull servers.
 
 use super::World;
-use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, HUNGRY};
+use crate::master::chunks::placement::{BasePolicy, Claim, CsView, Deviation, UNDERFULL};
 use crate::master::chunks::scheduler::{Priority, Scheduler};
 use crate::state::config;
 use shards::Timestamp;
@@ -44,7 +45,7 @@ pub(super) struct Balance {
     /// 0 while nothing may move.
     margin: f64,
     means: SortedMap<u8, f64>,
-    /// The means as they will be when the vacant seats are taken.
+    /// The means as they will be when the vacant ring positions are taken.
     fair_shares: SortedMap<u8, f64>,
     /// Until then only full servers give fragments away for space.
     converges_until: Timestamp,
@@ -145,9 +146,9 @@ impl Balance {
         }
         let (views, copysets) = (pool.views(set), pool.copysets(policy, base.copyset_width()));
         let mut moves = Vec::new();
-        let is_hungry = |view: &CsView| self.excess(view) < -HUNGRY;
+        let is_underfull = |view: &CsView| self.excess(view) < -UNDERFULL;
         let receivers = SortedSet::from_iter(self.moves.iter().map(|m| m.to));
-        let feeds = || receivers.iter().filter_map(|cs| world.view(*cs)).any(is_hungry);
+        let feeds = || receivers.iter().filter_map(|cs| world.view(*cs)).any(is_underfull);
         for from in views.iter().filter(|view| self.is_too_full(view.cs)) {
             let has_time = from.room_for(Claim::Rebalance) > 0;
             if has_time && world.servers.now < self.converges_until {
@@ -171,7 +172,7 @@ impl Balance {
                 let size = bytes as f64 / from.total_bytes.min(to.total_bytes).max(1) as f64;
                 let moved = || [&pool.views(&rest)[..], &[to]].concat();
                 if difference > self.margin.max(2.0 * size)
-                    && (!only_feeds || is_hungry(to))
+                    && (!only_feeds || is_underfull(to))
                     && Deviation::of(&moved(), policy) <= Deviation::of(&views, policy)
                 {
                     moves.push((

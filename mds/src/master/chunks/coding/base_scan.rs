@@ -25,13 +25,13 @@ pub(super) struct BaseScan {
     servers: VecDeque<(CsId, ChunkId)>,
     servers_at: Timestamp,
     /// A server may have failed since this round began.
-    has_news: bool,
+    has_pending_changes: bool,
 }
 
 impl BaseScan {
     pub fn end_pause(&mut self) {
         self.all_at = Timestamp(0);
-        self.has_news = true;
+        self.has_pending_changes = true;
     }
 
     /// `down_or_leaving` lists those servers.
@@ -46,7 +46,8 @@ impl BaseScan {
         if now >= self.all_at {
             budget.spend(|budget| self.read_all(budget, state, now, &mut bases));
         }
-        let is_due = std::mem::take(&mut self.has_news) || self.servers.is_empty() && now >= self.servers_at;
+        let is_due = std::mem::take(&mut self.has_pending_changes)
+            || self.servers.is_empty() && now >= self.servers_at;
         // A round of all bases that ends within a tick needs no help.
         if is_due && self.after.is_some() {
             for cs in down_or_leaving() {

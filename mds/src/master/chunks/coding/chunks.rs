@@ -40,7 +40,7 @@ use wire::{ChunkId, CsId, Epoch, FileId, Role, Sequence};
 const SCAN_PER_TICK: usize = 500;
 /// While many chunks wait, the scan finds new ones no faster than the jobs end. It can't stop, as they may all wait for one shard.
 const SLOW_SCAN_PER_TICK: usize = SCAN_PER_TICK / 8;
-const LOOKS_PER_TICK: usize = 128;
+const CHECKS_PER_TICK: usize = 128;
 /// The scan adds no chunks to a longer list: it meets them again.
 const MAX_TODO: usize = 10_000;
 /// The pause between scans is a quarter of `mds.encode.after`, within these limits.
@@ -48,7 +48,7 @@ const MIN_SCAN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// Jobs of one shard that move no data.
 const MEASURES_PER_SHARD: usize = 16;
-/// Relatives on each side of a chunk whose base it may share.
+/// Related clones on each side of a chunk whose base it may share.
 const REACH: usize = 16;
 /// The ages of chunks are known to this part of `mds.encode.after`, or to a second.
 const BIRTHS_PER_AGE: u64 = 16;
@@ -114,16 +114,16 @@ impl ConvertTask {
 
 /// Chunks that are looked at in turn.
 #[derive(Default)]
-struct Turns {
+struct ChunkQueue {
     chunks: SortedSet<ChunkId>,
     last: ChunkId,
 }
 
-impl Turns {
+impl ChunkQueue {
     fn next(&mut self, state: &State) -> Vec<ChunkId> {
         let later = self.chunks.range(self.last..).filter(|chunk| **chunk != self.last);
         let earlier = self.chunks.iter().take_while(|chunk| **chunk <= self.last);
-        let next = state.chunks().within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK);
+        let next = state.chunks().within_budget(later.chain(earlier).copied(), CHECKS_PER_TICK);
         self.last = next.last().copied().unwrap_or_default();
         next
     }
@@ -151,10 +151,10 @@ enum Outlook {
 #[derive(Default)]
 pub(super) struct Converter {
     seen: ByNumber<ChunkId, Seen>,
-    todo: Turns,
-    /// Chunks whose conversion has begun, or that of a relative. They go first: they hold two copies of their data, and
+    todo: ChunkQueue,
+    /// Chunks whose conversion has begun, or that of a related clone. They go first: they hold two copies of their data, and
     /// comparisons wait for them.
-    begun: Turns,
+    begun: ChunkQueue,
     /// For the new base of each rebase: the blocks that a job has found equal in the old one.
     equal: SortedMap<ChunkId, BlockSet>,
     allowances: Allowances,
@@ -164,7 +164,7 @@ pub(super) struct Converter {
     written: Vec<(CsId, u64)>,
     /// Chunks that `pstorage encode` has asked for.
     hurried: SortedSet<ChunkId>,
-    /// Chunks of templates that have waited for the index of demands, each with the log entry that it has to have read.
+    /// Chunks of templates that have waited for the index of base policies, each with the log entry that it has to have read.
     awaits_index: SortedMap<ChunkId, u64>,
     /// Chunks whose base this master has proposed and not yet ordered, with the shard that is to write it.
     proposed: SortedMap<ChunkId, ConnId>,
@@ -253,14 +253,14 @@ impl Converter {
         let next = state.chunks().ids_after(self.scanned).take(most);
         let chunks = budget.spend(|budget| take_with_bases(next, budget, state));
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
-        let mut demands = queries::Demands::new(state);
+        let mut base_policies = queries::BasePolicies::new(state);
         for &chunk in &chunks {
             let link = state.chunks().coded().base_link(chunk);
             if link.is_some_and(|link| Order::of(chunk, link, state) != Order::Measure) {
                 self.add(chunk);
                 continue;
             }
-            let wish = demands.wish(chunk);
+            let wish = base_policies.wish(chunk);
             if (link.is_some() || matches!(wish, Wish::Coded(_)))
                 && let Some(view) = state.chunk(chunk).filter(|view| link.is_some() || !is_unfit(view, state))
             {
@@ -328,7 +328,7 @@ impl Converter {
     /// See [`wire::coding::CodingReply::Failures`].
     pub fn failures(&self, file: FileId, jobs: &Jobs, state: &State) -> u64 {
         let mut failures = 0;
-        let mut demands = queries::Demands::new(state);
+        let mut base_policies = queries::BasePolicies::new(state);
         for (_, chunk) in queries::chunk_ids_of(state, file, 0) {
             if self.hurried.contains(&chunk) {
                 if jobs.failures(chunk) < GIVE_UP_AT_FAILURES {
@@ -337,7 +337,7 @@ impl Converter {
                 failures += 1;
             } else if state.chunks().losses().of(chunk).next().is_some()
                 && state.chunks().coded().base_link(chunk).is_none()
-                && matches!(demands.wish(chunk), Wish::Coded(_))
+                && matches!(base_policies.wish(chunk), Wish::Coded(_))
             {
                 failures += 1;
             }
@@ -356,11 +356,11 @@ impl Converter {
             progress.obstacle = Some(Obstacle::Recovery.to_string());
         }
         let views = std::cell::LazyCell::new(|| servers.views());
-        let mut demands = queries::Demands::new(state);
+        let mut base_policies = queries::BasePolicies::new(state);
         for view in state.chunks_of(file, 0) {
             let (chunk, link) = (view.chunk, state.chunks().coded().base_link(view.chunk));
             let to_thaw = link.filter(|link| {
-                link.stage == Stage::Thawing || cost::is_unwanted(*link, demands.wish(chunk), state)
+                link.stage == Stage::Thawing || cost::is_unwanted(*link, base_policies.wish(chunk), state)
             });
             // Thaws that the reports lack are no obstacle, as they only delay the next one.
             let is_full = |link, server: &CsView| server.total_bytes > 0 && !thaws::fits(link, server, 0);
@@ -376,7 +376,7 @@ impl Converter {
             progress.requested += u64::from(self.hurried.contains(&chunk));
             match link {
                 Some(link) if link.stage != Stage::Coded || to_thaw.is_some() => progress.pending += 1,
-                Some(_) if demands.lags_behind(chunk, Some(file)) => progress.pending += 1,
+                Some(_) if base_policies.lags_behind(chunk, Some(file)) => progress.pending += 1,
                 Some(_) => progress.coded += 1,
                 None if self.hurried.contains(&chunk) => progress.pending += 1,
                 None => progress.small += u64::from(is_small()),
@@ -395,7 +395,7 @@ impl Converter {
             let goal = match coded.base_link(chunk) {
                 Some(link) if link.stage == Stage::Attaching => Some(link.base),
                 Some(_) => coded.next_base(chunk),
-                None if self.begun.chunks.contains(&chunk) => base_of_relatives(chunk, servers),
+                None if self.begun.chunks.contains(&chunk) => base_of_related_clones(chunk, servers),
                 None => None,
             };
             if let Some(base) = goal
@@ -425,7 +425,7 @@ impl Converter {
         }
         for chunk in [self.begun.next(cx.state), self.todo.next(cx.state)].concat() {
             if !jobs.is_busy(chunk)
-                && self.knows_demands(chunk, cx.state)
+                && self.knows_base_policies(chunk, cx.state)
                 && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done
             {
                 self.awaits_index.remove(&chunk);
@@ -437,13 +437,13 @@ impl Converter {
     }
 
     /// A conversion can't be taken back, so that of a template's chunk waits for all that was set before its first turn.
-    fn knows_demands(&mut self, chunk: ChunkId, state: &State) -> bool {
-        if queries::knows_demands(state, chunk, state.applied()) {
+    fn knows_base_policies(&mut self, chunk: ChunkId, state: &State) -> bool {
+        if queries::knows_base_policies(state, chunk, state.applied()) {
             return true;
         }
         let awaited = *self.awaits_index.entry(chunk).or_insert(state.applied());
-        queries::knows_demands(state, chunk, awaited)
-            && !queries::Demands::new(state).lags_behind(chunk, None)
+        queries::knows_base_policies(state, chunk, awaited)
+            && !queries::BasePolicies::new(state).lags_behind(chunk, None)
     }
 
     fn look(
@@ -574,8 +574,8 @@ impl Converter {
             Order::Attach if !is_whole(link.base) => return self.later(chunk),
             Order::Rebase(to) if !is_whole(to) => return self.later(chunk),
             Order::Attach => {
-                let unlinked = relatives(chunk, state).filter(|other| coded.base_link(*other).is_none());
-                unlinked.for_each(|relative| self.add_begun(relative));
+                let unlinked = related_clones(chunk, state).filter(|other| coded.base_link(*other).is_none());
+                unlinked.for_each(|related_clone| self.add_begun(related_clone));
                 Conversion::Attach(placed(link.base))
             }
             Order::Rebase(to) => {
@@ -685,14 +685,15 @@ impl Converter {
         if !is_healthy(view, world) {
             return self.later(chunk);
         }
-        let shared = base_of_relatives(chunk, world.servers);
+        let shared = base_of_related_clones(chunk, world.servers);
         let step = match shared.and_then(|base| Some((base, state.chunks().coded().base(base)?))) {
             Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
             Some(_) => return self.later(chunk),
             None if !self.is_due(view, cx) => return Outlook::Done,
             // A base of its own would store again what the two have in common.
-            None if relatives(chunk, state)
-                .any(|relative| jobs.is_busy(relative) || self.proposed.contains_key(&relative)) =>
+            None if related_clones(chunk, state).any(|related_clone| {
+                jobs.is_busy(related_clone) || self.proposed.contains_key(&related_clone)
+            }) =>
             {
                 return Outlook::Again;
             }
@@ -804,7 +805,7 @@ impl Converter {
                 measured
             }
             (Order::Measure, Some(base)) if base.id == link.base => {
-                if !is_news(chunk, link, usage, is_counted.then_some(data_extents), &base, state) {
+                if !is_change(chunk, link, usage, is_counted.then_some(data_extents), &base, state) {
                     return Ok(None);
                 }
                 measured
@@ -862,7 +863,7 @@ fn may_convert(conn: ConnId, world: &World<'_>, scheduler: &Scheduler) -> bool {
 }
 
 /// Whether a measurement is worth an entry in the log. Small changes are not, unless they are the last ones.
-fn is_news(
+fn is_change(
     chunk: ChunkId,
     link: Link,
     usage: Usage,
@@ -933,21 +934,22 @@ fn oldest_on_base(chunk: ChunkId, state: &State) -> Option<ChunkId> {
     originals.take_while(|older| base_of(*older) == Some(base) && is_frozen(*older)).last()
 }
 
-fn relatives(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
-    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(REACH))
+fn related_clones(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> {
+    state.chunks().families().related_clones(chunk).into_iter().flat_map(|side| side.take(REACH))
 }
 
-/// The nearest base of a relative that a replicated chunk wants and can read, if it has not outgrown that or a later one.
-fn base_of_relatives(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkId> {
+/// The nearest base of a related clone that a replicated chunk wants and can read, if it has not outgrown that or a later one.
+fn base_of_related_clones(chunk: ChunkId, servers: Servers<'_>) -> Option<ChunkId> {
     let (state, coded) = (servers.state, servers.state.chunks().coded());
     let Wish::Coded(encoding) = queries::wish_of_chunk(state, chunk) else { return None };
-    let base_of = |relative| {
-        let link =
-            coded.base_link(relative).filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
-        Some(coded.next_base(relative).unwrap_or(link.base))
+    let base_of = |related_clone| {
+        let link = coded
+            .base_link(related_clone)
+            .filter(|link| matches!(link.stage, Stage::Attaching | Stage::Coded))?;
+        Some(coded.next_base(related_clone).unwrap_or(link.base))
     };
     let suits = |record: &BaseRecord| record.encoding() == encoding && is_readable(record, servers);
-    relatives(chunk, state)
+    related_clones(chunk, state)
         .filter_map(base_of)
         .find(|base| *base > coded.outgrown(chunk).base && coded.base(*base).is_some_and(suits))
 }

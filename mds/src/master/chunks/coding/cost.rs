@@ -152,7 +152,7 @@ fn sizes_of(
         data,
         overlay: u64::from(link.usage.extents).saturating_sub(inherited.unwrap_or(0)),
     };
-    // Most chunks end here, without a look at their relatives.
+    // Most chunks end here, without a check of their related clones.
     at_best.gain_percent()?;
     let line = queries::line_of(state.namespace(), chunks, head);
     let members = line.members.len();

@@ -27,7 +27,7 @@ use wire::coding::{CodingCommand, JobEnd};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId};
 
-const LOOKS_PER_TICK: usize = 128;
+const CHECKS_PER_TICK: usize = 128;
 /// Of each urgency. The scan meets the others again.
 const MAX_TODO: usize = 10_000;
 /// A move is given up after so many failures in a row, so that another server is tried.
@@ -119,9 +119,9 @@ pub(super) struct Rebuilder {
     todo: SortedMap<(Priority, i32), SortedSet<ChunkId>>,
     changed: SortedSet<ChunkId>,
     /// Fragments to verify, and whether their data is to be read.
-    doubted: SortedMap<ChunkId, bool>,
+    unconfirmed: SortedMap<ChunkId, bool>,
     /// So many of each server's newest fragments are to be verified once all its shards are up.
-    doubted_servers: SortedMap<CsId, usize>,
+    unconfirmed_servers: SortedMap<CsId, usize>,
     /// Bases that a recovery has found, and whose fragments were verified since.
     recovered: SortedSet<ChunkId>,
     balance: Balance,
@@ -147,22 +147,22 @@ impl Rebuilder {
     pub fn suspect(&mut self, fragment: ChunkId, jobs: &Jobs, state: &State) {
         // A rebuild meets the damage that it is there to repair, and that of others which is known.
         let base = state.chunks().coded().base_with(fragment);
-        let is_news = base.is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
-        if is_news && !jobs.is_running(fragment) {
-            self.doubted.insert(fragment, true);
+        let is_change = base.is_some_and(|(_, record, nth)| !record.fragments[nth].is_damaged);
+        if is_change && !jobs.is_running(fragment) {
+            self.unconfirmed.insert(fragment, true);
         }
     }
 
-    pub fn doubt_server(&mut self, cs: CsId, newest: usize) {
-        let count = self.doubted_servers.entry(cs).or_default();
+    pub fn unconfirm_server(&mut self, cs: CsId, newest: usize) {
+        let count = self.unconfirmed_servers.entry(cs).or_default();
         *count = newest.max(*count);
     }
 
     /// Adds the fragments of servers that have come back, and of bases that a recovery has found: a server that reports a
     /// fragment may have only a part of it.
-    fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
+    fn add_unconfirmed(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
         let (state, mut fragments) = (servers.state, Vec::new());
-        self.doubted_servers.retain(|&cs, &mut count| {
+        self.unconfirmed_servers.retain(|&cs, &mut count| {
             let serves = servers.fitness(cs).serves();
             fragments.extend(state.chunks().coded().fragments_on(cs).rev().take(if serves {
                 count
@@ -179,14 +179,14 @@ impl Rebuilder {
                 fragments.extend((id.0..).map(ChunkId).take(record.fragments.len()));
             }
         }
-        fragments.into_iter().for_each(|id| _ = self.doubted.entry(id).or_insert(false));
+        fragments.into_iter().for_each(|id| _ = self.unconfirmed.entry(id).or_insert(false));
     }
 
     pub fn scan(&mut self, world: &World<'_>, is_calm: bool, budget: &mut ScanBudget, cx: &mut Context<'_>) {
         let servers = world.servers;
         let (state, now) = (servers.state, servers.now);
         let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
-        self.add_doubts(&bases, servers);
+        self.add_unconfirmed(&bases, servers);
         if state.chunks().coded().totals().bases == 0 {
             return;
         }
@@ -224,7 +224,7 @@ impl Rebuilder {
     /// The scrub of a server finds damaged blocks, but not missing ones.
     fn scrub(&mut self, cx: &mut Context<'_>) {
         let (state, period_h) = (cx.state, cx.state.cluster().config_number(config::SCRUB_PERIOD_HOURS));
-        if period_h == 0 || cx.now() < self.scrub_at || self.doubted.len() >= MAX_TODO {
+        if period_h == 0 || cx.now() < self.scrub_at || self.unconfirmed.len() >= MAX_TODO {
             return;
         }
         self.scrub_at = cx.now().after(
@@ -240,7 +240,7 @@ impl Rebuilder {
             self.scrubbed = Some(id);
             (id.0..)
                 .take(record.fragments.len())
-                .for_each(|id| _ = self.doubted.entry(ChunkId(id)).or_insert(false));
+                .for_each(|id| _ = self.unconfirmed.entry(ChunkId(id)).or_insert(false));
         }
     }
 
@@ -253,7 +253,7 @@ impl Rebuilder {
         cx: &mut Context<'_>,
     ) {
         let all = self.todo.iter().flat_map(|(key, bases)| bases.iter().map(|base| (*key, *base)));
-        for (key, base) in all.take(LOOKS_PER_TICK).collect::<Vec<_>>() {
+        for (key, base) in all.take(CHECKS_PER_TICK).collect::<Vec<_>>() {
             let subject = Subject::of(base, world);
             if subject
                 .is_none_or(|subject| self.look(&subject, world, jobs, scheduler, found, cx) == Outlook::Done)
@@ -262,8 +262,12 @@ impl Rebuilder {
             }
         }
         self.todo.retain(|_, bases| !bases.is_empty());
-        for (id, is_deep) in
-            self.doubted.iter().map(|(id, is_deep)| (*id, *is_deep)).take(LOOKS_PER_TICK).collect::<Vec<_>>()
+        for (id, is_deep) in self
+            .unconfirmed
+            .iter()
+            .map(|(id, is_deep)| (*id, *is_deep))
+            .take(CHECKS_PER_TICK)
+            .collect::<Vec<_>>()
         {
             let place =
                 cx.state.chunks().coded().base_with(id).and_then(|(base, record, nth)| {
@@ -273,7 +277,7 @@ impl Rebuilder {
             if place.is_none_or(|(subject, cs)| {
                 !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, scheduler, cx)
             }) {
-                self.doubted.remove(&id);
+                self.unconfirmed.remove(&id);
             }
         }
     }
@@ -301,7 +305,7 @@ impl Rebuilder {
                 }),
             ) {
                 (_, Some(&on)) => {
-                    self.doubted.entry(id).or_insert(false);
+                    self.unconfirmed.entry(id).or_insert(false);
                     Some(FragmentStep::Found { on })
                 }
                 (Some(next), _) if !world.fitness(next).serves() => Some(FragmentStep::Move { to: None }),

@@ -175,13 +175,13 @@ impl Coding {
     }
 
     /// The server has restarted, and may lack what it stored last. With `has_lost_data` it may lack anything.
-    pub fn doubt_server(&mut self, cs: CsId, has_lost_data: bool) {
-        self.rebuilder.doubt_server(cs, if has_lost_data { usize::MAX } else { VERIFIED_AT_RESTART });
+    pub fn unconfirm_server(&mut self, cs: CsId, has_lost_data: bool) {
+        self.rebuilder.unconfirm_server(cs, if has_lost_data { usize::MAX } else { VERIFIED_AT_RESTART });
     }
 
     /// The server has registered with a new master, which can't tell whether it has restarted.
     pub fn meet_server(&mut self, cs: CsId) {
-        self.rebuilder.doubt_server(cs, VERIFIED_BY_NEW_MASTER);
+        self.rebuilder.unconfirm_server(cs, VERIFIED_BY_NEW_MASTER);
     }
 
     /// A shard has listed some of its chunks.

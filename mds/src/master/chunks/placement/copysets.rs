@@ -1,16 +1,16 @@
 //! Copysets: the groups of servers that may hold a chunk together. The fewer there are, the less likely it is that disks
 //! which fail at the same time hold all of some chunk (docs/internals/placement.md).
 //!
-//! They are a function of the servers and their seats, so no master has to store them. The seats are on several rings. On
-//! each ring, every seat forms a copyset with the next ones that are in other failure domains. So neighbouring copysets differ
-//! in one server, and a seat that comes or goes changes mostly those around it.
+//! They are a function of the servers and their ring positions, so no master has to store them. The positions are on
+//! several rings. On each ring, every ring position forms a copyset with the next ones that are in other failure domains.
+//! So neighbouring copysets differ in one server, and a ring position that comes or goes changes mostly those around it.
 //!
-//! A vacant seat stays on the rings. What remains of each of its copysets is an *orphan*, which *stand-ins* complete.
+//! A vacant ring position stays on the rings. What remains of each of its copysets is an *orphan*, which *stand-ins* complete.
 //!
 //! Invariants:
 //! - the members of a copyset are in different failure domains, or within `per-domain` and in as many domains and hosts as possible;
 //! - no server has more partners than [`partner_limit`];
-//! - a seat that becomes vacant ends only copysets of its own server and of stand-ins.
+//! - a ring position that becomes vacant ends only copysets of its own server and of stand-ins.
 
 use super::{CsView, domain_of};
 use shards::sorted::{SortedMap, SortedSet};
@@ -38,13 +38,13 @@ const STAND_INS: usize = 2;
 
 /// A place on the rings that outlasts its server.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Seat {
+pub struct RingPosition {
     pub number: CsId,
     /// Where the server is or was.
     pub holder: CsView,
 }
 
-/// A seat at one moment.
+/// A ring position at one moment.
 #[derive(Clone, Copy)]
 pub struct Place<'a> {
     pub view: &'a CsView,
@@ -179,13 +179,13 @@ impl Copysets {
         self.sets.of(cs)
     }
 
-    /// Whether these servers are a copyset but for one, who is in the place of a vacant seat.
+    /// Whether these servers are a copyset but for one, who is in the place of a vacant ring position.
     pub fn fills_vacancy(&self, servers: &[CsId]) -> bool {
         let mut orphans = servers.iter().take(2).flat_map(|cs| self.orphans.of(*cs));
         orphans.any(|orphan| overlap(orphan, servers) == orphan.len())
     }
 
-    /// Whether a server may hold data that a vacant seat is to get back.
+    /// Whether a server may hold data that a vacant ring position is to get back.
     pub fn stands_in(&self, cs: CsId) -> bool {
         self.of(cs).any(|set| self.fills_vacancy(set))
     }
@@ -193,8 +193,8 @@ impl Copysets {
     /// What it costs that these have followed `before` for the sake of a new server. Each copyset that has ended counts,
     /// unless its chunks can go to that server, whose own copysets count in its favour.
     pub fn cost_of_adding(&self, cs: CsId, before: &Copysets) -> isize {
-        let leads_there = |set: &[CsId]| self.of(cs).any(|own| overlap(own, set) + 1 == set.len());
-        let ended = before.sets.sets.iter().filter(|set| !self.contains(set) && !leads_there(set));
+        let is_primary_there = |set: &[CsId]| self.of(cs).any(|own| overlap(own, set) + 1 == set.len());
+        let ended = before.sets.sets.iter().filter(|set| !self.contains(set) && !is_primary_there(set));
         2 * ended.count() as isize - self.of(cs).len() as isize
     }
 
@@ -220,7 +220,7 @@ pub fn overlap(set: &[CsId], servers: &[CsId]) -> usize {
     set.iter().filter(|cs| servers.contains(cs)).count()
 }
 
-/// The copysets of all seats, as indices of `places`.
+/// The copysets of all ring positions, as indices of `places`.
 fn on_rings(
     places: &[Place<'_>],
     width: usize,

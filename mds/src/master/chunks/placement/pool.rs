@@ -5,9 +5,10 @@
 //! - a server is listed as a candidate exactly while it is `Open` or `Avoided`, stays, and has room;
 //! - failure domains, the tier and free space matter more than copysets: no choice fails for want of a copyset.
 
-use super::copysets::{Copysets, Place, Seat, overlap};
+use super::copysets::{Copysets, Place, RingPosition, overlap};
 use super::{
-    Claim, CsView, Deviation, HUNGRY, are_together, choose, is_crowded, is_domain_full, pick, weight, without,
+    Claim, CsView, Deviation, UNDERFULL, are_together, choose, is_crowded, is_domain_full, pick, weight,
+    without,
 };
 use shards::sorted::{SortedMap, SortedSet};
 use std::cell::RefCell;
@@ -20,8 +21,8 @@ use wire::mds_api::FailureDomain;
 const SAMPLE: usize = 32;
 /// Servers whose copysets are tried for one chunk.
 const MAX_ANCHORS: usize = 8;
-/// On larger rings a new seat ends hardly any copyset that it need not, wherever it is, and comparing would take long.
-const MAX_SEATS_TO_COMPARE: usize = 128;
+/// On larger rings a new ring position ends hardly any copyset that it need not, wherever it is, and comparing would take long.
+const MAX_POSITIONS_TO_COMPARE: usize = 128;
 /// The load of a server that hardly gets new chunks while others can take them.
 const AVOIDED_LOAD: u32 = 1 << 30;
 /// A server on the writer's host is preferred until it is fuller than the average by this share of its space: half of the
@@ -70,9 +71,9 @@ pub struct Pool {
     restricted: SortedMap<CsId, Availability>,
     tiers: SortedMap<u8, Tier>,
     max_partners: usize,
-    /// While there are none, each server stands at its own id and leaves no vacancy. Otherwise one without a seat is in no
-    /// copyset.
-    seats: SortedMap<CsId, Seat>,
+    /// While there are none, each server stands at its own id and leaves no vacancy. Otherwise one without a ring position
+    /// is in no copyset.
+    ring_positions: SortedMap<CsId, RingPosition>,
     /// Computed when they are first needed.
     copysets: RefCell<SortedMap<Class, Option<Arc<Copysets>>>>,
 }
@@ -95,7 +96,7 @@ impl Pool {
         };
         let is_indexed = |(number, tier): (&u8, &Tier)| self.tiers.get(number) == Some(tier);
         self.entries().map(lasting).eq(other.entries().map(lasting))
-            && self.seats == other.seats
+            && self.ring_positions == other.ring_positions
             && Pool::new(self.entries(), 0).tiers.iter().all(is_indexed)
     }
 
@@ -113,20 +114,21 @@ impl Pool {
         }
     }
 
-    pub fn set_seats(&mut self, seats: SortedMap<CsId, Seat>) {
-        if self.seats != seats {
-            self.seats = seats;
+    pub fn set_ring_positions(&mut self, ring_positions: SortedMap<CsId, RingPosition>) {
+        if self.ring_positions != ring_positions {
+            self.ring_positions = ring_positions;
             self.copysets.get_mut().clear();
         }
     }
 
-    /// With the seats of another pool, and a new one for each server that it lacks.
-    pub fn seated_as(mut self, other: &Pool) -> Pool {
-        if !other.seats.is_empty() {
+    /// With the ring positions of another pool, and a new one for each server that it lacks.
+    pub fn positioned_as(mut self, other: &Pool) -> Pool {
+        if !other.ring_positions.is_empty() {
             let added = self.servers.values().filter(|view| !other.servers.contains_key(&view.cs));
-            let mut seats = other.seats.clone();
-            seats.extend(added.map(|view| (view.cs, Seat { number: view.cs, holder: view.clone() })));
-            self.set_seats(seats);
+            let mut ring_positions = other.ring_positions.clone();
+            ring_positions
+                .extend(added.map(|view| (view.cs, RingPosition { number: view.cs, holder: view.clone() })));
+            self.set_ring_positions(ring_positions);
         }
         self
     }
@@ -134,31 +136,31 @@ impl Pool {
     /// Those on the rings of one tier, or of all.
     fn places(&self, tier: Option<u8>) -> Vec<Place<'_>> {
         let is_member = |view: &&CsView| !view.leaving && self.availability(view.cs) != Availability::Gone;
-        let mut places: Vec<Place<'_>> = if self.seats.is_empty() {
+        let mut places: Vec<Place<'_>> = if self.ring_positions.is_empty() {
             let members = self.servers.values().filter(is_member);
             members.map(|view| Place { view, number: view.cs, is_vacant: false }).collect()
         } else {
-            let seats = self.seats.values().map(|seat| {
-                let member = self.servers.get(&seat.holder.cs).filter(is_member);
+            let ring_positions = self.ring_positions.values().map(|ring_position| {
+                let member = self.servers.get(&ring_position.holder.cs).filter(is_member);
                 Place {
-                    view: member.unwrap_or(&seat.holder),
-                    number: seat.number,
+                    view: member.unwrap_or(&ring_position.holder),
+                    number: ring_position.number,
                     is_vacant: member.is_none(),
                 }
             });
-            seats.collect()
+            ring_positions.collect()
         };
         places.retain(|place| tier.is_none_or(|tier| place.view.tier == tier));
-        // So no copyset depends on who has a seat.
+        // So no copyset depends on who has a ring position.
         places.sort_by_key(|place| place.number);
         places
     }
 
-    /// Of these numbers for the seat of a server that has none, the one that moves the least data between other servers.
-    pub fn cheapest_seat(&self, cs: CsId, numbers: &[CsId], policy: &Policy) -> Option<CsId> {
+    /// Of these numbers for the ring position of a server that has none, the one that moves the least data between other servers.
+    pub fn cheapest_position(&self, cs: CsId, numbers: &[CsId], policy: &Policy) -> Option<CsId> {
         let view = self.servers.get(&cs)?;
         let places = self.places(Some(view.tier));
-        if places.len() > MAX_SEATS_TO_COMPARE {
+        if places.len() > MAX_POSITIONS_TO_COMPARE {
             return None;
         }
         let of =
@@ -171,7 +173,8 @@ impl Pool {
         numbers.iter().copied().filter_map(cost).min().map(|(_, number)| number)
     }
 
-    /// The part of a tier's seats that is not vacant. Its mean level falls by this factor when the missing disks are replaced.
+    /// The part of a tier's ring positions that is not vacant. Its mean level falls by this factor when the missing disks
+    /// are replaced.
     pub fn occupancy(&self, tier: u8) -> f64 {
         let places = self.places(Some(tier));
         let taken = places.iter().filter(|place| !place.is_vacant).count();
@@ -303,7 +306,7 @@ impl Pool {
     }
 
     /// Whether these servers hold a chunk together although they are no copyset. One that has taken the data of a vacant
-    /// seat keeps it for the new disk.
+    /// ring position keeps it for the new disk.
     pub fn is_outside_copysets(&self, policy: &Policy, set: &[CsId]) -> bool {
         self.copysets(policy, set.len())
             .is_some_and(|copysets| !copysets.contains(set) && !copysets.fills_vacancy(set))
@@ -535,7 +538,7 @@ impl Pool {
         best.1
     }
 
-    /// The copyset that a set reaches with the fewest moves, where those to [`HUNGRY`] servers count least, and that evens
+    /// The copyset that a set reaches with the fewest moves, where those to [`UNDERFULL`] servers count least, and that evens
     /// out the levels best. `excess`: by how many margins a server is above its share. `None` also if a member is in no
     /// copyset: it would lose all its data.
     pub fn nearest_copyset(
@@ -554,7 +557,7 @@ impl Pool {
         let cost = |other: &[CsId]| {
             let comers = || other.iter().filter(|cs| !set.contains(cs)).map(|cs| excess(&self.servers[cs]));
             let leavers = set.iter().filter(|cs| !other.contains(cs)).map(|cs| excess(&self.servers[cs]));
-            let copies = (comers().filter(|excess| *excess >= -HUNGRY).count(), comers().count());
+            let copies = (comers().filter(|excess| *excess >= -UNDERFULL).count(), comers().count());
             (copies, comers().sum::<f64>() - leavers.sum::<f64>())
         };
         let sets = copysets.touching(set).filter(|other| other.iter().all(usable));
@@ -591,7 +594,7 @@ impl Pool {
     }
 
     /// The moves, as (from, to), that turn one set into another without sharing a failure domain on the way. The primary
-    /// leaves last, so the lead changes once.
+    /// leaves last, so the primary role changes once.
     pub fn steps(&self, policy: &Policy, set: &[CsId], target: &[CsId]) -> Vec<(CsId, CsId)> {
         let only_in = |one: &[CsId], other: &[CsId]| {
             let mut views = self.views(one);

@@ -1,7 +1,7 @@
 //! Moves replicas from full servers to empty ones. Each tier is balanced by itself. Balancing begins when levels differ by
 //! more than a margin and ends when they differ by a fifth of it, so small differences are left alone.
 //!
-//! With copysets, data goes from neighbour to neighbour, and is copied at each step. So hungry servers are fed first,
+//! With copysets, data goes from neighbour to neighbour, and is copied at each step. So underfull servers are fed first,
 //! then only servers more than [`OVERFULL`] above the mean give data away, and only until the levels differ by the margin.
 //!
 //! New replicas leave a margin of space free on each server. One that has less *sheds* data, whatever else is going on. If
@@ -15,7 +15,7 @@
 //!   once, except for the one with which a server passes the mean. With copysets it moves to a neighbouring one, and leaves
 //!   them only if its server is full or [`FAR_ABOVE`] the mean;
 //! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks;
-//! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose relatives are unknown
+//! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose related clones are unknown
 //!   moves only if the source is fuller than the target by the factor that it grows. Otherwise balancing would fill the
 //!   cluster all by itself.
 
@@ -31,13 +31,13 @@ use std::time::Duration;
 use wire::{ChunkId, CsId};
 
 /// Chunks of one server that are tried for one move.
-const LOOKS_PER_MOVE: usize = 32;
+const CHECKS_PER_MOVE: usize = 32;
 /// The emptiest servers that are tried for one chunk.
 const MAX_TARGETS: usize = 32;
 /// A server is left alone for [`REST`] after this many of its chunks could not move.
-const VAIN_LOOKS: usize = 2048;
-/// A look at a chunk with copysets counts as so many: a server has few, and the chunks of each fare alike.
-const LOOKS_PER_COPYSET: usize = 32;
+const VAIN_CHECKS: usize = 2048;
+/// A check of a chunk with copysets counts as so many: a server has few, and the chunks of each fare alike.
+const CHECKS_PER_COPYSET: usize = 32;
 const REST: Duration = Duration::from_secs(60);
 /// Balancing ends when the levels differ by this part of the margin.
 const STOP_AT: f64 = 0.2;
@@ -46,7 +46,7 @@ const WORTH_IT: f64 = 1.5;
 const MAX_GROWTH: f64 = 2.0;
 /// In margins. Convergence fills a server to one margin above the mean, so it undoes no move.
 pub const FAR_ABOVE: f64 = 2.0;
-/// In margins. With `HUNGRY` it is less than one, so levels that differ by more have a server of either kind.
+/// In margins. With `UNDERFULL` it is less than one, so levels that differ by more have a server of either kind.
 const OVERFULL: f64 = 0.4;
 
 #[derive(Default)]
@@ -62,7 +62,7 @@ pub struct Balance {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
     Shed,
-    /// To fill hungry servers.
+    /// To fill underfull servers.
     Feed,
     Level,
 }
@@ -112,12 +112,12 @@ impl Balance {
             let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
             let spread = levels().map(|level| level.least_share()).fold(0.0, f64::max)
                 - levels().map(|level| level.most_share()).fold(f64::INFINITY, f64::min);
-            let hungry_below = planner.levels.hungry_below(tier, margin);
-            let is_hungry = |level: &Level| level.tier == tier && level.most_share() < hungry_below;
-            let may_be_hungry = |level: Level| level.least_share() < hungry_below;
+            let underfull_below = planner.levels.underfull_below(tier, margin);
+            let is_underfull = |level: &Level| level.tier == tier && level.most_share() < underfull_below;
+            let may_be_underfull = |level: Level| level.least_share() < underfull_below;
             let uses_copysets = has_copysets(pool.servers_of(tier), 2, pool.max_partners());
             let is_level = if uses_copysets {
-                spread <= margin && !levels().any(may_be_hungry)
+                spread <= margin && !levels().any(may_be_underfull)
             } else {
                 spread <= margin * STOP_AT
             };
@@ -132,8 +132,8 @@ impl Balance {
             }
             let is_of_tier = |level: &Level| level.tier == tier;
             if uses_copysets {
-                self.run(planner, &is_of_tier, &is_hungry, Purpose::Feed);
-                let may_be_fed = |level: Level| may_be_hungry(level) && !level.is_certain();
+                self.run(planner, &is_of_tier, &is_underfull, Purpose::Feed);
+                let may_be_fed = |level: Level| may_be_underfull(level) && !level.is_certain();
                 if !planner.levels.of_tier(tier).any(|(_, level)| may_be_fed(level)) {
                     self.run(planner, &is_of_tier, &is_of_tier, Purpose::Level);
                 }
@@ -170,7 +170,7 @@ impl Balance {
         let mut sources: Vec<CsId> = sources.into_iter().map(|(cs, _)| cs).collect();
         while !sources.is_empty() {
             sources.retain(|&cs| {
-                if planner.looks == 0 || !planner.moves.takes_more(purpose.priority()) {
+                if planner.checks == 0 || !planner.moves.takes_more(purpose.priority()) {
                     return false;
                 }
                 let level = planner.levels.get(cs).expect("it is up");
@@ -187,9 +187,9 @@ impl Balance {
         let (now, mut vain) = (planner.world.now, 0);
         let has_slot = |cs: &&CsId| planner.launcher.scheduler.may_receive(**cs, donor.purpose.priority());
         let free: Vec<CsId> = targets.iter().filter(has_slot).take(MAX_TARGETS).copied().collect();
-        // With the emptiest one, a look is not in vain just because all that are empty enough are busy.
+        // With the emptiest one, a check is not in vain just because all that are empty enough are busy.
         let targets = [&targets[..1], &free].concat();
-        for chunk in planner.chunks_on(donor.cs).take(LOOKS_PER_MOVE) {
+        for chunk in planner.chunks_on(donor.cs).take(CHECKS_PER_MOVE) {
             if free.is_empty() || planner.look().is_none() {
                 break;
             }
@@ -200,12 +200,12 @@ impl Balance {
                 }
                 Outcome::Busy => {}
                 Outcome::AwaitsReports => return false,
-                Outcome::Vain(looks) => vain += looks,
+                Outcome::Vain(checks) => vain += checks,
             }
         }
         let (so_far, until) = self.vain.entry((donor.cs, donor.purpose)).or_insert((0, now));
         *so_far += vain;
-        if *so_far >= VAIN_LOOKS {
+        if *so_far >= VAIN_CHECKS {
             let is_far = planner.levels.get(donor.cs).is_some_and(|level| is_far_above(&level, planner));
             let tries_anywhere = is_far && donor.purpose != Purpose::Feed && self.stuck.insert(donor.cs);
             // A server that is full has no time to rest.
@@ -237,7 +237,7 @@ impl Balance {
         let copysets = world.pool.copysets(&view.policy, set.len());
         let neighbours: Vec<CsId> =
             copysets.iter().flat_map(|copysets| copysets.completions(&rest)).collect();
-        let vain = Outcome::Vain(if copysets.is_some() { LOOKS_PER_COPYSET } else { 1 });
+        let vain = Outcome::Vain(if copysets.is_some() { CHECKS_PER_COPYSET } else { 1 });
         let source = planner.levels.get(from).expect("it is up");
         // The new disk will take the excess, which would be copied once more if it were spread meanwhile.
         let stands_in = || copysets.as_ref().is_some_and(|copysets| copysets.stands_in(from));
@@ -258,10 +258,10 @@ impl Balance {
         let lowest = planner.levels.get(emptiest[0]).map_or(0.0, |level| level.most_share());
         let is_overfull = source.least_share()
             > (mean + OVERFULL * world.balance_margin).max(lowest + world.balance_margin);
-        let hungry_below = planner.levels.hungry_below(source.tier, world.balance_margin);
+        let underfull_below = planner.levels.underfull_below(source.tier, world.balance_margin);
         targets.retain(|(_, target)| match donor.purpose {
             Purpose::Shed => true,
-            Purpose::Feed => target.most_share() < hungry_below,
+            Purpose::Feed => target.most_share() < underfull_below,
             Purpose::Level => is_overfull || copysets.is_none(),
         });
         let offer = |to: CsId, target: Level| Offer {
@@ -289,22 +289,22 @@ impl Balance {
         else {
             return Outcome::Busy;
         };
-        let follows = |relative: &ChunkView| {
-            is_plain(relative)
-                && keeps_policy(relative, from, to, world)
-                && (copysets.is_none() || has_set(relative, &set))
+        let follows = |related_clone: &ChunkView| {
+            is_plain(related_clone)
+                && keeps_policy(related_clone, from, to, world)
+                && (copysets.is_none() || has_set(related_clone, &set))
         };
-        let relatives = planner.relatives_on(chunk, from, follows);
-        if relatives.branches.is_empty() {
+        let related_clones = planner.related_clones_on(chunk, from, follows);
+        if related_clones.branches.is_empty() {
             return Outcome::Busy;
         }
-        let is_known = relatives.count > 1 || queries::knows_relatives(world.state, chunk);
-        let mut parts = relatives.branches;
+        let is_known = related_clones.count > 1 || queries::knows_related_clones(world.state, chunk);
+        let mut parts = related_clones.branches;
         // A split is for good, and the whole family may pay once the reports are in.
         let may_split =
             offer.sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
         loop {
-            let mut cost = donor.size.cost(parts.iter().map(Vec::len).sum(), relatives.count);
+            let mut cost = donor.size.cost(parts.iter().map(Vec::len).sum(), related_clones.count);
             if !is_known {
                 cost.freed = donor.size.stored();
             }

@@ -53,7 +53,7 @@ impl Convergence {
         if self.round.is_over() {
             self.round.begin(self.outside.len() as usize);
         }
-        for chunk in self.round.go_on(planner.looks, |after| chunks_behind(&self.outside, after)) {
+        for chunk in self.round.go_on(planner.checks, |after| chunks_behind(&self.outside, after)) {
             match world.state.chunk(chunk).filter(|view| is_outside(view, world)) {
                 None => self.forget(chunk),
                 Some(_) if !self.due.contains(chunk.0) || !planner.is_free(chunk) => {}
@@ -68,15 +68,16 @@ impl Convergence {
     }
 }
 
-/// Plans the moves of a chunk, and of the relatives on the same servers, if there is a slot. False: there is no place.
+/// Plans the moves of a chunk, and of the related clones on the same servers, if there is a slot. False: there is no place.
 fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     let (world, set) = (planner.world, view.in_sync().collect::<Vec<CsId>>());
-    let relatives = planner.relatives_on(view.chunk, set[0], |relative| has_set(relative, &set));
-    let chunks = relatives.branches.concat();
+    let related_clones =
+        planner.related_clones_on(view.chunk, set[0], |related_clone| has_set(related_clone, &set));
+    let chunks = related_clones.branches.concat();
     if chunks.is_empty() {
         return true;
     }
-    let cost = ReplicaSize::on(set[0], world).cost(chunks.len(), relatives.count);
+    let cost = ReplicaSize::on(set[0], world).cost(chunks.len(), related_clones.count);
     let levels = &planner.levels;
     let has_room = |to: &CsView| {
         levels.get(to.cs).is_some_and(|level| {
@@ -87,7 +88,8 @@ fn converge(view: &ChunkView, planner: &mut Planner<'_, '_>) -> bool {
     // Until its reports include its moves, such a server may look full. Chunks wait for it.
     let is_being_fed = |cs: CsId| {
         levels.get(cs).is_some_and(|level| {
-            !level.is_certain() && level.least_share() < levels.hungry_below(level.tier, world.balance_margin)
+            !level.is_certain()
+                && level.least_share() < levels.underfull_below(level.tier, world.balance_margin)
         })
     };
     let accepts = |to: &CsView| has_room(to) || is_being_fed(to.cs);

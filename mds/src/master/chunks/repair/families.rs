@@ -1,13 +1,13 @@
 //! Keeps the chunks of a family together, so that they go on sharing extents (docs/internals/clones.md, "Repair").
 //!
-//! - A copy goes to a server that holds a relative, if that is as good a place as any.
+//! - A copy goes to a server that holds a related clone, if that is as good a place as any.
 //! - A chunk is copied after its original, from which it takes its extents. The newest may be written all the time, and
-//!   could lend none. Chunks that do not stem from one another go side by side, once their target has a lender.
-//! - A replica that has moved stays on its old server while that leads a relative which is to move too and needs it,
+//!   could share none. Chunks that do not stem from one another go side by side, once their target has an extent source.
+//! - A replica that has moved stays on its old server while that leads a related clone which is to move too and needs it,
 //!   because only a primary that has both chunks knows what they share. The chunk's other replicas move meanwhile, so two
-//!   relatives with different primaries never wait for each other.
+//!   related clones with different primaries never wait for each other.
 //!
-//! Invariant: no copy waits for ever. A relative holds it up only for [`MAX_COPY`] and with at least
+//! Invariant: no copy waits for ever. A related clone holds it up only for [`MAX_COPY`] and with at least
 //! its priority, and goes first only [`MAX_YIELDS`] times.
 
 use super::World;
@@ -19,39 +19,44 @@ use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::{ChunkId, CsId, Role};
 
-/// A copy that takes longer holds up no relative.
+/// A copy that takes longer holds up no related clone.
 pub const MAX_COPY: Duration = Duration::from_secs(300);
 const MAX_YIELDS: u8 = 200;
-/// Relatives that are looked at to find the oldest one that waits.
+/// Related clones that are looked at to find the oldest one that waits.
 const REACH: usize = 1024;
 /// The same to find those that a chunk stems from, or that stem from it.
 const ANCESTRY_REACH: usize = 256;
 
-/// The nearest relatives of a chunk.
+/// The nearest related clones of a chunk.
 pub fn neighbours(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
-    state.chunks().families().relatives(chunk).into_iter().flat_map(|side| side.take(queries::NEIGHBOURS))
+    state
+        .chunks()
+        .families()
+        .related_clones(chunk)
+        .into_iter()
+        .flat_map(|side| side.take(queries::NEIGHBOURS))
 }
 
 /// The chunks that this one stems from, its original first. Between a fork and its original there are only younger chunks.
 pub fn ancestors(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
     let families = state.chunks().families();
-    let [before, _] = families.relatives(chunk);
+    let [before, _] = families.related_clones(chunk);
     let first = families.of(chunk).filter(|first| state.chunks().contains(*first));
     let mut oldest = chunk;
-    before.take(ANCESTRY_REACH).chain(first).filter(move |relative| {
-        let is_older = *relative < oldest;
-        oldest = oldest.min(*relative);
+    before.take(ANCESTRY_REACH).chain(first).filter(move |related_clone| {
+        let is_older = *related_clone < oldest;
+        oldest = oldest.min(*related_clone);
         is_older
     })
 }
 
 /// The chunks that stem from this one.
 pub fn descendants(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId> + '_ {
-    let [_, after] = state.chunks().families().relatives(chunk);
-    after.take_while(move |relative| *relative > chunk)
+    let [_, after] = state.chunks().families().related_clones(chunk);
+    after.take_while(move |related_clone| *related_clone > chunk)
 }
 
-/// Whether a copy to `target` can take all its extents now, and gains nothing by waiting for the relatives that are being
+/// Whether a copy to `target` can take all its extents now, and gains nothing by waiting for the related clones that are being
 /// copied.
 pub fn may_go_beside(
     chunk: ChunkId,
@@ -60,29 +65,29 @@ pub fn may_go_beside(
     state: &State,
 ) -> bool {
     let mut line = ancestors(chunk, state).chain(descendants(chunk, state).take(ANCESTRY_REACH));
-    if line.any(|relative| is_copied(&relative)) {
+    if line.any(|related_clone| is_copied(&related_clone)) {
         return false;
     }
     let Some(primary) = state.chunk(chunk).and_then(|view| view.primary()) else { return false };
-    let stays = |lender: ChunkView| {
+    let stays = |extent_source: ChunkView| {
         // A replica that has led its chunk is stale for a moment before it is deleted.
         let is_replaced = |cs| {
-            lender.role_of(cs) != Some(Role::InSync)
-                && lender.in_sync().count() >= lender.policy.normal.into()
+            extent_source.role_of(cs) != Some(Role::InSync)
+                && extent_source.in_sync().count() >= extent_source.policy.normal.into()
         };
         // A moved replica may stay on the primary for its neighbours only.
-        let is_kept =
-            !super::has_surplus(&lender) || neighbours(chunk, state).any(|other| other == lender.chunk);
+        let is_kept = !super::has_surplus(&extent_source)
+            || neighbours(chunk, state).any(|other| other == extent_source.chunk);
         is_kept && !is_replaced(primary) && !is_replaced(target)
     };
-    queries::lenders(state, chunk, primary, target)
+    queries::extent_sources(state, chunk, primary, target)
         .into_iter()
-        .filter_map(|lender| state.chunk(lender))
+        .filter_map(|extent_source| state.chunk(extent_source))
         .any(stays)
 }
 
-/// The chunk to try beside the `copied` relatives when it is the turn of this one: the foremost that waits likewise, and
-/// not for its original. It is next to those that have been copied, and so has lenders.
+/// The chunk to try beside the `copied` related clones when it is the turn of this one: the foremost that waits likewise, and
+/// not for its original. It is next to those that have been copied, and so has extent sources.
 pub fn next_branch(
     chunk: ChunkId,
     waits: (Source, Urgency),
@@ -90,18 +95,18 @@ pub fn next_branch(
     queue: &Queue,
     state: &State,
 ) -> Option<ChunkId> {
-    let [before, _] = state.chunks().families().relatives(chunk);
+    let [before, _] = state.chunks().families().related_clones(chunk);
     let mut head = None;
     let mut member = chunk;
-    for relative in before.take(REACH) {
-        let is_in_run = queue.waits_for(relative) == Some(waits);
-        if relative > member || !is_in_run && !copied.contains(&relative) {
+    for related_clone in before.take(REACH) {
+        let is_in_run = queue.waits_for(related_clone) == Some(waits);
+        if related_clone > member || !is_in_run && !copied.contains(&related_clone) {
             head = Some(member);
         }
         if !is_in_run {
             break;
         }
-        member = relative;
+        member = related_clone;
     }
     let follows_original = |head: ChunkId| {
         !writes_wait(head, state)
@@ -117,7 +122,7 @@ pub fn branches(members: impl Iterator<Item = ChunkId>, state: &State) -> Vec<Ve
     members.split_inclusive(|chunk| queries::is_writable(state, *chunk)).map(<[ChunkId]>::to_vec).collect()
 }
 
-/// A server that holds a relative and is as good a place as `chosen`, or else `chosen`.
+/// A server that holds a related clone and is as good a place as `chosen`, or else `chosen`.
 pub fn place(
     view: &ChunkView,
     chosen: CsId,
@@ -146,7 +151,7 @@ pub fn place(
             .map(|(cs, _)| cs)
     };
     let homes = view.primary().into_iter().flat_map(|primary| {
-        queries::homes_of_relatives(world.state, view.chunk, primary).chain(homes_of_first(primary))
+        queries::homes_of_related_clones(world.state, view.chunk, primary).chain(homes_of_first(primary))
     });
     let mut homes =
         homes.filter(|home| view.role_of(*home).is_none()).filter_map(|home| world.servers.get(&home));
@@ -155,7 +160,7 @@ pub fn place(
 
 /// Whether a fork lacks only replicas on servers that were down when it was made, and that its original waits for.
 pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
-    let [mut before, _] = world.state.chunks().families().relatives(view.chunk);
+    let [mut before, _] = world.state.chunks().families().related_clones(view.chunk);
     let Some(original) = before.next().and_then(|chunk| world.state.chunk(chunk)) else { return false };
     let absent = original.replicas.iter().map(|replica| replica.0).filter(|cs| view.role_of(*cs).is_none());
     let awaited = absent.filter(|cs| world.fitness(*cs).for_repair() == Liveness::Inactive).count();
@@ -181,22 +186,25 @@ impl Busy {
         self.0.entry(family).or_default().push((chunk, rank));
     }
 
-    /// The relatives whose copies this one may have to wait for. One that its primary lacks could lend it nothing.
+    /// The related clones whose copies this one may have to wait for. One that its primary lacks could share nothing with it.
     pub fn ahead_of(&self, chunk: ChunkId, primary: CsId, priority: Priority, state: &State) -> Vec<ChunkId> {
         let busy = state.chunks().families().of(chunk).and_then(|family| self.0.get(&family));
         let own = (priority, !writes_wait(chunk, state));
-        let ahead =
-            busy.into_iter().flatten().filter(|(_, rank)| *rank <= own).map(|(relative, _)| *relative);
-        ahead.filter(|relative| state.chunks().is_on(primary, *relative)).collect()
+        let ahead = busy
+            .into_iter()
+            .flatten()
+            .filter(|(_, rank)| *rank <= own)
+            .map(|(related_clone, _)| *related_clone);
+        ahead.filter(|related_clone| state.chunks().is_on(primary, *related_clone)).collect()
     }
 }
 
-/// How often each waiting chunk has left its turn to an older relative.
+/// How often each waiting chunk has left its turn to an older related clone.
 #[derive(Default)]
-pub struct Turns(SortedMap<ChunkId, u8>);
+pub struct QueuePositions(SortedMap<ChunkId, u8>);
 
-impl Turns {
-    /// The chunk to copy when it is the turn of this one: its oldest relative that waits likewise. `None`: an older one is
+impl QueuePositions {
+    /// The chunk to copy when it is the turn of this one: its oldest related clone that waits likewise. `None`: an older one is
     /// about to wait too. `is_changing`: whether a change of a chunk's set is in flight.
     pub fn take(
         &mut self,
@@ -209,16 +217,16 @@ impl Turns {
         if writes_wait(chunk, state) || self.0.get(&chunk) == Some(&MAX_YIELDS) {
             return Some(chunk);
         }
-        let [before, _] = state.chunks().families().relatives(chunk);
+        let [before, _] = state.chunks().families().related_clones(chunk);
         let mut oldest = Some(chunk);
-        for relative in before.take(REACH) {
-            if queue.waits_for(relative) != Some(waits) {
-                let is_undecided =
-                    is_changing(relative) || queue.contains(relative) && !queue.is_waiting(relative);
+        for related_clone in before.take(REACH) {
+            if queue.waits_for(related_clone) != Some(waits) {
+                let is_undecided = is_changing(related_clone)
+                    || queue.contains(related_clone) && !queue.is_waiting(related_clone);
                 oldest = oldest.filter(|_| !is_undecided);
                 break;
             }
-            oldest = Some(relative);
+            oldest = Some(related_clone);
         }
         if oldest != Some(chunk) {
             *self.0.entry(chunk).or_default() += 1;

@@ -6,7 +6,7 @@
 
 use super::World;
 use super::moves::{Hop, Moves};
-use crate::master::chunks::placement::{Claim, HUNGRY};
+use crate::master::chunks::placement::{Claim, UNDERFULL};
 use shards::sorted::SortedMap;
 use wire::CsId;
 
@@ -122,13 +122,13 @@ impl Levels {
         self.tiers.get(&tier).map_or(0.0, error)
     }
 
-    /// The mean as it will be when the vacant seats are taken.
+    /// The mean as it will be when the vacant ring positions are taken.
     pub fn fair_share(&self, tier: u8) -> f64 {
         self.mean(tier) * self.occupancies.get(&tier).copied().unwrap_or(1.0)
     }
 
-    pub fn hungry_below(&self, tier: u8, margin: f64) -> f64 {
-        self.fair_share(tier) - HUNGRY * margin
+    pub fn underfull_below(&self, tier: u8, margin: f64) -> f64 {
+        self.fair_share(tier) - UNDERFULL * margin
     }
 
     /// Counts a hop that so many chunks will make.

@@ -255,9 +255,9 @@ impl Moves {
                 let has_joined = |view: ChunkView| view.role_of(hop.to) == Some(Role::InSync);
                 self.running.contains_key(chunk) && !world.state.chunk(*chunk).is_some_and(has_joined)
             };
-            let waits_for_relative = batch.chunks[..batch.begun].iter().any(is_copied)
+            let waits_for_related_clone = batch.chunks[..batch.begun].iter().any(is_copied)
                 && !super::families::may_go_beside(chunk, hop.to, &is_copied, world.state);
-            if waits_for_relative || (launcher.is_changing)(chunk) {
+            if waits_for_related_clone || (launcher.is_changing)(chunk) {
                 return true;
             }
             match world.state.chunk(chunk).filter(|view| may_move(view, hop.from, to, world)) {

@@ -9,8 +9,8 @@ use crate::master::chunks::scheduler::Priority;
 use crate::state::ChunkView;
 use wire::{ChunkId, CsId};
 
-/// Relatives on each side of a chunk that may move with it.
-const MAX_RELATIVES: usize = 2048;
+/// Related clones on each side of a chunk that may move with it.
+const MAX_RELATED_CLONES: usize = 2048;
 /// A family with more branches on a server may be in several batches at once. A smaller one would be torn apart for nothing.
 pub const FEW_BRANCHES: usize = 16;
 
@@ -21,11 +21,11 @@ pub struct Planner<'a, 'l> {
     pub launcher: &'a mut Launcher<'l>,
     pub random: Random<'a>,
     /// How many more chunks the current rule may look at.
-    pub looks: usize,
+    pub checks: usize,
 }
 
 /// The part of a family that is on one server.
-pub struct Relatives {
+pub struct RelatedClones {
     /// In the order of the family. Empty if they have to wait for the moves of others.
     pub branches: Vec<Vec<ChunkId>>,
     /// Chunks, with those that stay.
@@ -35,7 +35,7 @@ pub struct Relatives {
 impl<'a> Planner<'a, '_> {
     /// Uses up one look. `None` if none is left.
     pub fn look(&mut self) -> Option<()> {
-        self.looks.checked_sub(1).map(|left| self.looks = left)
+        self.checks.checked_sub(1).map(|left| self.checks = left)
     }
 
     /// Whether nothing else is being done with a chunk.
@@ -51,19 +51,19 @@ impl<'a> Planner<'a, '_> {
         state.chunks().on_server(cs, start).chain(before)
     }
 
-    /// A chunk and its relatives on a server, as far as they can move and pass the filter.
-    pub fn relatives_on(
+    /// A chunk and its related clones on a server, as far as they can move and pass the filter.
+    pub fn related_clones_on(
         &mut self,
         chunk: ChunkId,
         cs: CsId,
         filter: impl Fn(&ChunkView) -> bool,
-    ) -> Relatives {
+    ) -> RelatedClones {
         let state = self.world.state;
-        let sides = state.chunks().families().relatives(chunk);
-        let [mut chunks, after] = sides.map(|side| side.take(MAX_RELATIVES).collect::<Vec<_>>());
+        let sides = state.chunks().families().related_clones(chunk);
+        let [mut chunks, after] = sides.map(|side| side.take(MAX_RELATED_CLONES).collect::<Vec<_>>());
         chunks.reverse();
         chunks.extend([chunk].into_iter().chain(after));
-        self.looks = self.looks.saturating_sub(chunks.len() / 8);
+        self.checks = self.checks.saturating_sub(chunks.len() / 8);
         chunks.retain(|chunk| state.chunks().is_on(cs, *chunk));
         let mut branches = branches(chunks.iter().copied(), state);
         let all = branches.len();
@@ -76,7 +76,7 @@ impl<'a> Planner<'a, '_> {
         };
         branches.iter_mut().for_each(|branch| branch.retain(follows));
         branches.retain(|branch| !branch.is_empty());
-        Relatives { branches, count: chunks.len() }
+        RelatedClones { branches, count: chunks.len() }
     }
 
     /// Plans that the chunks make these steps, each of which has this cost.

@@ -152,12 +152,12 @@ impl Repair {
         for fill in self.fills.values() {
             senders.entry(fill.source.0).or_default().running += 1;
         }
-        // Chunks also wait for a sender that has no copy running, for a relative or a receiver: it has no rate to go by.
+        // Chunks also wait for a sender that has no copy running, for a related clone or a receiver: it has no rate to go by.
         senders.retain(|_, work| work.running > 0);
         RepairStat {
             waiting: all.waiting,
             copying: all.running,
-            without_place: self.homeless.len(),
+            without_place: self.unplaceable.len(),
             done: progress.done,
             copies_total: progress.replicas,
             chunks_per_s: progress.per_s(now),

@@ -60,7 +60,7 @@ impl Waiting {
 
 #[derive(Default)]
 pub struct Queue {
-    looks: Ordered,
+    checks: Ordered,
     waiting: SortedMap<Source, Waiting>,
     /// Where each chunk is queued.
     at: SortedMap<ChunkId, (Option<Source>, Urgency)>,
@@ -83,7 +83,7 @@ impl Queue {
         self.at.insert(chunk, (source, urgency));
         *self.counts.entry(urgency).or_default() += 1;
         match source {
-            None => self.looks.insert((urgency, chunk)),
+            None => self.checks.insert((urgency, chunk)),
             Some(source) => self.waiting.entry(source).or_default().chunks.insert((urgency, chunk)),
         };
     }
@@ -92,7 +92,7 @@ impl Queue {
         let Some((source, urgency)) = self.at.remove(&chunk) else { return };
         self.counts.entry(urgency).and_modify(|count| *count -= 1);
         let Some(source) = source else {
-            self.looks.remove(&(urgency, chunk));
+            self.checks.remove(&(urgency, chunk));
             return;
         };
         if let Some(waiting) = self.waiting.get_mut(&source) {
@@ -117,8 +117,8 @@ impl Queue {
         self.at.get(&chunk).and_then(|(source, urgency)| Some(((*source)?, *urgency)))
     }
 
-    pub fn next_look(&mut self) -> Option<ChunkId> {
-        let (_, chunk) = *self.looks.first()?;
+    pub fn next_check(&mut self) -> Option<ChunkId> {
+        let (_, chunk) = *self.checks.first()?;
         self.remove(chunk);
         Some(chunk)
     }
@@ -159,7 +159,7 @@ impl Queue {
 
     /// Chunks that wait for a slot.
     pub fn waiting(&self) -> usize {
-        self.at.len() - self.looks.len()
+        self.at.len() - self.checks.len()
     }
 
     /// The backlogs of which no other shard takes a part, as they are of last replicas or of moves.
@@ -194,14 +194,14 @@ mod tests {
             q.look(ChunkId(chunk), missing(2));
         }
         q.look(ChunkId(3), missing(1));
-        assert_eq!(q.next_look(), Some(ChunkId(3)), "looked at again, as more urgent");
+        assert_eq!(q.next_check(), Some(ChunkId(3)), "looked at again, as more urgent");
         q.wait(ChunkId(3), a, missing(1));
         q.wait(ChunkId(1), a, Urgency::Leaving);
         q.wait(ChunkId(4), a, Urgency::Shared);
         q.wait(ChunkId(2), b, missing(2));
         let first = |q: &Queue, source| q.next_waiting(source, 9).iter().map(|w| w.1.0).collect::<Vec<_>>();
         assert_eq!((first(&q, a), first(&q, b)), (vec![3, 4, 1], vec![2]));
-        assert_eq!((q.waiting(), q.next_look()), (4, None));
+        assert_eq!((q.waiting(), q.next_check()), (4, None));
         q.look(ChunkId(4), missing(0));
         assert_eq!((first(&q, a), q.waiting(), q.contains(ChunkId(4))), (vec![3, 1], 3, true));
         assert!(

@@ -30,7 +30,7 @@ use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId};
 
 /// Chunks that each rule looks at for one tick.
-const LOOKS_PER_TICK: usize = 256;
+const CHECKS_PER_TICK: usize = 256;
 /// Planning reads all servers, so it takes place once in as many ticks as there are times this many.
 const SERVERS_PER_TICK: usize = 256;
 /// Writers repeat their requests.
@@ -141,27 +141,27 @@ impl Rebalancer {
         if world.balance_margin <= 0.0 {
             return self.blocked.clear();
         }
-        let (levels, looks) = (Levels::new(world, &self.moves), LOOKS_PER_TICK * ticks);
-        let planner = &mut Planner { world, levels, moves: &mut self.moves, launcher, random, looks };
+        let (levels, checks) = (Levels::new(world, &self.moves), CHECKS_PER_TICK * ticks);
+        let planner = &mut Planner { world, levels, moves: &mut self.moves, launcher, random, checks };
         while let Some(chunk) = planner.look().and_then(|()| self.blocked.pop_first()) {
             unblock(chunk, planner);
         }
-        planner.looks = looks;
+        planner.checks = checks;
         self.balance.shed(planner);
         if !planner.launcher.scheduler.is_repairing() {
-            planner.looks = looks;
+            planner.checks = checks;
             self.spread.watch(planner);
             self.spread.plan(planner);
         }
         if !is_calm || !world.servers.values().all(|view| is_in_order(view, world)) {
             return;
         }
-        planner.looks = looks;
+        planner.checks = checks;
         if self.convergence.plan(planner) {
             self.balance_at = world.now.after(BALANCE_DELAY);
         }
         if world.now >= self.balance_at {
-            planner.looks = looks;
+            planner.checks = checks;
             self.balance.balance(planner);
         }
     }
@@ -214,14 +214,15 @@ fn unblock(chunk: ChunkId, planner: &mut Planner<'_, '_>) {
     let Some(view) = view.filter(|_| planner.moves.takes_more(Priority::Drain)) else { return };
     let Some(full) = fullest(&view, world) else { return };
     let set: Vec<CsId> = view.in_sync().collect();
-    let relatives = planner.relatives_on(chunk, full.cs, |relative| has_set(relative, &set));
+    let related_clones =
+        planner.related_clones_on(chunk, full.cs, |related_clone| has_set(related_clone, &set));
     let mut branch =
-        relatives.branches.into_iter().find(|branch| branch.contains(&chunk)).unwrap_or_default();
+        related_clones.branches.into_iter().find(|branch| branch.contains(&chunk)).unwrap_or_default();
     // The writer waits, so its chunk goes first.
     branch.reverse();
     for chunks in [branch, vec![chunk]].into_iter().filter(|chunks| !chunks.is_empty()) {
         let (cost, levels) =
-            (ReplicaSize::on(full.cs, world).cost(chunks.len(), relatives.count), &planner.levels);
+            (ReplicaSize::on(full.cs, world).cost(chunks.len(), related_clones.count), &planner.levels);
         let fits = |to: CsId| levels.get(to).is_some_and(|level| level.fits(cost.taken, 1.0));
         if let Some(to) = refuge(&view, full, cost, &fits, world, planner.random) {
             return planner.add(chunks, &[(full.cs, to)], cost, Priority::Drain);

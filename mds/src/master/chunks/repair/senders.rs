@@ -1,13 +1,13 @@
 //! Lets all in-sync replicas send in a rebuild (docs/internals/placement.md, "Who sends").
 //!
-//! Only a primary copies a chunk. So a shard with a backlog hands the lead of waiting chunks to replicas that are about to
-//! run out of work. Few are handed over ahead of time, and a fast disk therefore ends up sending more than a slow one.
+//! Only a primary copies a chunk. So a shard with a backlog hands the primary role of waiting chunks to replicas that are
+//! about to run out of work. Few are handed over ahead of time, and a fast disk therefore ends up sending more than a slow one.
 //!
 //! Invariants:
-//! - a step looks at [`LOOKS_PER_STEP`] chunks at most;
+//! - a step looks at [`CHECKS_PER_STEP`] chunks at most;
 //! - the receiver's backlog stays below what the giver's was, so leads come to rest while no copy can begin;
-//! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to lend extents;
-//! - with several replicas in each room, the lead goes to the room that lacks one, and not back before the copy.
+//! - a chunk goes together with its waiting descendants, and to a server that has the same neighbours to share extents;
+//! - with several replicas in each room, the primary role goes to the room that lacks one, and not back before the copy.
 
 use super::queue::{Queue, Urgency};
 use super::{World, families};
@@ -18,8 +18,8 @@ use shards::sorted::SortedMap;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Role};
 
-const LOOKS_PER_STEP: usize = 128;
-const LOOKS_PER_SOURCE: usize = 16;
+const CHECKS_PER_STEP: usize = 128;
+const CHECKS_PER_SOURCE: usize = 16;
 /// A shard for which this many chunks wait is given no more.
 const ENOUGH: usize = 16;
 /// A chunk with more descendants is copied by its present primary. They can be handed over after it.
@@ -50,20 +50,20 @@ impl Senders {
             !queue.is_waiting(*chunk) && (queue.contains(*chunk) || (facts.is_changing)(*chunk))
         });
         self.in_transit.values().for_each(|source| *coming.entry(*source).or_default() += 1);
-        let mut looks = LOOKS_PER_STEP;
+        let mut checks = CHECKS_PER_STEP;
         for from in queue.sources_after(self.last_source) {
-            if looks == 0 {
+            if checks == 0 {
                 break;
             }
             self.last_source = Some(from);
-            for (urgency, chunk) in queue.next_offers(from, LOOKS_PER_SOURCE.min(looks)) {
-                looks = looks.saturating_sub(world.looks_for(chunk));
+            for (urgency, chunk) in queue.next_offers(from, CHECKS_PER_SOURCE.min(checks)) {
+                checks = checks.saturating_sub(world.looks_for(chunk));
                 let backlog = |source| queue.backlog(source) + coming.get(&source).copied().unwrap_or(0);
                 let Some((to, views)) = hand_over(chunk, (from, urgency), &backlog, queue, facts, world)
                 else {
                     continue;
                 };
-                looks = looks.saturating_sub(views.len());
+                checks = checks.saturating_sub(views.len());
                 *coming.entry(to).or_default() += views.len();
                 for ChunkView { chunk, epoch, .. } in views {
                     queue.remove(chunk);
@@ -114,15 +114,16 @@ pub fn in_room_of(target: CsId, chunk: ChunkId, facts: &Facts<'_>, world: &World
             && !sends_far(*cs, &view, world)
             && may_lead(*cs, &view, world)
             && !(facts.has_failed)(*cs)
-            && keeps_lenders(chunk, (from, *cs), world)
+            && keeps_extent_sources(chunk, (from, *cs), world)
     };
     let to = view.in_sync().find(suits)?;
     Some((to, world.registry.shard_for(to, chunk)?))
 }
 
-fn keeps_lenders(chunk: ChunkId, (from, to): (CsId, CsId), world: &World<'_>) -> bool {
-    let is_on = |cs, relative| world.state.chunks().is_on(cs, relative);
-    families::neighbours(chunk, world.state).all(|relative| is_on(to, relative) || !is_on(from, relative))
+fn keeps_extent_sources(chunk: ChunkId, (from, to): (CsId, CsId), world: &World<'_>) -> bool {
+    let is_on = |cs, related_clone| world.state.chunks().is_on(cs, related_clone);
+    families::neighbours(chunk, world.state)
+        .all(|related_clone| is_on(to, related_clone) || !is_on(from, related_clone))
 }
 
 /// The shard that should copy a waiting chunk instead, and the chunks that it gets.
@@ -137,7 +138,7 @@ fn hand_over(
     let state = world.state;
     let (from, urgency) = waits;
     let waits_likewise = |chunk: &ChunkId| queue.waits_for(*chunk) == Some(waits);
-    // The lenders of a chunk that only moves have stayed on its present primary.
+    // The extent sources of a chunk that only moves have stayed on its present primary.
     let is_rebuild = matches!(urgency, Urgency::Missing { in_sync: 2.. } | Urgency::Duplicate);
     if !is_rebuild || queue.backlog(from) < 2 || !waits_likewise(&chunk) {
         return None;
@@ -155,7 +156,7 @@ fn hand_over(
         [chunk].into_iter().chain(descendants.into_iter().filter(waits_likewise)).collect();
     let is_pending = |original| queue.contains(original) || (facts.is_changing)(original);
     if backlog(to) + group.len() >= queue.backlog(from)
-        || !group.iter().all(|chunk| keeps_lenders(*chunk, (from.0, to.0), world))
+        || !group.iter().all(|chunk| keeps_extent_sources(*chunk, (from.0, to.0), world))
         || families::ancestors(chunk, state).next().is_some_and(is_pending)
     {
         return None;
@@ -164,7 +165,8 @@ fn hand_over(
     Some((to, group.into_iter().map(suits).collect::<Option<_>>()?))
 }
 
-/// Whether a server can take the lead, and the chunk needs a whole copy: a catch-up is not worth a change of the lead.
+/// Whether a server can take the primary role, and the chunk needs a whole copy: a catch-up is not worth a change of the
+/// primary role.
 fn may_lead(cs: CsId, view: &ChunkView, world: &World<'_>) -> bool {
     let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
     view.role_of(cs) == Some(Role::InSync)

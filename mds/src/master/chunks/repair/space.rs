@@ -81,15 +81,15 @@ impl FreeSpace {
     }
 
     /// A chunk has no better place than its present one.
-    pub fn note_homeless(&mut self, view: &ChunkView, world: &World<'_>) {
+    pub fn note_unplaceable(&mut self, view: &ChunkView, world: &World<'_>) {
         for cs in view.in_sync().filter(|cs| can_spare(view, *cs, world)) {
             self.duplicates.entry(cs).or_default().insert(view.chunk.0);
         }
     }
 
     /// Forgets the chunks that have moved or are gone.
-    pub fn retain(&mut self, homeless: &RoaringTreemap) {
-        self.duplicates.values_mut().for_each(|chunks| *chunks &= homeless);
+    pub fn retain(&mut self, unplaceable: &RoaringTreemap) {
+        self.duplicates.values_mut().for_each(|chunks| *chunks &= unplaceable);
     }
 
     /// Whether a server has duplicates to drop, or is deleting some.
@@ -106,13 +106,13 @@ impl FreeSpace {
         });
         self.duplicates.retain(|cs, chunks| !chunks.is_empty() && world.servers.contains_key(cs));
         let mut changes = SortedMap::new();
-        let mut looks = 0..DROPS_PER_STEP;
+        let mut checks = 0..DROPS_PER_STEP;
         for (&cs, duplicates) in &mut self.duplicates {
             let server = &world.servers[&cs];
             let mut free_bytes = server.free_bytes + self.freed.bytes_on(cs);
             while free_bytes <= server.floor_bytes(Claim::Rebalance)
                 && let Some(chunk) = duplicates.min().map(ChunkId)
-                && looks.next().is_some()
+                && checks.next().is_some()
             {
                 duplicates.remove(chunk.0);
                 let is_free = !is_changing(chunk) && !changes.contains_key(&chunk);
@@ -120,7 +120,7 @@ impl FreeSpace {
                 let Some(view) = view else { continue };
                 let bytes = replica_bytes(cs, world);
                 free_bytes += bytes;
-                // A primary passes the lead on first. The chunk is looked at again then.
+                // A primary passes the primary role on first. The chunk is looked at again then.
                 let action = if view.primary() == Some(cs) {
                     SetAction::Yield { cs }
                 } else {

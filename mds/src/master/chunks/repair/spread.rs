@@ -13,13 +13,13 @@
 //! - a move goes to an emptier server, or leaves both within half a margin of the mean: balancing does not undo it.
 
 use super::World;
-use super::census::{Census, Family};
 use super::families::branches;
+use super::family_scan::{Family, FamilyScan};
 use super::heat::Heat;
-use super::leads;
 use super::levels::{Cost, Levels, ReplicaSize};
 use super::moves::is_movable;
 use super::planner::Planner;
+use super::primary_roles;
 use crate::master::chunks::placement::CsView;
 use crate::master::chunks::scheduler::Priority;
 use crate::state::{ChunkView, State, queries};
@@ -29,7 +29,7 @@ use std::time::Duration;
 use wire::{ChunkId, CsId};
 
 /// Members that are read for each look that a rule may take.
-const MEMBERS_PER_LOOK: usize = 8;
+const MEMBERS_PER_CHECK: usize = 8;
 /// A larger family is counted and planned in parts of this size.
 const MEMBERS_PER_PART: usize = 1024;
 const READS_PER_PLANNED_MEMBER: usize = 2;
@@ -50,7 +50,7 @@ const COOLER: f64 = 0.8;
 
 #[derive(Default)]
 pub struct Spread {
-    census: Census,
+    family_scan: FamilyScan,
     walk: Option<Walk>,
     /// Originals that were forked since their families were last looked at.
     forked: SortedSet<ChunkId>,
@@ -88,18 +88,18 @@ struct Layout {
 
 fn is_large(member: ChunkId, max_forks: usize, state: &State) -> bool {
     max_forks > 0
-        && state.chunks().families().relatives(member).into_iter().flatten().nth(max_forks - 1).is_some()
+        && state.chunks().families().related_clones(member).into_iter().flatten().nth(max_forks - 1).is_some()
 }
 
 fn is_first(chunk: ChunkId, state: &State) -> bool {
-    let [mut before, _] = state.chunks().families().relatives(chunk);
+    let [mut before, _] = state.chunks().families().related_clones(chunk);
     before.next().is_none()
 }
 
 impl Spread {
     /// A fork has been made.
     pub fn forked(&mut self, fork: ChunkId, max_forks: usize, state: &State) {
-        let [mut before, _] = state.chunks().families().relatives(fork);
+        let [mut before, _] = state.chunks().families().related_clones(fork);
         // What a disk leaves to its snapshots is not forked again.
         let is_template =
             |original: &ChunkId| is_first(*original, state) || queries::is_writable(state, *original);
@@ -107,7 +107,7 @@ impl Spread {
             before.next().filter(|original| is_large(fork, max_forks, state) && is_template(original))
         {
             self.forked.insert(original);
-            self.census.request(original);
+            self.family_scan.request(original);
         }
     }
 
@@ -118,7 +118,7 @@ impl Spread {
             && is_first(chunk, state)
             && is_large(chunk, world.max_forks, state)
         {
-            self.census.request_later(chunk);
+            self.family_scan.request_later(chunk);
         }
     }
 
@@ -126,7 +126,7 @@ impl Spread {
     pub fn watch(&mut self, planner: &mut Planner<'_, '_>) {
         let (world, state) = (planner.world, planner.world.state);
         for (seed, _) in self.revisits.extract_if(.., |_, at| *at <= world.now) {
-            self.census.request(seed);
+            self.family_scan.request(seed);
         }
         self.heat.measure(world);
         self.sampled.retain(|_, (at, _)| world.now.since(*at) < HOT_PAUSE);
@@ -143,13 +143,13 @@ impl Spread {
             .into_iter()
             .filter_map(|chunk| Some((state.chunks().families().of(chunk)?, chunk)))
             .collect();
-        families.into_values().for_each(|member| self.census.request(member));
+        families.into_values().for_each(|member| self.family_scan.request(member));
     }
 
     pub fn plan(&mut self, planner: &mut Planner<'_, '_>) {
-        let (state, mut budget) = (planner.world.state, planner.looks * MEMBERS_PER_LOOK);
+        let (state, mut budget) = (planner.world.state, planner.checks * MEMBERS_PER_CHECK);
         while budget > 0 {
-            let next = self.walk.take().or_else(|| self.census.read(&mut budget, state).map(Walk::new));
+            let next = self.walk.take().or_else(|| self.family_scan.read(&mut budget, state).map(Walk::new));
             let Some(mut walk) = next else { break };
             let is_whole = walk.family.members.len() <= MEMBERS_PER_PART;
             let part = walk.next_part(state);
@@ -174,7 +174,7 @@ impl Spread {
     }
 
     fn has_work(&self) -> bool {
-        self.census.has_work() || self.walk.is_some()
+        self.family_scan.has_work() || self.walk.is_some()
     }
 
     fn plan_part(&mut self, walk: &mut Walk, branches: Vec<Branch>, planner: &mut Planner<'_, '_>) {
@@ -408,7 +408,7 @@ impl Layout {
             if yields.len() < MAX_YIELDS
                 && is_well
                 && led[&primary] >= led.get(&next).copied().unwrap_or(0) + 2
-                && !leads::would_return(view, next, world.state)
+                && !primary_roles::would_return(view, next, world.state)
             {
                 led.entry(primary).and_modify(|count| *count -= 1);
                 *led.entry(next).or_default() += 1;

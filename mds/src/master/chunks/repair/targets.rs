@@ -105,14 +105,14 @@ pub(super) fn move_closer(
             || set.len() > usize::from(view.policy.minimum)
                 && placement::improves_by_leaving(&set, &candidates, &view.policy, random);
         let leaver = world.spare_replica(view, None).filter(|_| may_leave);
-        return leaver.map_or(Plan::Homeless, |cs| dismiss(view, cs));
+        return leaver.map_or(Plan::Unplaceable, |cs| dismiss(view, cs));
     }
     match world.pool.improve(&set, &view.policy, &can_take, random) {
         Some((from, to)) => {
             let beside: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != from).collect();
             copy_to(families::place(view, to, &beside, &can_take, world), view, urgency, world)
         }
-        None => Plan::Homeless,
+        None => Plan::Unplaceable,
     }
 }
 

@@ -1,11 +1,11 @@
-//! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
+//! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few iterations.
 
 mod branches;
-mod demand;
 mod families;
 mod held_up;
-mod leads;
 mod maintenance;
+mod primary_roles;
+mod priority_chunks;
 mod rebalancing;
 mod replacement;
 mod rooms;
@@ -17,7 +17,7 @@ use crate::master::chunks::placement::{self, CsView, Deviation, Pool};
 use crate::master::chunks::scheduler::Limits;
 use crate::master::chunks::sets::leave_out;
 use crate::master::servers::registry::Registration;
-use crate::master::servers::{Fitness, Servers, seating};
+use crate::master::servers::{Fitness, Servers, position_keeper};
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply, config, queries};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use wire::cs_api::{Load, Space};
 use wire::mds_api::{FileKind, MdsReply};
 use wire::{ClientId, FileId, ROOT, ShardIndex};
 
-const TURN: Duration = Duration::from_millis(20);
+const ITERATION: Duration = Duration::from_millis(20);
 const OFFLINE_AFTER: Duration = Duration::from_secs(10);
 const GB: u64 = 1 << 30;
 
@@ -36,16 +36,16 @@ pub struct Bench {
     pub repair: Repair,
     scan_budget: ScanBudget,
     pub now: Timestamp,
-    /// Fills that were ordered, and how many turns they still take.
+    /// Fills that were ordered, and how many iterations they still take.
     fills: SortedMap<ChunkId, (Epoch, u32)>,
-    /// Turns a fill takes.
-    pub fill_turns: u32,
+    /// Iterations that a fill takes.
+    pub fill_iterations: u32,
     pub limits: Limits,
     pub balance_margin: f64,
     pub may_place: bool,
     pub pool: Pool,
     pub max_forks: usize,
-    /// Of a chunk with relatives: the bytes that they have in common, once on each server.
+    /// Of a chunk with related clones: the bytes that they have in common, once on each server.
     pub common_bytes: u64,
     /// Writes a second to each chunk of a file that is open.
     pub writes_per_s: u64,
@@ -54,8 +54,8 @@ pub struct Bench {
     pub replica_bytes: Option<u64>,
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
     pub shared_bytes: SortedMap<CsId, u64>,
-    /// How many turns after each whole second a server reports, if any.
-    pub report_turns: SortedMap<CsId, u64>,
+    /// How many iterations after each whole second a server reports, if any.
+    pub report_iterations: SortedMap<CsId, u64>,
     /// Learners made, by server.
     pub copies_to: SortedMap<CsId, u64>,
     /// Most fills under way at a time, by primary and by learner.
@@ -74,7 +74,7 @@ impl Bench {
             scan_budget: ScanBudget::default(),
             now: Timestamp(0),
             fills: SortedMap::new(),
-            fill_turns: 3,
+            fill_iterations: 3,
             limits: Limits { from_shard: 8, to_server: 16, moves: 4 },
             balance_margin: 0.05,
             may_place: true,
@@ -85,7 +85,7 @@ impl Bench {
             writes: SortedMap::new(),
             replica_bytes: None,
             shared_bytes: SortedMap::new(),
-            report_turns: SortedMap::new(),
+            report_iterations: SortedMap::new(),
             copies_to: SortedMap::new(),
             most_from: SortedMap::new(),
             most_to: SortedMap::new(),
@@ -251,7 +251,8 @@ impl Bench {
     /// Each server reports once a second.
     fn heartbeats(&mut self) {
         let is_due = |cs: &CsId| {
-            self.now.0 % 1_000_000_000 == self.report_turns.get(cs).unwrap_or(&0) * TURN.as_nanos() as u64
+            self.now.0 % 1_000_000_000
+                == self.report_iterations.get(cs).unwrap_or(&0) * ITERATION.as_nanos() as u64
         };
         let due: Vec<CsId> = self.state.cluster().cs_list().map(|(cs, _)| cs).filter(is_due).collect();
         for cs in due {
@@ -285,7 +286,7 @@ impl Bench {
             let availability = self.fitness(cs).availability();
             self.pool.update(view, availability);
         }
-        self.pool.set_seats(seating::of_pool(self.at_present()));
+        self.pool.set_ring_positions(position_keeper::of_pool(self.at_present()));
         let world = World {
             state: &self.state,
             registry: &self.registry,
@@ -306,10 +307,10 @@ impl Bench {
     }
 
     /// One step of repair and of the servers. Returns what was proposed or ordered.
-    pub fn turn(&mut self) -> usize {
-        self.now = self.now.after(TURN);
+    pub fn iterate(&mut self) -> usize {
+        self.now = self.now.after(ITERATION);
         self.heartbeats();
-        self.seat();
+        self.ring_position();
         let scheduler = &mut Scheduler::new(self.limits);
         let mut budget = std::mem::take(&mut self.scan_budget);
         budget.begin_tick(crate::server::Pace::FULL);
@@ -322,7 +323,7 @@ impl Bench {
             match action {
                 Action::Propose(change) => changes.push(change),
                 Action::Fill { view, .. } => {
-                    self.fills.insert(view.chunk, (view.epoch, self.fill_turns));
+                    self.fills.insert(view.chunk, (view.epoch, self.fill_iterations));
                 }
             }
         }
@@ -339,15 +340,16 @@ impl Bench {
     }
 
     /// As the master does at its ticks.
-    pub fn seat(&mut self) {
-        let seats = seating::changes(self.at_present(), self.pool.max_partners(), self.now.0 / 1_000_000);
-        if !seats.is_empty() {
-            self.apply(Command::internal(1, Internal::SetSeats { seats }));
+    pub fn ring_position(&mut self) {
+        let ring_positions =
+            position_keeper::changes(self.at_present(), self.pool.max_partners(), self.now.0 / 1_000_000);
+        if !ring_positions.is_empty() {
+            self.apply(Command::internal(1, Internal::SetSeats { ring_positions }));
         }
     }
 
-    pub fn turns(&mut self, count: usize) -> usize {
-        (0..count).map(|_| self.turn()).sum()
+    pub fn iterations(&mut self, count: usize) -> usize {
+        (0..count).map(|_| self.iterate()).sum()
     }
 
     fn note_fills(&mut self) {
@@ -391,14 +393,14 @@ impl Bench {
             panic!("no outcomes")
         };
         for (change, outcome) in changes.iter().zip(outcomes) {
-            self.repair.leads().change_done(change.chunk, outcome);
+            self.repair.primary_roles().change_done(change.chunk, outcome);
         }
     }
 
-    /// Turns until `done`; panics after `most` turns.
+    /// Iterates until `done`; panics after `most` iterations.
     pub fn run_until(&mut self, most: u32, done: impl Fn(&Bench) -> bool) {
         for _ in 0..most {
-            self.turn();
+            self.iterate();
             if done(self) {
                 return;
             }
@@ -430,7 +432,7 @@ fn another_failure_domain_moves_what_it_must_and_no_more() {
         .map(|n| if n % 2 == 0 { vec![cs[0], cs[1], cs[2]] } else { vec![cs[3], cs[1], cs[2]] })
         .collect();
     let file = b.file("disk", &places);
-    b.turns(50);
+    b.iterations(50);
     assert_eq!((b.misplaced(), b.copies()), (0, 0), "hosts are distinct");
     b.set(file, "failure-domain", "rack");
     assert_eq!(b.misplaced(), 50);
@@ -440,7 +442,7 @@ fn another_failure_domain_moves_what_it_must_and_no_more() {
         b.misplaced() == 0 && b.is_whole()
     });
     assert_eq!(b.copies(), 50);
-    assert_eq!(b.turns(1000), 0, "there is nothing more to do");
+    assert_eq!(b.iterations(1000), 0, "there is nothing more to do");
 }
 
 #[test]
@@ -449,7 +451,7 @@ fn a_shared_domain_is_repaired_when_a_choice_appears() {
     let cs: Vec<CsId> = [1, 2, 2].iter().map(|host| b.server(*host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &vec![cs.clone(); 20]);
-    assert_eq!(b.turns(1000), 0, "there is no better place");
+    assert_eq!(b.iterations(1000), 0, "there is no better place");
     assert_eq!(b.misplaced(), 20);
     let new = b.server(3, "");
     assert_eq!(b.repair.stat(b.now).without_place, 20, "until they have one");
@@ -465,11 +467,11 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.file("disk", &vec![vec![cs[0], cs[2], cs[3]]; 20]);
     b.disconnect(cs[3]);
     b.run_until(2000, |b| b.misplaced() == 20);
-    b.turns(1000);
+    b.iterations(1000);
     assert_eq!((b.copies(), b.state.chunks().replica_count(cs[3])), (20, 20), "what it has is kept");
     b.connect(cs[3]);
     b.registry.exclusions.suspect(cs[3], b.now);
-    b.turns(100);
+    b.iterations(100);
     assert_eq!(b.copies(), 20, "it is suspected after a complaint");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
     assert_eq!(b.copies_to, SortedMap::from([(cs[1], 20), (cs[3], 20)]));
@@ -486,7 +488,7 @@ fn a_tier_without_servers_is_not_waited_for() {
     b.set(ROOT, "replicas", "2:1");
     b.set(ROOT, "tier", "1");
     b.file("disk", &vec![cs.to_vec(); 20]);
-    assert_eq!(b.turns(100), 0);
+    assert_eq!(b.iterations(100), 0);
     assert_eq!(b.repair.stat(b.now).without_place, 0);
 }
 
@@ -526,7 +528,7 @@ fn a_replica_of_a_full_set_leaves_before_another_one_comes() {
     b.set(file, "replicas", "15:15");
     b.drain(cs[1], true);
     b.run_until(1000, |b| b.repair.without_place(cs[1], &b.state) == 1);
-    assert_eq!(b.turns(100), 0, "it has come to rest");
+    assert_eq!(b.iterations(100), 0, "it has come to rest");
 }
 
 #[test]
@@ -540,7 +542,7 @@ fn a_cancelled_removal_moves_nothing_more() {
     b.drain(cs[0], false);
     b.run_until(100, Bench::is_whole);
     let (copies, left) = (b.copies(), b.state.chunks().replica_count(cs[0]));
-    b.turns(1000);
+    b.iterations(1000);
     assert_eq!((b.copies(), b.state.chunks().replica_count(cs[0])), (copies, left));
     assert!(left > 0 && b.misplaced() == 0);
 }
@@ -552,7 +554,7 @@ fn a_dead_server_that_is_removed_is_not_waited_for() {
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &in_turn(&cs, 3, 50));
     b.disconnect(cs[0]);
-    b.turns(50);
+    b.iterations(50);
     assert_eq!(b.copies(), 0, "inactive for a short time");
     b.drain(cs[0], true);
     b.run_until(400, |b| b.state.chunks().replica_count(cs[0]) == 0);
@@ -567,7 +569,7 @@ fn a_server_stays_where_its_domain_is_needed() {
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &vec![cs[..3].to_vec(); 10]);
     b.drain(cs[0], true);
-    b.turns(500);
+    b.iterations(500);
     assert_eq!((b.copies(), b.repair.without_place(cs[0], &b.state)), (0, 10));
     let new = b.server(7, "");
     b.run_until(500, |b| b.state.chunks().replica_count(cs[0]) == 0);
@@ -614,7 +616,7 @@ fn chunks_that_may_get_no_new_place_are_not_looked_at_again_and_again() {
     let last = b.views()[999].chunk;
     b.run_until(2000, |b| b.state.chunk(last).unwrap().in_sync().count() == 2 && b.repair.queue.is_empty());
     for _ in 0..1000 {
-        b.turn();
+        b.iterate();
         assert!(b.repair.queue.is_empty(), "others would wait for them");
     }
     b.may_place = true;
@@ -630,12 +632,12 @@ fn lost_learners_free_their_slots() {
     b.file("disk", &vec![vec![cs[0], cs[1]]; 30]);
     b.disconnect(cs[3]);
     b.limits = Limits { from_shard: 4, to_server: 16, moves: 1 };
-    b.fill_turns = 1000;
+    b.fill_iterations = 1000;
     b.run_until(100, |b| b.repair.stat(b.now).copying == 4);
     // It dies with all slots taken; another one comes.
     b.disconnect(cs[2]);
-    b.fill_turns = 2;
-    b.turns(20);
+    b.fill_iterations = 2;
+    b.iterations(20);
     assert_eq!(b.repair.stat(b.now).copying, 0);
     b.connect(cs[3]);
     b.run_until(1000, Bench::is_whole);
@@ -649,14 +651,14 @@ fn copies_held_up_by_damage_hold_up_no_others() {
     b.set(ROOT, "replicas", "2:1");
     b.file("disk", &vec![vec![cs[0]]; 8]);
     b.limits = Limits { from_shard: 4, to_server: 16, moves: 1 };
-    b.fill_turns = 10_000;
+    b.fill_iterations = 10_000;
     b.run_until(100, |b| b.repair.stat(b.now).copying == 4);
     for view in b.views().into_iter().filter(|v| v.with_role(Role::Learner).next().is_some()) {
         b.repair.may_give_up(view.chunk, view.epoch, false, &b.state);
     }
     b.run_until(100, |b| b.repair.stat(b.now).copying == 8);
     let held_up = |b: &Bench| b.repair.fills.values().filter(|fill| fill.is_held_up).count();
-    b.turns(600);
+    b.iterations(600);
     assert_eq!(held_up(&b), 4, "also when the primary has been reminded");
     let view = b.views().remove(0);
     b.repair.may_give_up(view.chunk, view.epoch, true, &b.state);
@@ -669,7 +671,7 @@ fn a_complaint_about_a_server_does_not_end_the_copies_of_others() {
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &vec![cs[..2].to_vec(); 5]);
-    b.fill_turns = 10;
+    b.fill_iterations = 10;
     b.run_until(100, |b| b.repair.stat(b.now).copying == 5);
     b.registry.exclusions.suspect(cs[2], b.now);
     b.repair.look_at_server(cs[2], &b.state);
@@ -708,8 +710,8 @@ fn chunks_of_servers_that_are_away_are_read_first_and_never_all_at_once() {
     }
     b.disconnect(cs[3]);
     // 4,000 chunks: all 3,000 of the one that is away, and a part of the first one's.
-    b.turn();
-    b.turn();
+    b.iterate();
+    b.iterate();
     let left: Vec<CsId> = b.repair.news.iter().map(|(cs, _)| *cs).collect();
     assert_eq!(left, [cs[1], cs[2], cs[0]]);
     assert!(!b.repair.has_settled());
@@ -748,7 +750,7 @@ fn chunks_for_a_busy_server_do_not_hold_up_those_for_others() {
     let changes = b.views()[..40].iter().map(leave).collect();
     b.change(changes);
     b.limits = Limits { from_shard: 8, to_server: 1, moves: 1 };
-    b.fill_turns = 1000;
+    b.fill_iterations = 1000;
     b.run_until(100, |b| b.copies_to.contains_key(&cs[3]));
 }
 
@@ -759,7 +761,7 @@ fn a_server_that_returns_cancels_the_copies_in_its_place() {
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &vec![cs[..3].to_vec(); 100]);
     b.limits = Limits { from_shard: 2, to_server: 2, moves: 1 };
-    b.fill_turns = 10;
+    b.fill_iterations = 10;
     b.disconnect(cs[2]);
     b.run_until(10_000, |b| b.copies() >= 10 && b.repair.stat(b.now).copying > 0);
     let elsewhere = b.copies();
@@ -776,12 +778,12 @@ fn a_server_that_crashes_again_and_again_is_replaced_once() {
     let cs: Vec<CsId> = (1..=4).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &vec![cs[..3].to_vec(); 20]);
-    b.fill_turns = 60; // It comes and goes while copies are made and others wait.
+    b.fill_iterations = 60; // It comes and goes while copies are made and others wait.
     for _ in 0..40 {
         b.disconnect(cs[2]);
-        b.turns(25);
+        b.iterations(25);
         b.connect(cs[2]);
-        b.turns(25);
+        b.iterations(25);
     }
     assert_eq!((&b.copies_to, b.state.chunks().replica_count(cs[2])), (&SortedMap::from([(cs[3], 20)]), 0));
 }
@@ -797,7 +799,7 @@ fn a_chunk_below_its_minimum_waits_for_nobody_to_return() {
         let view = b.views()[0].clone();
         let action = SetAction::Drop { cs: vec![lost], force: true };
         b.change(vec![SetChange { chunk: view.chunk, epoch: view.epoch, action }]);
-        b.turns(50); // a second; one that is away for ten is lost
+        b.iterations(50); // a second; one that is away for ten is lost
     };
     lose(&mut b, cs[0]);
     assert_eq!(b.copies(), 0, "two are left: it may come back");
@@ -809,11 +811,11 @@ fn a_chunk_below_its_minimum_waits_for_nobody_to_return() {
 
     // If it comes back before the copy has ended, it is the one to go on with.
     lose(&mut b, cs[0]);
-    b.fill_turns = 1000;
+    b.fill_iterations = 1000;
     let other = b.views()[0].in_sync().last().unwrap();
     lose(&mut b, other);
     assert_eq!(b.repair.stat(b.now).copying, 1);
-    b.fill_turns = 3;
+    b.fill_iterations = 3;
     b.connect(other);
     b.run_until(50, |b| b.views()[0].in_sync().count() == 2);
     assert!(b.views()[0].in_sync().any(|cs| cs == other), "{:?}", b.views());
@@ -903,7 +905,7 @@ fn a_damaged_replica_that_makes_way_for_a_returning_one_keeps_its_blocks() {
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", std::slice::from_ref(&cs));
-    b.fill_turns = 1000;
+    b.fill_iterations = 1000;
     b.disconnect(cs[2]);
     for action in
         [SetAction::Drop { cs: vec![cs[2]], force: false }, SetAction::Damaged { cs: cs[1], force: true }]
@@ -927,7 +929,7 @@ fn a_replica_that_is_offline_leaves_while_another_one_is_filled() {
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.file("disk", &[cs[..2].to_vec()]);
-    b.fill_turns = 10_000; // It waits for the other one.
+    b.fill_iterations = 10_000; // It waits for the other one.
     b.run_until(50, |b| b.repair.stat(b.now).copying == 1);
     b.disconnect(cs[1]);
     b.run_until(2000, |b| b.views()[0].role_of(cs[1]) == Some(Role::Stale));
@@ -955,8 +957,8 @@ fn one_that_can_not_be_filled_and_has_no_substitute_is_tried_after_a_pause() {
     (0..MOST_TRIES_TO_FILL).for_each(|_| b.repair.could_not_fill(cs[0], cs[2], b.now));
     let (view, action) = (b.views().remove(0), SetAction::Drop { cs: vec![cs[2]], force: false });
     b.change(vec![SetChange { chunk: view.chunk, epoch: view.epoch, action }]);
-    while b.now < Timestamp(0).after(FIRST_PAUSE - TURN) {
-        b.turn();
+    while b.now < Timestamp(0).after(FIRST_PAUSE - ITERATION) {
+        b.iterate();
         assert_eq!(b.copies(), 0, "requests would wait for it");
     }
     b.run_until(1000, Bench::is_whole);
@@ -1026,7 +1028,7 @@ fn a_slow_server_gets_a_replica_only_to_complete_the_minimum() {
         let ChunkView { chunk, epoch, .. } = b.views()[0];
         b.change(vec![SetChange { chunk, epoch, action: SetAction::Remove { cs: cs[1], force: true } }]);
         assert_eq!(b.views()[0].in_sync().count(), 1);
-        b.turns(50);
+        b.iterations(50);
         assert_eq!(b.views()[0].in_sync().count(), in_sync, "{replicas}");
     }
 }
@@ -1047,15 +1049,15 @@ fn one_that_missed_nothing_goes_before_all_others_even_if_it_is_to_leave() {
         change(&mut b, SetAction::Drop { cs: vec![lost], force: true });
     }
     // Copies don't finish, as if the primary were damaged.
-    b.fill_turns = 1000;
+    b.fill_iterations = 1000;
     b.connect(cs[0]);
     b.run_until(50, |b| b.repair.stat(b.now).copying == 1);
-    b.turn();
+    b.iterate();
     assert_eq!(b.views()[0].role_of(cs[0]), Some(Role::Learner));
     b.drain(cs[1], true);
     b.connect(cs[1]);
     b.run_until(50, |b| b.views()[0].role_of(cs[1]) == Some(Role::Learner));
-    b.fill_turns = 3;
+    b.fill_iterations = 3;
     b.run_until(50, |b| b.views()[0].role_of(cs[1]) == Some(Role::InSync));
     assert_eq!(b.copies_to[&cs[1]], 1);
     b.run_until(500, |b| b.is_whole() && b.state.chunks().replica_count(cs[1]) == 0);
@@ -1090,7 +1092,7 @@ fn while_very_many_are_queued_others_join_them_only_if_they_can_not_wait() {
     b.find_slow(cs[3]);
     let source = (cs[0], ShardIndex(0));
     (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, Urgency::OtherTier));
-    b.turn();
+    b.iterate();
     let replicas = |b: &Bench| b.views().iter().map(|v| v.replicas.len()).collect::<Vec<_>>();
     assert_eq!(replicas(&b), [3, 2, 3, 2], "the others are copied");
     assert_eq!(b.views()[3].primary(), Some(cs[1]), "the slow server leads no more");
@@ -1110,13 +1112,13 @@ fn more_replicas_for_all_chunks_do_not_queue_them_all() {
     let (source, urgency) = ((CsId(99), ShardIndex(0)), Urgency::Missing { in_sync: 2 });
     b.limits.from_shard = 0;
     (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, urgency));
-    b.turns(5);
+    b.iterations(5);
     let stages: Vec<Stage> = b.views().iter().map(|view| b.repair.stage(view.chunk)).collect();
     assert_eq!(stages, [Stage::Idle, Stage::Waiting, Stage::Waiting], "those in more danger are queued");
     let first = b.views()[0].chunk;
-    b.repair.homeless.insert(first.0);
+    b.repair.unplaceable.insert(first.0);
     b.repair.scan_anew(&b.state);
-    b.turns(5);
+    b.iterations(5);
     assert_eq!(b.repair.stage(first), Stage::WithoutPlace, "nor is one queued that has had no place");
     (b.repair.queue, b.limits.from_shard) = (Queue::default(), 8);
     b.run_until(2000, |b| b.views().iter().all(|view| view.in_sync().count() == 3));
@@ -1133,19 +1135,19 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
     b.file("disks", &places.collect::<Vec<_>>());
     b.replica_bytes = Some(2 * GB);
     b.heartbeats();
-    b.turns(600);
+    b.iterations(600);
     assert_eq!((b.copies(), b.misplaced()), (0, 0), "there is nothing to do");
     let new: Vec<CsId> = (0..20).map(|n| b.server(200 + n as u8, &format!("a.1.r{}", n % 10))).collect();
     let mean = 7998.0 * 2.0 / (220.0 * 100.0);
     let needed = 20.0 * mean * 100.0 / 2.0;
     let mut last_busy = 0;
-    for turn in 0..20_000 {
-        if b.turn() > 0 {
-            last_busy = turn;
-        } else if turn > last_busy + 1000 {
+    for iteration in 0..20_000 {
+        if b.iterate() > 0 {
+            last_busy = iteration;
+        } else if iteration > last_busy + 1000 {
             break;
         }
-        if turn % 50 == 0 {
+        if iteration % 50 == 0 {
             assert!(b.views().iter().all(|v| v.in_sync().count() >= 3));
         }
     }
@@ -1156,7 +1158,7 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
     assert!(b.copies_to.keys().all(|cs| new.contains(cs)), "{:?}", b.copies_to);
     assert!(b.is_whole() && b.misplaced() == 0);
     let before = b.copies();
-    b.turns(5000);
+    b.iterations(5000);
     assert_eq!(b.copies(), before, "it has come to rest");
 }
 
@@ -1170,7 +1172,7 @@ fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
     b.shared_bytes = old.iter().map(|cs| (*cs, GB / 10 * 9)).collect();
     b.heartbeats();
     let new = b.server(4, "");
-    b.turns(5000);
+    b.iterations(5000);
     let moved = b.state.chunks().replica_count(new);
     assert!((1..=6).contains(&moved), "{moved} GB were filled to free a tenth of that");
     // It is worth it for a server that runs short: this one has 97 GB then.
@@ -1199,7 +1201,7 @@ fn a_full_tier_gives_others_what_it_must_and_takes_it_back_when_it_has_room() {
     b.set(ROOT, "replicas", "2:1");
     b.file("disk", &vec![cs[..2].to_vec(); 98]);
     let stay = |b: &mut Bench| {
-        b.turns(2000);
+        b.iterations(2000);
         (b.copies(), b.misplaced())
     };
     // Each has 2 GB left, and half its margin is 2.5 GB.
@@ -1220,12 +1222,12 @@ fn small_differences_are_left_alone_and_repair_goes_first() {
     let file = b.file("disk", &places);
     b.replica_bytes = Some(GB);
     b.heartbeats();
-    b.turns(1000);
+    b.iterations(1000);
     assert_eq!(b.copies(), 0, "{:?}", b.levels());
     // Now two new servers; but first one that is away for a moment.
     let new = [b.server(7, ""), b.server(8, "")];
     b.disconnect(cs[0]);
-    b.turns(300);
+    b.iterations(300);
     assert_eq!(b.copies(), 0, "not while a server is missing");
     b.connect(cs[0]);
     b.run_until(5000, |b| b.levels().0 > 0.2);
@@ -1233,8 +1235,8 @@ fn small_differences_are_left_alone_and_repair_goes_first() {
     // Missing replicas stop it.
     b.set(file, "replicas", "3:1");
     b.run_until(20_000, |b| b.views().iter().all(|v| v.in_sync().count() == 3) && b.is_whole());
-    b.turns(10_000);
+    b.iterations(10_000);
     let before = b.copies();
-    b.turns(10_000);
+    b.iterations(10_000);
     assert_eq!(b.copies(), before, "it has come to rest at {:?}", b.levels());
 }

@@ -27,11 +27,11 @@ impl FenceRequests {
         if let MdsRequest::OpenSession { host, .. } = request {
             return fences.check_new_session(host);
         }
-        let demand = request.permission();
-        if let Some(client) = demand.session {
+        let permission = request.permission();
+        if let Some(client) = permission.session {
             state.leases().check_not_fenced(client)?;
         }
-        self.declared.get(&conn).filter(|_| demand.writes).map_or(Ok(()), |host| fences.check(host))
+        self.declared.get(&conn).filter(|_| permission.writes).map_or(Ok(()), |host| fences.check(host))
     }
 
     pub fn disconnected(&mut self, conn: ConnId) {

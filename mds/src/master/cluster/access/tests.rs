@@ -781,7 +781,7 @@ fn a_node_is_restricted_while_it_runs_and_stays_so_with_new_keys() {
     };
     assert_eq!((revoked, certificate.unwrap().rights()), (vec![outside], rights), "{inside} stays");
     let told = b.line(shard).got.iter().rev().find_map(|frame| match decode!(CsCommand, &frame.meta) {
-        Ok(CsCommand::Rights(roster)) if frame.head.kind == Kind::CsCommand => Some(roster),
+        Ok(CsCommand::Rights(rights_update)) if frame.head.kind == Kind::CsCommand => Some(rights_update),
         _ => None,
     });
     assert_eq!(told.unwrap().reassigned, [(key.node_id().unwrap(), rights)]);

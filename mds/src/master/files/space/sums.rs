@@ -239,8 +239,8 @@ impl Sums {
         let missing = namespace.chunk_count_of(file).saturating_sub(total.chunks);
         let is_early =
             missing > total.chunks || missing > 0 && stored.is_none() && namespace.was_measured(file);
-        let is_news = stored.unwrap_or_default() != total;
-        (is_news && !is_early).then_some((file, Some(total)))
+        let is_change = stored.unwrap_or_default() != total;
+        (is_change && !is_early).then_some((file, Some(total)))
     }
 }
 

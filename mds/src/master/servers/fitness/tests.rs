@@ -16,7 +16,7 @@ fn bring_about(b: &mut Bench, cs: CsId, condition: &str) {
         "stalled" => _ = b.registry.exclusions.proved(cs, health::Cause::DiskHangs, &b.state, b.now),
         "away" => b.disconnect(cs),
         "back" => b.connect(cs),
-        "for long" => _ = b.turns(550),
+        "for long" => _ = b.iterations(550),
         "crashing" => {
             ["away", "for long", "back", "away", "back"].iter().for_each(|step| bring_about(b, cs, step))
         }
@@ -56,7 +56,7 @@ fn each_condition_gives_the_answers_that_the_docs_show() {
         let cells = Vec::from_iter(row.trim_matches('|').split('|').map(str::trim));
         let mut b = Bench::new();
         let cs = b.server(1, "");
-        b.turns(150); // The master's grace time passes.
+        b.iterations(150); // The master's grace time passes.
         cells[0].split(", ").for_each(|condition| bring_about(&mut b, cs, condition));
         assert_eq!(answers(b.fitness(cs))[..], cells[1..], "{}", cells[0]);
     }

@@ -37,7 +37,7 @@ struct Suspect {
     /// Set while it is probed.
     since: Option<Timestamp>,
     /// It has reported its own disk.
-    doubts_disk: bool,
+    suspects_disk: bool,
     /// The shards that have reported it. Unless it is at fault, they may be.
     reporters: SortedMap<CsId, ShardIndex>,
     /// The last witness that has reached it.
@@ -74,7 +74,7 @@ impl ProgressWatch {
         if own_disk {
             let suspect = self.suspect(from.0, from.1, servers.now);
             // Of several shards, the first has waited longest.
-            if !std::mem::replace(&mut suspect.doubts_disk, true) {
+            if !std::mem::replace(&mut suspect.suspects_disk, true) {
                 suspect.shard = from.1;
             }
         }
@@ -135,7 +135,7 @@ impl ProgressWatch {
     /// It would drop good replicas, which are needed when the primary is excluded.
     pub fn distrusts(&self, primary: CsId, others: &[CsId], servers: Servers<'_>) -> bool {
         let Servers { registry, now, .. } = servers;
-        let is_in_doubt = self.suspects.get(&primary).is_some_and(|suspect| {
+        let is_unconfirmed = self.suspects.get(&primary).is_some_and(|suspect| {
             let is_new = suspect.since.is_some_and(|since| now.since(since) < registry.silence_timeout)
                 && !suspect.evidence.was_reached_within(registry.silence_timeout * 2, now);
             is_new || suspect.evidence.blames_network()
@@ -143,7 +143,7 @@ impl ProgressWatch {
         let tells_of_own_outage = registry.has_just_returned(primary, now)
             && others.iter().all(|cs| servers.reaches(primary, *cs))
             && !on(Mutant::TrustOwnOutage);
-        (is_in_doubt || tells_of_own_outage)
+        (is_unconfirmed || tells_of_own_outage)
             && others.iter().all(|cs| *cs != primary && servers.fitness(*cs).may_witness())
     }
 
@@ -177,15 +177,15 @@ impl ProgressWatch {
         let is_due = |suspect: &Suspect| {
             suspect.since.is_some() && suspect.round.is_none() && now >= suspect.next_round_at
         };
-        let doubtful_disks =
-            self.suspects.iter().filter(|(_, suspect)| suspect.doubts_disk).map(|(cs, _)| *cs).collect();
+        let suspect_disks =
+            self.suspects.iter().filter(|(_, suspect)| suspect.suspects_disk).map(|(cs, _)| *cs).collect();
         let mut due = Vec::from_iter(self.suspects.iter_mut().filter(|(_, suspect)| is_due(suspect)));
         due.sort_by_key(|(_, suspect)| suspect.next_round_at);
         for (cs, suspect) in due.into_iter().take(MAX_ROUNDS - running) {
-            let writes = suspect.doubts_disk && registry.exclusions.stalled_for(*cs, now).is_none();
-            let reached_by = suspect.reached_by.filter(|_| !suspect.doubts_disk);
+            let writes = suspect.suspects_disk && registry.exclusions.stalled_for(*cs, now).is_none();
+            let reached_by = suspect.reached_by.filter(|_| !suspect.suspects_disk);
             suspect.round =
-                Round::begin((*cs, suspect.shard), writes, reached_by, &doubtful_disks, registry, cx);
+                Round::begin((*cs, suspect.shard), writes, reached_by, &suspect_disks, registry, cx);
             suspect.next_round_at = now.after(overdue_after(registry.silence_timeout));
             if suspect.round.is_none() {
                 suspect.close();
@@ -208,7 +208,7 @@ impl ProgressWatch {
         tracing::debug!(cs = cs.0, ?finding, ?proved, "cs_probed");
         let reporters = std::mem::take(&mut suspect.reporters);
         let is_in_vain = suspect.evidence.lasts(now) >= registry.silence_timeout * GIVE_UP_AFTER;
-        suspect.doubts_disk &= finding != Finding::Well;
+        suspect.suspects_disk &= finding != Finding::Well;
         let goes_on = if registry.exclusions.cause(cs).is_some() {
             let well_for = (finding == Finding::Well).then(|| suspect.evidence.lasts(now));
             let is_dead = is_in_vain && !registry.is_heard(cs, now) && !matches!(finding, Finding::Fault(_));
@@ -233,7 +233,7 @@ impl ProgressWatch {
 impl Suspect {
     fn close(&mut self) {
         self.since = None;
-        self.doubts_disk = false;
+        self.suspects_disk = false;
         self.evidence.interrupt();
     }
 }

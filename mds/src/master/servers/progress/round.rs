@@ -23,7 +23,7 @@ pub(super) struct Round {
 }
 
 /// Up to two servers that are well, on two other hosts unless all are on one. They take turns, and those with
-/// `doubtful_disks` come last: two hung disks would otherwise excuse each other.
+/// `suspect_disks` come last: two hung disks would otherwise excuse each other.
 ///
 /// Two witnesses behind one broken link would blame the suspect's port. So the one that has `reached_by` it stays, and the
 /// second is as far from the first as the locations allow.
@@ -31,7 +31,7 @@ fn witnesses(
     suspect: CsId,
     turn: u64,
     reached_by: Option<CsId>,
-    doubtful_disks: &SortedSet<CsId>,
+    suspect_disks: &SortedSet<CsId>,
     registry: &CsRegistry,
     cx: &Context<'_>,
 ) -> Vec<(CsId, ConnId, SocketAddr)> {
@@ -54,13 +54,13 @@ fn witnesses(
     };
     // From the other site, a split or the distance would look like a fault of the suspect's port.
     let is_far = |cs: CsId| cx.state.cluster().two_sites().is_some_and(|sites| sites.are_apart(suspect, cs));
-    in_turn.sort_by_key(|(cs, _)| (doubtful_disks.contains(cs), is_far(*cs), Some(*cs) != reached_by));
+    in_turn.sort_by_key(|(cs, _)| (suspect_disks.contains(cs), is_far(*cs), Some(*cs) != reached_by));
     let Some(first) = choose(&in_turn) else { return Vec::new() };
     let location = |cs| cx.state.cluster().cs(cs).map_or("", |record| &record.location).split('.');
     let of_first = location(first.0);
     let nearness = |cs| location(cs).zip(of_first.clone()).take_while(|(one, other)| one == other).count();
     in_turn.retain(|(cs, _)| *cs != first.0);
-    in_turn.sort_by_cached_key(|(cs, _)| (doubtful_disks.contains(cs), nearness(*cs)));
+    in_turn.sort_by_cached_key(|(cs, _)| (suspect_disks.contains(cs), nearness(*cs)));
     [first].into_iter().chain(choose(&in_turn)).collect()
 }
 
@@ -70,14 +70,14 @@ impl Round {
         suspect: (CsId, ShardIndex),
         writes: bool,
         reached_by: Option<CsId>,
-        doubtful_disks: &SortedSet<CsId>,
+        suspect_disks: &SortedSet<CsId>,
         registry: &CsRegistry,
         cx: &mut Context<'_>,
     ) -> Option<Round> {
         let target = registry.shard_addr(suspect.0, suspect.1)?;
         // A report for an earlier master must not count.
         let id = cx.io.random();
-        let witnesses = witnesses(suspect.0, id, reached_by, doubtful_disks, registry, cx);
+        let witnesses = witnesses(suspect.0, id, reached_by, suspect_disks, registry, cx);
         for (cs, conn, _) in &witnesses {
             let other = witnesses.iter().filter(|other| other.0 != *cs).map(|other| other.2);
             let targets = [target].into_iter().chain(other).collect();

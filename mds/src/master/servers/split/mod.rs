@@ -10,7 +10,7 @@ mod round;
 
 use super::Servers;
 use super::registry::CsRegistry;
-use crate::master::cluster::lead::{self, Lead};
+use crate::master::cluster::leadership::{self, Leadership};
 use crate::server::Context;
 use crate::state::{ChunkView, Internal, Site, SiteOp, State, TwoSites, config};
 use round::{Finding, Round};
@@ -74,14 +74,14 @@ fn winner(is_broken: [bool; 2], sites: &TwoSites, cx: &Context<'_>) -> Option<Si
     let intact =
         Site::BOTH.into_iter().find(|site| !is_broken[site.index()] && is_broken[site.other().index()]);
     let own = sites.of_mds(cx.me);
-    let preferred = sites.preferred().filter(|site| own.is_none() || lead::can_be_in(*site, sites, cx));
+    let preferred = sites.preferred().filter(|site| own.is_none() || leadership::can_be_in(*site, sites, cx));
     favoured_site(cx.state).or(intact).or(preferred).or(own).or(Some(Site::First))
 }
 
 /// The master's site, if the other one is cut off and not dead. That one would otherwise return by way of the witness, and hold
 /// the guests up a second time.
 fn winner_over_silent_site(
-    lead: &Lead,
+    leadership: &Leadership,
     sites: &TwoSites,
     servers: Servers<'_>,
     cx: &Context<'_>,
@@ -91,7 +91,7 @@ fn winner_over_silent_site(
         is_heard(*own, sites, servers)
             && !is_heard(own.other(), sites, servers)
             && favoured_site(cx.state) != Some(own.other())
-            && !lead.ways_around_to(own.other(), sites, cx).is_empty()
+            && !leadership.ways_around_to(own.other(), sites, cx).is_empty()
     })
 }
 
@@ -140,7 +140,12 @@ impl SplitWatch {
     }
 
     /// Returns the servers whose site has lost a split, or is used again.
-    pub fn tick(&mut self, registry: &CsRegistry, lead: &Lead, cx: &mut Context<'_>) -> Vec<CsId> {
+    pub fn tick(
+        &mut self,
+        registry: &CsRegistry,
+        leadership: &Leadership,
+        cx: &mut Context<'_>,
+    ) -> Vec<CsId> {
         let Some(sites) = cx.state.cluster().two_sites() else {
             *self = SplitWatch::default();
             return Vec::new();
@@ -162,7 +167,7 @@ impl SplitWatch {
                     None
                 }
                 Finding::Split { is_broken } => winner(is_broken, sites, cx),
-                _ => winner_over_silent_site(lead, sites, servers, cx),
+                _ => winner_over_silent_site(leadership, sites, servers, cx),
             };
             if let Some(lost) = winner.map(|winner| sites.name(winner.other()).into()) {
                 cx.propose_own(Internal::Sites(Box::new(SiteOp::Split { lost })));

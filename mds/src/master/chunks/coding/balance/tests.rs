@@ -1,7 +1,7 @@
 //! Counts the moves of fragments in a model: a list of sets, on ten hosts with three disks each.
 
 use super::*;
-use crate::master::chunks::placement::{Availability, Pool, Seat};
+use crate::master::chunks::placement::{Availability, Pool, RingPosition};
 use crate::master::chunks::repair::tests::Bench;
 use crate::master::chunks::scheduler::Limits;
 use wire::attribute::Policy;
@@ -16,7 +16,7 @@ const FRAGMENT_BYTES: u64 = 200 << 20;
 struct Model {
     bench: Bench,
     pool: Pool,
-    seats: SortedMap<CsId, Seat>,
+    ring_positions: SortedMap<CsId, RingPosition>,
     sets: Vec<Vec<CsId>>,
     copies: u64,
     seed: u64,
@@ -33,7 +33,7 @@ impl Model {
         let mut m = Model {
             bench: Bench::new(),
             pool,
-            seats: SortedMap::new(),
+            ring_positions: SortedMap::new(),
             sets: Vec::new(),
             copies: 0,
             seed: 1,
@@ -56,9 +56,9 @@ impl Model {
         let holder =
             CsView { cs, host_id: [host; 16], free_bytes: bytes, total_bytes: bytes, ..CsView::default() };
         self.pool.update(holder.clone(), Availability::Open);
-        let number = in_place_of.map_or(cs, |old| self.seats.remove(&old).unwrap().number);
-        self.seats.insert(cs, Seat { number, holder });
-        self.pool.set_seats(self.seats.clone());
+        let number = in_place_of.map_or(cs, |old| self.ring_positions.remove(&old).unwrap().number);
+        self.ring_positions.insert(cs, RingPosition { number, holder });
+        self.pool.set_ring_positions(self.ring_positions.clone());
         cs
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// More than any search among relatives reaches.
+/// More than any search among related clones reaches.
 const GUESTS: usize = 2000;
 
 /// The copies of an event.
@@ -10,7 +10,7 @@ const GUESTS: usize = 2000;
 pub(super) struct Copies {
     pub by_sender: SortedMap<CsId, usize>,
     /// Those that began without a relative to take extents from.
-    pub without_lender: usize,
+    pub without_extent_source: usize,
     /// Those that began before their target had their original.
     pub before_original: usize,
     pub most_at_once: usize,
@@ -21,7 +21,7 @@ impl Bench {
         let mut copies = Copies::default();
         let mut seen = SortedSet::new();
         for _ in 0..5000 {
-            self.turn();
+            self.iterate();
             copies.most_at_once = copies.most_at_once.max(self.fills.len());
             for view in self.fills.keys().filter_map(|chunk| self.state.chunk(*chunk)) {
                 let learner = view.with_role(Role::Learner).next();
@@ -30,8 +30,9 @@ impl Bench {
                 let original = super::super::families::ancestors(view.chunk, &self.state).next();
                 let original = original.and_then(|chunk| self.state.chunk(chunk));
                 *copies.by_sender.entry(primary).or_default() += 1;
-                copies.without_lender +=
-                    usize::from(queries::lenders(&self.state, view.chunk, primary, learner).is_empty());
+                copies.without_extent_source += usize::from(
+                    queries::extent_sources(&self.state, view.chunk, primary, learner).is_empty(),
+                );
                 copies.before_original +=
                     usize::from(original.is_some_and(|view| view.role_of(learner) != Some(Role::InSync)));
             }
@@ -55,7 +56,7 @@ fn template_with_guests(guests: usize) -> (Bench, Vec<CsId>) {
     let (mut b, _) = Bench::of_today(8, 1);
     b.balance_margin = 0.0;
     b.replica_bytes = Some(GB / 100); // One server has room for all.
-    b.fill_turns = 10;
+    b.fill_iterations = 10;
     let template = b.template(1);
     for nth in 0..guests {
         let mut file = b.guest(template);
@@ -74,20 +75,28 @@ fn the_branches_of_a_family_are_rebuilt_side_by_side_after_their_originals() {
     let began = b.now;
     let copies = b.rebuild(set[2]);
     println!("{copies:?} in {:?}", b.now.since(began));
-    assert_eq!((copies.without_lender, copies.before_original), (1, 0), "only the template is copied whole");
+    assert_eq!(
+        (copies.without_extent_source, copies.before_original),
+        (1, 0),
+        "only the template is copied whole"
+    );
     assert_eq!((b.copies_to.len(), b.copies()), (1, b.views().len() as u64));
     assert!(copies.most_at_once >= b.limits.from_shard);
-    assert!(b.now.since(began) < TURN * b.fill_turns * GUESTS as u32 / 5);
+    assert!(b.now.since(began) < ITERATION * b.fill_iterations * GUESTS as u32 / 5);
 }
 
 #[test]
 fn a_batch_of_forks_is_spread_side_by_side() {
     let (mut b, _) = Bench::of_today(12, 1);
-    b.fill_turns = 10;
+    b.fill_iterations = 10;
     b.max_forks = 32;
     let template = b.template(1);
     (0..40).for_each(|_| _ = b.guest(template));
     let copies = b.watch_copies(|b| b.now.since(Timestamp(0)) > Duration::from_secs(40));
     assert!(b.is_whole() && b.most_to.values().any(|most| *most > 2), "{:?}", b.most_to);
-    assert_eq!(copies.without_lender, 2 * 3, "the replicas of the template, and of the batch's first fork");
+    assert_eq!(
+        copies.without_extent_source,
+        2 * 3,
+        "the replicas of the template, and of the batch's first fork"
+    );
 }

@@ -47,17 +47,19 @@ impl Bench {
         (b, cs)
     }
 
-    /// Turns until `done`. Returns how many copies have begun without the neighbour that they share most with.
+    /// Iterates until `done`. Returns how many copies have begun without the neighbour that they share most with.
     fn copy_until(&mut self, done: impl Fn(&Bench) -> bool) -> usize {
         let (mut seen, mut alone) = (SortedSet::new(), 0);
         for _ in 0..5000 {
-            self.turn();
+            self.iterate();
             for view in self.views() {
                 let Some(learner) = view.with_role(Role::Learner).next() else { continue };
-                let lenders = queries::lenders(&self.state, view.chunk, view.primary().unwrap(), learner);
-                let [mut before, _] = self.state.chunks().families().relatives(view.chunk);
-                let has_lender = before.next().is_some_and(|original| lenders.contains(&original));
-                alone += usize::from(seen.insert((view.chunk, learner)) && !has_lender);
+                let extent_sources =
+                    queries::extent_sources(&self.state, view.chunk, view.primary().unwrap(), learner);
+                let [mut before, _] = self.state.chunks().families().related_clones(view.chunk);
+                let has_extent_source =
+                    before.next().is_some_and(|original| extent_sources.contains(&original));
+                alone += usize::from(seen.insert((view.chunk, learner)) && !has_extent_source);
             }
             if done(self) {
                 return alone;
@@ -66,31 +68,34 @@ impl Bench {
         panic!("it does not end: {:?}", self.views());
     }
 
-    /// Makes the replicas of each family take turns as its primary, each for `run` relatives in a row.
-    fn mix_leads(&mut self, run: usize) {
+    /// Makes the replicas of each family take turns as its primary, each for `run` related clones in a row.
+    fn mix_primaries(&mut self, run: usize) {
         let lead = |view: ChunkView| {
-            let [before, _] = self.state.chunks().families().relatives(view.chunk);
+            let [before, _] = self.state.chunks().families().related_clones(view.chunk);
             let cs = view.replicas[(before.count() / run + view.index as usize) % 3].0;
             SetChange { chunk: view.chunk, epoch: view.epoch, action: SetAction::Lead { cs } }
         };
         self.change(self.views().into_iter().map(lead).collect());
     }
 
-    /// Turns until all replicas are in their places. Returns how many copies have begun without any lender, and how many
-    /// without one of the two nearest relatives that the learner had.
+    /// Iterates until all replicas are in their places. Returns how many copies have begun without any extent source, and how many
+    /// without one of the two nearest related clones that the learner had.
     fn copy_all(&mut self) -> [usize; 2] {
         let mut copies = SortedMap::new();
         self.repair.scan_anew(&self.state);
         for _ in 0..5000 {
-            self.turn();
+            self.iterate();
             for view in self.views() {
                 let Some(learner) = view.with_role(Role::Learner).next() else { continue };
-                let lenders = queries::lenders(&self.state, view.chunk, view.primary().unwrap(), learner);
+                let extent_sources =
+                    queries::extent_sources(&self.state, view.chunk, view.primary().unwrap(), learner);
                 let chunks = self.state.chunks();
-                let sides = chunks.families().relatives(view.chunk);
-                let nearest = sides.map(|mut side| side.find(|relative| chunks.is_on(learner, *relative)));
-                let misses = nearest.iter().flatten().any(|relative| !lenders.contains(relative));
-                copies.entry((view.chunk, learner)).or_insert([lenders.is_empty(), misses]);
+                let sides = chunks.families().related_clones(view.chunk);
+                let nearest =
+                    sides.map(|mut side| side.find(|related_clone| chunks.is_on(learner, *related_clone)));
+                let misses =
+                    nearest.iter().flatten().any(|related_clone| !extent_sources.contains(related_clone));
+                copies.entry((view.chunk, learner)).or_insert([extent_sources.is_empty(), misses]);
             }
             if !copies.is_empty() && self.repair.is_idle() && self.is_whole() && self.misplaced() == 0 {
                 return [0, 1].map(|n| copies.values().filter(|copy| copy[n]).count());
@@ -159,7 +164,7 @@ fn a_removal_that_begins_amid_the_move_of_a_family_ends() {
 fn a_fork_waits_for_the_server_that_its_original_waits_for() {
     let (mut b, cs) = Bench::with_families(8, true);
     b.repair.scan_anew(&b.state);
-    b.turns(50);
+    b.iterations(50);
     assert_eq!(b.copies(), 0);
     b.connect(cs[2]);
     b.copy_until(Bench::is_whole);
@@ -170,7 +175,7 @@ fn a_fork_waits_for_the_server_that_its_original_waits_for() {
 fn assert_stays_shared(moved: usize, event: impl Fn(&mut Bench, &[CsId])) {
     for run in [1, 2, 4, 7, LONG_FAMILY] {
         let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 8, false);
-        b.mix_leads(run);
+        b.mix_primaries(run);
         event(&mut b, &cs);
         assert_eq!(b.copy_all(), [moved * CHUNKS, 0], "with {run} leads in a row");
         assert_eq!(b.copies(), (moved * CHUNKS * LONG_FAMILY) as u64);
@@ -204,39 +209,39 @@ fn relatives_with_different_primaries_stay_shared_on_another_tier() {
 #[test]
 fn no_lender_stays_for_copies_that_have_no_place() {
     let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 4, false);
-    b.mix_leads(2);
+    b.mix_primaries(2);
     cs[..3].iter().for_each(|cs| b.drain(*cs, true));
     b.repair.scan_anew(&b.state);
     let has_moved = |b: &Bench| b.state.chunks().replica_count(cs[3]) == (CHUNKS * LONG_FAMILY) as u64;
     b.run_until(2000, |b| has_moved(b) && b.is_whole());
 }
 
-/// Families on tier 0 of three hosts that are to go to tier 1 of `hosts`, stopped when a lender is on six servers.
+/// Families on tier 0 of three hosts that are to go to tier 1 of `hosts`, stopped when an extent source is on six servers.
 fn amid_a_change_of_tier(hosts: [u8; 3]) -> (Bench, Vec<CsId>, ChunkView) {
     let (mut b, cs) = Bench::with_snapshots(LONG_FAMILY - 1, 6, false);
-    b.mix_leads(1);
+    b.mix_primaries(1);
     hosts.into_iter().zip(&cs[3..]).for_each(|(host, cs)| b.register(*cs, host, "", 1));
     b.set(ROOT, "tier", "1");
     let on_all = |b: &Bench| b.views().into_iter().find(|view| view.in_sync().count() == 6);
     b.run_until(500, |b| on_all(b).is_some());
-    b.fill_turns = u32::MAX;
-    b.turns(20);
-    let lender = on_all(&b).expect("it stays while its relatives wait");
-    (b, cs, lender)
+    b.fill_iterations = u32::MAX;
+    b.iterations(20);
+    let extent_source = on_all(&b).expect("it stays while its relatives wait");
+    (b, cs, extent_source)
 }
 
 #[test]
 fn a_lender_leaves_its_old_servers_when_a_write_finds_no_space() {
-    let (mut b, cs, lender) = amid_a_change_of_tier([1, 2, 3]);
-    assert!(b.with_world(|repair, world, random| repair.make_room(&lender, world, random)));
-    b.turns(10);
-    let servers: SortedSet<CsId> = b.state.chunk(lender.chunk).unwrap().in_sync().collect();
+    let (mut b, cs, extent_source) = amid_a_change_of_tier([1, 2, 3]);
+    assert!(b.with_world(|repair, world, random| repair.make_room(&extent_source, world, random)));
+    b.iterations(10);
+    let servers: SortedSet<CsId> = b.state.chunk(extent_source.chunk).unwrap().in_sync().collect();
     assert!(servers.iter().eq(&cs[3..]), "{servers:?}");
 }
 
 #[test]
 fn a_removal_does_not_wait_for_a_change_of_tier() {
-    let (mut b, cs, lender) = amid_a_change_of_tier([1, 2, 4]);
+    let (mut b, cs, extent_source) = amid_a_change_of_tier([1, 2, 4]);
     let lead = |view: ChunkView| SetChange {
         chunk: view.chunk,
         epoch: view.epoch,
@@ -245,8 +250,8 @@ fn a_removal_does_not_wait_for_a_change_of_tier() {
     b.change(b.views().into_iter().filter(|view| view.primary() == Some(cs[2])).map(lead).collect());
     b.drain(cs[2], true);
     b.repair.scan_anew(&b.state);
-    b.turns(10);
-    let view = b.state.chunk(lender.chunk).unwrap();
+    b.iterations(10);
+    let view = b.state.chunk(extent_source.chunk).unwrap();
     assert!(view.role_of(cs[2]).is_none() && has_surplus(&view), "{view:?}");
 }
 
@@ -259,7 +264,7 @@ fn the_new_replica_of_a_lender_is_not_dropped_as_a_duplicate() {
     let ballast = b.file("ballast", &vec![vec![cs[3]]; 1790]);
     b.set(ballast, "replicas", "1");
     b.set(ROOT, "tier", "1");
-    b.fill_turns = 20;
+    b.fill_iterations = 20;
     let replicas = (CHUNKS * (SNAPSHOTS + 1)) as u64;
     b.run_until(2000, |b| b.state.chunks().replica_count(cs[0]) == 0 || b.copies() > replicas);
     assert_eq!(b.copies(), replicas);
@@ -272,7 +277,7 @@ fn the_leads_of_a_large_family_are_not_spread_while_it_waits_to_move() {
     b.set(ROOT, "tier", "1");
     b.max_forks = 16;
     b.balance_margin = 0.05;
-    b.fill_turns = 40;
+    b.fill_iterations = 40;
     assert_eq!(b.copy_all(), [3 * CHUNKS, 0]);
     assert!(b.most_from.keys().eq(&cs[..1]), "{:?}", b.most_from);
 }

@@ -9,7 +9,7 @@ fn with_two_stale_replicas() -> (Bench, Vec<CsId>) {
     let cs: Vec<CsId> = (1..=5).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:1");
     b.file("disk", &[cs[..3].to_vec()]);
-    b.fill_turns = u32::MAX;
+    b.fill_iterations = u32::MAX;
     for stale in &cs[1..3] {
         change(&mut b, SetAction::Drop { cs: vec![*stale], force: false });
     }
@@ -25,7 +25,7 @@ fn change(b: &mut Bench, action: SetAction) {
 fn learner_when_allowed(b: &mut Bench) -> Result<CsId, String> {
     let mut refusal = "there is no learner".to_string();
     for _ in 0..5 {
-        b.turns(50);
+        b.iterations(50);
         let view = b.views().remove(0);
         let Some(learner) = view.with_role(Role::Learner).next() else { continue };
         let live = |cs| b.fitness(cs).of_data();
@@ -71,6 +71,6 @@ fn a_learner_that_has_joined_ends_the_preference() {
     b.disconnect(cs[2]);
     assert!(learner_when_allowed(&mut b).is_err());
     change(&mut b, SetAction::Joined { cs: cs[1] });
-    b.turns(2);
+    b.iterations(2);
     assert!(b.repair.held_up.is_empty());
 }

@@ -14,7 +14,7 @@ impl Bench {
         let host = Maintenance { host: "h1".into(), cs: vec![cs[0]], mds: Vec::new(), until_ms: 9 };
         b.apply(Command::internal(1, Internal::StartMaintenance(Box::new(host))));
         b.repair.look_at_server(cs[0], &b.state);
-        b.turns(20);
+        b.iterations(20);
         (b, cs)
     }
 
@@ -33,10 +33,10 @@ fn replicas_leave_their_sets_are_not_rebuilt_and_catch_up() {
     let (mut b, cs) = Bench::in_maintenance("3:2");
     assert!(b.all_are(cs[0], Role::Stale));
     b.disconnect(cs[0]);
-    assert_eq!(b.turns(1200), 0, "it is down for longer than the offline timeout");
+    assert_eq!(b.iterations(1200), 0, "it is down for longer than the offline timeout");
     b.connect(cs[0]);
     b.end_maintenance(8);
-    assert_eq!(b.turns(100), 0, "an earlier maintenance has expired");
+    assert_eq!(b.iterations(100), 0, "an earlier maintenance has expired");
     b.end_maintenance(9);
     b.run_until(200, Bench::is_whole);
     assert_eq!(b.copies_to, SortedMap::from([(cs[0], 20)]));
@@ -46,7 +46,7 @@ fn replicas_leave_their_sets_are_not_rebuilt_and_catch_up() {
 fn a_host_that_is_still_down_at_the_end_is_rebuilt() {
     let (mut b, cs) = Bench::in_maintenance("3:2");
     b.disconnect(cs[0]);
-    b.turns(600);
+    b.iterations(600);
     b.end_maintenance(9);
     b.run_until(200, Bench::is_whole);
     assert_eq!(b.copies_to, SortedMap::from([(cs[3], 20)]));
@@ -56,7 +56,7 @@ fn a_host_that_is_still_down_at_the_end_is_rebuilt() {
 fn a_replica_that_writes_need_stays_in_sync_but_does_not_lead() {
     let (mut b, cs) = Bench::in_maintenance("3:3");
     assert!(b.all_are(cs[0], Role::InSync) && b.views().iter().all(|view| view.primary() != Some(cs[0])));
-    assert_eq!(b.turns(600), 0);
+    assert_eq!(b.iterations(600), 0);
 }
 
 #[test]
@@ -74,5 +74,5 @@ fn a_replica_in_maintenance_returns_when_writes_would_wait() {
     b.may_place = false;
     b.disconnect(cs[1]);
     b.run_until(1000, |b| b.all_are(cs[0], Role::InSync));
-    assert_eq!((b.turns(100), b.copies()), (0, 20));
+    assert_eq!((b.iterations(100), b.copies()), (0, 20));
 }

@@ -14,7 +14,7 @@ impl Bench {
         let cs = (0..servers).map(|n| b.server(n / disks, "")).collect();
         b.set(ROOT, "replicas", "3:2");
         b.pool.set_max_partners(12);
-        (b.max_forks, b.replica_bytes, b.fill_turns) = (16, Some(50 * MB), 1);
+        (b.max_forks, b.replica_bytes, b.fill_iterations) = (16, Some(50 * MB), 1);
         (b, cs)
     }
 
@@ -61,11 +61,11 @@ impl Bench {
         file
     }
 
-    /// Turns until nothing has happened for a minute and a half.
+    /// Iterates until nothing has happened for a minute and a half.
     pub(super) fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..60_000 {
-            quiet = if self.turn() > 0 { 0 } else { quiet + 1 };
+            quiet = if self.iterate() > 0 { 0 } else { quiet + 1 };
             if quiet == 900 {
                 return assert!(self.is_whole() && self.misplaced() == 0);
             }
@@ -147,14 +147,14 @@ fn only_new_servers_get_replicas_whenever_the_servers_report() {
         let (old, added) = [(3, 1), (5, 1), (6, 4)][seed as usize % 3];
         let (mut b, mut cs) = Bench::of_today(old, 1);
         b.replica_bytes = Some(400 * MB);
-        b.fill_turns = 1 + rng.below(12) as u32;
+        b.fill_iterations = 1 + rng.below(12) as u32;
         b.file("disk", &in_turn(&cs, 3, 100 * cs.len() / 3));
-        b.turns(100);
+        b.iterations(100);
         let new: Vec<CsId> = (0..added).map(|nth| b.server(100 + nth, "")).collect();
         cs.extend(&new);
-        b.report_turns = cs.iter().map(|cs| (*cs, rng.below(50))).collect();
+        b.report_iterations = cs.iter().map(|cs| (*cs, rng.below(50))).collect();
         b.run_until(2000, |b| b.levels().1 - b.levels().0 < 0.03);
-        b.turns(1500);
+        b.iterations(1500);
         let gained = new.iter().map(|cs| (*cs, b.state.chunks().replica_count(*cs)));
         assert_eq!(b.copies_to, gained.collect(), "seed {seed}");
     }
@@ -169,7 +169,7 @@ fn the_clones_of_a_template_spread_whether_they_come_at_once_or_one_by_one() {
         let template = b.template(1);
         for _ in 0..200 {
             b.guest(template);
-            b.turns(pause);
+            b.iterations(pause);
         }
         b.settle();
         println!("{} replicas, {} led, {} copies", b.most_replicas(), b.most_led(), b.copies());
@@ -198,7 +198,7 @@ fn a_few_clones_stay_together_until_their_servers_are_hot() {
     b.settle();
     assert_eq!(b.copies(), 0);
     b.writes_per_s = 100;
-    b.turns(100);
+    b.iterations(100);
     assert_eq!(b.copies(), 0, "a burst moves nothing");
     b.settle();
     assert!(b.most_replicas() <= 4, "{}", b.most_replicas());
@@ -213,7 +213,7 @@ fn clones_fill_the_cluster_before_any_server_is_full() {
     // All write at the same rate, and wait while a server is nearly full.
     let used = |b: &Bench| cs.iter().map(|cs| b.space(*cs).used_bytes()).sum::<u64>();
     for _ in 0..30_000 {
-        b.turn();
+        b.iterate();
         if cs.iter().all(|cs| b.space(*cs).free_bytes > GB) {
             b.replica_bytes = b.replica_bytes.map(|bytes| bytes + MB);
         }
@@ -245,7 +245,7 @@ fn a_writer_is_told_to_wait_only_if_its_chunk_can_move() {
         cs.iter().for_each(|cs| b.connect(*cs));
         let view = b.views().remove(50);
         assert_eq!(b.with_world(|repair, world, random| repair.make_room(&view, world, random)), will_move);
-        b.turn();
+        b.iterate();
         assert_eq!(b.state.chunk(view.chunk).unwrap().replicas.len(), 3 + usize::from(will_move));
     }
 }
@@ -284,12 +284,12 @@ fn a_move_ends_when_its_chunk_is_deleted() {
     let (mut b, cs) = Bench::of_today(4, 1);
     b.replica_bytes = Some(GB);
     let file = b.file("disk", &vec![cs[..3].to_vec(); 40]);
-    b.fill_turns = 10_000;
+    b.fill_iterations = 10_000;
     b.run_until(200, |b| b.repair.stat(b.now).copying > 0);
     b.close(file);
     b.as_client(Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
     b.fills.clear();
-    b.turn();
+    b.iterate();
     assert!((1..=40).all(|chunk| !b.repair.is_move(ChunkId(chunk))));
 }
 
@@ -299,9 +299,9 @@ fn a_step_reads_fewer_chunks_the_more_files_share_them() {
     let template = b.template(16);
     (0..4000).for_each(|n| _ = b.ask(Op::Clone { file: template, parent: ROOT, name: n.to_string() }));
     b.repair = Repair::default();
-    b.turns(3);
+    b.iterations(3);
     assert!(!b.repair.scanned);
-    b.turns(3);
+    b.iterations(3);
     assert!(b.repair.scanned);
 }
 
@@ -313,10 +313,10 @@ fn a_removal_does_not_wait_for_slow_moves_of_the_rebalancer() {
     b.file("small", &[vec![cs[0], cs[1], cs[3]]]);
     let leaver = b.server(9, "");
     b.file("last", &[vec![cs[0], cs[1], leaver]]);
-    b.fill_turns = 10_000;
+    b.fill_iterations = 10_000;
     b.run_until(200, |b| b.repair.stat(b.now).copying == b.limits.moves as u64);
-    b.turn();
-    b.fill_turns = 2;
+    b.iterate();
+    b.fill_iterations = 2;
     b.drain(leaver, true);
     b.run_until(100, |b| b.state.chunks().replica_count(leaver) == 0);
 }

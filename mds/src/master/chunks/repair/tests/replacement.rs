@@ -1,7 +1,7 @@
 //! What it costs to replace and to add disks.
 
 use super::*;
-use crate::master::servers::seating::KEPT_VACANT_MS;
+use crate::master::servers::position_keeper::KEPT_VACANT_MS;
 
 const CHUNKS: usize = 1800;
 
@@ -11,7 +11,7 @@ fn cluster(first_host: u8) -> (Bench, Vec<CsId>) {
     let cs = (0..30).map(|n| b.server(first_host + n / 6, "")).collect();
     b.set(ROOT, "replicas", "3:2");
     b.pool.set_max_partners(12);
-    (b.replica_bytes, b.fill_turns) = (Some(200 << 20), 1);
+    (b.replica_bytes, b.fill_iterations) = (Some(200 << 20), 1);
     b.placed_file("disks", CHUNKS);
     b.settle();
     (b, cs)
@@ -36,7 +36,7 @@ impl Bench {
     }
 
     fn number_of(&self, cs: CsId) -> Option<CsId> {
-        self.state.cluster().seats().of(cs).map(|seat| seat.number)
+        self.state.cluster().ring_positions().of(cs).map(|ring_position| ring_position.number)
     }
 }
 
@@ -70,7 +70,7 @@ fn a_replacement_is_added_and_then_the_dead_disk_removed() {
     check_replacement(|b, old| {
         kill(b, old);
         let new = b.add_beside(old);
-        b.turns(100);
+        b.iterations(100);
         b.remove(old);
         new
     });
@@ -117,7 +117,7 @@ fn a_replacement_is_filled_while_the_dead_disk_is_only_offline() {
 fn a_replacement_takes_over_from_a_disk_that_works() {
     check_replacement(|b, old| {
         let new = b.add_beside(old);
-        b.turns(3);
+        b.iterations(3);
         old.iter().for_each(|cs| b.drain(*cs, true));
         b.run_until(10_000, |b| b.held(old) == 0);
         b.remove(old);
@@ -158,16 +158,16 @@ fn a_seat_passes_on_within_its_host_and_is_given_up_after_a_week() {
     b.settle();
     b.connect(cs[1]);
     let elsewhere = b.server(3, "");
-    b.turn();
+    b.iterate();
     assert_eq!(b.number_of(cs[1]), Some(cs[1]), "it is empty, but not new");
     assert!(b.number_of(elsewhere).is_some_and(|number| !cs.contains(&number)));
 
-    let heir = b.add_beside(&cs[..1])[0];
-    b.turn();
-    assert_eq!([heir, cs[0]].map(|cs| b.number_of(cs)), [Some(cs[0]), None]);
+    let successor = b.add_beside(&cs[..1])[0];
+    b.iterate();
+    assert_eq!([successor, cs[0]].map(|cs| b.number_of(cs)), [Some(cs[0]), None]);
     b.connect(cs[0]);
-    b.turn();
-    assert_eq!(b.number_of(heir), Some(cs[0]));
+    b.iterate();
+    assert_eq!(b.number_of(successor), Some(cs[0]));
     assert!(b.number_of(cs[0]).is_some_and(|number| !cs.contains(&number)), "it returns as an addition");
 
     kill(&mut b, &cs[9..10]);

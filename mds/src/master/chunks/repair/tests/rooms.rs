@@ -12,7 +12,7 @@ fn two_rooms() -> (Bench, Vec<CsId>, Vec<CsId>) {
     for (name, value) in [("replicas", "4:2"), ("failure-domain", "room"), ("per-domain", "2")] {
         b.set(ROOT, name, value);
     }
-    b.turn();
+    b.iterate();
     (b, near, far)
 }
 
@@ -32,7 +32,7 @@ fn missing_in(b: &Bench, name: &str) -> usize {
 fn copies_until(b: &mut Bench, done: impl Fn(&Bench) -> bool) -> (usize, usize) {
     let mut copies = SortedSet::new();
     for _ in 0..5000 {
-        b.turn();
+        b.iterate();
         for view in b.views() {
             let is_missing = view.in_sync().count() < 4;
             assert!(!is_missing || in_room(b, &view, "a").max(in_room(b, &view, "b")) <= 2, "{view:?}");
@@ -51,7 +51,7 @@ fn copies_until(b: &mut Bench, done: impl Fn(&Bench) -> bool) -> (usize, usize) 
 #[test]
 fn a_lost_disk_is_rebuilt_in_its_room_and_from_there() {
     let (mut b, _, far) = two_rooms();
-    b.fill_turns = 3;
+    b.fill_iterations = 3;
     b.placed_file("disk", 200);
     assert_eq!((b.misplaced(), b.is_whole()), (0, true));
     let held = b.state.chunks().replica_count(far[0]) as usize;
@@ -64,12 +64,12 @@ fn a_lost_disk_is_rebuilt_in_its_room_and_from_there() {
 #[test]
 fn a_room_that_is_alone_keeps_two_replicas_and_new_chunks_cross_once() {
     let (mut b, near, far) = two_rooms();
-    b.fill_turns = 3;
+    b.fill_iterations = 3;
     b.placed_file("old", 60);
     far.iter().for_each(|cs| b.disconnect(*cs));
     b.run_until(2000, |b| missing_in(b, "b") == 60);
     b.placed_file("new", 40);
-    b.turns(200);
+    b.iterations(200);
     assert_eq!((b.copies(), missing_in(&b, "a"), missing_in(&b, "b")), (0, 0, 100));
 
     // A disk of the surviving room is replaced, and finds its place taken when it returns.
@@ -79,7 +79,7 @@ fn a_room_that_is_alone_keeps_two_replicas_and_new_chunks_cross_once() {
     });
     let rebuilt = b.copies();
     b.connect(near[0]);
-    b.turns(200);
+    b.iterations(200);
     assert!(rebuilt > 0 && b.copies() == rebuilt);
 
     far.iter().for_each(|cs| b.connect(*cs));

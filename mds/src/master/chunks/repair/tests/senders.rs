@@ -6,7 +6,7 @@ use super::*;
 fn led_by_few(fill: impl FnOnce(&mut Bench)) -> (Bench, Vec<CsId>) {
     let (mut b, cs) = Bench::of_today(30, 3);
     b.balance_margin = 0.0;
-    b.fill_turns = 10;
+    b.fill_iterations = 10;
     fill(&mut b);
     let lead = |view: ChunkView| {
         let action = SetAction::Lead { cs: view.in_sync().min().unwrap() };
@@ -57,7 +57,7 @@ fn a_family_changes_its_sender_as_a_whole() {
     let on_lost = b.views().into_iter().filter(|view| view.role_of(lost).is_some());
     let primaries: SortedSet<CsId> = on_lost.filter_map(|view| view.primary()).collect();
     let copies = b.rebuild(lost);
-    assert_eq!((copies.without_lender, copies.before_original), (families, 0));
+    assert_eq!((copies.without_extent_source, copies.before_original), (families, 0));
     assert!(copies.by_sender.len() > primaries.len(), "{copies:?}");
 }
 
@@ -67,15 +67,15 @@ fn leads_come_to_rest_while_no_copy_can_begin() {
     b.limits.to_server = 0;
     b.disconnect(cs[29]);
     b.drain(cs[29], true);
-    assert!(b.turns(200) > 0);
-    assert_eq!((b.turns(200), b.copies()), (0, 0));
+    assert!(b.iterations(200) > 0);
+    assert_eq!((b.iterations(200), b.copies()), (0, 0));
 }
 
 #[test]
 fn a_server_that_has_failed_to_fill_another_gets_no_lead() {
     for (has_failed, senders) in [(false, 2), (true, 1)] {
         let (mut b, cs) = Bench::of_today(4, 1);
-        b.fill_turns = 10;
+        b.fill_iterations = 10;
         b.file("disk", &vec![cs[..3].to_vec(); 100]);
         if has_failed {
             b.repair.could_not_fill(cs[1], cs[3], b.now);

@@ -22,7 +22,7 @@ fn repair_leaves_room_for_new_data_unless_writes_wait_for_it() {
         b.file("kept", &vec![vec![cs[0], cs[1]]; 300]);
         b.file("hit", &vec![vec![cs[0], cs[2]]; 90]);
         b.disconnect(cs[2]);
-        b.turns(1200);
+        b.iterations(1200);
         assert_eq!(count(&b, cs[1]), filled_to, "{replicas}");
     }
 }
@@ -39,7 +39,7 @@ fn a_full_server_drops_duplicates_but_no_replica_that_a_chunk_needs() {
         let (mut b, cs) = bench(&hosts, replicas);
         b.file("f", &vec![cs[..width].to_vec(); 390]);
         cs[width..].iter().for_each(|unused| b.disconnect(*unused));
-        b.turns(700);
+        b.iterations(700);
         let left = if drops { 359 } else { 390 };
         assert_eq!([count(&b, cs[0]), count(&b, cs[1])], [left; 2], "{hosts:?} {replicas}");
         assert_eq!((count(&b, cs[width - 1]), b.copies()), (390, 0));

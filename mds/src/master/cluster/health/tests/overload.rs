@@ -1,6 +1,6 @@
 //! A master with much to scan, or with little time on its core.
 
-use super::{CLIENT, Cluster, CrashKind, Order, Peer, Script, VERSION};
+use super::{CLIENT, Cluster, CrashKind, Order, Peer, Script};
 use std::time::Duration;
 use wire::mds_api::{FileKind, HostRequest, LeaseMode, MdsReply, MdsRequest};
 use wire::{CsId, LeaseId};
@@ -38,7 +38,7 @@ fn refusal_of_forced_removal(c: &mut Cluster) -> String {
     detail
 }
 
-fn slow_turn(c: &mut Cluster, mds: usize) {
+fn slow_iteration(c: &mut Cluster, mds: usize) {
     c.world.pause(c.mds[mds], Duration::from_millis(430));
     c.world.run_for(Duration::from_millis(435));
 }
@@ -57,11 +57,11 @@ fn shards_that_leave_at_once_do_not_run_a_long_scan_in_one_turn() {
 #[test]
 fn a_slow_master_scans_in_smaller_parts_and_comes_to_an_end() {
     let mut c = with_many_chunks();
-    slow_turn(&mut c, 0);
+    slow_iteration(&mut c, 0);
     begin_scan(&mut c);
-    (0..3).for_each(|_| slow_turn(&mut c, 0));
+    (0..3).for_each(|_| slow_iteration(&mut c, 0));
     assert!(reply(&c).is_none(), "the scan went on at full pace");
-    (0..50).for_each(|_| slow_turn(&mut c, 0));
+    (0..50).for_each(|_| slow_iteration(&mut c, 0));
     assert!(matches!(reply(&c), Some(MdsReply::Hosts(_))));
 }
 
@@ -70,7 +70,7 @@ fn a_master_keeps_the_lead_while_each_turn_is_shorter_than_the_election_timeout(
     let mut c = Cluster::new(5, 3);
     let master = c.master();
     for _ in 0..50 {
-        slow_turn(&mut c, master);
+        slow_iteration(&mut c, master);
         assert_eq!(c.master(), master);
     }
 }

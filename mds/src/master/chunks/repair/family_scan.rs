@@ -19,7 +19,7 @@ pub struct Family {
 }
 
 #[derive(Default)]
-pub struct Census {
+pub struct FamilyScan {
     /// Members of the families that go first.
     requested: VecDeque<ChunkId>,
     is_requested: SortedSet<ChunkId>,
@@ -29,7 +29,7 @@ pub struct Census {
     reading: Option<Family>,
 }
 
-impl Census {
+impl FamilyScan {
     pub fn has_work(&self) -> bool {
         self.reading.is_some() || !self.requested.is_empty() || !self.found.is_empty()
     }
@@ -67,8 +67,10 @@ impl Census {
             if state.chunks().families().of(first).is_none() || state.chunks().families().of(last).is_none() {
                 continue; // An end was deleted, and the scan will meet the rest.
             }
-            let ([before, _], [_, after]) =
-                (state.chunks().families().relatives(first), state.chunks().families().relatives(last));
+            let ([before, _], [_, after]) = (
+                state.chunks().families().related_clones(first),
+                state.chunks().families().related_clones(last),
+            );
             let known = family.members.len();
             before.take(*budget + 1).for_each(|member| family.members.push_front(member));
             family.members.extend(after.take(*budget + 1));

@@ -15,9 +15,9 @@ const LASTS: Duration = Duration::from_secs(30);
 
 /// When a request was last known to wait for each chunk.
 #[derive(Default)]
-pub struct Demand(SortedMap<ChunkId, Timestamp>);
+pub struct PriorityChunks(SortedMap<ChunkId, Timestamp>);
 
-impl Demand {
+impl PriorityChunks {
     /// Returns whether the chunk has become more urgent.
     pub fn note(&mut self, view: &ChunkView, now: Timestamp) -> bool {
         lacks_minimum(view) && !on(Mutant::AwaitedChunkQueues) && self.0.insert(view.chunk, now).is_none()

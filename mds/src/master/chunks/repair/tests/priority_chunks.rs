@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Chunks with one replica of 3:2, whose copies have taken all slots and never end. Later copies take two turns.
+/// Chunks with one replica of 3:2, whose copies have taken all slots and never end. Later copies take two iterations.
 fn behind_a_rebuild() -> Bench {
     let mut b = Bench::new();
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
@@ -13,8 +13,8 @@ fn behind_a_rebuild() -> Bench {
     let lose = |view: ChunkView| SetChange { chunk: view.chunk, epoch: view.epoch, action: action.clone() };
     b.change(b.views().into_iter().map(lose).collect());
     b.limits = Limits { from_shard: 2, to_server: 2, moves: 1 };
-    b.fill_turns = u32::MAX;
-    b.turns(10);
+    b.fill_iterations = u32::MAX;
+    b.iterations(10);
     assert_eq!(b.copies(), 2);
     b
 }
@@ -22,10 +22,10 @@ fn behind_a_rebuild() -> Bench {
 #[test]
 fn a_chunk_that_a_request_waits_for_needs_no_slot_of_the_rebuild() {
     let mut b = behind_a_rebuild();
-    b.fill_turns = 2;
+    b.fill_iterations = 2;
     let last = b.views().remove(99);
     b.repair.request_waits(&last, b.now);
-    b.turns(10);
+    b.iterations(10);
     assert_eq!((b.views()[99].in_sync().count(), b.copies()), (2, 3));
 }
 
@@ -33,7 +33,7 @@ fn a_chunk_that_a_request_waits_for_needs_no_slot_of_the_rebuild() {
 fn the_slots_of_awaited_chunks_are_limited_too() {
     let mut b = behind_a_rebuild();
     b.views()[50..].iter().for_each(|view| b.repair.request_waits(view, b.now));
-    b.turns(10);
+    b.iterations(10);
     assert_eq!(b.copies(), 4);
 }
 
@@ -42,13 +42,13 @@ fn a_request_gives_precedence_only_below_the_minimum_and_while_it_is_repeated() 
     let mut b = behind_a_rebuild();
     let view = b.views().remove(99);
     b.repair.request_waits(&view, b.now);
-    assert!(b.repair.demand.includes(&view));
-    b.repair.demand.expire(b.now.after(Duration::from_secs(60)));
-    assert!(!b.repair.demand.includes(&view));
+    assert!(b.repair.priority_chunks.includes(&view));
+    b.repair.priority_chunks.expire(b.now.after(Duration::from_secs(60)));
+    assert!(!b.repair.priority_chunks.includes(&view));
     b.set(ROOT, "replicas", "3:1");
     let view = b.views().remove(99);
     b.repair.request_waits(&view, b.now);
-    b.turns(10);
+    b.iterations(10);
     assert_eq!(b.copies(), 2);
 }
 
@@ -60,7 +60,7 @@ fn during_the_pause_chunks_get_their_minimum_and_no_more() {
     b.file("disk", &[cs[..3].to_vec(), cs[1..4].to_vec(), cs[2..5].to_vec()]);
     b.may_place = false;
     cs[..2].iter().for_each(|cs| b.disconnect(*cs));
-    b.turns(1500);
+    b.iterations(1500);
     let in_sync: Vec<usize> = b.views().iter().map(|view| view.in_sync().count()).collect();
     assert_eq!((in_sync, b.copies()), (vec![2, 2, 3], 1));
 }

@@ -1,7 +1,7 @@
 //! What the files of a chunk ask of its base: the encoding, the least parity and the compression.
 //!
 //! These attributes are inherited, so each file costs a walk to the root. The thousands of files of a template's chunk are
-//! therefore looked up in an index (`state/demand_index.rs`), and no log entry may depend on an answer from here.
+//! therefore looked up in an index (`state/policy_index.rs`), and no log entry may depend on an answer from here.
 
 use super::mirrors::is_staging;
 use super::redundancy::{Wish, combined_wish, placement_policy, wish_of, wish_of_file};
@@ -17,7 +17,7 @@ const MAX_VISITED: usize = 256;
 
 /// What one file asks of its chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Demand {
+pub struct BasePolicy {
     pub policy: Policy,
     pub wish: Wish,
     /// How many failures its coded data has to survive: as many as its encoding, or without one as its replicas.
@@ -26,18 +26,18 @@ pub struct Demand {
     compression: Option<Option<Compression>>,
 }
 
-/// Reads demands. It keeps those of the disks that it has met, because a disk has many chunks and snapshots.
-pub struct Demands<'a> {
+/// Reads base policies. It keeps those of the disks that it has met, because a disk has many chunks and snapshots.
+pub struct BasePolicies<'a> {
     state: &'a State,
-    of_disks: ByNumber<FileId, Demand>,
+    of_disks: ByNumber<FileId, BasePolicy>,
 }
 
-impl<'a> Demands<'a> {
-    pub fn new(state: &'a State) -> Demands<'a> {
-        Demands { state, of_disks: ByNumber::default() }
+impl<'a> BasePolicies<'a> {
+    pub fn new(state: &'a State) -> BasePolicies<'a> {
+        BasePolicies { state, of_disks: ByNumber::default() }
     }
 
-    pub fn of_file(&mut self, file: FileId) -> Demand {
+    pub fn of_file(&mut self, file: FileId) -> BasePolicy {
         let (state, namespace) = (self.state, self.state.namespace());
         let disk = state.snapshots().placed_like(namespace, file);
         if let Some(known) = self.of_disks.get(&disk) {
@@ -50,81 +50,84 @@ impl<'a> Demands<'a> {
         };
         // A thaw for a file that is about to go would only be undone.
         let lasting = [disk, file].into_iter().find(|file| is_lasting(state, *file));
-        let demand = Demand {
+        let base_policy = BasePolicy {
             policy,
             wish: wish_of_file(state, file),
             min_parity: lasting.map_or(0, parity_of),
             compression: namespace.inherited(disk, COMPRESSION).map(|value| value.parse().ok()),
         };
         if lasting == Some(disk) {
-            self.of_disks.insert(disk, demand);
+            self.of_disks.insert(disk, base_policy);
         }
-        demand
+        base_policy
     }
 
-    /// The different demands among a chunk's files, each with a file that has it. `None` until the index knows them.
-    pub fn of_chunk(&mut self, chunk: ChunkId) -> Option<Vec<(FileId, Demand)>> {
-        let (chunks, index) = (self.state.chunks(), self.state.demand_index());
+    /// The different base policies among a chunk's files, each with a file that has it. `None` until the index knows them.
+    pub fn of_chunk(&mut self, chunk: ChunkId) -> Option<Vec<(FileId, BasePolicy)>> {
+        let (chunks, index) = (self.state.chunks(), self.state.policy_index());
         let mut files = chunks.each_file_of(chunk);
-        match chunks.crowd_of(chunk) {
-            Some((crowd, deferred)) if index.is_complete() => {
-                let mut demands = self.of_files(files.next().into_iter().chain(deferred));
-                demands.extend(index.demands_among(crowd));
-                Some(demands)
+        match chunks.wide_sharers_of(chunk) {
+            Some((wide_sharers, deferred)) if index.is_complete() => {
+                let mut base_policies = self.of_files(files.next().into_iter().chain(deferred));
+                base_policies.extend(index.base_policies_among(wide_sharers));
+                Some(base_policies)
             }
-            Some((crowd, _)) if crowd.len() as usize > MAX_VISITED => None,
+            Some((wide_sharers, _)) if wide_sharers.len() as usize > MAX_VISITED => None,
             _ => Some(self.of_files(files)),
         }
     }
 
-    /// The different demands among these files, each with the first file that has it.
-    pub fn of_files(&mut self, files: impl Iterator<Item = FileId>) -> Vec<(FileId, Demand)> {
-        let mut demands: Vec<(FileId, Demand)> = Vec::new();
+    /// The different base policies among these files, each with the first file that has it.
+    pub fn of_files(&mut self, files: impl Iterator<Item = FileId>) -> Vec<(FileId, BasePolicy)> {
+        let mut base_policies: Vec<(FileId, BasePolicy)> = Vec::new();
         for file in files {
-            let demand = self.of_file(file);
-            if demands.iter().all(|(_, known)| *known != demand) {
-                demands.push((file, demand));
+            let base_policy = self.of_file(file);
+            if base_policies.iter().all(|(_, known)| *known != base_policy) {
+                base_policies.push((file, base_policy));
             }
         }
-        demands
+        base_policies
     }
 
-    /// Whether the index lacks a change of this file of the chunk, or of the first file with one of the chunk's demands.
-    /// The files that a round has read leave their old demand, so a change of all of them shows until the last is read.
+    /// Whether the index lacks a change of this file of the chunk, or of the first file with one of the chunk's base policies.
+    /// The files that a round has read leave their old base policy, so a change of all of them shows until the last is read.
     pub fn lags_behind(&mut self, chunk: ChunkId, file: Option<FileId>) -> bool {
-        let index = self.state.demand_index();
-        let Some((crowd, _)) = self.state.chunks().crowd_of(chunk) else { return false };
-        let of_file = file.and_then(|file| Some((file, index.demand_of(file)?)));
-        let mut known = index.demands_among(crowd).chain(of_file);
-        !index.is_complete() || known.any(|(file, demand)| demand != self.of_file(file))
+        let index = self.state.policy_index();
+        let Some((wide_sharers, _)) = self.state.chunks().wide_sharers_of(chunk) else { return false };
+        let of_file = file.and_then(|file| Some((file, index.base_policy_of(file)?)));
+        let mut known = index.base_policies_among(wide_sharers).chain(of_file);
+        !index.is_complete() || known.any(|(file, base_policy)| base_policy != self.of_file(file))
     }
 
-    /// Whether a chunk is to be coded, and how. It stays as it is while the demands of its files are not known.
+    /// Whether a chunk is to be coded, and how. It stays as it is while the base policies of its files are not known.
     pub fn wish(&mut self, chunk: ChunkId) -> Wish {
         let coded = self.state.chunks().coded();
         let base = coded.base_link(chunk).and_then(|link| coded.base(link.base)).map(|base| base.encoding());
         if base.is_none() && !has_encodings(self.state) {
             return Wish::Unset;
         }
-        combined_wish(self.of_chunk(chunk).into_iter().flatten().map(|(_, demand)| demand), base)
+        combined_wish(self.of_chunk(chunk).into_iter().flatten().map(|(_, base_policy)| base_policy), base)
     }
 }
 
-/// [`Demands::wish`] for a single chunk.
+/// [`BasePolicies::wish`] for a single chunk.
 pub fn wish_of_chunk(state: &State, chunk: ChunkId) -> Wish {
-    Demands::new(state).wish(chunk)
+    BasePolicies::new(state).wish(chunk)
 }
 
 /// The compression of a chunk's next base. A file that shares the chunk and has `compression=none` prevents it, and one
 /// without a value leaves the choice to the others.
 pub fn compression_of_chunk(state: &State, chunk: ChunkId) -> Option<Compression> {
-    let demands = Demands::new(state).of_chunk(chunk)?;
-    demands.iter().filter_map(|(_, demand)| demand.compression).try_fold(None, |_, value| value.map(Some))?
+    let base_policies = BasePolicies::new(state).of_chunk(chunk)?;
+    base_policies
+        .iter()
+        .filter_map(|(_, base_policy)| base_policy.compression)
+        .try_fold(None, |_, value| value.map(Some))?
 }
 
-/// Whether the demands of all files of a chunk are known, with all changes up to the log entry `applied`.
-pub fn knows_demands(state: &State, chunk: ChunkId, applied: u64) -> bool {
-    state.chunks().crowd_of(chunk).is_none() || state.demand_index().has_read(applied)
+/// Whether the base policies of all files of a chunk are known, with all changes up to the log entry `applied`.
+pub fn knows_base_policies(state: &State, chunk: ChunkId, applied: u64) -> bool {
+    state.chunks().wide_sharers_of(chunk).is_none() || state.policy_index().has_read(applied)
 }
 
 /// Whether any chunk is coded, or may be asked to be.

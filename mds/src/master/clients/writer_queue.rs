@@ -20,9 +20,9 @@ struct Place {
 
 /// The places in the queues of all files, the oldest first.
 #[derive(Default)]
-pub struct Turns(Vec<Place>);
+pub struct WriterQueue(Vec<Place>);
 
-impl Turns {
+impl WriterQueue {
     /// A host asks for a file. Returns whether no other host is ahead of it. Only one that can't have the file at once
     /// takes a place.
     pub fn ask(
@@ -65,14 +65,20 @@ mod tests {
     #[test]
     fn hosts_get_a_file_in_the_order_in_which_they_asked_unless_they_give_up() {
         let ([a, b, c], file, now) = ([1, 2, 3].map(ClientId), FileId(7), Timestamp(0));
-        let mut turns = Turns::default();
-        assert!(turns.ask(a, file, true, 0, now) && turns.0.is_empty());
-        assert_eq!([b, c, a].map(|client| turns.ask(client, file, false, 0, now)), [true, false, false]);
-        assert!(turns.ask(a, FileId(8), true, 0, now), "each file has its queue");
-        turns.granted(b, file, 5);
-        assert!(!turns.ask(c, file, true, 4, now), "the file only looks free");
-        assert_eq!([b, a, c].map(|client| turns.ask(client, file, true, 5, now)), [false, false, true]);
-        assert!(!turns.ask(a, file, true, 5, now.after(GONE_AFTER / 2)));
-        assert!(turns.ask(a, file, true, 5, now.after(GONE_AFTER)));
+        let mut writer_queue = WriterQueue::default();
+        assert!(writer_queue.ask(a, file, true, 0, now) && writer_queue.0.is_empty());
+        assert_eq!(
+            [b, c, a].map(|client| writer_queue.ask(client, file, false, 0, now)),
+            [true, false, false]
+        );
+        assert!(writer_queue.ask(a, FileId(8), true, 0, now), "each file has its queue");
+        writer_queue.granted(b, file, 5);
+        assert!(!writer_queue.ask(c, file, true, 4, now), "the file only looks free");
+        assert_eq!(
+            [b, a, c].map(|client| writer_queue.ask(client, file, true, 5, now)),
+            [false, false, true]
+        );
+        assert!(!writer_queue.ask(a, file, true, 5, now.after(GONE_AFTER / 2)));
+        assert!(writer_queue.ask(a, file, true, 5, now.after(GONE_AFTER)));
     }
 }

@@ -1,4 +1,4 @@
-//! The lead follows the writer, and gives way to all other rules.
+//! The primary role follows the writer, and gives way to all other rules.
 
 use super::*;
 use crate::state::Maintenance;
@@ -27,9 +27,9 @@ impl Bench {
         let period = wire::mds_api::WRITING_REPORT_PERIOD;
         let mut batches = Vec::new();
         for _ in 0..seconds / period.as_secs() {
-            let turns = period.as_millis() / TURN.as_millis();
-            batches.extend((0..turns).map(|_| self.turn()).filter(|changes| *changes > 0));
-            self.repair.leads().report(ClientId(1), None, files, &self.state, self.now);
+            let iterations = period.as_millis() / ITERATION.as_millis();
+            batches.extend((0..iterations).map(|_| self.iterate()).filter(|changes| *changes > 0));
+            self.repair.primary_roles().report(ClientId(1), None, files, &self.state, self.now);
         }
         batches
     }
@@ -54,7 +54,7 @@ impl Bench {
 fn a_tebibyte_follows_within_a_minute_in_few_entries_and_without_a_copy() {
     let (mut b, cs, file) = Bench::after_migration(16_384);
     assert_eq!(b.write_for(&[file], 35), [512; 32]);
-    assert_eq!((b.led_by(cs[2]), b.repair.leads_moved(), b.copies()), (16_384, 16_384, 0));
+    assert_eq!((b.led_by(cs[2]), b.repair.primaries_moved(), b.copies()), (16_384, 16_384, 0));
     let next_is_first = b.views().iter().filter(|view| view.replicas[1].0 == cs[0]).count();
     assert_eq!(next_is_first, 8192, "if the writer's host fails, both others take over");
     assert!(b.write_for(&[file], 20).is_empty());
@@ -87,11 +87,11 @@ fn no_lead_moves_against_a_reason() {
     ];
     for (case, arrange) in cases {
         let (mut b, cs, file) = Bench::after_migration(10);
-        // Otherwise repair would take the replica away before the lead could move.
+        // Otherwise repair would take the replica away before the primary role could move.
         b.may_place = false;
         arrange(&mut b, &cs, file);
         b.write_for(&[file], 60);
-        assert_eq!(b.repair.leads_moved(), 0, "{case}");
+        assert_eq!(b.repair.primaries_moved(), 0, "{case}");
     }
     let (mut b, _, file) = Bench::after_migration(10);
     assert!(b.write_for(&[file], 10).is_empty() && b.write_for(&[], 60).is_empty(), "a short burst");
@@ -104,7 +104,7 @@ fn the_lead_follows_a_guest_whose_last_host_is_in_maintenance_or_down() {
         b.may_place = false;
         leave(&mut b, cs[0]);
         b.write_for(&[file], 40);
-        assert_eq!((b.led_by(cs[2]), b.repair.leads_moved()), (10, 5));
+        assert_eq!((b.led_by(cs[2]), b.repair.primaries_moved()), (10, 5));
     }
 }
 
@@ -116,7 +116,7 @@ fn a_server_that_was_slow_gets_the_lead_only_after_five_good_minutes() {
     b.repair.look_at_server(cs[2], &b.state);
     b.write_for(&[file], 350);
     assert!(b.is_whole());
-    assert_eq!((b.led_by(cs[2]), b.repair.leads_moved()), (0, 10));
+    assert_eq!((b.led_by(cs[2]), b.repair.primaries_moved()), (0, 10));
     b.write_for(&[file], 20);
     assert_eq!(b.led_by(cs[2]), 10);
 }

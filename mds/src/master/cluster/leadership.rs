@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a witness serves no request, and so changes nothing, while another voter could lead;
-//! - the lead leaves a site only for one with a better claim, or for the preferred one after a long calm. No rule undoes
+//! - the leadership leaves a site only for one with a better claim, or for the preferred one after a long calm. No rule undoes
 //!   what another one has done.
 
 use crate::master::servers::split::favoured_site;
@@ -21,13 +21,13 @@ const HEARS_ALL_AFTER: Duration = Duration::from_millis(400);
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(3);
 /// The master of a site that has lost a split stays so long, as the other site's guests need a master to go on.
 const LOSER_STAYS: Duration = Duration::from_secs(5);
-/// The lead returns to the preferred site after so many times `mds.wd.slow_tout`.
+/// The leadership returns to the preferred site after so many times `mds.wd.slow_tout`.
 const CALM_TIMEOUTS: u32 = 10;
 /// A server lags if it lacks what was committed so long ago.
 const LAGS_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub struct Lead {
+pub struct Leadership {
     /// Whom each other server has heard, and when it has said so.
     heard_by: SortedMap<MdsId, (Vec<MdsId>, Timestamp)>,
     has_lost_since: Option<Timestamp>,
@@ -79,7 +79,7 @@ pub fn leave_witness(age: Duration, cx: &mut Context<'_>) {
     cx.consensus.hand_over(|id| others.contains(&id) && (Some(rank(id)) == best || age >= CATCHES_UP_WITHIN));
 }
 
-impl Lead {
+impl Leadership {
     pub fn reported(&mut self, from: MdsId, hears: Vec<MdsId>, now: Timestamp) {
         self.heard_by.insert(from, (hears, now));
     }
@@ -112,7 +112,7 @@ impl Lead {
         reaching.map(|(id, _)| *id).filter(|id| sites.of_mds(*id).is_none()).collect()
     }
 
-    /// A site that is cut off from the master can win only if the lead gets there, which it does by way of the witness.
+    /// A site that is cut off from the master can win only if the leadership gets there, which it does by way of the witness.
     fn go_to_better_site(&self, site: Site, sites: &TwoSites, cx: &mut Context<'_>) {
         let mut next = self.ways_around_to(site, sites, cx);
         if self.has_lost_since.is_some_and(|since| cx.now().since(since) >= LOSER_STAYS) {

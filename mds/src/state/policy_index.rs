@@ -1,6 +1,6 @@
-//! The files that share a chunk with many others, as a template's clones do, by their [`Demand`].
+//! The files that share a chunk with many others, as a template's clones do, by their [`BasePolicy`].
 //!
-//! A demand is inherited, so one change of a directory can alter thousands. The files below a small change are read again
+//! A base policy is inherited, so one change of a directory can alter thousands. The files below a small change are read again
 //! at the next tick. After a larger one the index goes round all its files, some at each tick, until it has read each since
 //! that change. New files go first.
 //!
@@ -8,7 +8,7 @@
 
 use super::State;
 use super::chunks::first_in_both;
-use super::queries::{Demand, Demands};
+use super::queries::{BasePolicies, BasePolicy};
 use roaring::RoaringTreemap;
 use shards::sorted::SortedSet;
 use std::cell::LazyCell;
@@ -25,9 +25,9 @@ struct Position {
 }
 
 #[derive(Default)]
-pub(in crate::state) struct DemandIndex {
-    by_demand: Vec<(Demand, RoaringTreemap)>,
-    /// The files that are new, gone, or may have another demand.
+pub(in crate::state) struct PolicyIndex {
+    by_base_policy: Vec<(BasePolicy, RoaringTreemap)>,
+    /// The files that are new, gone, or may have another base policy.
     changed: RoaringTreemap,
     position: Position,
     /// The last log entries of the ticks with large changes, oldest first, each with the position at which all files are read since.
@@ -37,13 +37,13 @@ pub(in crate::state) struct DemandIndex {
 }
 
 /// A copy of the state is written or checked, and needs no index.
-impl Clone for DemandIndex {
-    fn clone(&self) -> DemandIndex {
-        DemandIndex::default()
+impl Clone for PolicyIndex {
+    fn clone(&self) -> PolicyIndex {
+        PolicyIndex::default()
     }
 }
 
-impl DemandIndex {
+impl PolicyIndex {
     /// Whether it had all files at the last tick.
     pub fn is_complete(&self) -> bool {
         self.as_of.is_some() && self.changed.is_empty()
@@ -54,31 +54,40 @@ impl DemandIndex {
         self.is_complete() && self.as_of >= Some(applied)
     }
 
-    pub fn demand_of(&self, file: FileId) -> Option<Demand> {
-        self.by_demand.iter().find(|(_, files)| files.contains(file.0)).map(|(demand, _)| *demand)
+    pub fn base_policy_of(&self, file: FileId) -> Option<BasePolicy> {
+        self.by_base_policy
+            .iter()
+            .find(|(_, files)| files.contains(file.0))
+            .map(|(base_policy, _)| *base_policy)
     }
 
-    /// The demands that occur in a crowd, each with its first file there.
-    pub fn demands_among(&self, crowd: &RoaringTreemap) -> impl Iterator<Item = (FileId, Demand)> {
-        self.by_demand.iter().filter_map(|(demand, files)| Some((first_in_both(crowd, files)?, *demand)))
+    /// The base policies that occur among the files of a widely shared chunk, each with its first file there.
+    pub fn base_policies_among(
+        &self,
+        wide_sharers: &RoaringTreemap,
+    ) -> impl Iterator<Item = (FileId, BasePolicy)> {
+        self.by_base_policy
+            .iter()
+            .filter_map(|(base_policy, files)| Some((first_in_both(wide_sharers, files)?, *base_policy)))
     }
 
     /// The index after the work of one tick. `members`: see [`super::Chunks::take_changed_members`]. `trees`: the files at
-    /// and below which demands may have changed, if they are known.
+    /// and below which base policies may have changed, if they are known.
     pub fn advanced(
         mut self,
         members: RoaringTreemap,
         trees: Option<Vec<FileId>>,
         state: &State,
-    ) -> DemandIndex {
+    ) -> PolicyIndex {
         // The first round reads all files anyway.
         let has_begun = self.as_of.is_some() || !self.goals.is_empty();
         if has_begun {
             self.changed |= members;
         }
-        if let Some(heirs) = trees.filter(|_| has_begun).and_then(|trees| with_heirs(trees, state)) {
-            for (_, files) in &self.by_demand {
-                self.changed |= &heirs & files;
+        if let Some(successors) = trees.filter(|_| has_begun).and_then(|trees| with_successors(trees, state))
+        {
+            for (_, files) in &self.by_base_policy {
+                self.changed |= &successors & files;
             }
         } else {
             let goal = Position { round: self.position.round + 1, ..self.position };
@@ -88,12 +97,12 @@ impl DemandIndex {
         if !self.goals.is_empty() {
             next.extend(self.go_on(FILES_PER_TICK - next.len(), state));
         }
-        let mut demands = Demands::new(state);
+        let mut base_policies = BasePolicies::new(state);
         for file in next.into_iter().map(FileId) {
             self.changed.remove(file.0);
-            self.enter(file, state.namespace().contains(file).then(|| demands.of_file(file)));
+            self.enter(file, state.namespace().contains(file).then(|| base_policies.of_file(file)));
         }
-        self.by_demand.retain(|(_, files)| !files.is_empty());
+        self.by_base_policy.retain(|(_, files)| !files.is_empty());
         while let Some(&(applied, _)) = self.goals.front().filter(|(_, goal)| *goal <= self.position) {
             self.as_of = Some(applied);
             self.goals.pop_front();
@@ -106,7 +115,7 @@ impl DemandIndex {
 
     /// The next files of the round.
     fn go_on(&mut self, most: usize, state: &State) -> Vec<u64> {
-        let members = state.chunks().members_of_crowds();
+        let members = state.chunks().wide_sharers_of_all();
         let mut rest = members.iter();
         rest.advance_to(self.position.next_file);
         let next = rest.by_ref().take(most).collect();
@@ -118,20 +127,20 @@ impl DemandIndex {
     }
 
     /// `None`: the file is gone.
-    fn enter(&mut self, file: FileId, demand: Option<Demand>) {
-        for (_, files) in self.by_demand.iter_mut().filter(|(known, _)| Some(*known) != demand) {
+    fn enter(&mut self, file: FileId, base_policy: Option<BasePolicy>) {
+        for (_, files) in self.by_base_policy.iter_mut().filter(|(known, _)| Some(*known) != base_policy) {
             files.remove(file.0);
         }
-        let Some(demand) = demand else { return };
-        match self.by_demand.iter_mut().find(|(known, _)| *known == demand) {
+        let Some(base_policy) = base_policy else { return };
+        match self.by_base_policy.iter_mut().find(|(known, _)| *known == base_policy) {
             Some((_, files)) => _ = files.insert(file.0),
-            None => self.by_demand.push((demand, RoaringTreemap::from([file.0]))),
+            None => self.by_base_policy.push((base_policy, RoaringTreemap::from([file.0]))),
         }
     }
 }
 
-/// These files and all whose demands follow theirs. `None` if they are more than a tick can read.
-fn with_heirs(mut unvisited: Vec<FileId>, state: &State) -> Option<RoaringTreemap> {
+/// These files and all whose base policies follow theirs. `None` if they are more than a tick can read.
+fn with_successors(mut unvisited: Vec<FileId>, state: &State) -> Option<RoaringTreemap> {
     let (namespace, snapshots) = (state.namespace(), state.snapshots());
     // A directory that is being deleted has no name, but its files still inherit through it.
     let unnamed = LazyCell::new(|| {
@@ -144,8 +153,9 @@ fn with_heirs(mut unvisited: Vec<FileId>, state: &State) -> Option<RoaringTreema
         let in_progress = unnamed.range((file, FileId(0))..).take_while(|(parent, _)| *parent == file);
         let removed = namespace.trash().files_removed_from(file, FileId(0));
         let frozen = snapshots.roots_of(file).chain(snapshots.frozen_of(file));
-        let heirs = named.chain(in_progress.map(|(_, heir)| *heir)).chain(removed).chain(frozen);
-        unvisited.extend(heirs.filter(|heir| found.insert(heir.0)).take(FILES_PER_TICK));
+        let successors =
+            named.chain(in_progress.map(|(_, successor)| *successor)).chain(removed).chain(frozen);
+        unvisited.extend(successors.filter(|successor| found.insert(successor.0)).take(FILES_PER_TICK));
         if found.len() > FILES_PER_TICK as u64 {
             return None;
         }

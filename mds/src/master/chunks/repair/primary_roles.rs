@@ -1,12 +1,13 @@
-//! Moves the lead of a file's chunks to the host of its writer (docs/internals/placement.md, "The primary follows the writer").
+//! Moves the primary role of a file's chunks to the host of its writer (docs/internals/placement.md, "The lead follows the
+//! writer").
 //!
 //! Clients report the files that they write to. When a writer has lasted ([`writer`]), each of its reports begins a *sweep*
 //! over the file's chunks, unless one is under way. No data is copied.
 //!
 //! Invariants:
-//! - a step reads at most [`LOOKS_PER_STEP`] chunks and changes at most [`MOVES_PER_STEP`];
-//! - a lead never moves within a host, and within a room only to the writer's host;
-//! - a lead moves only in a set that no other rule wants to change.
+//! - a step reads at most [`CHECKS_PER_STEP`] chunks and changes at most [`MOVES_PER_STEP`];
+//! - a primary role never moves within a host, and within a room only to the writer's host;
+//! - a primary role moves only in a set that no other rule wants to change.
 
 mod writer;
 
@@ -22,7 +23,7 @@ use writer::Writer;
 
 /// Each step that changes a file's maps recalls the permits of its lanes, so steps are few and large.
 const STEPS_PER_S: u64 = 2;
-const LOOKS_PER_STEP: usize = 4096;
+const CHECKS_PER_STEP: usize = 4096;
 const MOVES_PER_STEP: usize = 1024;
 /// Reports of further files are ignored.
 const MAX_FILES: usize = 32_768;
@@ -35,9 +36,9 @@ const AFTER_SLOWNESS: Duration = Duration::from_secs(300);
 pub type Consent<'a> = &'a dyn Fn(&ChunkView, CsId) -> bool;
 
 #[derive(Default)]
-pub struct Leads {
+pub struct PrimaryRoles {
     files: SortedMap<FileId, WrittenFile>,
-    doubts: Doubts,
+    troubles: RecentTroubles,
     /// The changes of the last step, until they are applied, and the writers that they were made for.
     proposed: SortedMap<ChunkId, (ClientId, FileId)>,
     next_step: Timestamp,
@@ -63,12 +64,12 @@ struct Sweep {
 
 /// When servers were last seen unwell, if that still matters.
 #[derive(Default)]
-struct Doubts {
+struct RecentTroubles {
     troubled: SortedMap<CsId, Timestamp>,
     slow: SortedMap<CsId, Timestamp>,
 }
 
-impl Leads {
+impl PrimaryRoles {
     /// A client has written to these files since its last report.
     pub fn report(
         &mut self,
@@ -103,16 +104,16 @@ impl Leads {
             return Vec::new();
         }
         self.next_step = world.now.after(Duration::from_millis(1000 / STEPS_PER_S));
-        self.doubts.update(world);
+        self.troubles.update(world);
         self.forget_past_writers(world);
         let per_host = max_rate(world.state).div_ceil(STEPS_PER_S) as usize;
         let mut moves_to = SortedMap::<&str, usize>::new();
-        let mut looks = LOOKS_PER_STEP;
+        let mut checks = CHECKS_PER_STEP;
         let mut changes = Vec::new();
         let mut due: Vec<_> = self.files.iter_mut().filter(|(_, written)| written.sweep.is_some()).collect();
         due.sort_by_key(|(_, written)| (written.is_settled, written.visited_at));
         for (&file, written) in due {
-            if looks == 0 {
+            if checks == 0 {
                 break;
             }
             let client = written.writer.client().expect("a sweep ends with its writer");
@@ -123,8 +124,8 @@ impl Leads {
                 continue;
             }
             let room = written.room.clone().filter(|_| !on(Mutant::LeadIgnoresRoom));
-            let change = |chunk| change_for(chunk, host, room.as_deref(), &self.doubts, consent, world);
-            let found = written.go_on(file, host, &mut looks, most, &change, world);
+            let change = |chunk| change_for(chunk, host, room.as_deref(), &self.troubles, consent, world);
+            let found = written.go_on(file, host, &mut checks, most, &change, world);
             *moves += found.len();
             self.proposed.extend(found.iter().map(|change| (change.chunk, (client, file))));
             changes.extend(found);
@@ -142,7 +143,7 @@ impl Leads {
         });
     }
 
-    /// A change of the chunk was applied or refused. Returns who needs its new map, if the change has moved the lead.
+    /// A change of the chunk was applied or refused. Returns who needs its new map, if the change has moved the primary role.
     pub fn change_done(&mut self, chunk: ChunkId, outcome: SetOutcome) -> Option<(ClientId, FileId)> {
         let writer = self.proposed.remove(&chunk).filter(|_| outcome == SetOutcome::Changed)?;
         self.moved += 1;
@@ -161,12 +162,12 @@ impl Leads {
 }
 
 impl WrittenFile {
-    /// Continues the sweep until it has used up `looks`, or found `most` changes.
+    /// Continues the sweep until it has used up `checks`, or found `most` changes.
     fn go_on(
         &mut self,
         file: FileId,
         host: &str,
-        looks: &mut usize,
+        checks: &mut usize,
         most: usize,
         change: &dyn Fn(ChunkId) -> Option<SetChange>,
         world: &World<'_>,
@@ -174,11 +175,11 @@ impl WrittenFile {
         let sweep = self.sweep.take().expect("only a file with a sweep is due");
         let mut chunks = queries::chunk_ids_of(world.state, file, sweep.next_index);
         let mut changes = Vec::new();
-        while *looks > 0
+        while *checks > 0
             && changes.len() < most
             && let Some((_, chunk)) = chunks.next()
         {
-            *looks -= 1;
+            *checks -= 1;
             changes.extend(change(chunk));
         }
         let moves = sweep.moves + changes.len();
@@ -195,7 +196,7 @@ impl WrittenFile {
     }
 }
 
-impl Doubts {
+impl RecentTroubles {
     fn update(&mut self, world: &World<'_>) {
         for &cs in world.servers.keys() {
             if !world.fitness(cs).is_sound() {
@@ -229,7 +230,7 @@ fn change_for(
     chunk: ChunkId,
     host: &str,
     room: Option<&str>,
-    doubts: &Doubts,
+    troubles: &RecentTroubles,
     consent: Consent,
     world: &World<'_>,
 ) -> Option<SetChange> {
@@ -245,16 +246,17 @@ fn change_for(
     let primary = view.primary().filter(|cs| !is_on_host(*cs, host, state))?;
     let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
     let suits = |cs: &CsId| {
-        !doubts.slow.contains_key(cs) && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
+        !troubles.slow.contains_key(cs) && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
     };
     let is_in_room = |cs: &CsId| room.is_some() && state.cluster().room_of_cs(*cs) == room;
     let in_room = || view.in_sync().filter(is_in_room).find(suits).filter(|_| !is_in_room(&primary));
     let cs = view.in_sync().filter(|cs| is_on_host(*cs, host, state)).find(suits).or_else(in_room)?;
     let change = SetChange { chunk, epoch: view.epoch, action: SetAction::Lead { cs } };
-    (doubts.is_at_rest(&view, world) && consent(&view, cs)).then_some(change)
+    (troubles.is_at_rest(&view, world) && consent(&view, cs)).then_some(change)
 }
 
-/// Whether handing the lead to `next` would take it off the writer's host or perhaps out of its room, so that a sweep would bring it back.
+/// Whether handing the primary role to `next` would take it off the writer's host or perhaps out of its room, so that a
+/// sweep would bring it back.
 pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
     let Some(host) = writer_of(view.file, state).and_then(|client| state.leases().host_of(client)) else {
         return false;
@@ -265,7 +267,7 @@ pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
         && max_rate(state) > 0
 }
 
-/// Leads a second to one host; 0: none moves.
+/// Primary roles a second to one host; 0: none moves.
 fn max_rate(state: &State) -> u64 {
     state.cluster().config_number(config::LEAD_RATE)
 }
