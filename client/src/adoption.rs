@@ -5,16 +5,16 @@
 
 use crate::call::{Call, Handle, Takeover};
 use crate::cluster::{Cluster, File};
-use crate::core::{ClientCore, check_level, known_servers, leased_files};
+use crate::core::{ClientCore, known_servers, leased_files};
 use crate::error::Result;
 use crate::ledger::{Kind, Ledger};
 use crate::{ClientConfig, wait};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The metadata servers of the ledger's session. `None`: it has no session that the cluster would let anybody adopt.
+/// The metadata servers of the ledger's session. `None`: it has no session.
 pub fn servers(ledger: &Ledger) -> Option<Vec<SocketAddr>> {
-    (ledger.only(Kind::Session).is_some() && check_level(ledger).is_ok()).then(|| known_servers(ledger))
+    ledger.only(Kind::Session).is_some().then(|| known_servers(ledger))
 }
 
 /// Connects, and waits for the cluster without end. If the ledger has a session, this adopts it, so that chunk servers

@@ -89,8 +89,8 @@ pub enum Flocked {
     Interrupted,
 }
 
-/// Locks on ranges of bytes of open files, as `fcntl` has them. They hold among all hosts from feature level 4 on, and
-/// end when the file is closed for the last time.
+/// Locks on ranges of bytes of open files, as `fcntl` has them. They hold among all hosts, and end when
+/// the file is closed for the last time.
 pub enum LockCall {
     /// Replaces what the lock's owner has in its range. `waits`: until the range is free, under this number
     /// ([`Call::Interrupt`]).
@@ -415,7 +415,7 @@ pub enum Call {
         is_nested: IsNested,
         done: Done<OpenFile>,
     },
-    /// The extents of an open file's chunk, and which of them it shares with another chunk. Needs feature level 4.
+    /// The extents of an open file's chunk, and which of them it shares with another chunk.
     Extents {
         file: FileId,
         index: u32,
@@ -455,7 +455,7 @@ pub struct PendingRequest {
 /// Files that two hosts have open for writing during a migration. One of them has the lease (docs/internals/ownership.md).
 pub enum HandoverCall {
     /// `Open` for writing. If another host writes to the file, it succeeds without the lease, which its first change or
-    /// write lock takes. Below [`wire::level::Feature::WriterGenerations`] it is a plain `Open`.
+    /// write lock takes.
     Open { file: FileId, yields: Yields, done: Done<OpenFile> },
     /// `Open` for writing that waits for the lease, and keeps it ([`Yields::Never`]).
     OpenAlone { file: FileId, done: Done<OpenFile> },

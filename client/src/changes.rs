@@ -1,5 +1,5 @@
 //! What differs between two files that stem from one another, and the space that a file takes. Chunk servers answer
-//! from their maps, and read no data (docs/internals/clones.md, "Changed blocks"). Needs feature level 4.
+//! from their maps, and read no data (docs/internals/clones.md, "Changed blocks").
 //!
 //! Invariant: an extent counts as unchanged only if both files name one chunk there; or one server names one place for
 //! both chunks and has every write of both; or both show the same blocks of one base. Whatever can't be proved so counts
@@ -11,10 +11,10 @@ use crate::error::{ClientError, Result};
 use std::ops::Range;
 use std::sync::mpsc::channel;
 use std::time::Duration;
+use wire::ChunkId;
 use wire::coding::{CodingReply, CodingRequest};
 use wire::extents::{EXTENT_BYTES, Extent, Listing, Version};
 use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
-use wire::{ChunkId, Feature};
 
 /// Chunks that are asked about at once.
 const AT_ONCE: usize = 32;
@@ -251,10 +251,7 @@ fn compare_at_rest(
     window: &Range<u64>,
     time_left: &mut Duration,
 ) -> Result<Vec<u8>> {
-    let coded = old.filter(|old| old.may_have_base(window) || new.may_have_base(window));
-    if let Some(old) = coded
-        && new.file.cluster.cluster_info()?.level.has(Feature::Rebases)
-    {
+    if let Some(old) = old.filter(|old| old.may_have_base(window) || new.may_have_base(window)) {
         let bases = || -> Result<_> { Ok(old.bases_at_rest(window)?.zip(new.bases_at_rest(window)?)) };
         while !time_left.is_zero() {
             if let Some(before) = bases()? {

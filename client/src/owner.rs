@@ -28,8 +28,8 @@ use wire::mds_api::{MdsReply, OwnerAction, Ownership};
 /// How an [`Acquisition`] has ended, unless by an error after which it can be repeated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The lease is held. A cluster without [`wire::level::Feature::WriterGenerations`] gives no generation.
-    Owned(Option<Generation>),
+    /// The lease is held.
+    Owned(Generation),
     /// The claim will never be valid again.
     Fenced,
 }
@@ -78,11 +78,10 @@ impl Acquisition {
                 self.finish(Ok(Verdict::Fenced))
             }
             (Phase::Taking, Err(why)) => self.finish(Err(why)),
-            (Phase::Confirming, Ok(None)) => self.finish(Ok(Verdict::Owned(None))),
-            (Phase::Confirming, Ok(Some(ownership))) => {
+            (Phase::Confirming, Ok(ownership)) => {
                 let ownership = if self.is_read_only { as_read(ownership) } else { ownership };
                 match self.claim.is_none_or(|claim| claim.is_valid(&ownership)) {
-                    true => self.finish(Ok(Verdict::Owned(Some(ownership.current)))),
+                    true => self.finish(Ok(Verdict::Owned(ownership.current))),
                     false => self.enter(Phase::Closing(Ok(Verdict::Fenced)), Action::Close),
                 }
             }
@@ -119,12 +118,11 @@ impl Acquisition {
     }
 }
 
-/// The answer to an [`OwnerAction`]. `None`: the cluster's feature level is too low.
-pub(crate) fn ownership_in(reply: Result<MdsReply>) -> Result<Option<Ownership>> {
+/// The answer to an [`OwnerAction`].
+pub(crate) fn ownership_in(reply: Result<MdsReply>) -> Result<Ownership> {
     match reply {
-        Ok(MdsReply::Ownership(ownership)) => Ok(Some(ownership)),
+        Ok(MdsReply::Ownership(ownership)) => Ok(ownership),
         Ok(other) => Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
-        Err(why) if why.status() == Some(Status::NotSupported) => Ok(None),
         Err(why) => Err(why),
     }
 }
@@ -158,7 +156,7 @@ mod tests {
     }
 
     fn owned(generation: u64) -> Action {
-        Action::Finish(Ok(Verdict::Owned(Some(Generation(generation)))))
+        Action::Finish(Ok(Verdict::Owned(Generation(generation))))
     }
 
     #[test]
@@ -189,15 +187,5 @@ mod tests {
             assert_eq!((first, acquisition.opened(Ok(()))), (Action::Open, Action::Ask(OwnerAction::Get)));
             assert_eq!(acquisition.answered(at(0, 0)), verdict);
         }
-    }
-
-    #[test]
-    fn a_cluster_without_generations_gives_the_lease_alone() {
-        let (mut acquisition, _) = Acquisition::begin(None, false);
-        acquisition.opened(Ok(()));
-        assert_eq!(
-            acquisition.answered(refused(Status::NotSupported)),
-            Action::Finish(Ok(Verdict::Owned(None)))
-        );
     }
 }

@@ -1,5 +1,4 @@
-//! Calls for what feature level 4 adds to a file system: [`Call::Posix`](crate::Call::Posix). Below that level they are
-//! refused with `NotSupported`.
+//! Hard links, unnamed and immutable files, and shared ranges: [`Call::Posix`](crate::Call::Posix).
 
 use crate::call::{Done, Handle, OpenFile};
 use crate::error::ClientError;
@@ -17,10 +16,9 @@ pub enum PosixCall {
     /// Copies at most `len` bytes at `offset` to the same offset of a file that is open for writing, by sharing chunks.
     /// Returns how many, once they are durable. `NotSupported`: the caller has to read and write them.
     Share { from: Handle, to: FileId, offset: u64, len: u64, done: Done<u64> },
-    /// Whether a program has the file open for writing through this client. Works at every level.
+    /// Whether a program has the file open for writing through this client.
     IsWritten { file: FileId, done: Done<bool> },
-    /// As [`Call::Zero`](crate::Call::Zero), but the chunks stay, so no quota refuses a later write to them. Works at every
-    /// level.
+    /// As [`Call::Zero`](crate::Call::Zero), but the chunks stay, so no quota refuses a later write to them.
     WriteZeroes { file: FileId, offset: u64, len: u64, keep_size: bool, done: Done<()> },
 }
 

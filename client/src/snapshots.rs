@@ -1,4 +1,4 @@
-//! Snapshots of files and directories, for programs. They need feature level 4.
+//! Snapshots of files and directories, for programs.
 //!
 //! A snapshot is a read-only tree of ordinary files. Every path may name one as `PATH@SNAPSHOT` or `DIR@SNAPSHOT/FILE`,
 //! and [`SnapshotInfo::root`] opens or lists it by id.
@@ -119,15 +119,13 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Whether the path leads into a snapshot. False if it leads nowhere, and below feature level 4.
+    /// Whether the path leads into a snapshot. False if it leads nowhere.
     pub fn is_in_snapshot(&self, path: &str) -> Result<bool> {
         match self.resolve(path).and_then(|attr| self.snapshot_origins(&[attr.file])) {
             Ok(origins) => Ok(origins.iter().any(Option::is_some)),
             // Only the files of snapshots are refused for their marks.
             Err(error) if error.status() == Some(Status::NotPermitted) => Ok(true),
-            Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotSupported)) => {
-                Ok(false)
-            }
+            Err(error) if error.status() == Some(Status::NotFound) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -175,9 +173,7 @@ impl Cluster {
         match self.mds(MdsRequest::ResolveFrom { directory: parent, path: name.into() }) {
             Ok(MdsReply::Attr(attr)) => Ok(attr),
             Ok(other) => unexpected(other),
-            Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotSupported)) => {
-                Err(missing)
-            }
+            Err(error) if error.status() == Some(Status::NotFound) => Err(missing),
             Err(error) => Err(error),
         }
     }

@@ -246,32 +246,30 @@ impl Volume {
     }
 
     /// The disk's generation now, which the target of a migration claims later ([`OwnerClaim::Successor`]). It needs no
-    /// lease. `None`: the cluster has no generations before `upgrade --finalize`.
-    pub fn generation(&self) -> Result<Option<Generation>> {
-        Ok(match self.inner.is_read_only {
-            true => ownership_in(self.ask(OwnerAction::Get))?.map(as_read),
+    /// lease.
+    pub fn generation(&self) -> Result<Generation> {
+        let ownership = match self.inner.is_read_only {
+            true => as_read(ownership_in(self.ask(OwnerAction::Get))?),
             false => ownership_in(self.ask(OwnerAction::Join))?,
-        }
-        .map(|ownership| ownership.current))
+        };
+        Ok(ownership.current)
     }
 
-    /// The generation of the lease's holder. It differs from the `known` one only after `upgrade --finalize`, and after a
-    /// recovery of the metadata.
-    pub fn renew_generation(&self, known: Option<Generation>) -> Result<Option<Generation>> {
+    /// The generation of the lease's holder. It differs from the `known` one only after a recovery of the metadata.
+    pub(crate) fn renew_generation(&self, known: Option<Generation>) -> Result<Generation> {
         if self.inner.is_read_only {
             return self.generation();
         }
         let mut ownership = ownership_in(self.ask(OwnerAction::Get))?;
-        if ownership.is_some_and(|ownership| Some(ownership.current) != known) {
+        if Some(ownership.current) != known {
             ownership = ownership_in(self.ask(OwnerAction::Confirm { advance: false }))?;
         }
-        Ok(ownership.map(|ownership| ownership.current))
+        Ok(ownership.current)
     }
 
     /// For the holder of the lease: begins the next generation, which fences all who claim the present one.
-    pub(crate) fn advance_generation(&self) -> Result<Option<Generation>> {
-        let ownership = ownership_in(self.ask(OwnerAction::Confirm { advance: true }))?;
-        Ok(ownership.map(|ownership| ownership.current))
+    pub(crate) fn advance_generation(&self) -> Result<Generation> {
+        Ok(ownership_in(self.ask(OwnerAction::Confirm { advance: true }))?.current)
     }
 
     /// Releases the lease, but keeps the disk for its guest: until [`Volume::release`] or the end of this client's session,

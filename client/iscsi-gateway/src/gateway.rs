@@ -442,7 +442,7 @@ impl Gateway {
                 "{iqn} has no LUN: create one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
             ));
         }
-        // Earlier releases have let LUNs share a serial number. Refusing them now would take disks away.
+        // Stored records may have LUNs that share a serial number. Refusing them now would take disks away.
         if let Err(error) = target.luns.iter().try_for_each(|lun| target.check_serial(iqn, lun)) {
             tracing::warn!(iqn, %error, "iscsi_serial_not_unique");
         }

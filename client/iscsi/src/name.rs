@@ -3,8 +3,7 @@
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 
-/// An initiator's name. It keeps its spelling, because stored reservations have it and gateways of earlier releases
-/// compare it exactly.
+/// An initiator's name. It keeps its spelling, because stored reservations have it.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Name(String);

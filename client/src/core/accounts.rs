@@ -92,11 +92,6 @@ impl Accounts {
         };
         due.into_iter().filter_map(take).collect()
     }
-
-    /// Below feature level 9 nothing is sent.
-    pub fn clear(&mut self) {
-        *self = Accounts::default();
-    }
 }
 
 #[cfg(test)]

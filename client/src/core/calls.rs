@@ -11,7 +11,6 @@ use crate::call::{Call, LockCall, Takeover};
 use crate::data::request::ToControl;
 use crate::error::ClientError;
 use crate::posix::PosixCall;
-use wire::Feature;
 use wire::mds_api::{AuditRequest, MdsReply, MdsRequest};
 
 pub fn route(cx: &mut Context, call: Call) {
@@ -65,7 +64,7 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Unlink { parent, name, done } => serve(cx, names::Unlink { parent, name }, done),
         Call::Make { parent, name, kind, mode, uid, gid, target, done } => {
             let new = NewFile { name, mode, uid, gid, exclusive: true, may_wait: false };
-            match names::make(cx, parent, &new, kind, target) {
+            match names::make(parent, &new, kind, target) {
                 Ok(request) => serve(cx, request, done),
                 Err(why) => done(Err(why)),
             }
@@ -145,10 +144,6 @@ fn route_posix(cx: &mut Context, call: PosixCall) {
         PosixCall::IsWritten { file, done } => done(Ok(cx.files.is(file, |f| f.users.has_writers()))),
         PosixCall::WriteZeroes { file, offset, len, keep_size, done } => {
             serve(cx, write::Discard { file, offset, len, keep_size, chunks: Emptied::Kept }, done)
-        }
-        // Before the first session the level is not known, and the master decides.
-        call if !cx.session.level().has(Feature::Posix) && cx.session.client().is_some() => {
-            call.refuse(metadata::needs_posix(cx, "this call"));
         }
         PosixCall::Link { file, parent, name, done } => serve(cx, names::Link { file, parent, name }, done),
         PosixCall::CreateUnnamed { parent, mode, uid, gid, done } => {

@@ -54,7 +54,7 @@ pub use namespace::LIFE as ATTRIBUTES_KEPT;
 pub(crate) use namespace::is_linked;
 pub(crate) use requests::RequestId;
 pub(crate) use requests::walk::MAX_OPEN_RACES;
-pub(crate) use session::{check_level, known_servers};
+pub(crate) use session::known_servers;
 pub use traces::{OnTraced, PartTrace};
 pub use volumes::OnVolumeCounts;
 
@@ -240,11 +240,6 @@ impl ClientCore {
         self.delegations.keep_in(ledger.clone());
         self.appends = appends::Appends::with_ledger(ledger, number);
         self
-    }
-
-    /// The cluster's feature level, as far as this client has learned it.
-    pub fn level(&self) -> wire::FeatureLevel {
-        self.session.level()
     }
 
     /// The id of the session with the metadata service, while there is one.

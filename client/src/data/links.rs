@@ -34,7 +34,7 @@ use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::progress::{SLOW_FLOOR, overdue_after};
 use wire::relay::Relay;
-use wire::{ChunkId, ClientId, ClusterInfo, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
+use wire::{ChunkId, ClientId, ClusterInfo, CsId, Frame, Kind, LeaseId, Replica, Sequence, Status};
 
 /// How long a shard that could not be reached is not tried again.
 const DOWN_FOR: Duration = Duration::from_millis(300);
@@ -301,10 +301,7 @@ impl Links {
 
     /// If the shard was not reached directly, tries to reach it through another replica of the chunk, or any other server.
     fn try_relay(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) {
-        if self.detours.is_empty()
-            || !self.identity.cluster_info.level.has(Feature::Relays)
-            || server.addr.port() == 0
-        {
+        if self.detours.is_empty() || server.addr.port() == 0 {
             return;
         }
         let Some(tries) = self.detours.relay_is_due(server.addr, io.now()) else { return };
@@ -344,9 +341,7 @@ impl Links {
         let Identity { cluster, client, credentials, cluster_info, .. } = &self.identity;
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
         let relay = via.map(|(_, chunk)| (Relay { cs, addr, client: me }, chunk));
-        let is_test = via.is_none()
-            && self.untested.contains(&addr)
-            && cluster_info.level.has(Feature::ProgressReports);
+        let is_test = via.is_none() && self.untested.contains(&addr);
         let me = if via.is_some() || is_test { Peer::Tool } else { me };
         let caller = Caller { credentials, cluster, cluster_info: *cluster_info, peer: me };
         let mut dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);

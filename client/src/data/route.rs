@@ -14,7 +14,7 @@ use super::nearest::{Nearest, REFUSED_FOR, Read};
 use super::overdue::waiting_for;
 use shards::{Io, TimerId, Timestamp};
 use std::net::SocketAddr;
-use wire::{CsId, Feature, Sequence, Status};
+use wire::{CsId, Sequence, Status};
 
 /// With this many requests in flight, a shard is no longer preferred, so that several servers work on a deep queue.
 const FULL_BATCH: usize = 32;
@@ -77,9 +77,6 @@ impl Router {
         except: Option<CsId>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if !links.identity.cluster_info.level.has(Feature::SecondaryReads) {
-            return None;
-        }
         let recent = match &self.recent {
             Some(shard) if links.flights.len() > FULL_BATCH && links.in_flight_at(*shard) >= FULL_BATCH => {
                 None

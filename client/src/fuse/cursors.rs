@@ -45,8 +45,7 @@ impl Page {
 
     fn cursor(&self, offset: u64) -> Option<Cursor> {
         let at = self.offsets.iter().position(|given| *given == offset)?;
-        let name = Some(&self.names[at]).filter(|name| !name.is_empty())?;
-        Some(self.names.get(at + 1).map_or_else(|| Cursor::after(name), |next| Cursor::between(name, next)))
+        Some(Cursor::between(&self.names[at], &self.names[at + 1]))
     }
 }
 
@@ -56,12 +55,7 @@ impl Cursors {
         for record in ledger.records(Kind::Listing) {
             let names: Vec<_> =
                 String::from_utf8_lossy(record.bytes_after(2)).split('/').map(String::from).collect();
-            let directory = FileId(record.word(0));
-            let page = Arc::new(match record.word(1) {
-                0 => Page::new(directory, names),
-                // Release 0.6 counts entries.
-                first => Page { directory, offsets: (first..).take(names.len()).collect(), names },
-            });
+            let page = Arc::new(Page::new(FileId(record.word(0)), names));
             if record.key >= MAX_CLOSED {
                 self.open.insert(record.key, page.clone());
             }
@@ -160,10 +154,9 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_knows_the_last_closed_handles_and_those_of_release_0_6() {
+    fn a_successor_knows_the_last_closed_handles() {
         let (ledger, mut old, mut new) =
             (Arc::new(Ledger::new().unwrap()), Cursors::default(), Cursors::default());
-        ledger.put(Kind::Listing, HANDLE_GAP + 1, &[DIRECTORY.0, 5], b"c/d/e");
         old.keep_in(ledger.clone());
         for n in 0..=MAX_CLOSED {
             let handle = old.open();
@@ -175,10 +168,6 @@ mod tests {
         assert_eq!(
             [0, 1, MAX_CLOSED].map(|n| knows(&mut new, DIRECTORY, handle, &pair(n))),
             [false, true, true]
-        );
-        assert_eq!(
-            [5, 7, 8].map(|offset| new.seek(DIRECTORY, HANDLE_GAP + 1, offset)),
-            [Position::At(Cursor::between("c", "d")), Position::At(Cursor::after("e")), Position::Counted(6)]
         );
     }
 }

@@ -110,14 +110,9 @@ impl Change {
 
 impl Step {
     pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
-        let is_unsupported = |error: &ClientError| error.status() == Some(Status::NotSupported);
         match self {
             Step::Make { key, epoch } => match completion.result() {
                 Ok(attr) => fs.names.reply_entry(reply, Some(key), &attr, fs.names.lifetime(epoch, &attr)),
-                // Below feature level 4: the error by which programs know a file system without hard links.
-                Err(error) if reply.head().op == op::LINK && is_unsupported(&error) => {
-                    reply.error(libc::EPERM)
-                }
                 Err(error) => reply.fail(&error),
             },
             Step::Remove(key) => {
@@ -133,8 +128,6 @@ impl Step {
                     fs.names.renamed(from, to, exchange);
                     reply.ok();
                 }
-                // A whiteout below feature level 4: the error for an unknown flag.
-                Err(error) if is_unsupported(&error) => reply.error(libc::EINVAL),
                 Err(error) => reply.fail(&error),
             },
         }

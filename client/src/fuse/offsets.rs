@@ -33,8 +33,6 @@ pub enum Position {
     At(Cursor),
     /// The directory must be searched for a name with this stem.
     Hashed(HashedSeparator),
-    /// Behind so many entries. Release 0.6 gives out such offsets.
-    Counted(u64),
     End,
 }
 
@@ -78,7 +76,7 @@ impl Position {
                 let word = (offset >> 3).to_be_bytes();
                 Cursor::at(&word[1..][..(offset & 7) as usize]).map_or(Position::End, Position::At)
             }
-            _ => Position::Counted(offset - DOTS),
+            _ => Position::End,
         }
     }
 }
@@ -143,7 +141,7 @@ mod tests {
         }
 
         #[test]
-        fn any_number_is_a_position(offset in LITERAL..END) {
+        fn any_number_is_a_position(offset in prop_oneof![DOTS + 1..LITERAL, LITERAL..END]) {
             match Position::of(offset) {
                 Position::At(cursor) => prop_assert!(cursor.after < cursor.separator),
                 Position::Hashed(hashed) => prop_assert_eq!(hashed.recover("vm-100-disk-0.raw"), None),

@@ -26,7 +26,7 @@ impl Pager {
         match &self.position {
             // The offset behind an entry depends on the next one, and an empty answer would end the listing.
             Position::At(cursor) => (self.entries.len() < 2).then(|| (cursor.after.clone(), self.limit + 1)),
-            Position::Hashed(_) | Position::Counted(_) => Some((self.searched.clone(), SEARCH_ENTRIES)),
+            Position::Hashed(_) => Some((self.searched.clone(), SEARCH_ENTRIES)),
             Position::End => None,
         }
     }
@@ -44,11 +44,6 @@ impl Pager {
                 None if last.is_some() => Position::Hashed(hashed),
                 // All names near the offset are gone. To begin again may repeat names, but loses none.
                 None => Position::At(Cursor::default()),
-            },
-            Position::Counted(count) => match entries.get(count as usize - 1) {
-                Some(entry) => Position::At(Cursor::after(&entry.name)),
-                None if last.is_some() => Position::Counted(count - entries.len() as u64),
-                None => Position::End,
             },
             Position::End => unreachable!("nothing is read behind the end"),
         };

@@ -183,7 +183,7 @@ impl Handover {
     pub fn run(&self, cluster: &Cluster) -> Result<(), String> {
         static PAUSES: AtomicU64 = AtomicU64::new(0);
         let ledger = self.succession.ledger.as_ref().ok_or("the mount keeps no state for a successor")?;
-        crate::core::check_level(ledger)?;
+        ledger.only(Kind::Session).ok_or("the mount has no session that a successor could continue")?;
         let mut stopped = Ok(());
         for (attempt, ms) in PAUSES_MS.into_iter().enumerate() {
             std::thread::sleep(if attempt == 0 { Duration::ZERO } else { BETWEEN_PAUSES });

@@ -124,11 +124,12 @@ fn take_over(
         ),
     };
     let ledger = Arc::new(Ledger::open(ledger)?);
-    crate::core::check_level(&ledger).map_err(Failure::Final)?;
+    let known = crate::adoption::servers(&ledger)
+        .ok_or_else(|| Failure::Final("the mount has left no session to continue".into()))?;
     let (connection, root) = Connection::inherit(&ledger, devices).map_err(Failure::Final)?;
     let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &extras);
     let stand_in = StandIn::start(&connection, &ledger)?;
-    config.mds = wire::mds_api::mds_to_try(&crate::core::known_servers(&ledger), &config.mds);
+    config.mds = wire::mds_api::mds_to_try(&known, &config.mds);
     // A successor that gave up would fail all open files.
     (config.host, config.start_timeout) = (shards::host::host_name(), wait::FOREVER);
     // The supervisor's descriptor holds the lock of the cache file, whatever its name is by now.

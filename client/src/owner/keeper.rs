@@ -24,17 +24,20 @@ pub enum Standing {
     Incoming,
     /// That migration began in this generation.
     Target(Generation),
-    /// A cluster without [`wire::Feature::WriterGenerations`] gives no generation.
-    Owner(Option<Generation>),
+    Owner(Generation),
     /// It has stopped for a migration, and can resume if that fails.
-    Offered(Option<Generation>),
+    Offered(Generation),
     Fenced,
 }
 
 impl Standing {
     /// The generation in which the guest has owned the disk.
     pub fn generation(self) -> Option<Generation> {
-        if let Standing::Owner(generation) | Standing::Offered(generation) = self { generation } else { None }
+        if let Standing::Owner(generation) | Standing::Offered(generation) = self {
+            Some(generation)
+        } else {
+            None
+        }
     }
 }
 
@@ -89,10 +92,10 @@ pub enum Task {
 #[non_exhaustive]
 pub enum Report {
     Done,
-    Found(Option<Generation>),
+    Found(Generation),
     /// The file is open, perhaps without the lease.
     Opened,
-    Owned(Option<Generation>),
+    Owned(Generation),
     Fenced,
     /// Time may cure this, so the task is given again.
     Failed,
@@ -118,7 +121,7 @@ struct Guest {
     stored: Option<Standing>,
     may_resume: bool,
     /// The disk's generation when a new guest came, once that is known. It may turn out to be a migration's target.
-    found: Option<Option<Generation>>,
+    found: Option<Generation>,
     /// Another device of the stored guest's process has the disk now, so the stored one is to be fenced.
     must_advance: bool,
     /// The generation of the stamp with which it came, until that is judged.
@@ -258,7 +261,7 @@ impl Keeper {
         self.ignores_next_stamp = true;
     }
 
-    /// The guest is about to run here for the first time. One without a stamp boots, or has stopped under an old release.
+    /// The guest is about to run here for the first time. One without a stamp boots, or was saved without one.
     pub fn guest_arrives(&mut self, stamp: Option<Stamp>) {
         let is_ignored = std::mem::take(&mut self.ignores_next_stamp) || on(Mutant::StampIsIgnored);
         let stamp = stamp.filter(|_| !is_ignored);
@@ -294,7 +297,7 @@ impl Keeper {
         // A device that begins at zero and remembers nothing has no caches of the disk.
         if guest.stored.take().is_some() && activity == (Activity::Runs { has_run: false }) {
             match guest.standing {
-                Standing::Owner(Some(_)) if !self.is_read_only => guest.must_advance = true,
+                Standing::Owner(_) if !self.is_read_only => guest.must_advance = true,
                 Standing::Target(_) => {}
                 _ => self.guest_came(Standing::New, activity),
             }
@@ -369,12 +372,12 @@ impl Keeper {
 
     fn wanted_while_open(&self, guest: Guest) -> Option<Task> {
         match (guest.standing, guest.activity) {
-            (Standing::Owner(Some(_)), _) if self.is_stopping => (!self.is_read_only).then_some(Task::Offer),
+            (Standing::Owner(_), _) if self.is_stopping => (!self.is_read_only).then_some(Task::Offer),
             _ if self.is_stopping => Some(Task::Release),
             // The file stays open, so that requests fail with the reason of its loss.
             (Standing::Fenced, _) => None,
             _ if guest.must_observe => Some(Task::Observe),
-            (Standing::Owner(Some(generation)), _) if guest.must_advance => {
+            (Standing::Owner(generation), _) if guest.must_advance => {
                 Some(Task::Own(Some(OwnerClaim::Successor(generation))))
             }
             (_, Activity::Runs { .. }) if self.stamped_generation(guest).is_some() => {
@@ -399,8 +402,8 @@ impl Keeper {
         match (guest.standing, guest.activity) {
             (Standing::Fenced, _) | (Standing::Offered(_), Activity::Waits) => None,
             (Standing::Owner(_) | Standing::Offered(_), Activity::Migrates { .. }) => None,
-            (Standing::Owner(generation), _) => Some(Task::Own(generation.map(OwnerClaim::Restarted))),
-            (Standing::Offered(generation), _) => Some(Task::Own(generation.map(OwnerClaim::Owner))),
+            (Standing::Owner(generation), _) => Some(Task::Own(Some(OwnerClaim::Restarted(generation)))),
+            (Standing::Offered(generation), _) => Some(Task::Own(Some(OwnerClaim::Owner(generation)))),
             (Standing::Incoming, _) => Some(Task::Observe),
             (Standing::Target(since), Activity::Unknown) => Some(Task::StandBy(since)),
             (Standing::Target(since), Activity::Runs { has_run }) if !is_released => {
@@ -409,8 +412,8 @@ impl Keeper {
             (Standing::Target(since), _) => register(since, true),
             (Standing::New, Activity::Unknown) => Some(Task::Own(None)),
             (Standing::New, _) if guest.found.is_none() => Some(Task::Observe),
-            (Standing::New, Activity::Runs { has_run }) => own(guest.found.flatten(), has_run),
-            (Standing::New, _) => register(guest.found.flatten()?, false),
+            (Standing::New, Activity::Runs { has_run }) => own(guest.found, has_run),
+            (Standing::New, _) => register(guest.found?, false),
         }
     }
 
@@ -437,7 +440,7 @@ impl Keeper {
                 guest.found = Some(found);
                 guest.must_observe = false;
                 if guest.standing == Standing::Incoming {
-                    guest.standing = found.map_or(Standing::New, Standing::Target);
+                    guest.standing = Standing::Target(found);
                 }
             }
             (_, Report::Owned(generation)) => {
@@ -477,8 +480,6 @@ impl Keeper {
                 }
             }
             (Task::Own(claim), Report::Failed) => {
-                // The cluster may have been finalized since, and the source's server have offered the disk.
-                guest.found = guest.found.filter(Option::is_some);
                 // The attempt may have reserved the disk. A second machine must not keep its place before a target.
                 if matches!(self.phase, Phase::Released | Phase::Open)
                     || guest.standing == Standing::New && claim.is_none()
@@ -498,7 +499,7 @@ mod tests {
     use OwnerClaim::{Restarted, Successor};
 
     const AT: Generation = Generation(7);
-    const OWNED: Report = Report::Owned(Some(AT));
+    const OWNED: Report = Report::Owned(AT);
 
     fn with(standing: Standing, activity: Activity) -> Keeper {
         let mut keeper = Keeper::new(false);
@@ -520,10 +521,10 @@ mod tests {
         for (has_run, claim) in [(false, None), (true, Some(Successor(AT)))] {
             let mut keeper = with(Standing::New, Activity::Waits);
             let register = Task::Register { since: AT, is_announced: false };
-            does(&mut keeper, &[(Task::Observe, Report::Found(Some(AT))), (register, Report::Done)]);
+            does(&mut keeper, &[(Task::Observe, Report::Found(AT)), (register, Report::Done)]);
             keeper.guest_acts(Activity::Runs { has_run });
             assert!(!keeper.may_run());
-            let steps = [(Task::Own(claim), OWNED), (Task::Observe, Report::Found(Some(AT)))];
+            let steps = [(Task::Own(claim), OWNED), (Task::Observe, Report::Found(AT))];
             does(&mut keeper, &steps[..if has_run { 1 } else { 2 }]);
             assert!(keeper.may_run());
         }
@@ -531,11 +532,11 @@ mod tests {
 
     #[test]
     fn a_stored_guest_gets_its_disk_before_it_asks_and_keeps_it_through_a_stop() {
-        let mut keeper = with(Standing::Owner(Some(AT)), Activity::Waits);
+        let mut keeper = with(Standing::Owner(AT), Activity::Waits);
         does(&mut keeper, &[(Task::Resume, Report::Done), (Task::Own(Some(Restarted(AT))), OWNED)]);
         keeper.server_stops();
         does(&mut keeper, &[(Task::Offer, Report::Done)]);
-        assert!(keeper.holds_disk() && keeper.standing() == Some(Standing::Owner(Some(AT))));
+        assert!(keeper.holds_disk() && keeper.standing() == Some(Standing::Owner(AT)));
     }
 
     #[test]
@@ -549,7 +550,7 @@ mod tests {
     }
 
     const RUNS: Activity = Activity::Runs { has_run: true };
-    const NEXT: Report = Report::Owned(Some(Generation(8)));
+    const NEXT: Report = Report::Owned(Generation(8));
 
     #[test]
     fn a_stamp_is_judged_exactly_also_if_the_disk_was_inherited_and_then_ends() {
@@ -575,7 +576,7 @@ mod tests {
             }
             keeper.guest_arrives(Some(Stamp::Fenced));
             keeper.guest_acts(RUNS);
-            let steps = [(Task::Observe, Report::Found(Some(AT))), (Task::Own(Some(Successor(AT))), NEXT)];
+            let steps = [(Task::Observe, Report::Found(AT)), (Task::Own(Some(Successor(AT))), NEXT)];
             does(&mut keeper, if is_vouched_for { &steps } else { &[] });
             assert_eq!(keeper.may_run(), is_vouched_for);
         }

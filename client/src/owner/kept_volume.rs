@@ -11,7 +11,7 @@ use wire::Status;
 
 /// The pause after a task that has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// An owner gets a new generation after `upgrade --finalize`, and after a recovery of the metadata.
+/// An owner gets a new generation after a recovery of the metadata.
 const CHECK_OWNER_EVERY: Duration = Duration::from_secs(5);
 const CHECK_STANDBY_EVERY: Duration = Duration::from_millis(500);
 /// A server that stops does not wait for the end of an outage.
@@ -313,7 +313,7 @@ impl Shared {
             Task::Observe => return volume.generation().map(Report::Found),
             Task::Register { since, is_announced } => match volume.register_standby(since, is_announced)? {
                 // The generation stays, because the guest's stamp is not known until it runs.
-                true => volume.generation().and_then(|current| self.own(current.map(OwnerClaim::Owner))),
+                true => volume.generation().and_then(|current| self.own(Some(OwnerClaim::Owner(current)))),
                 false => Ok(Report::Done),
             },
             Task::StandBy(since) => match volume.stand_by_as_target(since) {
@@ -359,7 +359,7 @@ impl Shared {
 
     /// Takes the lease for a moment. That must not fence a guest which has yet to start its queues.
     fn borrow(&self, has_guest: bool) -> Result<()> {
-        let current = if has_guest { self.volume.generation()? } else { None };
+        let current = has_guest.then(|| self.volume.generation()).transpose()?;
         match self.volume.own(current.map(OwnerClaim::Owner))? {
             Verdict::Owned(_) => Ok(()),
             Verdict::Fenced => Err(ClientError::Closed("another host has just opened the disk for writing")),

@@ -44,7 +44,7 @@ impl GuestRecord {
         match self.0.u64(GENERATION).load(Acquire) {
             0 => None,
             FENCED => Some(Standing::Fenced),
-            generation => Some(Standing::Owner(Some(Generation(generation)))),
+            generation => Some(Standing::Owner(Generation(generation))),
         }
     }
 

@@ -38,8 +38,7 @@ pub struct Command {
 struct Sent<C> {
     #[serde(flatten)]
     command: C,
-    /// Who has asked, for the audit log. A daemon of release 0.8 ignores it, and its commands lack it.
-    #[serde(default)]
+    /// Who has asked, for the audit log.
     user: String,
 }
 

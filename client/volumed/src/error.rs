@@ -41,7 +41,7 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
 
-    // The released functions behind these three return only a text.
+    // The functions behind these three return only a text.
     /// The cluster's name, key or addresses.
     #[error("{0}")]
     Configuration(String),
@@ -63,8 +63,6 @@ pub enum Error {
     Stopping,
     #[error("the daemon does not reach its cluster: see 'pstorage health'")]
     Unreachable,
-    #[error("--incoming needs feature level 7: run 'pstorage upgrade --finalize'")]
-    NoGenerations,
     #[error("{path} is in use at {}: stop its guest first, or add --force", address.display())]
     InUse { path: String, address: PathBuf },
     #[error(

@@ -10,7 +10,7 @@ use shards::text::none_if_missing;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-/// No file has this generation, so release 0.7 fences such a guest too.
+/// No file has this generation.
 const FENCED: u64 = u64::MAX;
 
 pub(crate) fn standing_text(standing: Standing) -> String {
@@ -18,10 +18,8 @@ pub(crate) fn standing_text(standing: Standing) -> String {
         Standing::New => "new".into(),
         Standing::Incoming => "incoming".into(),
         Standing::Target(Generation(since)) => format!("target:{since}"),
-        Standing::Owner(Some(Generation(generation))) => generation.to_string(),
-        Standing::Owner(None) => "owner".into(),
-        Standing::Offered(Some(Generation(generation))) => format!("offered:{generation}"),
-        Standing::Offered(None) => "offered".into(),
+        Standing::Owner(Generation(generation)) => generation.to_string(),
+        Standing::Offered(Generation(generation)) => format!("offered:{generation}"),
         Standing::Fenced => FENCED.to_string(),
     }
 }
@@ -33,8 +31,8 @@ pub(crate) fn parse_standing(text: &str) -> Standing {
     match (text, kind, generation) {
         ("new", ..) => Standing::New,
         ("incoming", ..) => Standing::Incoming,
-        ("owner", ..) | (_, "", Some(_)) => Standing::Owner(generation),
-        ("offered", ..) | (_, "offered", Some(_)) => Standing::Offered(generation),
+        (_, "", Some(generation)) => Standing::Owner(generation),
+        (_, "offered", Some(generation)) => Standing::Offered(generation),
         (_, "target", Some(since)) => Standing::Target(since),
         _ => Standing::Fenced,
     }
@@ -105,16 +103,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const SAMPLE: &str = "announced 9\n1 2 18446744073709551615\n3 4 new\n3 5 incoming\n3 6 target:7\n3 7 owner\n\
-        3 8 offered\n3 9 offered:7\n5 6 7\n";
+    const SAMPLE: &str =
+        "announced 9\n1 2 18446744073709551615\n3 4 new\n3 5 incoming\n3 6 target:7\n3 9 offered:7\n5 6 7\n";
 
     #[test]
     fn each_standing_keeps_its_text() {
         let file = GuestFile::parse(SAMPLE);
         assert_eq!(file.to_string(), SAMPLE);
         assert_eq!(
-            [0, 7].map(|line| file.processes[line].1),
-            [Standing::Fenced, Standing::Owner(Some(Generation(7)))]
+            [0, 5].map(|line| file.processes[line].1),
+            [Standing::Fenced, Standing::Owner(Generation(7))]
         );
     }
 

@@ -75,7 +75,7 @@ impl Quarantine {
         }
     }
 
-    /// Tells the master which of the `attached` files are quarantined. Before feature level 8 the client refuses that.
+    /// Tells the master which of the `attached` files are quarantined.
     pub fn report(&self, cluster: &Cluster, attached: impl Iterator<Item = FileId>) {
         let files: Vec<FileId> = attached.filter(|file| self.contains(*file)).collect();
         if !files.is_empty() {

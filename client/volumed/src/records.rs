@@ -19,7 +19,7 @@ use wire::mds_api::{
     AttachmentChange, AttachmentRecord, AttachmentState, AuditCaller, AuditRequest, Export, HostRequest,
     MdsReply, MdsRequest, recorded_volumes,
 };
-use wire::{Feature, FileId, ROOT};
+use wire::{FileId, ROOT};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// Other hosts, and a recovery of the metadata, change the records too.
@@ -45,12 +45,9 @@ fn key_of(file: FileId, record: &AttachmentRecord) -> Key {
     (file, record.socket.clone(), record.is_read_only)
 }
 
-/// The records of this daemon at or below `top`. There are none below the feature level that has them.
+/// The records of this daemon at or below `top`.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
-    match cluster.cluster_info()?.level.has(Feature::RecordedOwners) {
-        true => read_with(host, top, |request| cluster.mds(request)),
-        false => Ok(Records::new()),
-    }
+    read_with(host, top, |request| cluster.mds(request))
 }
 
 fn read_with<E>(
@@ -218,7 +215,7 @@ impl Recorder {
 
     fn reconcile(&mut self, waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host) -> Result {
         // A daemon that has lost its directory leaves the records, from which an administrator can attach the disks again.
-        if !cluster.cluster_info()?.level.has(Feature::RecordedOwners) || !table.is_authoritative() {
+        if !table.is_authoritative() {
             return Ok(());
         }
         let changed: BTreeSet<FileId> = waiters.iter().flat_map(|waiter| &waiter.files).copied().collect();

@@ -156,7 +156,6 @@ impl Reporter {
             Ok(Event::Answered(reply)) => {
                 self.unanswered -= 1;
                 table.note_fence(reply.as_ref().is_err_and(|why| why.status() == Some(Status::HostFenced)));
-                // Before `upgrade --finalize` the client itself refuses the report.
                 let Ok(MdsReply::Volumes(reply)) = reply else { return };
                 let VolumeReply::Resizes(resizes) = *reply else { return };
                 for resize in resizes {

@@ -189,15 +189,6 @@ impl Table {
         options.read_only |= is_in_snapshot;
         // Readers share a disk, so they have nothing to wait for.
         let is_incoming = next == NextGuest::Incoming && !options.read_only;
-        if is_incoming
-            && self
-                .ask(path, CLUSTER_WITHIN, |cluster, path| {
-                    Volume::standby(cluster, path, true)?.generation()
-                })?
-                .is_none()
-        {
-            return Err(Error::NoGenerations);
-        }
         let attachment = Attachment { file: file.0, path: path.into(), options };
         self.remove_spent_device(&attachment, is_incoming)?;
         let (disk, is_new) =

@@ -126,7 +126,6 @@ impl Watch {
             Some(link) => link,
             None => self.link.insert((self.access.link()?.hasty(), Instant::now())),
         };
-        // Before `upgrade --finalize` this is refused, and the records can still be read.
         let reply = link.ask(&VolumeRequest::Guests(Box::new(report)).into());
         if let Ok(MdsReply::Volumes(reply)) = &reply
             && let VolumeReply::GuestsNoted { is_fenced } = **reply

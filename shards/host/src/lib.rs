@@ -12,6 +12,7 @@ pub mod input;
 mod io_path;
 #[allow(unsafe_code)]
 pub mod isal;
+mod legacy;
 pub mod machine;
 pub mod output;
 pub mod process;

@@ -7,7 +7,7 @@
 //! address of another host (IP_FREEBIND). In all other cases the connection uses TCP.
 //!
 //! On a second address, `pstorage/IP:PORT/shared`, the server begins with an *offer*: one byte, and with it the file of
-//! [`SharedFrames`] if it could create one. Older servers lack that address, and older clients don't know it.
+//! [`SharedFrames`] if it could create one. A client that wants no shared memory uses the first address.
 
 use super::{is_off, netlink};
 use crate::shared_frames::SharedFrames;
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(connect(at, true), None, "nobody listens beside it");
         let local = listen(at, Flavor::Plain).unwrap();
         let (connected, flavor) = connect(at, true).expect("a server of this host");
-        assert_eq!(flavor, Flavor::Plain, "as of an older server");
+        assert_eq!(flavor, Flavor::Plain, "nobody listens on the second address");
         drop(listener);
         assert_eq!(connect(at, true), None, "the port is nobody's");
         super::super::net::close(connected);

@@ -11,6 +11,7 @@
 pub mod cluster;
 pub mod command;
 pub mod control;
+mod legacy;
 pub mod programs;
 pub mod settings;
 

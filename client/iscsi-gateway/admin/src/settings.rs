@@ -37,19 +37,7 @@ fn parse(file: &TextFile) -> std::result::Result<Settings, String> {
         }
         Ok(())
     })?;
-    // Release 0.1 took single quotes and a comment as parts of the value, and may have stored targets under that name.
-    let old_root = |line: &Line| {
-        let value = line.text.trim().strip_prefix("ISCSI_ROOT")?.trim_start().strip_prefix('=')?;
-        Some(value.trim().trim_matches('"').to_string())
-    };
-    if let Some((line, old)) = file.entries().filter_map(|line| Some((line, old_root(line)?))).last()
-        && old != settings.root
-    {
-        let root = &settings.root;
-        input::warn(
-            &file.at(line, format!("the root is {root}; targets created by release 0.1 are in {old}")),
-        );
-    }
+    crate::legacy::warn_of_other_root(file, &settings.root);
     Ok(settings)
 }
 

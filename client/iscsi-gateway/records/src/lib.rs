@@ -2,6 +2,7 @@
 //! None of this is on the data path, so it is built without optimisation.
 
 pub mod error;
+mod legacy;
 pub mod record;
 pub mod store;
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! /iscsi/IQN/lun0            blocks
-//! /iscsi/IQN/lun0@NAME       a snapshot of it: one of the cluster's, or a clone if it was taken below feature level 4
+//! /iscsi/IQN/lun0@NAME       a snapshot of it
 //! /iscsi/IQN/reservations0   persistent reservations of LUN 0 (crate::reservation_file)
 //! ```
 //! Records are JSON in extended attributes of these directories, which root can see in a mount: a change replaces one as
@@ -18,14 +18,14 @@
 //! after the other.
 
 use crate::record::{AccountRecord, Lun, Owner, Target, check_iqn};
-use crate::{Error, Result};
+use crate::{Error, Result, legacy};
 use client::{ClientError, Cluster, File, Volume};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
-use wire::mds_api::{DirEntry, Export, FileKind, HostReply, HostRequest, MdsReply, MdsRequest, SnapshotInfo};
-use wire::{ClientId, Feature, FileId, Status};
+use wire::mds_api::{Export, FileKind, HostReply, HostRequest, MdsReply, MdsRequest, SnapshotInfo};
+use wire::{ClientId, FileId, Status};
 
 /// How the names of attributes with records begin.
 pub const RECORD: &str = "trusted.iscsi.";
@@ -105,7 +105,7 @@ pub fn grow(volume: &Volume, path: &str, size_bytes: u64) -> Result {
 }
 
 /// Repeats a request about a file while its holder has yet to pause, or to give it back.
-fn while_busy(path: &str, request: impl Fn() -> client::Result<()>) -> Result {
+pub(crate) fn while_busy(path: &str, request: impl Fn() -> client::Result<()>) -> Result {
     let began = Instant::now();
     loop {
         match request().map_err(Error::cluster(path)) {
@@ -128,8 +128,12 @@ impl Store {
         &self.cluster
     }
 
-    fn path(&self, directory: &str, name: &str) -> String {
+    pub(crate) fn path(&self, directory: &str, name: &str) -> String {
         format!("/{}/{directory}/{name}", self.root)
+    }
+
+    pub(crate) fn directory(&self, name: &str) -> String {
+        format!("/{}/{name}", self.root)
     }
 
     pub fn lun_path(&self, iqn: &str, lun: u16) -> String {
@@ -161,7 +165,7 @@ impl Store {
         record: &str,
         request: impl FnOnce(FileId, String) -> MdsRequest,
     ) -> Result<MdsReply> {
-        let found = self.cluster.stat(&format!("/{}/{directory}", self.root));
+        let found = self.cluster.stat(&self.directory(directory));
         let reply = found.and_then(|at| self.cluster.mds(request(at.file, format!("{RECORD}{record}"))));
         reply.map_err(Error::cluster(&self.path(directory, record)))
     }
@@ -190,7 +194,7 @@ impl Store {
     }
 
     /// Removes a file with its snapshots, if it is there.
-    fn unlink(&self, path: &str) -> Result {
+    pub(crate) fn unlink(&self, path: &str) -> Result {
         for snapshot in self.snapshots_of(path)? {
             self.cluster.snapshot_delete(path, &snapshot.name).map_err(Error::cluster(path))?;
         }
@@ -200,7 +204,7 @@ impl Store {
         }
     }
 
-    fn names(&self, directory: &str) -> Result<Vec<(String, FileKind)>> {
+    pub(crate) fn names(&self, directory: &str) -> Result<Vec<(String, FileKind)>> {
         let entries = match self.cluster.list(directory).map_err(Error::cluster(directory)) {
             Err(error) if error.is_missing() => Vec::new(),
             entries => entries?,
@@ -243,7 +247,7 @@ impl Store {
     /// such as a new snapshot, only have the records read once more.
     pub fn version(&self, iqn: &str) -> Result<[i64; 2]> {
         let changed = |directory: &str| {
-            let path = format!("/{}/{directory}", self.root);
+            let path = self.directory(directory);
             self.cluster.stat(&path).map(|attr| attr.ctime_ns).map_err(Error::cluster(&path))
         };
         let accounts = match changed(ACCOUNTS) {
@@ -286,7 +290,7 @@ impl Store {
 
     /// Deletes a target with all data of its LUNs.
     pub fn delete(&self, iqn: &str) -> Result {
-        let directory = format!("/{}/{iqn}", self.root);
+        let directory = self.directory(iqn);
         for (name, _) in self.names(&directory)?.iter().filter(|(name, _)| name != "lock") {
             self.unlink(&self.path(iqn, name))?;
         }
@@ -330,36 +334,18 @@ impl Store {
 
     // Snapshots.
 
-    fn snapshot_path(&self, iqn: &str, lun: u16, name: &str) -> String {
-        self.path(iqn, &format!("lun{lun}@{name}"))
-    }
-
-    /// The cluster's snapshots of a file. There are none below feature level 4.
-    fn snapshots_of(&self, path: &str) -> Result<Vec<SnapshotInfo>> {
+    /// The cluster's snapshots of a file.
+    pub(crate) fn snapshots_of(&self, path: &str) -> Result<Vec<SnapshotInfo>> {
         match self.cluster.snapshots(path) {
-            Err(error) if matches!(error.status(), Some(Status::NotSupported | Status::NotFound)) => {
-                Ok(Vec::new())
-            }
+            Err(error) if error.status() == Some(Status::NotFound) => Ok(Vec::new()),
             all => all.map_err(Error::cluster(path)),
         }
     }
 
-    /// Whether a LUN's snapshot is a clone from below feature level 4.
-    fn is_clone(&self, iqn: &str, lun: u16, name: &str) -> Result<bool> {
-        let names = self.names(&format!("/{}/{iqn}", self.root))?;
-        Ok(names.iter().any(|(entry, _)| *entry == format!("lun{lun}@{name}")))
-    }
-
     pub fn snapshots(&self, iqn: &str) -> Result<Vec<Snapshot>> {
-        let directory = format!("/{}/{iqn}", self.root);
+        let directory = self.directory(iqn);
         let entries = self.cluster.list(&directory).map_err(Error::cluster(&directory))?;
-        let snapshot = |entry: &DirEntry| {
-            let (lun, name) = entry.name.strip_prefix("lun")?.split_once('@')?;
-            let DirEntry { attr, .. } = entry;
-            let made_at = attr.ctime_ns / 1_000_000_000;
-            Some(Snapshot { lun: lun.parse().ok()?, name: name.into(), size_bytes: attr.size_bytes, made_at })
-        };
-        let mut all: Vec<Snapshot> = entries.iter().filter_map(snapshot).collect();
+        let mut all: Vec<Snapshot> = entries.iter().filter_map(legacy::clone_as_snapshot).collect();
         for lun in entries.iter().filter_map(|entry| entry.name.strip_prefix("lun")?.parse().ok()) {
             all.extend(self.snapshots_of(&self.lun_path(iqn, lun))?.into_iter().map(|snapshot| Snapshot {
                 lun,
@@ -375,50 +361,24 @@ impl Store {
     /// Makes a snapshot of a LUN. If the LUN is served, its gateway pauses for a moment.
     pub fn create_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
         let path = self.lun_path(iqn, lun);
-        match while_busy(&path, || self.cluster.snapshot_create(&path, name).map(drop)) {
-            Err(Error::Cluster { source, .. }) if source.status() == Some(Status::NotSupported) => {
-                self.clone_file(iqn, &path, &format!("lun{lun}@{name}"))
-            }
-            created => created,
-        }
+        while_busy(&path, || self.cluster.snapshot_create(&path, name).map(drop))
     }
 
     /// Restores a LUN that nobody serves from a snapshot, which stays.
     pub fn restore_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
-        let lun_path = self.lun_path(iqn, lun);
-        if !self.is_clone(iqn, lun, name)? {
-            return while_busy(&lun_path, || self.cluster.snapshot_rollback(&lun_path, name));
+        let path = self.lun_path(iqn, lun);
+        match legacy::find_clone(self, iqn, lun, name)? {
+            Some(clone) => legacy::restore_clone(self, iqn, lun, &clone),
+            None => while_busy(&path, || self.cluster.snapshot_rollback(&path, name)),
         }
-        let restored = format!("lun{lun}.restored");
-        let path = self.path(iqn, &restored);
-        // There is such a file if an earlier restoration was interrupted.
-        self.unlink(&path)?;
-        self.clone_file(iqn, &self.snapshot_path(iqn, lun, name), &restored)?;
-        if self.snapshots_of(&lun_path)?.is_empty() {
-            return self.cluster.rename(&path, &lun_path).map_err(Error::cluster(&path));
-        }
-        // A file with snapshots can't be replaced, and takes contents only from a snapshot.
-        self.cluster.snapshot_create(&path, "now").map_err(Error::cluster(&path))?;
-        while_busy(&lun_path, || self.cluster.restore(&lun_path, &format!("{path}@now")))?;
-        self.unlink(&path)
     }
 
     pub fn delete_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
         let path = self.lun_path(iqn, lun);
-        match self.is_clone(iqn, lun, name)? {
-            true => self.unlink(&self.snapshot_path(iqn, lun, name)),
-            false => self.cluster.snapshot_delete(&path, name).map_err(Error::cluster(&path)),
+        match legacy::find_clone(self, iqn, lun, name)? {
+            Some(clone) => self.unlink(&clone),
+            None => self.cluster.snapshot_delete(&path, name).map_err(Error::cluster(&path)),
         }
-    }
-
-    /// Clones a file to `name` in the directory of the target.
-    fn clone_file(&self, iqn: &str, from: &str, name: &str) -> Result {
-        while_busy(from, || {
-            let (file, parent) =
-                (self.cluster.stat(from)?.file, self.cluster.stat(&format!("/{}/{iqn}", self.root))?.file);
-            let client = ClientId::default();
-            self.cluster.mds(MdsRequest::Clone { client, file, parent, name: name.into() }).map(drop)
-        })
     }
 
     /// Revokes the leases of the LUNs' files. By the time others can write, the previous holder can't any more.
@@ -440,8 +400,7 @@ impl Store {
         Ok(())
     }
 
-    /// Asks about the file of the first LUN, which stands for the target. `None` if it has none, or the cluster's feature
-    /// level has no exports.
+    /// Asks about the file of the first LUN, which stands for the target. `None` if it has none.
     fn ask_about_exports(
         &self,
         target: &Target,
@@ -450,7 +409,7 @@ impl Store {
         let Some(lun) = target.luns.first() else { return Ok(None) };
         let path = self.lun_path(&target.iqn, lun.lun);
         match self.cluster.stat(&path).and_then(|attr| self.cluster.mds(request(attr.file).into())) {
-            Err(error) if matches!(error.status(), Some(Status::NotSupported | Status::NotFound)) => Ok(None),
+            Err(error) if error.status() == Some(Status::NotFound) => Ok(None),
             reply => reply.map(Some).map_err(Error::cluster(&path)),
         }
     }
@@ -462,15 +421,6 @@ impl Store {
             self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started })
                 .map(drop)
         };
-        if !self
-            .cluster
-            .cluster_info()
-            .map_err(Error::cluster(&target.iqn))?
-            .level
-            .has(Feature::FailedTargets)
-        {
-            return set(GATEWAY, state != ExportState::Stopped);
-        }
         // The new export is set first, so that a started target has one at all times.
         let [new, old] =
             if state == ExportState::Failed { [FAILED_GATEWAY, GATEWAY] } else { [GATEWAY, FAILED_GATEWAY] };

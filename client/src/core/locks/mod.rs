@@ -2,8 +2,7 @@
 //! another host removes them. The MDS records both as this session's [`Holding`] of the file (docs/internals/locks.md).
 //!
 //! Invariants:
-//! - from feature level 4 on, a lock is granted only in a session that is sure, and only if the MDS has recorded it or
-//!   a delegation covers it;
+//! - a lock is granted only in a session that is sure, and only if the MDS has recorded it or a delegation covers it;
 //! - one request per file is in flight, and no lock of the file is granted meanwhile;
 //! - what was written under an exclusive lock is durable before the MDS hears of its end;
 //! - locks outlast a session only if no other host can have written to the file since. Otherwise the file is lost.
@@ -319,17 +318,6 @@ impl Locks {
         });
         kept::update(self.ledger.as_deref(), file, locks);
         answers
-    }
-
-    /// The same where locks hold only within this host. Also returns all that wait for the MDS.
-    pub fn settle_locally(&mut self, file: FileId) -> (Vec<(RequestId, Locked)>, Vec<RequestId>) {
-        let Some(locks) = self.files.get_mut(watch(&mut self.watched, &file)) else {
-            return Default::default();
-        };
-        let answers = locks.settle(Some(LockKind::Exclusive));
-        kept::update(self.ledger.as_deref(), file, locks);
-        locks.is_stale = true; // For the time when the level rises.
-        (answers, locks.waiting.drain(..).map(|(_, waiter)| waiter).collect())
     }
 
     /// Tells the MDS what is held if it does not know; otherwise asks for the first wish that only other hosts can refuse.

@@ -11,7 +11,7 @@
 //! - the ledger marks a directory before a change of it is acknowledged that is not durable.
 
 use super::held::{Batch, Held};
-use super::{LIFE, NameCache, NewFile, Scope};
+use super::{NameCache, NewFile, Scope};
 use crate::call::Dentry;
 use crate::core::file::{Files, lost_in_crash};
 use crate::core::requests::RequestId;
@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{ChunkMap, Delegated, FileAttr, FileKind, MdsRequest, ReleasedLease, mode_bits};
-use wire::{Feature, FeatureLevel, FileId, LeaseId};
+use wire::{FileId, LeaseId};
 
 /// A directory is requested after this many names were made or removed in a row, with shorter pauses than this.
 const ROW: u32 = 4;
@@ -237,16 +237,13 @@ impl Delegations {
         &mut self,
         names: &mut NameCache,
         (parent, new): (FileId, &NewFile),
-        level: FeatureLevel,
         (now, wall_ns): (Timestamp, i64),
     ) -> Option<Spare> {
         let held =
             self.held.get_mut(&parent).filter(|held| held.takes_more(now) && now >= self.not_before)?;
         let above = names.recent.delegated(parent)?;
         // The MDS refuses other names, and passes ACLs on.
-        let is_valid =
-            wire::name::is_valid(&new.name) && (level.has(Feature::Posix) || !new.name.contains('\0'));
-        if !is_valid
+        if !wire::name::is_valid(&new.name)
             || above.mode & mode_bits::DEFAULT_ACL != 0
             || names.recent.name(parent, &new.name).is_some()
         {
@@ -416,22 +413,20 @@ impl Delegations {
         path.iter().filter_map(|dentry| self.get(dentry.file)).map(Held::lease).collect()
     }
 
-    /// A path was found valid by requests that were sent at `asked`, while this client held these leases.
-    pub fn path_checked(&mut self, leases: &[LeaseId], path: &[Dentry], asked: Timestamp) {
+    /// A path was found valid while this client held these leases.
+    pub fn path_checked(&mut self, leases: &[LeaseId], path: &[Dentry]) {
         for (at, dentry) in path.iter().enumerate() {
             if let Some(held) = self.get_mut(dentry.file).filter(|held| leases.contains(&held.lease())) {
                 let is_above = |(below, above): &(&Dentry, &Dentry)| below.parent == above.file;
                 let above = path[at..].iter().zip(&path[at + 1..]).take_while(is_above).count();
-                held.set_path(path[at..=at + above].to_vec(), asked);
+                held.set_path(path[at..=at + above].to_vec());
             }
         }
     }
 
     /// Whether the name leads to a directory that is held here, so that the MDS recalls this before the name changes.
-    /// Servers of feature level 1 may not.
-    pub fn keeps(&self, dentry: &Dentry, level: FeatureLevel, now: Timestamp) -> bool {
-        let mut checks = self.held.values().filter_map(|held| held.checked_at(dentry));
-        checks.any(|checked| level.has(Feature::DelegatedPaths) || now.since(checked) < LIFE)
+    pub fn keeps(&self, dentry: &Dentry) -> bool {
+        self.held.values().any(|held| held.is_below(dentry))
     }
 
     pub fn keep_in(&mut self, ledger: Arc<Ledger>) {

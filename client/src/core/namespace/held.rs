@@ -40,8 +40,8 @@ pub struct Held {
     is_watched: bool,
     used: Timestamp,
     is_recalled: bool,
-    /// The names that lead to the directory, and when the request was sent that checked them under this lease.
-    path: (Vec<Dentry>, Timestamp),
+    /// The names that lead to the directory, as checked under this lease.
+    path: Vec<Dentry>,
 }
 
 pub struct Change {
@@ -158,13 +158,13 @@ impl Held {
         self.waiting.drain(..).map(|(_, waiter)| waiter).collect()
     }
 
-    pub(super) fn set_path(&mut self, path: Vec<Dentry>, asked: Timestamp) {
-        self.path = (path, asked);
+    pub(super) fn set_path(&mut self, path: Vec<Dentry>) {
+        self.path = path;
     }
 
-    /// When this name was found on the way to the directory.
-    pub(super) fn checked_at(&self, dentry: &Dentry) -> Option<Timestamp> {
-        self.path.0.contains(dentry).then_some(self.path.1)
+    /// Whether this name was found on the way to the directory.
+    pub(super) fn is_below(&self, dentry: &Dentry) -> bool {
+        self.path.contains(dentry)
     }
 
     /// The changes that can be entered now, and how many others there are.

@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::mds_api::MdsRequest;
-use wire::{ChunkId, Feature, FileId, LeaseId};
+use wire::{ChunkId, FileId, LeaseId};
 
 /// How long a check may go on when the file is closed, and when a guest waits for its handover.
 pub const BEFORE_RELEASE: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 
 /// The lease under which chunks of the file can be dropped now. Without a master, a discard only zeroes them.
 fn lease_to_drop(cx: &Context, file: FileId) -> Option<LeaseId> {
-    let may = cx.session.level().has(Feature::SpareChunks) && cx.session.master().is_some();
+    let may = cx.session.master().is_some();
     let f = cx.files.get(file).filter(|f| may && f.name.is_entered() && !f.lease().is_changing())?;
     f.write_lease().filter(|_| f.handover.state() == OwnerState::Owned)
 }
@@ -117,9 +117,6 @@ impl Kind for DropChunks {
 
 /// A discard has zeroed blocks in these chunks.
 pub fn note(cx: &mut Context, file: FileId, indexes: Range<u32>) {
-    if !cx.session.level().has(Feature::SpareChunks) {
-        return;
-    }
     let f = &mut cx.files[file];
     indexes.filter(|index| !f.maps.is_hole(*index)).for_each(|index| f.discards.note(index, cx.io.now()));
     set_timer(cx, file, Duration::ZERO);

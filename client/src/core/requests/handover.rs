@@ -18,7 +18,6 @@ use crate::posix::PosixCall;
 use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
-use wire::level::Feature;
 use wire::mds_api::{Generation, LeaseMode, LockKind, OwnerAction, OwnerClaim, Ownership};
 use wire::{FileId, Status};
 
@@ -278,7 +277,7 @@ pub(super) fn ask<W>(cx: &mut Context, task: &Task, file: FileId, action: OwnerA
 }
 
 pub(super) fn ownership(ended: Ended) -> Result<Ownership> {
-    ownership_in(ended.result())?.ok_or_else(|| ClientError::refused(Status::NotSupported, "a handover"))
+    ownership_in(ended.result())
 }
 
 fn end_move(cx: &mut Context, file: FileId, result: Result<()>) {
@@ -411,7 +410,6 @@ impl Kind for Advance {
 
 /// Another host wants to continue on the file. `is_target`: its migration was announced.
 pub fn asked(cx: &mut Context, file: FileId, is_target: bool) {
-    let is_target = is_target || cx.policy.hands_over && !cx.session.level().has(Feature::RecordedOwners);
     flock::make_way(cx, file);
     let default = if cx.policy.hands_over { Yields::WhenUnused } else { Yields::Never };
     let (is_locked, now) = (cx.locks.has_write_lock(file) && !on(Mutant::TakeFromPausedGuest), cx.io.now());

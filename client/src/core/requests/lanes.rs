@@ -18,8 +18,8 @@ use crate::error::Result;
 use shards::{Buf, Timestamp};
 use std::ops::Range;
 use strum::IntoStaticStr;
+use wire::FileId;
 use wire::mds_api::{DelayCause, LeaseMode, MdsRequest};
-use wire::{Feature, FileId};
 
 /// A warrant brings the known maps among this many chunks around the one that a lane has missed.
 const MAPS_AT_ONCE: u32 = 16;
@@ -78,9 +78,7 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
         }
         ToControl::Unreachable { cs } => cx.lanes.note_unreachable(cs, now),
         ToControl::Overdue { requests, slow } => {
-            if let Some(client) = cx.session.client()
-                && cx.session.level().has(wire::Feature::ProgressReports)
-            {
+            if let Some(client) = cx.session.client() {
                 cx.session.tell(cx.io, &MdsRequest::Overdue { client, requests, slow });
             }
         }
@@ -200,10 +198,8 @@ fn answer(cx: &mut Context, ticket: Ticket, result: &mut Result<Value>, cause: O
 
 /// A warrant with the map of the chunk at `offset`, if the lane may have one.
 fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bool) -> Option<Warrant> {
-    // The read cache and the tracer must see every request. An older shard takes one connection of each client.
-    let may = !cx.cache.exists()
-        && !cx.traces.is_on()
-        && (lane == 0 || cx.session.level().has(Feature::LaneConnections));
+    // The read cache and the tracer must see every request.
+    let may = !cx.cache.exists() && !cx.traces.is_on();
     let f = cx
         .files
         .get_mut(handle.file)

@@ -6,7 +6,6 @@ use crate::core::accounts::is_stall;
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use shards::Timestamp;
-use wire::Feature;
 use wire::FileId;
 use wire::mds_api::DelayCause;
 use wire::mds_api::MdsRequest;
@@ -57,10 +56,6 @@ pub fn account(cx: &mut Context) -> Vec<(FileId, FileCounts)> {
     cx.throttles.loads().add(cx.lanes.own().take_loads());
     cx.volumes.add(cx.lanes.own().take_volume_counts());
     let loads = cx.throttles.loads().take();
-    if !cx.session.level().has(Feature::UsageRecords) {
-        cx.volumes.accounts.clear();
-        return loads;
-    }
     let accounts = &mut cx.volumes.accounts;
     loads.iter().for_each(|(file, counts)| accounts.add(*file, cx.files.size_of(*file), counts));
     cx.volumes.account_stalls();
@@ -77,7 +72,7 @@ pub fn account(cx: &mut Context) -> Vec<(FileId, FileCounts)> {
 /// A request that began at `since` has not ended. Called at each tick.
 pub fn account_wait(cx: &mut Context, file: FileId, since: Timestamp, cause: DelayCause) {
     let waited = cx.io.now().since(since);
-    if is_stall(waited) && cx.session.level().has(Feature::UsageRecords) {
+    if is_stall(waited) {
         cx.volumes.accounts.add(file, cx.files.size_of(file), &FileCounts::default());
         cx.volumes.accounts.add_stall(file, waited, cause, cx.io.wall_ms());
     }
@@ -89,9 +84,7 @@ pub fn report_loads(cx: &mut Context) {
     cx.volumes.report(cx.io.now(), |file| cx.throttles.meter(file).is_some());
     maps::report_writing(cx, &loads);
     let (interval_ms, files) = cx.throttles.report(loads, cx.io.now(), |file| cx.files.get(file).is_some());
-    if let Some(client) =
-        cx.session.client().filter(|_| cx.session.level().has(Feature::FileLoads) && !files.is_empty())
-    {
+    if let Some(client) = cx.session.client().filter(|_| !files.is_empty()) {
         cx.session
             .tell(cx.io, &MdsRequest::Usage(Box::new(UsageRequest::Report { client, interval_ms, files })));
     }

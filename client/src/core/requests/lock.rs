@@ -13,12 +13,7 @@ use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
 use wire::mds_api::{Holding, LockRequest, RangeLock};
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{Feature, FileId, Status};
-
-/// Below feature level 4 the MDS knows no such locks, and they hold within this host.
-fn are_shared(cx: &Context) -> bool {
-    cx.session.level().has(Feature::SharedLocks)
-}
+use wire::{FileId, Status};
 
 fn check(cx: &mut Context, file: FileId, lock: &RangeLock) -> Result<()> {
     cx.files.usable(file)?;
@@ -110,7 +105,7 @@ impl Kind for TestLock {
         let TestLock { file, lock } = *self;
         check(cx, file, &lock)?;
         let here = cx.locks.against(file, &lock);
-        if here.is_some() || cx.locks.is_delegated(file, lock.kind) && cx.is_sure() || !are_shared(cx) {
+        if here.is_some() || cx.locks.is_delegated(file, lock.kind) && cx.is_sure() {
             return done(here);
         }
         task.ask(
@@ -150,7 +145,7 @@ impl Kind for TestLock {
 /// Makes the file stay in existence while it is open here, with or without a lease. True: `waiter` is woken when that is
 /// so, or with `NotFound` if the file is gone already.
 pub fn keep(cx: &mut Context, file: FileId, waiter: RequestId) -> bool {
-    let waits = are_shared(cx) && !on(Mutant::DropFilesOfReaders) && cx.locks.keep(file, waiter);
+    let waits = !on(Mutant::DropFilesOfReaders) && cx.locks.keep(file, waiter);
     if waits {
         settle(cx, file);
     }
@@ -159,16 +154,11 @@ pub fn keep(cx: &mut Context, file: FileId, waiter: RequestId) -> bool {
 
 /// Ends the wishes that can end, and sends the file's next request.
 pub fn settle(cx: &mut Context, file: FileId) {
-    let (answers, waiters) = match are_shared(cx) {
-        true => (cx.locks.settle(file, cx.session.is_sure(cx.io.now())), Vec::new()),
-        false => cx.locks.settle_locally(file),
-    };
+    let answers = cx.locks.settle(file, cx.session.is_sure(cx.io.now()));
     answers.into_iter().for_each(|(request, outcome)| cx.requests.wake(request, Ok(outcome)));
-    cx.requests.wake_all(waiters, Ok(()));
     let has_write_lease = cx.files.is(file, |f| f.lease().is_write());
-    if are_shared(cx)
-        && let Some(Report { asked, request, needs_sync }) =
-            cx.locks.next_report(file, has_write_lease, cx.io.now())
+    if let Some(Report { asked, request, needs_sync }) =
+        cx.locks.next_report(file, has_write_lease, cx.io.now())
     {
         spawn(cx, ReportLocks { file, asked, request: request.map(Box::new), needs_sync });
     }
@@ -226,7 +216,5 @@ impl Kind for ReportLocks {
 /// Gives back what is not used any more, and tells the MDS what it has missed.
 pub fn tick(cx: &mut Context) {
     let due = cx.locks.tick(cx.io.now(), |file| cx.files.get(file).is_some());
-    if are_shared(cx) {
-        due.into_iter().for_each(|file| settle(cx, file));
-    }
+    due.into_iter().for_each(|file| settle(cx, file));
 }

@@ -20,7 +20,7 @@ use wire::mds_api::ChunkMap;
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::usage::FileCounts;
 use wire::{ChunkId, CsId, Epoch};
-use wire::{Feature, FileId, LeaseId, Status};
+use wire::{FileId, LeaseId, Status};
 
 /// Maps fetched at once, for transfers and for a program that asks for all.
 const WINDOW: u32 = 64;
@@ -336,7 +336,6 @@ pub fn report_writing(cx: &mut Context, loads: &[(FileId, FileCounts)]) {
     cx.writing.note(loads.iter().filter(|(_, counts)| counts.writes > 0).map(|(file, _)| *file));
     if let Some(files) = cx.writing.due(cx.io.now(), |file| cx.files.is(file, |f| f.users.has_writers()))
         && let Some(client) = cx.session.client()
-        && cx.session.level().has(Feature::LeadFollowsWriter)
     {
         cx.session.tell(cx.io, &MdsRequest::Writing { client, files });
     }

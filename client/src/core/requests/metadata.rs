@@ -12,7 +12,7 @@ use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
 use wire::mds_api::NO_XATTRS;
 use wire::mds_api::{MdsReply, MdsRequest, ReleasedLease};
-use wire::{Feature, FileId, LeaseId, Status};
+use wire::{FileId, LeaseId, Status};
 
 pub struct Metadata {
     /// Until it is sent.
@@ -247,11 +247,4 @@ impl Kind for AwaitSession {
             StartWait::Cache => done(cx.session.lease_timeout()),
         }
     }
-}
-
-pub fn needs_posix(cx: &Context, what: &str) -> ClientError {
-    ClientError::refused(
-        Status::NotSupported,
-        wire::level::needs_level(what, Feature::Posix.level(), cx.session.level()),
-    )
 }

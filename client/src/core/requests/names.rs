@@ -11,10 +11,8 @@ use crate::core::namespace::{Listing, Look, NewFile, Scope, is_linked};
 use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
 use strum::IntoStaticStr;
-use wire::mds_api::mode_bits;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest, PosixChange};
-use wire::usage::UsageRequest;
-use wire::{Feature, FileId, Status};
+use wire::{FileId, Status};
 
 /// Entries of a directory that are requested at once. With a quarter of it, 1,000 files are listed an eighth slower on two
 /// busy cores.
@@ -143,31 +141,23 @@ impl Kind for ReadDir {
 }
 
 fn create_request(
-    cx: &Context,
     parent: FileId,
     new: &NewFile,
     kind: FileKind,
     symlink_target: String,
     open: bool,
 ) -> MdsRequest {
-    let NewFile { uid, gid, exclusive, .. } = *new;
-    // Below level 4 the MDS would store the umask.
-    let mode =
-        if cx.session.level().has(Feature::Posix) { new.mode } else { mode_bits::apply_umask(new.mode) };
+    let NewFile { mode, uid, gid, exclusive, .. } = *new;
     let (client, name) = (Default::default(), new.name.clone());
     MdsRequest::Create { client, parent, name, kind, mode, uid, gid, symlink_target, exclusive, open }
 }
 
 /// The request that makes a directory, a symbolic link, or a file that is not opened.
-pub fn make(cx: &Context, parent: FileId, new: &NewFile, kind: FileKind, target: String) -> Result<AttrCall> {
+pub fn make(parent: FileId, new: &NewFile, kind: FileKind, target: String) -> Result<AttrCall> {
     if new.name.is_empty() {
         return Err(ClientError::Invalid("empty name"));
     }
-    // An older MDS would store the escapes, and older mounts would show them.
-    if !cx.session.level().has(Feature::Posix) && wire::name::is_escaped(&target) {
-        return Err(ClientError::Invalid("link targets must be UTF-8 below feature level 4"));
-    }
-    Ok(AttrCall::new(create_request(cx, parent, new, kind, target, false)))
+    Ok(AttrCall::new(create_request(parent, new, kind, target, false)))
 }
 
 /// Creates a file, or finds that it exists, and opens it for writing.
@@ -198,7 +188,7 @@ impl Create {
         }
         task.ask(
             cx,
-            create_request(cx, self.parent, &self.new, FileKind::File, String::new(), true),
+            create_request(self.parent, &self.new, FileKind::File, String::new(), true),
             CreateWait::Answer,
         )
     }
@@ -206,8 +196,7 @@ impl Create {
     fn create_locally(&self, cx: &mut Context) -> Option<OpenFile> {
         let (parent, time) = (self.parent, (cx.io.now(), cx.wall_ns()));
         let may = self.new.may_wait && cx.is_sure();
-        let spare =
-            may.then(|| cx.delegations.create(cx.names, (parent, &self.new), cx.session.level(), time))??;
+        let spare = may.then(|| cx.delegations.create(cx.names, (parent, &self.new), time))??;
         let opened = open::created(cx, spare.attr, spare.lease, Some(Box::new(spare.first)), true);
         cx.files[opened.handle.file].name = Name::local(parent);
         cx.files.update_record(opened.handle.file);
@@ -412,11 +401,7 @@ impl Kind for RawCall {
     type Wait = ChangeWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        let lacks_posix = !cx.session.level().has(Feature::Posix);
         match self.0.as_deref().expect("it starts once") {
-            MdsRequest::SetXattr { name, .. } if lacks_posix && wire::mds_api::is_acl(name) => {
-                return Err(metadata::needs_posix(cx, "an ACL"));
-            }
             // Writes take capabilities away.
             MdsRequest::SetXattr { file, .. } => {
                 return task.call(cx, sync::TellWritten { file: *file }, ChangeWait::EarlierWrites);
@@ -427,9 +412,6 @@ impl Kind for RawCall {
                 if !cx.names.recent().lacks_name(*to_parent, to_name) =>
             {
                 release::lingering(cx);
-            }
-            MdsRequest::Usage(usage) if lacks_posix && matches!(**usage, UsageRequest::Space { .. }) => {
-                return task.ask(cx, MdsRequest::StatFs, ChangeWait::Answer);
             }
             _ => {}
         }

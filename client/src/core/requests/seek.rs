@@ -1,6 +1,6 @@
 //! Finds data and holes, and lists the extents of a chunk and the checksums of blocks.
 
-use super::{Answer, maps, metadata, sync};
+use super::{Answer, maps, sync};
 use super::{Ended, Kind, Step, Task, done};
 use crate::call::SeekFor;
 use crate::checksums::MAX_CHECKSUM_BLOCKS;
@@ -11,8 +11,7 @@ use shards::Buf;
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::extents::{EXTENT_BYTES, Listing};
-use wire::{BlockCrc, ChunkId};
-use wire::{Feature, FileId};
+use wire::{BlockCrc, ChunkId, FileId};
 
 /// Chunks whose maps are looked at in one step.
 const CHUNKS_AT_ONCE: u32 = 256;
@@ -141,9 +140,6 @@ impl Kind for Extents {
     type Wait = Answer;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if !cx.session.level().has(Feature::Posix) {
-            return Err(metadata::needs_posix(cx, "listing the extents of a file"));
-        }
         task.hold(cx, self.file)?;
         // The answer covers the whole chunk. The length is what the request costs in a shard's fair queue.
         let offset = u64::from(self.index) * cx.files[self.file].chunk_bytes();

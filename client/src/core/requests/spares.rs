@@ -11,7 +11,7 @@ use crate::core::file::{Claim, File, RUN_TIMEOUT};
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::mds_api::{LeaseMode, MdsRequest};
-use wire::{ChunkId, Feature, FileId, LeaseId};
+use wire::{ChunkId, FileId, LeaseId};
 
 /// The holes ahead are looked up in aligned groups of this many chunks, so that one answer serves several windows.
 const LOOK_AHEAD: u32 = 64;
@@ -24,7 +24,6 @@ fn window(f: &File) -> Range<u32> {
 pub fn after_first_write(cx: &mut Context, file: FileId, index: u32) {
     let Some(f) = cx.files.get_mut(file) else { return };
     if f.maps.spares.note_first_write(index, cx.io.now())
-        && cx.session.level().has(Feature::SpareChunks)
         && !f.maps.spares.is_asking
         && !window(f).is_empty()
         && f.maps.spare_count() <= window(f).len() / 2

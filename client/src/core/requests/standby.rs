@@ -8,7 +8,6 @@ use crate::core::context::Context;
 use crate::core::file::{NOT_OPEN, OwnerState};
 use crate::error::Result;
 use strum::IntoStaticStr;
-use wire::level::Feature;
 use wire::mds_api::{Generation, LeaseMode, OwnerAction, OwnerClaim, VOLUME_SECTOR_BYTES};
 use wire::{FileId, Status};
 
@@ -43,10 +42,6 @@ pub enum OpenWait {
     Retry,
 }
 
-fn are_recorded(cx: &Context) -> bool {
-    cx.session.level().has(Feature::RecordedOwners)
-}
-
 /// Only a program whose migration was announced stands by with [`Yields::ToTarget`].
 fn action_to_record(claim: OwnerClaim, yields: Option<Yields>) -> OwnerAction {
     match (claim, yields) {
@@ -71,16 +66,14 @@ impl OpenBeside {
     /// With a generation, a guest that is cut off outlasts a foreign open that changes nothing.
     fn leased(&self, cx: &mut Context, opened: OpenFile) -> Step<OpenWait> {
         let may_be_disk = opened.attr.size_bytes > 0 && opened.attr.size_bytes % VOLUME_SECTOR_BYTES == 0;
-        if may_be_disk && are_recorded(cx) && cx.files.is(self.file, |f| f.handover.yields().is_none()) {
+        if may_be_disk && cx.files.is(self.file, |f| f.handover.yields().is_none()) {
             spawn(cx, metadata::Metadata::new(OwnerAction::Confirm { advance: false }.request(self.file)));
         }
         self.opened(cx, opened)
     }
 
     fn unannounced(&mut self, cx: &mut Context, task: &mut Task) -> Step<OpenWait> {
-        // Guests also have to migrate during an upgrade, while nothing can be announced.
-        let is_excused = self.yields == Yields::ToTarget && !are_recorded(cx);
-        if self.stands_by == StandsBy::IfTaken || is_excused {
+        if self.stands_by == StandsBy::IfTaken {
             return ask(cx, task, self.file, OwnerAction::Join, OpenWait::Generation);
         }
         self.stands_by = StandsBy::Never;
@@ -88,7 +81,7 @@ impl OpenBeside {
     }
 
     fn record(&mut self, cx: &mut Context, task: &Task, found: Generation) -> Step<OpenWait> {
-        if !are_recorded(cx) || cx.files.is(self.file, |f| f.handover.claim().is_some()) {
+        if cx.files.is(self.file, |f| f.handover.claim().is_some()) {
             return self.look(cx, task, found);
         }
         self.must_withdraw = true;
@@ -131,9 +124,6 @@ impl Kind for OpenBeside {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let file = self.file;
         cx.check_running()?;
-        if !cx.session.level().has(Feature::WriterGenerations) {
-            self.stands_by = StandsBy::Never;
-        }
         let is_standby = cx.files.is(file, |f| f.handover.claim().is_some());
         match self.stands_by {
             StandsBy::Never => task.call(cx, open::Open::in_turn(file, false), OpenWait::Lease),
@@ -159,10 +149,7 @@ impl Kind for OpenBeside {
                 Err(why) if self.stands_by == StandsBy::Never || why.status() != Some(Status::FileBusy) => {
                     Err(why)
                 }
-                Err(_) if are_recorded(cx) => {
-                    ask(cx, task, file, OwnerAction::Arrive, OpenWait::Announcement)
-                }
-                Err(_) => self.unannounced(cx, task),
+                Err(_) => ask(cx, task, file, OwnerAction::Arrive, OpenWait::Announcement),
             },
             OpenWait::Announcement => match ownership(ended) {
                 Err(why) if why.status() == Some(Status::FileBusy) => self.unannounced(cx, task),
@@ -180,7 +167,7 @@ impl Kind for OpenBeside {
                 }
                 // The standby that this open was to join has gone, and its announcement with it.
                 let is_alone = !cx.files.is(file, |f| f.handover.claim().is_some());
-                if is_alone && self.stands_by == StandsBy::IfAnnounced && are_recorded(cx) {
+                if is_alone && self.stands_by == StandsBy::IfAnnounced {
                     return self.start(cx, task);
                 }
                 self.record(cx, task, found.current)
@@ -207,9 +194,6 @@ impl Kind for OpenBeside {
 }
 
 pub fn tick(cx: &mut Context) {
-    if !are_recorded(cx) {
-        return;
-    }
     let now = cx.io.now();
     for file in cx.files.active_ids(|f| f.handover.is_review_due(now)) {
         let claim = cx.files[file].handover.begin_review();

@@ -4,8 +4,8 @@
 //! Invariants:
 //! - that a name is absent, and which symbolic link it is, is true at some moment during the call, for the whole path:
 //!   no `open` follows that could check it;
-//! - only a delegation replaces a request: nobody else changes names in a delegated directory, or (from feature level 2
-//!   on) moves a directory above it;
+//! - only a delegation replaces a request: nobody else changes names in a delegated directory, or moves a directory
+//!   above it;
 //! - a pinned file is open, so it stays if its name is replaced. The pin ends by [`PIN_TIMEOUT`] at the latest.
 
 use super::{Answer, PathCheck, delegate, metadata, names, open};
@@ -22,7 +22,7 @@ use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::ROOT;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
-use wire::{Feature, FileId, LeaseId, Status};
+use wire::{FileId, LeaseId, Status};
 
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a name is looked up again because its file was gone before it could be opened.
@@ -37,19 +37,16 @@ fn absolute(dentries: &[Dentry]) -> Option<String> {
 
 /// The requests that check a path: one if the path starts at the root.
 fn checks_for(cx: &Context, path: &[Dentry]) -> Vec<CheckName> {
-    let (level, is_sure) = (cx.session.level(), cx.is_sure());
+    let is_sure = cx.is_sure();
     let is_ours = |dentry: &Dentry| {
         let is_delegated = |directory: FileId| cx.names.recent().delegated(directory).is_some();
         // A directory is delegated only if its ctime shows that it was never renamed.
-        is_delegated(dentry.parent)
-            || level.has(Feature::DelegatedPaths) && is_delegated(dentry.file)
-            || cx.delegations.keeps(dentry, level, cx.io.now())
+        is_delegated(dentry.parent) || is_delegated(dentry.file) || cx.delegations.keeps(dentry)
     };
     let check = |request, file| CheckName { request: Some(Box::new(request)), file };
     let unsure: Vec<usize> = (0..path.len()).filter(|at| !(is_sure && is_ours(&path[*at]))).collect();
     if let [deepest, _, ..] = unsure[..]
         && !cx.delegations.holds(path[deepest].parent)
-        && (!cx.session.is_confined() || level.has(Feature::NodeRights))
         && let Some(absolute) = absolute(&path[deepest..])
     {
         return vec![check(MdsRequest::Resolve { path: absolute }, path[deepest].file)];
@@ -124,7 +121,7 @@ impl Kind for CheckPath {
             return waits(Answer);
         }
         if !self.is_stale {
-            cx.delegations.path_checked(&self.leases, &self.path, task.began());
+            cx.delegations.path_checked(&self.leases, &self.path);
         }
         done(PathCheck { is_valid: !self.is_stale, end: self.end.take().map(|end| *end) })
     }

@@ -26,7 +26,7 @@ mod state;
 
 pub use calls::{MdsCall, Requester};
 pub use record::SessionRecord;
-pub(crate) use record::{check_level, known_servers};
+pub(crate) use record::known_servers;
 pub use semantics::{may_undo, unexpected};
 
 use self::calls::{MdsCalls, Overdue, outcome_unknown};
@@ -192,7 +192,7 @@ impl Session {
             link: None,
             calls: MdsCalls::default(),
             record: SessionRecord::default(),
-            cluster_info: ClusterInfo { level: FeatureLevel::L1, id: None },
+            cluster_info: ClusterInfo { level: FeatureLevel::OLDEST, id: None },
             rules: Rules::default(),
             encrypts: false,
             subtree: None,
@@ -241,10 +241,7 @@ impl Session {
     pub fn tell_room(&mut self, io: &mut dyn Io) {
         let Some((link, client)) = self.ready_link().zip(self.client()) else { return };
         let present = Some((link.dialer.conn(), client));
-        if !self.room.is_empty()
-            && self.room_told_in != present
-            && self.level().has(wire::Feature::RoomsOfClients)
-        {
+        if !self.room.is_empty() && self.room_told_in != present {
             self.room_told_in = present;
             self.tell(io, &MdsRequest::InRoom { client, room: self.room.clone() });
         }
@@ -262,7 +259,7 @@ impl Session {
         if on(Mutant::UserIsDeclaredOnce) && self.caller_told_on.is_some() {
             return;
         }
-        if conn != self.caller_told_on && self.level().has(wire::Feature::Audit) {
+        if conn != self.caller_told_on {
             let request = AuditRequest::Declare(caller.clone()).into();
             self.caller_told_on = conn;
             self.tell(io, &request);
@@ -295,13 +292,9 @@ impl Session {
         self.fence.as_ref()
     }
 
+    /// Its level decides what may be sent, and only rises.
     pub fn cluster_info(&self) -> ClusterInfo {
         self.cluster_info
-    }
-
-    /// The cluster's feature level, which decides what may be sent. It only rises.
-    pub fn level(&self) -> FeatureLevel {
-        self.cluster_info.level
     }
 
     pub fn rules(&self) -> &Rules {
@@ -310,10 +303,6 @@ impl Session {
 
     pub fn encrypts(&self) -> bool {
         self.encrypts
-    }
-
-    pub fn is_confined(&self) -> bool {
-        self.subtree.is_some()
     }
 
     pub fn lease_timeout(&self) -> Duration {
@@ -586,7 +575,7 @@ impl Session {
             Kind::ClusterInfo => match wire::decode!(ClusterInfo, &frame.meta) {
                 Ok(cluster_info) => {
                     link.offered = cluster_info;
-                    self.follow_cluster_info(env.io);
+                    self.follow_cluster_info();
                     self.store();
                 }
                 Err(why) => self.leave_server(env, format!("sent a malformed cluster info: {why}").into()),
@@ -710,7 +699,7 @@ impl Session {
         }
         let is_renewal = matches!(self.state, SessionState::Lost { .. });
         self.state.enter(SessionState::Valid { client, confirmed: link.probed_at });
-        self.follow_cluster_info(io);
+        self.follow_cluster_info();
         self.servers.found_master();
         if let Some(master) = self.route.found_master(io.now()) {
             tracing::warn!(%master, follower = %addr, "master_relayed");
@@ -727,13 +716,10 @@ impl Session {
 
     /// Takes level and identity from the master that holds the session. Any other server may be left over from an
     /// earlier cluster of the same name.
-    fn follow_cluster_info(&mut self, io: &mut dyn Io) {
-        let Some(link) = self.ready_link() else { return };
-        let Some(cluster_info) = self.cluster_info.merge(link.offered) else { return };
-        if cluster_info.awaits_confirmation() {
-            io.send(link.dialer.conn(), cluster_info.frame().into_raw());
+    fn follow_cluster_info(&mut self) {
+        if let Some(merged) = self.ready_link().and_then(|link| self.cluster_info.merge(link.offered)) {
+            self.cluster_info = merged;
         }
-        self.cluster_info = cluster_info;
     }
 
     fn store(&self) {

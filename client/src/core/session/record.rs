@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{ClientId, ClusterId, ClusterInfo, Feature, FeatureLevel};
+use wire::{ClientId, ClusterId, ClusterInfo, FeatureLevel};
 
 const SESSION_WORDS: usize = 6;
 
@@ -20,12 +20,6 @@ pub(crate) fn known_servers(ledger: &Ledger) -> Vec<SocketAddr> {
     let Some(session) = ledger.only(Kind::Session) else { return Vec::new() };
     let text = String::from_utf8_lossy(session.bytes_after(SESSION_WORDS));
     text.split(' ').filter_map(|addr| addr.parse().ok()).collect()
-}
-
-/// Fails if the cluster's metadata servers can't let a process adopt the session.
-pub(crate) fn check_level(ledger: &Ledger) -> std::result::Result<(), String> {
-    let level = FeatureLevel(ledger.only(Kind::Session).map_or(1, |session| session.word(1) as u16));
-    Ok(level.require(Feature::SessionAdoption)?)
 }
 
 pub struct StoredSession {
@@ -123,12 +117,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_process_is_replaced_below_level_4() {
-        let ledger = Ledger::new().unwrap();
-        ledger.put(Kind::Session, 0, &[7, 3, 0, 0, 0, 0], b"127.0.0.1:9 [::1]:8");
-        assert!(check_level(&ledger).unwrap_err().contains("needs feature level 4, and the cluster is at 3"));
+    fn a_successor_reads_the_session_in_format_1() {
+        let ledger = Arc::new(Ledger::new().unwrap());
+        ledger.put(Kind::Session, 0, &[7, 9, 1, 0, 5, 3000], b"127.0.0.1:9 [::1]:8");
         assert_eq!(known_servers(&ledger).iter().map(SocketAddr::port).collect::<Vec<_>>(), [9, 8]);
-        ledger.put(Kind::Session, 0, &[7, 4], &[]);
-        assert_eq!(check_level(&ledger), Ok(()));
+        let StoredSession { client, cluster_info, lease_timeout } =
+            SessionRecord::new(ledger).load().unwrap();
+        let id = Some(ClusterId(5u128.to_be_bytes()));
+        assert_eq!((client, lease_timeout), (ClientId(7), Duration::from_secs(3)));
+        assert_eq!(cluster_info, ClusterInfo { level: FeatureLevel(9), id });
     }
 }

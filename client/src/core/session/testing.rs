@@ -35,10 +35,6 @@ impl Session {
         self.probe(env);
     }
 
-    pub fn set_level_for_test(&mut self, level: FeatureLevel) {
-        self.cluster_info.level = level;
-    }
-
     pub fn begin_after_for_test(&mut self, server: u64) {
         self.servers.begin_after(server);
     }

@@ -11,7 +11,6 @@ const SIZE: u64 = 8192;
 fn rig_with_chunk() -> Rig {
     let attr = FileAttr { chunk_bytes: 1 << 20, ..unknown() };
     let mut rig = Rig::with_open_file(Write, opened_with_chunk(1));
-    rig.core.session.set_level_for_test(wire::FeatureLevel::L8);
     rig.file().attr = attr;
     rig.set_size(SIZE, true);
     rig

@@ -3,7 +3,6 @@
 use super::*;
 use crate::call::Dentry;
 use crate::core::requests::{delegate, release, sync};
-use wire::FeatureLevel;
 use wire::mds_api::{ChangedDirectory, Delegated, DirEntry, NO_XATTRS};
 
 /// A client that has made a directory with the file `a`, and holds it now, with `FILE` as a spare one. `meanwhile`: what an
@@ -90,30 +89,27 @@ fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
 }
 
 #[test]
-fn the_path_of_a_delegated_directory_is_checked_once_and_at_level_1_again_and_again() {
+fn the_path_of_a_delegated_directory_is_checked_once() {
     let above = FileId(3);
     let dentry = |(parent, name, file): (FileId, &str, FileId)| Dentry { parent, name: name.into(), file };
     let path = [(above, "d", DIRECTORY), (wire::ROOT, "above", above)].map(dentry);
-    for (level, found) in [(FeatureLevel::L1, DIRECTORY), (FeatureLevel::L2, above)] {
-        let mut rig = with_delegated(|_| ());
-        rig.core.session.set_level_for_test(level);
-        let needs_request = |rig: &mut Rig| {
-            let check = rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
-            let asks = !rig.asked().is_empty();
-            if asks {
-                rig.answer(Ok(MdsReply::Attr(FileAttr::unknown(found, FileKind::Directory))));
-            }
-            assert!(check.value());
-            asks
-        };
-        assert!(needs_request(&mut rig) && !needs_request(&mut rig));
-        rig.pass(crate::core::ATTRIBUTES_KEPT);
-        assert_eq!(needs_request(&mut rig), level == FeatureLevel::L1);
-        rig.with(|cx| delegate::recalled(cx, DIRECTORY, LeaseId(9)));
-        let before = rig.mds_requests();
-        rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
-        assert_eq!(rig.mds_requests(), before + 1, "the directory was given back");
-    }
+    let mut rig = with_delegated(|_| ());
+    let needs_request = |rig: &mut Rig| {
+        let check = rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
+        let asks = !rig.asked().is_empty();
+        if asks {
+            rig.answer(Ok(MdsReply::Attr(FileAttr::unknown(above, FileKind::Directory))));
+        }
+        assert!(check.value());
+        asks
+    };
+    assert!(needs_request(&mut rig) && !needs_request(&mut rig));
+    rig.pass(crate::core::ATTRIBUTES_KEPT);
+    assert!(!needs_request(&mut rig));
+    rig.with(|cx| delegate::recalled(cx, DIRECTORY, LeaseId(9)));
+    let before = rig.mds_requests();
+    rig.call(|done| Call::Revalidate { path: path.to_vec(), done });
+    assert_eq!(rig.mds_requests(), before + 1, "the directory was given back");
 }
 
 #[test]

@@ -296,12 +296,11 @@ fn refused(cx: &mut Context, id: u64, status: Status) {
             refresh(cx, id, Vec::new());
         }
         Status::IoError | Status::ShuttingDown => refresh(cx, id, vec![cs]),
-        Status::NoSpace if cx.session.level().has(wire::Feature::MakeRoom) => {
+        Status::NoSpace => {
             let request = maps::MakeRoom { file, chunk: part.chunk(), epoch: part.epoch(), part: id };
             part.reason = WaitReason::NoSpace;
             spawn(cx, request);
         }
-        Status::NoSpace => lacks_space(cx, id, false),
         _ => {
             let detail = part.last_error.clone();
             tracing::error!(chunk = %part.chunk(), detail, "part_failed");
@@ -432,8 +431,7 @@ pub fn tick(cx: &mut Context) {
         super::requests::limits::account_wait(cx, file, since, cause);
     }
     if let Some(files) = cx.wait_report.due(now)
-        && let Some(client) =
-            cx.session.client().filter(|_| cx.session.level().has(wire::Feature::WaitReports))
+        && let Some(client) = cx.session.client()
     {
         cx.session.tell(cx.io, &MdsRequest::Waiting { client, files });
     }

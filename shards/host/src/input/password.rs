@@ -28,9 +28,7 @@ impl Password {
         let is_filler = |line: &Line| line.is_comment() || trim(&line.text).is_empty();
         let later = filled.find(|line| !is_filler(line)).filter(|_| is_filler(first));
         let meant = later.unwrap_or(first);
-        // Release 0.1 kept a byte order mark and inner CRs, and clusters have passwords that were set so.
-        let raw = file.bytes().split(|byte| *byte == b'\n').next().unwrap_or_default();
-        let raw = str::from_utf8(raw).unwrap_or_default().trim_end_matches('\r');
+        let raw = crate::legacy::password_of_release_0_1(file);
         let mut readings: Vec<String> = Vec::new();
         for reading in [&first.text, raw, trim(&meant.text), bare(meant.shell_content())] {
             if !reading.is_empty() && !readings.iter().any(|known| known == reading) {

@@ -56,8 +56,7 @@ pub fn upgrade(dir: &Path) -> Result<String, String> {
     };
     let link = Link(owner(&mount.device).and_then(|owner| find(&mount.device, owner)).ok_or_else(|| {
         format!(
-            "{shown} has no supervisor in this network namespace: it has exited, or release 0.3 or an older one has made \
-             the mount. Unmount it and mount it again"
+            "{shown} has no supervisor in this network namespace: it has exited. Unmount it and mount it again"
         )
     })?);
     ask_for_upgrade(&link, shown)
