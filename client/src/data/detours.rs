@@ -2,8 +2,8 @@
 //! through another shard ([`wire::relay`]), or a direct one while that is in use (docs/internals/reads.md, "A broken
 //! path"). Decisions only: `links.rs` makes the connections.
 
-use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ struct Detour {
 
 #[derive(Default)]
 pub(super) struct Detours {
-    by_addr: SortedMap<SocketAddr, Detour>,
+    by_addr: BTreeMap<SocketAddr, Detour>,
 }
 
 impl Detours {

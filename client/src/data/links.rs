@@ -21,9 +21,8 @@ use super::table::Table;
 use super::warrant::Shared;
 use crate::config::ClientConfig;
 use shards::mutant::{Mutant, on};
-use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,13 +79,13 @@ pub(crate) struct Links {
     shared: Arc<Shared>,
     by_addr: Table<SocketAddr, ConnId>,
     by_conn: Table<ConnId, Link>,
-    down: SortedMap<SocketAddr, (Timestamp, String)>,
+    down: BTreeMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
-    silent: SortedSet<SocketAddr>,
+    silent: BTreeSet<SocketAddr>,
     /// Shards that fell silent, and that no large packet has reached directly since.
-    untested: SortedSet<SocketAddr>,
+    untested: BTreeSet<SocketAddr>,
     /// Shards that may still get a write which another lane has given up.
-    unfenced: SortedSet<SocketAddr>,
+    unfenced: BTreeSet<SocketAddr>,
     detours: Detours,
     /// By the number of the request on the wire.
     pub(super) flights: Slots<Flight>,
@@ -126,10 +125,10 @@ impl Links {
             shared,
             by_addr: Table::default(),
             by_conn: Table::default(),
-            down: SortedMap::new(),
-            silent: SortedSet::new(),
-            untested: SortedSet::new(),
-            unfenced: SortedSet::new(),
+            down: BTreeMap::new(),
+            silent: BTreeSet::new(),
+            untested: BTreeSet::new(),
+            unfenced: BTreeSet::new(),
             flights: Slots::default(),
             chunks: Chunks::default(),
             unanswered: VecDeque::new(),

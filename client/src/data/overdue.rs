@@ -3,8 +3,8 @@
 
 use super::flight::Flight;
 use super::slots::Slots;
-use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::CsId;
 use wire::progress::{MAX_OVERDUE, OverdueRequest, SLOW_FLOOR};
@@ -17,7 +17,7 @@ const SLOW_PERIOD: Duration = Duration::from_secs(20);
 pub(super) struct OverdueWatch {
     report_at: Timestamp,
     /// At how many ticks of this period each server has looked slow, and the last of them.
-    slow_ticks: SortedMap<CsId, (u32, Timestamp)>,
+    slow_ticks: BTreeMap<CsId, (u32, Timestamp)>,
     period_ends: Timestamp,
 }
 

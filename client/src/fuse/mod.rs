@@ -49,8 +49,6 @@ mod directory;
 mod entries;
 mod filesystem;
 mod flags;
-#[cfg(all(feature = "fuser", not(test)))]
-mod for_fuser;
 mod info;
 mod kernel;
 mod lanes;
@@ -76,8 +74,6 @@ mod takeover;
 mod threads;
 mod xattr;
 
-#[cfg(all(feature = "fuser", not(test)))]
-pub use for_fuser::{config, negotiate, open_flags};
 pub(crate) use kernel::Connection;
 pub(crate) use options::options_help;
 pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};

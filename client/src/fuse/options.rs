@@ -4,17 +4,12 @@ pub use super::convert::Overrides;
 use crate::MAX_LANES;
 use crate::config::CacheConfig;
 use crate::wait::parse_timeout;
-#[cfg(all(feature = "fuser", not(test)))]
-pub use fuser::MountOption;
 use nix::mount::MsFlags;
 use shards::input;
 use std::path::PathBuf;
 
-/// An option for the kernel, as the shipped programs and the unit tests have it. With the feature `fuser`, this is the
-/// type of that crate.
-#[cfg(any(not(feature = "fuser"), test))]
+/// An option for the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MountOption {
     RO,
     RW,

@@ -1,7 +1,7 @@
 //! Pages in the kernel's cache that no longer match their files.
 
 use super::kernel::{INodeNo, Notifier};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;
 
@@ -10,7 +10,7 @@ use wire::FileId;
 pub struct KernelPages {
     pub(super) kernel: Notifier,
     /// Files whose pages a thread is dropping, and whether it has to do so once more.
-    threads: Arc<Mutex<SortedMap<FileId, bool>>>,
+    threads: Arc<Mutex<BTreeMap<FileId, bool>>>,
 }
 
 impl KernelPages {
@@ -18,7 +18,7 @@ impl KernelPages {
         KernelPages { kernel, threads: Arc::default() }
     }
 
-    fn threads(&self) -> MutexGuard<'_, SortedMap<FileId, bool>> {
+    fn threads(&self) -> MutexGuard<'_, BTreeMap<FileId, bool>> {
         self.threads.lock().expect("no panic under this lock")
     }
 

@@ -471,11 +471,6 @@ impl Journal {
         true
     }
 
-    #[deprecated = "use `repair_superblocks`"]
-    pub fn mend_superblocks(&mut self, io: &mut dyn Io, read: &[u8]) -> bool {
-        self.repair_superblocks(io, read)
-    }
-
     fn superblock_done(&mut self, io: &mut dyn Io) {
         let write = self.superblock_in_flight.take().expect("a superblock was being written");
         if write.is_first_copy {

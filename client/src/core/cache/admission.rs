@@ -1,7 +1,6 @@
 //! Which blocks are cached: those used several times within a window, and not by a long stream.
 
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use wire::FileId;
 
@@ -30,9 +29,9 @@ pub struct Admission {
     window: usize,
     /// Uses in order, the oldest first.
     order: VecDeque<Key>,
-    uses: SortedMap<Key, u8>,
+    uses: BTreeMap<Key, u8>,
     /// Per file, the last used first.
-    streams: SortedMap<FileId, Vec<Stream>>,
+    streams: BTreeMap<FileId, Vec<Stream>>,
 }
 
 #[derive(Clone, Copy)]
@@ -48,8 +47,8 @@ impl Admission {
             admit_at: admit_at.max(1),
             window: (slots as usize).max(LEAST_WINDOW),
             order: VecDeque::new(),
-            uses: SortedMap::new(),
-            streams: SortedMap::new(),
+            uses: BTreeMap::new(),
+            streams: BTreeMap::new(),
         }
     }
 

@@ -24,7 +24,7 @@ use admission::Admission;
 pub use admission::{ADMIT_AT_USES, BLOCK_BYTES};
 use format::Entry;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::{BlockCrc, FileId, LeaseId};
 
@@ -35,9 +35,9 @@ pub struct ReadCache {
     slots: Vec<Slot>,
     free: Vec<u32>,
     hand: usize,
-    files: SortedMap<FileId, CachedFile>,
+    files: BTreeMap<FileId, CachedFile>,
     admission: Admission,
-    fills: SortedMap<u64, Fill>,
+    fills: BTreeMap<u64, Fill>,
     last_id: u64,
     pub counts: Counts,
 }
@@ -75,9 +75,9 @@ struct CachedFile {
     version: LeaseId,
     /// 0 while no lease is held.
     lease: LeaseId,
-    blocks: SortedMap<u64, u32>,
+    blocks: BTreeMap<u64, u32>,
     /// Bytes that are being changed, by change.
-    changing: SortedMap<u64, Range<u64>>,
+    changing: BTreeMap<u64, Range<u64>>,
     /// Under this lease something was written whose outcome is unknown: it may still happen.
     doubted: Option<LeaseId>,
 }
@@ -113,9 +113,9 @@ impl ReadCache {
             slots: (0..slots).map(|_| Slot::default()).collect(),
             free: (0..slots).rev().collect(),
             hand: 0,
-            files: SortedMap::new(),
+            files: BTreeMap::new(),
             admission: Admission::new(slots, admit_at),
-            fills: SortedMap::new(),
+            fills: BTreeMap::new(),
             last_id: 0,
             counts: Counts::default(),
         }

@@ -11,7 +11,7 @@
 //!   the file again, as others may have had it since.
 
 use crate::call::Flocked;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use wire::mds_api::LeaseMode;
 
 /// `Read` is a shared lock, `Write` an exclusive one.
@@ -27,7 +27,7 @@ struct Wish<W> {
 
 /// The locks of one file.
 pub struct Flocks<W> {
-    held: SortedMap<u64, LeaseMode>,
+    held: BTreeMap<u64, LeaseMode>,
     wishes: Vec<Wish<W>>,
     /// Programs that gave up their locks, and are answered when other hosts can have them.
     freed: Vec<W>,
@@ -41,7 +41,7 @@ pub struct Flocks<W> {
 
 impl<W> Default for Flocks<W> {
     fn default() -> Self {
-        let (held, wishes, freed) = (SortedMap::new(), Vec::new(), Vec::new());
+        let (held, wishes, freed) = (BTreeMap::new(), Vec::new(), Vec::new());
         Flocks { held, wishes, freed, told: Some(None), telling: false, unleased: Vec::new() }
     }
 }

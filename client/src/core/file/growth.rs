@@ -7,19 +7,19 @@
 //!   so it can't starve;
 //! - overwrites within the committed size never appear here.
 
-use shards::sorted::SortedMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 pub struct Growth<W> {
     /// Extending writes in flight: their offsets, by ids that grow with time.
-    in_flight: SortedMap<u64, u64>,
+    in_flight: BTreeMap<u64, u64>,
     /// Writes whose data is durable: the first id that does not hold them back, end and waiter.
     stored: Vec<(u64, u64, W)>,
 }
 
 impl<W> Default for Growth<W> {
     fn default() -> Self {
-        Growth { in_flight: SortedMap::new(), stored: Vec::new() }
+        Growth { in_flight: BTreeMap::new(), stored: Vec::new() }
     }
 }
 

@@ -10,7 +10,7 @@ use super::locks::{Blocks, RangeLocks};
 use crate::data::warrant::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A file is lent from this many forwarded requests on: a warrant for a file that is read once is wasted.
@@ -48,7 +48,7 @@ pub struct Lending {
     held: Vec<(Holder, Claim)>,
     /// Chunks for which a shard may still get a write that was reported as failed, with the time of the failure. Only
     /// the control node's connections are ordered behind that write, so lanes don't get these maps.
-    doubtful: SortedMap<u32, Timestamp>,
+    doubtful: BTreeMap<u32, Timestamp>,
 }
 
 impl Lending {

@@ -17,8 +17,7 @@ use crate::error::{ClientError, Result};
 use crate::ledger::{Kind, Ledger};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
-use shards::sorted::SortedMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{Holding, LockKind, LockRequest, MAX_LOCKS, RangeLock};
@@ -36,7 +35,7 @@ const NOT_AGAIN: Duration = Duration::from_secs(2);
 pub struct Locks {
     /// The files that have changed since the last tick, or have something due. A tick visits no other.
     watched: BTreeSet<FileId>,
-    files: SortedMap<FileId, FileLocks>,
+    files: BTreeMap<FileId, FileLocks>,
     /// Counts the sessions that have ended: answers from an earlier one grant nothing.
     session: u32,
     last_epoch: u64,

@@ -9,8 +9,7 @@
 use super::recent::LIFE;
 use crate::error::Result;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use wire::FileId;
 use wire::mds_api::{DirEntry, FileAttr, MdsReply, MdsRequest, NameChange};
 
@@ -29,8 +28,8 @@ const MOST_CHANGES: usize = 4096;
 pub struct Ahead {
     walks: HashMap<FileId, Walk>,
     /// When this client changed a file, or a name in a directory.
-    files: SortedMap<FileId, Timestamp>,
-    names: SortedMap<(FileId, Box<str>), Timestamp>,
+    files: BTreeMap<FileId, Timestamp>,
+    names: BTreeMap<(FileId, Box<str>), Timestamp>,
     /// When it last did something that may have changed anything.
     all: Timestamp,
 }

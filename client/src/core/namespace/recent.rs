@@ -17,7 +17,7 @@ use super::held::MAX_CHANGES;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{
     ChangedDirectory, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS, PosixChange, is_acl, mode_bits,
@@ -36,7 +36,7 @@ const MOST_NAMES: usize = 1 << 18;
 
 #[derive(Default)]
 pub struct Recent {
-    directories: SortedMap<FileId, Directory>,
+    directories: BTreeMap<FileId, Directory>,
     /// The number of names in all directories.
     names: usize,
     /// Files without extended attributes, when the request was sent that told this, and whether it made the file.
@@ -62,7 +62,7 @@ struct Directory {
 }
 
 /// Names, and whether each is known to be a file's.
-type Names = SortedMap<Box<str>, bool>;
+type Names = BTreeMap<Box<str>, bool>;
 
 /// Whether a directory lacks this name if its entries do. `.snapshots` comes with any file that has snapshots.
 fn is_listed(name: &str) -> bool {
