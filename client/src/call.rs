@@ -494,7 +494,7 @@ impl HandoverCall {
     }
 }
 
-/// A step in replacing the process of a client that keeps a ledger ([`crate::ClientCore::with_ledger`]).
+/// A step in replacing the process of a client that keeps a takeover log ([`crate::ClientCore::with_takeover_log`]).
 pub enum Takeover {
     /// Continues the predecessor's session, with its open files and locks. Waits for the metadata servers without a limit.
     Adopt { done: Done<()> },

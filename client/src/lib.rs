@@ -7,7 +7,7 @@
 //! - [`Volume`]: a file as a block device;
 //! - [`owner`]: how a guest keeps its disk through pauses, restarts and migrations;
 //! - [`fuse`]: the mount on top of it;
-//! - [`ledger`]: what the process of a mount leaves to its successor;
+//! - [`takeover_log`]: what the process of a mount leaves to its successor;
 //! - [`adoption`]: the same for a process that serves volumes;
 //! - [`nbd`]: files as block devices, for qemu;
 //! - [`mount_helper`]: the arguments of mount(8) for a line of `/etc/fstab`;
@@ -50,7 +50,6 @@ pub mod data;
 pub mod error;
 pub mod fuse;
 pub mod keys;
-pub mod ledger;
 mod metrics;
 pub mod mount_helper;
 pub mod mount_program;
@@ -59,6 +58,7 @@ pub mod owner;
 pub mod posix;
 pub mod setup;
 mod snapshots;
+pub mod takeover_log;
 pub mod volume;
 pub mod wait;
 

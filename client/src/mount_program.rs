@@ -16,8 +16,8 @@ mod serving;
 mod start;
 
 use crate::fuse::{self, MountExtras, MountOption, MountOptions, MountPoint};
-use crate::ledger::Ledger;
 use crate::mount_helper::{self, Words};
+use crate::takeover_log::TakeoverLog;
 use crate::{CacheConfig, ClientConfig, ClientError, Cluster};
 use clap::Parser;
 use nix::fcntl::Flock;
@@ -273,8 +273,8 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
     // Held until the end: two mounts with one cache file would ruin it.
     let cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
     let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
-    let ledger = Ledger::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
-    let client = serving::connect(&config, &extras, root, Arc::new(ledger), &args.etc)?;
+    let takeover_log = TakeoverLog::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
+    let client = serving::connect(&config, &extras, root, Arc::new(takeover_log), &args.etc)?;
     drop(waiting);
     if config.credentials.rights().read_only {
         options.mount_options.push(MountOption::RO);
@@ -287,8 +287,8 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
         let explained = |error: std::io::Error| fuse::explain_mount_error(&error, &dir);
         let connection =
             fuse::connect(&client.cluster, &args.cluster, &dir, &options, &extras).map_err(explained)?;
-        connection.keep_in(&client.ledger, root);
-        serving::leave_with_supervisor(link, &client.ledger, &connection, cache_file.as_deref())
+        connection.keep_in(&client.takeover_log, root);
+        serving::leave_with_supervisor(link, &client.takeover_log, &connection, cache_file.as_deref())
             .and_then(|()| serving::start(&client, connection, &options, &extras, &mut mounted))
             .inspect_err(|_| shards::fuse::detach(&dir))
             .map_err(explained)?

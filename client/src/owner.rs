@@ -17,7 +17,7 @@
 mod keeper;
 mod kept_volume;
 
-pub use keeper::{Activity, Keeper, Report, Stamp, Standing, Task};
+pub use keeper::{Activity, Keeper, OwnershipState, Report, ResumeToken, Task};
 pub use kept_volume::{GrowError, KeptVolume, Observer};
 
 use crate::error::{ClientError, Result};

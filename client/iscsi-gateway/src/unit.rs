@@ -6,7 +6,7 @@ use crate::store::{self, Store};
 use crate::worker::Place;
 use crate::{Error, Result};
 use client::call::{SeekFor, Yields};
-use client::owner::{Activity, KeptVolume, Standing};
+use client::owner::{Activity, KeptVolume, OwnershipState};
 use client::{ClientError, Request, Volume};
 use iscsi::Nexus;
 use iscsi::scsi::inquiry::{Identity, Paths};
@@ -195,7 +195,7 @@ impl Unit {
 /// A LUN's guest is its target, with all initiators. It moves only by failover, so it gives way to nobody.
 fn take_file(store: &Store, path: &str) -> client::Result<KeptVolume> {
     let kept = KeptVolume::start(Volume::standby(store.cluster(), path, false)?, Yields::Never)?;
-    kept.guest_came(Standing::New, Activity::Unknown);
+    kept.guest_came(OwnershipState::New, Activity::Unknown);
     kept.wait()?;
     // This ends the suspended generation of the last gateway: reservations can change without a write to the file.
     kept.volume().generation()?;

@@ -48,7 +48,7 @@ pub enum Action {
         file: FileId,
         at: Timestamp,
     },
-    /// The caller of a request to the MDS has its answer, so the ledger's record of it goes.
+    /// The caller of a request to the MDS has its answer, so the takeover log's record of it goes.
     ForgetRequest(u64),
     /// The same for an append.
     ForgetAppend(u64),

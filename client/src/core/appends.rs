@@ -1,13 +1,13 @@
-//! Appends in progress, in the [`Ledger`]: after a takeover the kernel sends them again, and each must go to the offset
+//! Appends in progress, in the [`TakeoverLog`]: after a takeover the kernel sends them again, and each must go to the offset
 //! that it had (docs/internals/takeover.md).
 
-use crate::ledger::{Kind, Ledger, Record};
+use crate::takeover_log::{Kind, Record, TakeoverLog};
 use std::sync::Arc;
 use wire::FileId;
 
 #[derive(Default)]
 pub struct Appends {
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     last_key: u64,
     /// The appends that the predecessor had begun.
     inherited: Vec<Record>,
@@ -15,8 +15,8 @@ pub struct Appends {
 
 impl Appends {
     /// All keys of earlier processes are at most `last_key`.
-    pub fn with_ledger(ledger: Arc<Ledger>, last_key: u64) -> Appends {
-        Appends { inherited: ledger.records(Kind::Append), ledger: Some(ledger), last_key }
+    pub fn with_takeover_log(takeover_log: Arc<TakeoverLog>, last_key: u64) -> Appends {
+        Appends { inherited: takeover_log.records(Kind::Append), takeover_log: Some(takeover_log), last_key }
     }
 
     /// Where an append goes, and the key for [`Appends::forget`]. It goes to `end`, unless the predecessor has begun the
@@ -28,14 +28,14 @@ impl Appends {
             return (append.word(3), append.key);
         }
         self.last_key += 1;
-        if let Some(ledger) = &self.ledger {
-            ledger.put(Kind::Append, self.last_key, &[file.0, believed, len, end], &[]);
+        if let Some(takeover_log) = &self.takeover_log {
+            takeover_log.put(Kind::Append, self.last_key, &[file.0, believed, len, end], &[]);
         }
         (end, self.last_key)
     }
 
     pub fn forget(&self, key: u64) {
-        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Append, key));
+        self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::Append, key));
     }
 
     /// The kernel has sent again all that it will.

@@ -5,8 +5,8 @@ use super::requests::RequestId;
 use super::session::Session;
 use super::unreachable::Unreachable;
 use crate::config::ClientConfig;
+use crate::data::cached_lease::{Shared, group_of};
 use crate::data::request::ToLane;
-use crate::data::warrant::{Shared, group_of};
 use crate::data::{Identity, Lane, LaneMessage, MAX_LANES, Post};
 use crate::error::{ClientError, Result};
 use shards::{Io, Timestamp};
@@ -24,7 +24,7 @@ pub struct Lanes {
     others: Vec<Post<LaneMessage>>,
     shared: Arc<Shared>,
     /// Files whose gate has been open since the last tick, or that lanes may have written, each behind its group.
-    lent: BTreeSet<(usize, FileId)>,
+    delegated: BTreeSet<(usize, FileId)>,
     unreachable: Unreachable,
     counted_at: Timestamp,
     neighbours: Arc<[CsId]>,
@@ -37,7 +37,7 @@ impl Lanes {
             own: Lane::new(0, config, shared.clone()),
             others: Vec::new(),
             shared,
-            lent: BTreeSet::new(),
+            delegated: BTreeSet::new(),
             unreachable: Unreachable::default(),
             counted_at: Timestamp(0),
             neighbours: Arc::default(),
@@ -111,15 +111,16 @@ impl Lanes {
         self.unreachable.due(now)
     }
 
-    pub fn note_lent(&mut self, file: FileId) {
-        self.lent.insert((group_of(file), file));
+    pub fn note_delegated(&mut self, file: FileId) {
+        self.delegated.insert((group_of(file), file));
     }
 
     /// Takes over the times of the writes that lanes have completed. Called before anything else is handled, so that
     /// whoever has seen such a write complete finds the file changed.
     pub fn note_writes(&mut self, files: &mut Files) {
         let mut note = |file: FileId| {
-            if let Some(wall_ms) = files.get(file).and_then(|f| f.changes.lending().claims()?.take_written())
+            if let Some(wall_ms) =
+                files.get(file).and_then(|f| f.changes.delegation().claims()?.take_written())
             {
                 let f = &mut files[file];
                 f.coherence.set_pages(Pages::PassedBy);
@@ -129,7 +130,9 @@ impl Lanes {
             }
         };
         self.shared.take_written(|group| {
-            self.lent.range((group, FileId(0))..(group + 1, FileId(0))).for_each(|(_, file)| note(*file));
+            self.delegated
+                .range((group, FileId(0))..(group + 1, FileId(0)))
+                .for_each(|(_, file)| note(*file));
         });
     }
 
@@ -161,13 +164,16 @@ impl Lanes {
     /// Forgets the files that lanes no longer have. Only an active file can have been recalled or closed.
     pub fn follow_files(&mut self, files: &Files) {
         for file in files.touched() {
-            let is_lent = files.is(file, |f| {
-                let lending = f.changes.lending();
-                assert!(!lending.is_open() || f.may_be_lent(), "lanes were not recalled from file {file}");
-                lending.is_open() || lending.claims().is_some()
+            let is_delegated = files.is(file, |f| {
+                let delegation = f.changes.delegation();
+                assert!(
+                    !delegation.is_open() || f.may_be_delegated(),
+                    "lanes were not recalled from file {file}"
+                );
+                delegation.is_open() || delegation.claims().is_some()
             });
-            if !is_lent {
-                self.lent.remove(&(group_of(file), file));
+            if !is_delegated {
+                self.delegated.remove(&(group_of(file), file));
             }
         }
     }

@@ -64,7 +64,7 @@ use crate::config::ClientConfig;
 use crate::data::{Lane, LaneHost, LaneMessage, Post};
 use crate::error::Result;
 use crate::keys::Keyring;
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use crate::wait::{OnNoSpace, WaitReport};
 use shards::{Event, Io, Node, Timestamp};
 use std::sync::Arc;
@@ -224,21 +224,21 @@ impl ClientCore {
         self
     }
 
-    /// Keeps this ledger. If it is that of a predecessor, the client goes on in its session, and must be told
+    /// Keeps this takeover log. If it is that of a predecessor, the client goes on in its session, and must be told
     /// [`crate::call::Takeover::Adopt`] before any call on a file.
-    pub fn with_ledger(mut self, ledger: Arc<Ledger>) -> ClientCore {
-        let process = ledger.only(Kind::Process).map_or(0, |last| last.word(0) + 1);
-        ledger.put(Kind::Process, 0, &[process], &[]);
+    pub fn with_takeover_log(mut self, takeover_log: Arc<TakeoverLog>) -> ClientCore {
+        let process = takeover_log.only(Kind::Process).map_or(0, |last| last.word(0) + 1);
+        takeover_log.put(Kind::Process, 0, &[process], &[]);
         let (number, generation) = (process << NUMBER_BITS, process << GENERATION_BITS);
         let is_successor =
-            self.session.keep_in(session::SessionRecord::new(ledger.clone()), number, generation);
+            self.session.keep_in(session::SessionRecord::new(takeover_log.clone()), number, generation);
         if is_successor {
             self.lanes.begin_generations_at(generation);
         }
-        self.files.keep_in(ledger.clone(), is_successor);
-        self.locks.keep_in(ledger.clone(), is_successor);
-        self.delegations.keep_in(ledger.clone());
-        self.appends = appends::Appends::with_ledger(ledger, number);
+        self.files.keep_in(takeover_log.clone(), is_successor);
+        self.locks.keep_in(takeover_log.clone(), is_successor);
+        self.delegations.keep_in(takeover_log.clone());
+        self.appends = appends::Appends::with_takeover_log(takeover_log, number);
         self
     }
 

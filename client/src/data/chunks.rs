@@ -1,4 +1,4 @@
-//! What a lane has learnt of each chunk under a lease. It outlasts warrants, and serves the control node's attempts too.
+//! What a lane has learnt of each chunk under a lease. It outlasts cached leases, and serves the control node's attempts too.
 //!
 //! An entry counts only under its lease, so that opening the file again ends the refusal after an accepted loss. To forget
 //! an entry is safe: the primary tells its watermark again, and only the check of [`Chunk::acknowledged`] is lost.
@@ -47,7 +47,7 @@ impl Chunk {
     }
 }
 
-/// Where a chunk's entry was last found. Warrants and flights keep it, so a request needs no search.
+/// Where a chunk's entry was last found. Cached leases and flights keep it, so a request needs no search.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ChunkSlot(u32);
 

@@ -2,11 +2,11 @@
 //! completion, also if another replica has to be asked. The slot's id is the number of the request on the wire.
 
 use super::attempt::{Attempt, End, Report, Sent};
+use super::cached_lease::{Claim, Shared, Terms};
 use super::chunks::{Chunk, ChunkSlot, Chunks};
 use super::ports::Caller;
 use super::request::{Outcome, ToControl};
 use super::volume_meter::Submitted;
-use super::warrant::{Claim, Shared, Terms};
 use crate::core::traces::PartTrace;
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
@@ -89,9 +89,9 @@ pub(super) struct Begun {
 }
 
 impl Begun {
-    /// Whether the warrant and the map that the request was sent with are still valid.
+    /// Whether the cached lease and the map that the request was sent with are still valid.
     #[inline(always)]
-    pub fn is_warranted(&self) -> bool {
+    pub fn has_cached_lease(&self) -> bool {
         self.terms.hold() && !self.terms.gate.replaced.includes(self.index, self.replaced_seen)
     }
 

@@ -1,19 +1,20 @@
 //! A lane: a state machine that takes requests from front ends and sends them to shards.
 //!
-//! With a [`Warrant`] for the file, a read or write of whole blocks within one chunk takes one attempt, and allocates
-//! nothing. Any other request is *forwarded* to the control node, which sends a warrant with the result. If an attempt
+//! With a [`CachedLease`] for the file, a read or write of whole blocks within one chunk takes one attempt, and allocates
+//! nothing. Any other request is *forwarded* to the control node, which sends a cached lease with the result. If an attempt
 //! fails, the control node *resumes* the request: it alone repeats, refreshes maps and gives up.
 //!
-//! The way out is [`Lane::submit`], [`Warrants::admit`], [`Router::start`] and [`Links::send`]. The way back is
+//! The way out is [`Lane::submit`], [`CachedLeases::admit`], [`Router::start`] and [`Links::send`]. The way back is
 //! [`Links::on_frame`], [`Router::review`] and [`Lane::ended`]. They pass the id of the request's [`Flight`].
 //!
 //! Invariants:
 //! - every request completes exactly once;
-//! - a read completes only if its warrant, its map and the session's leases are still valid when the data has arrived;
+//! - a read completes only if its cached lease, its map and the session's leases are still valid when the data has arrived;
 //! - a write holds its claim from before it is sent until it completes.
 
-use super::admission::{Admitted, Unfit, Warrants};
+use super::admission::{Admitted, CachedLeases, Unfit};
 use super::attempt::{Attempt, End, Job, Owner, Report, Route};
+use super::cached_lease::Shared;
 use super::chunks::ChunkSlot;
 use super::flight::{Begun, Flight};
 use super::links::{Identity, Links};
@@ -23,7 +24,6 @@ use super::request::{Op, Outcome, Request, Ticket, ToControl, ToLane};
 use super::route::Router;
 use super::slots::Slots;
 use super::volume_meter::{Submitted, VolumeCounts, VolumeMeter};
-use super::warrant::Shared;
 use crate::call::{Handle, PendingRequest, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{TELL_EVERY, WAITS_LONG};
@@ -87,7 +87,7 @@ pub struct Lane {
     pub(crate) links: Links,
     router: Router,
     overdue: OverdueWatch,
-    warrants: Warrants,
+    cached_leases: CachedLeases,
     /// How many maps the control node has, if this lane makes its attempts.
     pub(crate) chunks_of_control: usize,
     /// By their tickets.
@@ -118,7 +118,7 @@ impl Lane {
             shared,
             router: Router::new(timer(number, HEDGE_TIMER)),
             overdue: OverdueWatch::default(),
-            warrants: Warrants::new(number),
+            cached_leases: CachedLeases::new(number),
             chunks_of_control: 0,
             handed: Slots::default(),
             ports: Ports::default(),
@@ -160,7 +160,7 @@ impl Lane {
     }
 
     pub(super) fn is_known_to_reach(&self, handle: Handle, end: u64) -> bool {
-        self.warrants.size(handle).is_some_and(|size| end <= size)
+        self.cached_leases.size(handle).is_some_and(|size| end <= size)
     }
 
     /// Whether something waits to be delivered to the control node.
@@ -175,7 +175,7 @@ impl Lane {
         let caller = self.ports.enter(port, tag);
         let now = io.now();
         let Admitted { terms, chunk, offset, index, offset_in_chunk, len, claim, replaced_seen } =
-            match self.warrants.admit(&op, now) {
+            match self.cached_leases.admit(&op, now) {
                 Ok(admitted) => admitted,
                 Err(unfit) => return self.forward(caller, op, unfit, now),
             };
@@ -247,7 +247,7 @@ impl Lane {
         let Some(begun) = &flight.request else { return self.report(id, end) };
         let End::Done(data) = end else { return self.report(id, end) };
         // The data of such a read may come from a deposed primary, or from a chunk that has left the file.
-        if begun.claim.is_none() && !(begun.is_warranted() && self.shared.leases_are_valid(now)) {
+        if begun.claim.is_none() && !(begun.has_cached_lease() && self.shared.leases_are_valid(now)) {
             return self.report(id, End::Again);
         }
         if now.0.saturating_sub(begun.began.0) > self.slow_request_ns
@@ -274,8 +274,8 @@ impl Lane {
     /// Takes every request that the lane does not send.
     #[inline(never)]
     fn forward(&mut self, caller: Caller, op: Op, unfit: Unfit, now: Timestamp) {
-        // Completed writes are durable, and under a warrant no write of this client has completed that is not.
-        if matches!(op.request, Request::Flush) && self.warrants.size(op.handle).is_some() {
+        // Completed writes are durable, and under a cached lease no write of this client has completed that is not.
+        if matches!(op.request, Request::Flush) && self.cached_leases.size(op.handle).is_some() {
             self.meter.flushed();
             return self.ports.complete(caller, Ok(Outcome::Done));
         }
@@ -287,7 +287,11 @@ impl Lane {
             _ => None,
         };
         let ticket = self.ticket_for(Handed::Forwarded(caller, Submitted::of(&op, now), data));
-        self.outbox.push_back(ToControl::Forward { ticket, op, wants_warrant: unfit == Unfit::NoWarrant });
+        self.outbox.push_back(ToControl::Forward {
+            ticket,
+            op,
+            wants_cached_lease: unfit == Unfit::NoCachedLease,
+        });
     }
 
     /// Takes every flight that does not complete a request: the control node's own, and those that it must resume.
@@ -401,7 +405,7 @@ impl Lane {
                 self.take_reports(io);
             }
             ToLane::Neighbours(servers) => self.router.set_neighbours(servers),
-            ToLane::Warrant(warrant) => self.warrants.add(*warrant),
+            ToLane::CachedLease(cached_lease) => self.cached_leases.add(*cached_lease),
             ToLane::Done { request, result, cause } => self.done(io, request, result, cause),
             ToLane::Count { waiter } => {
                 let stats = Box::new(self.take_stats());
@@ -429,7 +433,7 @@ impl Lane {
         }
         io.set_cooperative(self.links.flights.len() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
-        let chunks = self.warrants.drop_outdated().max(self.chunks_of_control);
+        let chunks = self.cached_leases.drop_outdated().max(self.chunks_of_control);
         self.links.chunks.make_room_for(chunks);
         self.router.bases.make_room_for(chunks);
         self.handed.shrink();

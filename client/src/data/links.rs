@@ -12,13 +12,13 @@
 //!   so the connection that carries requests is always the newest that the shard has accepted.
 
 use super::attempt::{End, Loss, Sent, Target};
+use super::cached_lease::Shared;
 use super::chunks::Chunks;
 use super::detours::Detours;
 use super::flight::{Flight, Hedge};
 use super::overdue::waiting_for;
 use super::slots::Slots;
 use super::table::Table;
-use super::warrant::Shared;
 use crate::config::ClientConfig;
 use shards::mutant::{Mutant, on};
 use shards::{ConnId, Io, Timestamp};

@@ -10,7 +10,7 @@
 //! | [`table`] | how files, servers and connections are found |
 //! | [`ports`] | completions that wait for their front ends |
 //! | [`budget`] | what all queues of a disk may have in flight |
-//! | [`warrant`] | what lanes and control node share: the gate of a file, and claims on its blocks |
+//! | [`cached_lease`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`replaced`] | the maps that lanes must drop |
 //! | [`lane_set`] | which lanes host the queues of a disk |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
@@ -29,6 +29,7 @@ mod admission;
 pub(crate) mod attempt;
 pub(crate) mod bases;
 mod budget;
+pub(crate) mod cached_lease;
 mod chunks;
 mod detours;
 mod flight;
@@ -47,7 +48,6 @@ mod route;
 mod slots;
 mod table;
 mod volume_meter;
-pub(crate) mod warrant;
 
 pub use budget::{Budget, BudgetShare};
 pub(crate) use front::LaneMailbox;

@@ -1,4 +1,4 @@
-//! The chunks of a file whose maps the control node has replaced. Lanes drop those maps, and keep their warrants.
+//! The chunks of a file whose maps the control node has replaced. Lanes drop those maps, and keep their cached leases.
 //!
 //! After a snapshot, each first write to a chunk replaces a map. A recall for each would send nearly all requests of the
 //! disk through the control node.

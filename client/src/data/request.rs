@@ -1,7 +1,7 @@
 //! What front ends ask of a lane, and the messages between lanes and the control node.
 
 use super::attempt::Report;
-use super::warrant::Warrant;
+use super::cached_lease::CachedLease;
 use super::{Identity, Lane};
 use crate::call::{Done, Handle, PendingRequest, SeekFor, Stats, WriteHow};
 use crate::core::RequestId;
@@ -99,11 +99,11 @@ pub(crate) enum ToControl {
         op: Op,
         done: Done<Outcome>,
     },
-    /// A request that the lane has not begun. `wants_warrant`: it could have with a warrant and the chunk's map.
+    /// A request that the lane has not begun. `wants_cached_lease`: it could have with a cached lease and the chunk's map.
     Forward {
         ticket: Ticket,
         op: Op,
-        wants_warrant: bool,
+        wants_cached_lease: bool,
     },
     /// A request whose attempt has failed. The lane keeps the claim of a write until it gets the result.
     Resume {
@@ -170,7 +170,7 @@ pub(crate) enum ToLane {
     Identity(Box<Identity>),
     /// The chunk servers in this host's room.
     Neighbours(std::sync::Arc<[CsId]>),
-    Warrant(Box<Warrant>),
+    CachedLease(Box<CachedLease>),
     /// `cause`: what has delayed a forwarded request, if volumes are counted.
     Done {
         request: u64,

@@ -3,7 +3,7 @@
 
 use super::offsets::{self, Cursor, DOTS, Position};
 use super::reconnect::unlisted_name;
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use shards::numbers::ByNumber;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use wire::FileId;
 
 /// In all recent pages together: a few megabytes.
 const MAX_RECENT_NAMES: usize = 1 << 16;
-/// The ledger keeps the last pages of so many closed handles, under the keys below this number. An NFS server opens the
+/// The takeover log keeps the last pages of so many closed handles, under the keys below this number. An NFS server opens the
 /// directory anew for each part of a listing.
 const MAX_CLOSED: u64 = 64;
 /// Each process leaves a gap after its predecessor's handles: the kernel may send the release of a closed one again.
@@ -26,7 +26,7 @@ pub struct Cursors {
     /// The oldest first.
     recent: VecDeque<Arc<Page>>,
     recent_names: usize,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
 }
 
 /// The names of one answer, and the one that follows them.
@@ -51,8 +51,8 @@ impl Page {
 
 impl Cursors {
     /// Takes over the pages of a predecessor, and records pages from now on.
-    pub fn keep_in(&mut self, ledger: Arc<Ledger>) {
-        for record in ledger.records(Kind::Listing) {
+    pub fn keep_in(&mut self, takeover_log: Arc<TakeoverLog>) {
+        for record in takeover_log.records(Kind::Listing) {
             let names: Vec<_> =
                 String::from_utf8_lossy(record.bytes_after(2)).split('/').map(String::from).collect();
             let page = Arc::new(Page::new(FileId(record.word(0)), names));
@@ -63,7 +63,7 @@ impl Cursors {
             self.last_handle = self.last_handle.max(record.key);
         }
         self.last_handle += HANDLE_GAP;
-        self.ledger = Some(ledger);
+        self.takeover_log = Some(takeover_log);
     }
 
     pub fn open(&mut self) -> u64 {
@@ -103,13 +103,13 @@ impl Cursors {
 
     fn take(&mut self, handle: u64) -> Option<Arc<Page>> {
         let page = self.open.remove(&handle)?;
-        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Listing, handle));
+        self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::Listing, handle));
         Some(page)
     }
 
     fn record(&self, key: u64, page: &Page) {
-        if let Some(ledger) = &self.ledger {
-            ledger.put(Kind::Listing, key, &[page.directory.0, 0], page.names.join("/").as_bytes());
+        if let Some(takeover_log) = &self.takeover_log {
+            takeover_log.put(Kind::Listing, key, &[page.directory.0, 0], page.names.join("/").as_bytes());
         }
     }
 
@@ -155,15 +155,15 @@ mod tests {
 
     #[test]
     fn a_successor_knows_the_last_closed_handles() {
-        let (ledger, mut old, mut new) =
-            (Arc::new(Ledger::new().unwrap()), Cursors::default(), Cursors::default());
-        old.keep_in(ledger.clone());
+        let (takeover_log, mut old, mut new) =
+            (Arc::new(TakeoverLog::new().unwrap()), Cursors::default(), Cursors::default());
+        old.keep_in(takeover_log.clone());
         for n in 0..=MAX_CLOSED {
             let handle = old.open();
             old.note(DIRECTORY, handle, pair(n));
             old.close(handle);
         }
-        new.keep_in(ledger);
+        new.keep_in(takeover_log);
         let handle = new.open();
         assert_eq!(
             [0, 1, MAX_CLOSED].map(|n| knows(&mut new, DIRECTORY, handle, &pair(n))),

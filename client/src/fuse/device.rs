@@ -10,7 +10,7 @@ use super::filesystem::{TTL, mode_of};
 use super::kernel::FopenFlags;
 use super::takeover::RESENT;
 use crate::error::{ClientError, Result};
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use nix::errno::Errno;
 use shards::numbers::ByNumber;
 use smallvec::SmallVec;
@@ -173,7 +173,7 @@ impl std::ops::Deref for Row {
 /// One lane's end of `/dev/fuse`. A request is answered through the end that it came from.
 pub struct Device {
     pub file: OwnedFd,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     unanswered: Mutex<Unanswered>,
     /// How many of those a thread waits for, for a look without the lock.
     asked: AtomicUsize,
@@ -208,10 +208,10 @@ impl Asked {
 }
 
 impl Device {
-    pub fn new(file: OwnedFd, ledger: Option<Arc<Ledger>>) -> Device {
+    pub fn new(file: OwnedFd, takeover_log: Option<Arc<TakeoverLog>>) -> Device {
         Device {
             file,
-            ledger,
+            takeover_log,
             unanswered: Mutex::default(),
             asked: AtomicUsize::new(0),
             idle_in: AtomicU64::new(0),
@@ -271,7 +271,7 @@ impl Device {
     }
 
     fn forget_handle(&self, handle: u64) {
-        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Handle, handle));
+        self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::Handle, handle));
     }
 
     pub fn note_idle(&self, pause: u64) {
@@ -340,11 +340,11 @@ impl Reply {
         self.unique & RESENT != 0
     }
 
-    /// Answers with a handle of a file, which the ledger has from now on.
+    /// Answers with a handle of a file, which the takeover log has from now on.
     fn with_handle(mut self, file: FileId, handle: u64, data: &[u8]) -> bool {
         let unique = std::mem::take(&mut self.unique);
-        if let Some(ledger) = &self.device.ledger {
-            ledger.opened(handle, file, mode_of(handle), unique & !RESENT);
+        if let Some(takeover_log) = &self.device.takeover_log {
+            takeover_log.opened(handle, file, mode_of(handle), unique & !RESENT);
         }
         let is_taken = self.device.answer(unique, 0, data);
         if !is_taken {

@@ -6,7 +6,7 @@ use super::device::{Lifetime, Reply};
 use super::directory::Listing;
 use super::kernel::FopenFlags;
 use crate::call::{CacheState, PendingRequest, Stats};
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fmt::Write;
@@ -30,19 +30,19 @@ pub fn is_info(inode: u64) -> bool {
 #[derive(Clone)]
 pub struct Info {
     cache_path: Option<String>,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     /// Texts of open files, by handle.
     open: Arc<Mutex<(u64, HashMap<u64, String>)>>,
 }
 
 impl Info {
-    pub fn new(cache_path: Option<String>, ledger: Option<Arc<Ledger>>) -> Info {
+    pub fn new(cache_path: Option<String>, takeover_log: Option<Arc<TakeoverLog>>) -> Info {
         let (mut last, mut open) = (0, HashMap::new());
-        for text in ledger.iter().flat_map(|ledger| ledger.records(Kind::InfoText)) {
+        for text in takeover_log.iter().flat_map(|takeover_log| takeover_log.records(Kind::InfoText)) {
             last = text.key.max(last);
             open.insert(text.key, String::from_utf8_lossy(text.bytes_after(0)).into_owned());
         }
-        Info { cache_path, ledger, open: Arc::new(Mutex::new((last, open))) }
+        Info { cache_path, takeover_log, open: Arc::new(Mutex::new((last, open))) }
     }
 
     pub fn has(&self, inode: u64) -> bool {
@@ -90,7 +90,9 @@ impl Info {
         let mut open = self.open.lock().expect("no panic under this lock");
         open.0 += 1;
         let handle = open.0;
-        self.ledger.iter().for_each(|ledger| ledger.put(Kind::InfoText, handle, &[], text.as_bytes()));
+        self.takeover_log
+            .iter()
+            .for_each(|takeover_log| takeover_log.put(Kind::InfoText, handle, &[], text.as_bytes()));
         open.1.insert(handle, text);
         reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO);
     }
@@ -104,7 +106,7 @@ impl Info {
 
     pub fn release(&self, handle: u64) {
         self.open.lock().expect("no panic under this lock").1.remove(&handle);
-        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::InfoText, handle));
+        self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::InfoText, handle));
     }
 
     pub fn list(&self, offset: u64, mut listing: Listing) {

@@ -81,7 +81,7 @@ pub use pages::KernelPages;
 pub(crate) use stand_in::StandIn;
 
 use crate::cluster::Cluster;
-use crate::ledger::Ledger;
+use crate::takeover_log::TakeoverLog;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -190,13 +190,13 @@ pub(crate) fn source_of(name: &str, extras: &MountExtras) -> String {
     format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""))
 }
 
-/// Serves each device on a lane. `ledger`: the one that the cluster's client keeps.
+/// Serves each device on a lane. `takeover_log`: the one that the cluster's client keeps.
 pub(crate) fn serve(
     cluster: &Cluster,
     connection: Connection,
     options: &MountOptions,
     extras: &MountExtras,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
 ) -> io::Result<Mounted> {
     let lanes = cluster.lanes(connection.devices.len()).map_err(io::Error::other)?;
     let pages = KernelPages::new(connection.notifier()?);
@@ -206,15 +206,15 @@ pub(crate) fn serve(
     // `sync` and `syncfs` can rely only on names that are durable already.
     let mut options = options.clone();
     options.mount_options.extend((!extras.writes_back).then_some(MountOption::DirSync));
-    let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), ledger.clone());
+    let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), takeover_log.clone());
     // `FUSE_EXPIRE_ONLY` (Linux 6.2).
     let can_expire = connection.config.kernel_abi() >= kernel::Version(7, 38);
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
     let fs =
         filesystem::PstorageFs::new(cluster.mailbox(), &options, extras, info, pages.clone(), names.clone());
-    let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), ledger.clone())));
+    let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), takeover_log.clone())));
     let mut parked = takeover::restore(&succession, &fs, &names, &pages);
-    let device = |file| Arc::new(device::Device::new(file, ledger.clone()));
+    let device = |file| Arc::new(device::Device::new(file, takeover_log.clone()));
     let devices: Vec<_> = connection.devices.into_iter().map(device).collect();
     let (tell, ended) = channel();
     let mut tell = Some(tell);

@@ -11,7 +11,7 @@ use super::device::{Body, Device, Head, is_killed, op};
 use super::kernel::Connection;
 use super::root::ANSWER_WITHIN;
 use super::served::BUFFER_BYTES;
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use rustix::fs::{AtFlags, CWD, StatxFlags, StatxTimestamp, statx};
@@ -38,9 +38,9 @@ struct Held {
 
 impl StandIn {
     /// Reads nothing for [`ANSWER_WITHIN`], in which most takeovers end.
-    pub fn start(connection: &Connection, ledger: &Ledger) -> io::Result<StandIn> {
+    pub fn start(connection: &Connection, takeover_log: &TakeoverLog) -> io::Result<StandIn> {
         // After a planned handover, a later process would not ask the kernel for what this one has read.
-        if ledger.only(Kind::HandedOver).is_some() {
+        if takeover_log.only(Kind::HandedOver).is_some() {
             return Ok(StandIn(Arc::default()));
         }
         let file = connection.devices[0].try_clone()?;

@@ -2,8 +2,8 @@
 //! requests and handles of its predecessor, and how a process stops at a point where nothing is lost.
 //!
 //! Invariants:
-//! - the ledger has every handle that the kernel has, from before the answer to its `open` until its release is done;
-//! - after a planned handover, every request that was read and not answered is in the ledger;
+//! - the takeover log has every handle that the kernel has, from before the answer to its `open` until its release is done;
+//! - after a planned handover, every request that was read and not answered is in the takeover log;
 //! - the predecessor's answers serve only requests that the kernel has sent again. These come before all new ones.
 
 use super::MountPoint;
@@ -15,7 +15,7 @@ use super::names::Names;
 use super::pages::KernelPages;
 use crate::call::{Call, Takeover};
 use crate::cluster::Cluster;
-use crate::ledger::{Kind, Ledger, Record, mode_in, word_at};
+use crate::takeover_log::{Kind, Record, TakeoverLog, mode_in, word_at};
 use shards::ring::Mailbox;
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -39,7 +39,7 @@ const MOUNT_WORDS: usize = 4;
 /// What all lanes share.
 pub(super) struct Succession {
     mailbox: Mailbox<Call>,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     /// The handles that the predecessor has left, by number.
     inherited: Vec<Record>,
     /// No new request has come yet.
@@ -49,10 +49,11 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    pub fn new(mailbox: Mailbox<Call>, ledger: Option<Arc<Ledger>>) -> Succession {
-        let inherited = ledger.as_ref().map_or_else(Vec::new, |ledger| ledger.records(Kind::Handle));
-        let awaits_resends = AtomicBool::new(ledger.is_some());
-        Succession { mailbox, ledger, inherited, awaits_resends, pause: AtomicU64::new(0) }
+    pub fn new(mailbox: Mailbox<Call>, takeover_log: Option<Arc<TakeoverLog>>) -> Succession {
+        let inherited =
+            takeover_log.as_ref().map_or_else(Vec::new, |takeover_log| takeover_log.records(Kind::Handle));
+        let awaits_resends = AtomicBool::new(takeover_log.is_some());
+        Succession { mailbox, takeover_log, inherited, awaits_resends, pause: AtomicU64::new(0) }
     }
 
     pub fn pause(&self) -> u64 {
@@ -81,7 +82,7 @@ impl Succession {
     /// Closes the handle with which the predecessor was about to answer a request that has been served anew.
     pub fn close_unanswered(&self, head: Head) {
         for handle in self.inherited.iter().filter(|handle| handle.word(2) == head.unique & !RESENT) {
-            self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Handle, handle.key));
+            self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::Handle, handle.key));
             let (file, mode) = (FileId(handle.word(0)), mode_in(handle.word(1)).unwrap_or(LeaseMode::Look));
             self.mailbox.send(Call::Close { file, mode, done: Box::new(|_| ()) });
         }
@@ -90,15 +91,18 @@ impl Succession {
 
 impl Connection {
     /// Records the handshake and the place. `root`: the directory of the cluster that is mounted.
-    pub fn keep_in(&self, ledger: &Ledger, root: FileId) {
+    pub fn keep_in(&self, takeover_log: &TakeoverLog, root: FileId) {
         let KernelConfig { version, offered, used, .. } = self.config;
         let place = [self.place.device().as_bytes(), self.place.dir.as_os_str().as_bytes()].join(&0);
-        ledger.put(Kind::Mount, 0, &[version.1.into(), offered.0, used.0, root.0], &place);
+        takeover_log.put(Kind::Mount, 0, &[version.1.into(), offered.0, used.0, root.0], &place);
     }
 
     /// The connection of a predecessor, and its root. The kernel sends again what a dead predecessor had read.
-    pub fn inherit(ledger: &Ledger, devices: Vec<OwnedFd>) -> Result<(Connection, FileId), String> {
-        let mount = ledger.only(Kind::Mount).filter(|_| !devices.is_empty());
+    pub fn inherit(
+        takeover_log: &TakeoverLog,
+        devices: Vec<OwnedFd>,
+    ) -> Result<(Connection, FileId), String> {
+        let mount = takeover_log.only(Kind::Mount).filter(|_| !devices.is_empty());
         let mount = mount.ok_or("the state of the mount is incomplete")?;
         let version = Version(7, mount.word(0) as u32);
         let config = KernelConfig::new(version, InitFlags(mount.word(1)), InitFlags(mount.word(2)));
@@ -106,7 +110,7 @@ impl Connection {
         let device = Some(String::from_utf8_lossy(place.next().unwrap_or_default()).into_owned());
         let dir = OsStr::from_bytes(place.next().unwrap_or_default()).into();
         let connection = Connection { devices, config, place: MountPoint { dir, device } };
-        if ledger.only(Kind::HandedOver).is_none() {
+        if takeover_log.only(Kind::HandedOver).is_none() {
             if !config.offered.contains(InitFlags::FUSE_HAS_RESEND) {
                 return Err("a mount outlives the crash of its process only on Linux 6.9 and later".into());
             }
@@ -127,7 +131,7 @@ impl Connection {
     }
 }
 
-/// Takes over what a predecessor has left in the ledger. Returns its parked requests, each with its lane. From now on
+/// Takes over what a predecessor has left in the takeover log. Returns its parked requests, each with its lane. From now on
 /// the end of this process is a crash.
 pub(super) fn restore(
     succession: &Succession,
@@ -135,21 +139,21 @@ pub(super) fn restore(
     names: &Names,
     pages: &KernelPages,
 ) -> Vec<(usize, Vec<u8>)> {
-    let Some(ledger) = &succession.ledger else { return Vec::new() };
-    fs.directories.cursors().keep_in(ledger.clone());
-    let locked: Vec<u64> = ledger.records(Kind::RangeLocks).iter().map(|locks| locks.key).collect();
+    let Some(takeover_log) = &succession.takeover_log else { return Vec::new() };
+    fs.directories.cursors().keep_in(takeover_log.clone());
+    let locked: Vec<u64> = takeover_log.records(Kind::RangeLocks).iter().map(|locks| locks.key).collect();
     for handle in succession.inherited.iter().filter(|handle| locked.contains(&handle.word(0))) {
         fs.locks.note(FileId(handle.word(0)), handle.key);
     }
     let numbers = succession.inherited.iter().map(|handle| (handle.key as u32 >> 1) + 1);
     OPENS.fetch_max(numbers.max().unwrap_or(0), Relaxed);
-    let (handed_over, parked) = (ledger.only(Kind::HandedOver), ledger.records(Kind::Parked));
-    let dentries = ledger.only(Kind::Dentries);
-    ledger.remove(Kind::HandedOver, 0);
-    ledger.remove(Kind::Dentries, 0);
-    parked.iter().for_each(|request| ledger.remove(Kind::Parked, request.key));
+    let (handed_over, parked) = (takeover_log.only(Kind::HandedOver), takeover_log.records(Kind::Parked));
+    let dentries = takeover_log.only(Kind::Dentries);
+    takeover_log.remove(Kind::HandedOver, 0);
+    takeover_log.remove(Kind::Dentries, 0);
+    parked.iter().for_each(|request| takeover_log.remove(Kind::Parked, request.key));
     let Some(handed_over) = handed_over else {
-        if ledger.only(Kind::Process).is_some_and(|process| process.word(0) > 0) {
+        if takeover_log.only(Kind::Process).is_some_and(|process| process.word(0) > 0) {
             names.begin_blind();
         }
         // The kernel may have pages of writes that were lost, or of a file whose lease was being given up.
@@ -178,12 +182,13 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    /// Makes everything durable, and leaves the rest in the ledger. The process must then exit without answering or
+    /// Makes everything durable, and leaves the rest in the takeover log. The process must then exit without answering or
     /// closing anything. After an error it serves as before.
     pub fn run(&self, cluster: &Cluster) -> Result<(), String> {
         static PAUSES: AtomicU64 = AtomicU64::new(0);
-        let ledger = self.succession.ledger.as_ref().ok_or("the mount keeps no state for a successor")?;
-        ledger.only(Kind::Session).ok_or("the mount has no session that a successor could continue")?;
+        let takeover_log =
+            self.succession.takeover_log.as_ref().ok_or("the mount keeps no state for a successor")?;
+        takeover_log.only(Kind::Session).ok_or("the mount has no session that a successor could continue")?;
         let mut stopped = Ok(());
         for (attempt, ms) in PAUSES_MS.into_iter().enumerate() {
             std::thread::sleep(if attempt == 0 { Duration::ZERO } else { BETWEEN_PAUSES });
@@ -197,7 +202,7 @@ impl Handover {
         stopped.map_err(|why| format!("{why}: try again when 'pstorage health' finds nothing wrong"))?;
         for (lane, device) in self.devices.iter().enumerate() {
             for (unique, request) in device.freeze() {
-                ledger.put(Kind::Parked, unique, &[lane as u64], &request);
+                takeover_log.put(Kind::Parked, unique, &[lane as u64], &request);
             }
         }
         let mut dentries = Vec::new();
@@ -208,10 +213,10 @@ impl Handover {
             );
             dentries.extend_from_slice(name);
         });
-        ledger.put(Kind::Dentries, 0, &[], &dentries);
+        takeover_log.put(Kind::Dentries, 0, &[], &dentries);
         let _ = cluster.call(|done| Call::Takeover(Takeover::SaveCache { done })); // Otherwise it starts empty.
         let outdated: Vec<u64> = self.pages.being_dropped().iter().map(|file| file.0).collect();
-        ledger.put(Kind::HandedOver, 0, &outdated, &[]);
+        takeover_log.put(Kind::HandedOver, 0, &outdated, &[]);
         Ok(())
     }
 

@@ -110,13 +110,13 @@ impl Keyring {
     pub fn lasts(&self, source: &Source) -> bool {
         let Source::File(path) = source else { return true };
         let Ok(target) = path.canonicalize() else { return false };
-        let is_lent = self.transient != self.directory
+        let is_transient = self.transient != self.directory
             && (path.parent() == Some(&self.transient)
-                || self.transient.canonicalize().is_ok_and(|lent| target.parent() == Some(&lent)));
+                || self.transient.canonicalize().is_ok_and(|transient| target.parent() == Some(&transient)));
         let is_in_memory =
             |path: &Path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
         // A trial cluster that is wholly in memory does not outlast its keys.
-        !is_lent && (!is_in_memory(&target) || self.directory.parent().is_some_and(is_in_memory))
+        !is_transient && (!is_in_memory(&target) || self.directory.parent().is_some_and(is_in_memory))
     }
 
     /// The keys that have a source of their own.

@@ -4,7 +4,7 @@ use super::busy_files::{self, BusyFiles};
 use super::{Args, Mounted, explain, parse_options};
 use crate::call::Takeover;
 use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint, StandIn};
-use crate::ledger::Ledger;
+use crate::takeover_log::TakeoverLog;
 use crate::{Call, ClientConfig, Cluster, wait};
 use clap::Parser;
 use nix::sys::signal::Signal;
@@ -21,17 +21,17 @@ use std::time::Duration;
 use wire::FileId;
 
 // Names of the files that the supervisor keeps.
-const LEDGER: &str = "ledger";
+const TAKEOVER_LOG: &str = "ledger";
 const CACHE: &str = "cache";
 /// After a signal the process ends within this time, whatever it waits for. With `writeback` it may have acknowledged data
 /// that is not durable, and takes most of the 90 s that systemd allows.
 const END_WITHIN: Duration = Duration::from_secs(12);
 const END_WRITEBACK_WITHIN: Duration = Duration::from_secs(75);
 
-/// A client that keeps a ledger, and the files whose pages it has found outdated.
+/// A client that keeps a takeover log, and the files whose pages it has found outdated.
 pub(super) struct Client {
     pub cluster: Cluster,
-    pub ledger: Arc<Ledger>,
+    pub takeover_log: Arc<TakeoverLog>,
     pub exporter: metrics::Exporter,
     busy_files: Arc<Mutex<BusyFiles>>,
     lost_files: Receiver<FileId>,
@@ -111,9 +111,10 @@ fn take_over(
     let mut take = |name: &str| -> Vec<File> {
         kept.extract_if(.., |(of, _)| *of == name).map(|(_, file)| file).collect()
     };
-    let (ledger, cache) = (take(LEDGER).pop().ok_or("the supervisor has no ledger")?, take(CACHE).pop());
+    let (takeover_log, cache) =
+        (take(TAKEOVER_LOG).pop().ok_or("the supervisor has no takeover log")?, take(CACHE).pop());
     let devices: Vec<OwnedFd> = take(DEVICE).into_iter().map(OwnedFd::from).collect();
-    Ledger::check(&ledger)?;
+    TakeoverLog::check(&takeover_log)?;
     let mut config = match is_upgrade {
         true => prepare(&args, link)?,
         // Discovery can take seconds, and the predecessor knew the servers.
@@ -123,12 +124,12 @@ fn take_over(
             Vec::new(),
         ),
     };
-    let ledger = Arc::new(Ledger::open(ledger)?);
-    let known = crate::adoption::servers(&ledger)
+    let takeover_log = Arc::new(TakeoverLog::open(takeover_log)?);
+    let known = crate::adoption::servers(&takeover_log)
         .ok_or_else(|| Failure::Final("the mount has left no session to continue".into()))?;
-    let (connection, root) = Connection::inherit(&ledger, devices).map_err(Failure::Final)?;
+    let (connection, root) = Connection::inherit(&takeover_log, devices).map_err(Failure::Final)?;
     let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &extras);
-    let stand_in = StandIn::start(&connection, &ledger)?;
+    let stand_in = StandIn::start(&connection, &takeover_log)?;
     config.mds = wire::mds_api::mds_to_try(&known, &config.mds);
     // A successor that gave up would fail all open files.
     (config.host, config.start_timeout) = (shards::host::host_name(), wait::FOREVER);
@@ -140,7 +141,7 @@ fn take_over(
         (used.path, used.bytes) = (format!("/proc/self/fd/{}", file.as_raw_fd()), file.metadata()?.len());
         shown.path = std::fs::read_link(&used.path)?.display().to_string();
     }
-    let client = connect(&config, &extras, root, ledger, &args.etc)?;
+    let client = connect(&config, &extras, root, takeover_log, &args.etc)?;
     let adopted = client.cluster.call(|done| Call::Takeover(Takeover::Adopt { done }));
     let (cluster, dir, metrics) = (client.cluster.clone(), connection.place.dir.clone(), options.metrics);
     let session = adopted.map_err(|why| why.to_string()).and_then(|()| {
@@ -190,11 +191,11 @@ pub(super) fn connect(
     config: &ClientConfig,
     extras: &MountExtras,
     root: FileId,
-    ledger: Arc<Ledger>,
+    takeover_log: Arc<TakeoverLog>,
     etc: &std::path::Path,
 ) -> Result<Client, String> {
     let (lost, lost_files) = channel::<FileId>();
-    let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), ledger.clone());
+    let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), takeover_log.clone());
     let keyring = crate::keys::Keyring::on_host(etc, &config.cluster);
     let etc = etc.to_path_buf();
     let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
@@ -208,11 +209,11 @@ pub(super) fn connect(
     let cluster = Cluster::connect_with(config.clone(), move |core| {
         let core = core.with_exporter(of_core).on_volume_counts(Box::new(count));
         let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
-        core.with_handover(hands_over).with_keys(keyring).with_mds_list(&etc).with_ledger(kept)
+        core.with_handover(hands_over).with_keys(keyring).with_mds_list(&etc).with_takeover_log(kept)
     });
     Ok(Client {
         cluster: cluster.map_err(|e| explain(config, &e))?,
-        ledger,
+        takeover_log,
         exporter,
         busy_files,
         lost_files,
@@ -222,12 +223,12 @@ pub(super) fn connect(
 /// Gives the supervisor what a successor needs. `cache`: the locked file of the read cache.
 pub(super) fn leave_with_supervisor(
     link: &Link,
-    ledger: &Ledger,
+    takeover_log: &TakeoverLog,
     connection: &Connection,
     cache: Option<&File>,
 ) -> std::io::Result<()> {
-    let ledger = ledger.file()?;
-    let (mut names, mut files) = (vec![OsStr::new(LEDGER)], vec![ledger.as_raw_fd()]);
+    let takeover_log = takeover_log.file()?;
+    let (mut names, mut files) = (vec![OsStr::new(TAKEOVER_LOG)], vec![takeover_log.as_raw_fd()]);
     let devices = connection.devices.iter().map(|device| (DEVICE, device.as_raw_fd()));
     for (name, file) in devices.chain(cache.map(|cache| (CACHE, cache.as_raw_fd()))) {
         names.push(name.as_ref());
@@ -244,7 +245,8 @@ pub(super) fn start(
     extras: &MountExtras,
     mounted: &mut Option<(Cluster, MountPoint)>,
 ) -> std::io::Result<fuse::Mounted> {
-    let session = fuse::serve(&client.cluster, connection, options, extras, Some(client.ledger.clone()))?;
+    let session =
+        fuse::serve(&client.cluster, connection, options, extras, Some(client.takeover_log.clone()))?;
     *mounted = Some((client.cluster.clone(), session.place.clone()));
     Ok(session)
 }

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - the lease is given up only when the guest ends, migrates or is fenced, never because it is idle or not connected;
 //! - a guest that has used the disk takes it only with a claim, so it never continues on a changed one;
-//! - a [`Stamp`] is valid only until a guest next runs on the disk, so no older copy of a guest's memory continues;
+//! - a [`ResumeToken`] is valid only until a guest next runs on the disk, so no older copy of a guest's memory continues;
 //! - whatever was taken for one guest is released before anything is taken for the next.
 
 use super::{Generation, OwnerClaim};
@@ -17,7 +17,7 @@ use shards::mutant::{Mutant, on};
 
 /// A guest's right to its disk. A front end stores it before the guest's requests run, where its next process finds it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum OwnershipState {
     /// It relies on nothing that the disk has held.
     New,
     /// It comes by an announced migration.
@@ -30,10 +30,10 @@ pub enum Standing {
     Fenced,
 }
 
-impl Standing {
+impl OwnershipState {
     /// The generation in which the guest has owned the disk.
     pub fn generation(self) -> Option<Generation> {
-        if let Standing::Owner(generation) | Standing::Offered(generation) = self {
+        if let OwnershipState::Owner(generation) | OwnershipState::Offered(generation) = self {
             Some(generation)
         } else {
             None
@@ -43,7 +43,7 @@ impl Standing {
 
 /// What a stopped guest carries in its memory, through a migration or in a saved state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stamp {
+pub enum ResumeToken {
     /// It knows the disk as it was at the end of this generation.
     Of(Generation),
     Fenced,
@@ -115,20 +115,20 @@ enum Phase {
 
 #[derive(Clone, Copy, Debug)]
 struct Guest {
-    standing: Standing,
+    ownership: OwnershipState,
     activity: Activity,
-    /// The standing that the front end's last process has stored, until the guest has shown that it is the same one.
-    stored: Option<Standing>,
+    /// The ownership state that the front end's last process has stored, until the guest has shown that it is the same one.
+    stored: Option<OwnershipState>,
     may_resume: bool,
     /// The disk's generation when a new guest came, once that is known. It may turn out to be a migration's target.
     found: Option<Generation>,
     /// Another device of the stored guest's process has the disk now, so the stored one is to be fenced.
     must_advance: bool,
-    /// The generation of the stamp with which it came, until that is judged.
+    /// The generation of the resume token with which it came, until that is judged.
     arrived_with: Option<Generation>,
-    /// A stamp of the present generation may exist, so that generation ends before the guest runs.
-    may_be_stamped: bool,
-    /// If it changed nothing, its end would bring the former generation back, and so void its stamps. Observing prevents that.
+    /// A resume token of the present generation may exist, so that generation ends before the guest runs.
+    may_have_token: bool,
+    /// If it changed nothing, its end would bring the former generation back, and so void its resume tokens. Observing prevents that.
     must_observe: bool,
 }
 
@@ -143,7 +143,7 @@ pub struct Keeper {
     is_check_due: bool,
     is_stopping: bool,
     /// The administrator vouches for the next guest that arrives.
-    ignores_next_stamp: bool,
+    ignores_next_token: bool,
 }
 
 impl Keeper {
@@ -152,46 +152,47 @@ impl Keeper {
     }
 
     /// `None` without a guest.
-    pub fn standing(&self) -> Option<Standing> {
-        self.guest.map(|guest| guest.standing)
+    pub fn ownership(&self) -> Option<OwnershipState> {
+        self.guest.map(|guest| guest.ownership)
     }
 
     /// Whether the guest's requests may be submitted.
     pub fn may_run(&self) -> bool {
         let is_allowed = |guest: Guest| {
-            guest.standing != Standing::Fenced
+            guest.ownership != OwnershipState::Fenced
                 && !guest.must_advance
                 && guest.arrived_with.is_none()
-                && self.stamped_generation(guest).is_none()
+                && self.generation_of_tokens(guest).is_none()
         };
         self.phase == Phase::Open && self.running != Some(Task::Offer) && self.guest.is_some_and(is_allowed)
     }
 
-    /// The generation that has to end before the guest runs. A reader changes nothing, so its stamps stay valid.
-    fn stamped_generation(&self, guest: Guest) -> Option<Generation> {
-        let ends = guest.may_be_stamped && !self.is_read_only && !on(Mutant::StampStaysValid);
-        guest.standing.generation().filter(|_| ends)
+    /// The generation that has to end before the guest runs. A reader changes nothing, so its resume tokens stay valid.
+    fn generation_of_tokens(&self, guest: Guest) -> Option<Generation> {
+        let ends = guest.may_have_token && !self.is_read_only && !on(Mutant::ResumeTokenStaysValid);
+        guest.ownership.generation().filter(|_| ends)
     }
 
-    /// Whether the stamp with which the guest came has yet to be judged.
+    /// Whether the resume token with which the guest came has yet to be judged.
     pub fn is_arriving(&self) -> bool {
-        self.guest.is_some_and(|guest| guest.arrived_with.is_some() && guest.standing != Standing::Fenced)
+        self.guest
+            .is_some_and(|guest| guest.arrived_with.is_some() && guest.ownership != OwnershipState::Fenced)
     }
 
-    /// The stamp for a guest that stops now. There is none while the generation is about to change.
-    pub fn stamp(&self) -> Option<Stamp> {
+    /// The resume token for a guest that stops now. There is none while the generation is about to change.
+    pub fn resume_token(&self) -> Option<ResumeToken> {
         let guest = self.guest?;
-        match guest.standing {
-            Standing::Fenced => Some(Stamp::Fenced),
+        match guest.ownership {
+            OwnershipState::Fenced => Some(ResumeToken::Fenced),
             _ if self.phase == Phase::Open && !self.may_run() => None,
-            standing => standing.generation().map(Stamp::Of),
+            ownership => ownership.generation().map(ResumeToken::Of),
         }
     }
 
     /// Whether the guest may have requests, and its disk has yet to be taken for them.
     pub fn is_waiting(&self) -> bool {
         let asks = |guest: Guest| matches!(guest.activity, Activity::Runs { .. } | Activity::Unknown);
-        self.guest.is_some_and(asks) && self.standing() != Some(Standing::Fenced) && !self.may_run()
+        self.guest.is_some_and(asks) && self.ownership() != Some(OwnershipState::Fenced) && !self.may_run()
     }
 
     /// Whether the session holds anything of the disk.
@@ -214,65 +215,66 @@ impl Keeper {
     }
 
     /// A guest comes, or is found in what the front end's last process has stored. It replaces the present one.
-    pub fn guest_came(&mut self, standing: Standing, activity: Activity) {
+    pub fn guest_came(&mut self, ownership: OwnershipState, activity: Activity) {
         self.guest_ended();
-        let standing = match standing {
-            Standing::Incoming if self.is_read_only => Standing::New,
-            Standing::Owner(_) if on(Mutant::KeeperForgetsGeneration) => Standing::New,
-            standing => standing,
+        let ownership = match ownership {
+            OwnershipState::Incoming if self.is_read_only => OwnershipState::New,
+            OwnershipState::Owner(_) if on(Mutant::KeeperForgetsGeneration) => OwnershipState::New,
+            ownership => ownership,
         };
         let has_open_file = matches!(
-            (standing, activity),
-            (Standing::Owner(_), _) | (Standing::Target(_), Activity::Unknown)
+            (ownership, activity),
+            (OwnershipState::Owner(_), _) | (OwnershipState::Target(_), Activity::Unknown)
         );
         self.guest = Some(Guest {
-            standing,
+            ownership,
             activity,
-            stored: Some(standing).filter(|standing| !matches!(standing, Standing::New | Standing::Incoming)),
+            stored: Some(ownership)
+                .filter(|ownership| !matches!(ownership, OwnershipState::New | OwnershipState::Incoming)),
             // The lease of a reader is renewed whatever has happened in between, so it proves nothing.
             may_resume: has_open_file && !self.is_read_only,
             found: None,
             must_advance: false,
             arrived_with: None,
-            may_be_stamped: false,
+            may_have_token: false,
             must_observe: false,
         });
     }
 
-    /// The guest's own memory has this standing, which counts for more than what was stored about its process.
-    pub fn guest_remembers(&mut self, standing: Standing) {
+    /// The guest's own memory has this ownership state, which counts for more than what was stored about its process.
+    pub fn guest_remembers(&mut self, ownership: OwnershipState) {
         let Some(guest) = self.guest else { return };
-        let agrees = |known: Standing| {
-            known == standing || known.generation().is_some() && known.generation() == standing.generation()
+        let agrees = |known: OwnershipState| {
+            known == ownership || known.generation().is_some() && known.generation() == ownership.generation()
         };
-        if !agrees(guest.standing) && !guest.stored.is_some_and(agrees) {
+        if !agrees(guest.ownership) && !guest.stored.is_some_and(agrees) {
             // The record of a standby protects the disk until the claim is judged.
-            let registered =
-                (self.phase == Phase::Registered && standing != Standing::Fenced).then_some(self.phase);
-            self.guest_came(standing, guest.activity);
+            let registered = (self.phase == Phase::Registered && ownership != OwnershipState::Fenced)
+                .then_some(self.phase);
+            self.guest_came(ownership, guest.activity);
             self.phase = registered.unwrap_or(self.phase);
             self.guest = self.guest.map(|guest| Guest { may_resume: false, ..guest });
         }
         self.guest = self.guest.map(|guest| Guest { stored: None, ..guest });
     }
 
-    /// The next guest continues from a saved state that matches the disk, whatever its stamp says.
+    /// The next guest continues from a saved state that matches the disk, whatever its resume token says.
     pub fn expect_restored_guest(&mut self) {
-        self.ignores_next_stamp = true;
+        self.ignores_next_token = true;
     }
 
-    /// The guest is about to run here for the first time. One without a stamp boots, or was saved without one.
-    pub fn guest_arrives(&mut self, stamp: Option<Stamp>) {
-        let is_ignored = std::mem::take(&mut self.ignores_next_stamp) || on(Mutant::StampIsIgnored);
-        let stamp = stamp.filter(|_| !is_ignored);
+    /// The guest is about to run here for the first time. One without a resume token boots, or was saved without one.
+    pub fn guest_arrives(&mut self, token: Option<ResumeToken>) {
+        let is_ignored = std::mem::take(&mut self.ignores_next_token) || on(Mutant::ResumeTokenIsIgnored);
+        let token = token.filter(|_| !is_ignored);
         let Some(guest) = &mut self.guest else { return };
         // A disk that a target inherits keeps its generation until now.
-        guest.may_be_stamped = true;
-        guest.stored = guest.stored.filter(|_| stamp.is_none());
-        match stamp {
-            Some(Stamp::Of(generation)) => guest.arrived_with = Some(generation),
-            Some(Stamp::Fenced) => {
-                guest.standing = Standing::Fenced;
+        guest.may_have_token = true;
+        guest.stored = guest.stored.filter(|_| token.is_none());
+        match token {
+            Some(ResumeToken::Of(generation)) => guest.arrived_with = Some(generation),
+            Some(ResumeToken::Fenced) => {
+                guest.ownership = OwnershipState::Fenced;
                 self.is_void |= self.running.is_some();
                 self.abandon();
             }
@@ -283,7 +285,7 @@ impl Keeper {
     /// The guest is about to run again after a stop, during which its memory may have been saved.
     pub fn guest_resumes(&mut self) {
         if let Some(guest) = &mut self.guest {
-            guest.may_be_stamped = true;
+            guest.may_have_token = true;
         }
     }
 
@@ -296,10 +298,10 @@ impl Keeper {
         guest.activity = activity;
         // A device that begins at zero and remembers nothing has no caches of the disk.
         if guest.stored.take().is_some() && activity == (Activity::Runs { has_run: false }) {
-            match guest.standing {
-                Standing::Owner(_) if !self.is_read_only => guest.must_advance = true,
-                Standing::Target(_) => {}
-                _ => self.guest_came(Standing::New, activity),
+            match guest.ownership {
+                OwnershipState::Owner(_) if !self.is_read_only => guest.must_advance = true,
+                OwnershipState::Target(_) => {}
+                _ => self.guest_came(OwnershipState::New, activity),
             }
         }
     }
@@ -312,7 +314,7 @@ impl Keeper {
     /// The client has lost the open file.
     pub fn lease_lost(&mut self) {
         if let Some(guest) = self.guest.as_mut().filter(|_| self.phase == Phase::Open) {
-            guest.standing = Standing::Fenced;
+            guest.ownership = OwnershipState::Fenced;
         }
     }
 
@@ -358,9 +360,11 @@ impl Keeper {
             return Some(Task::Release);
         }
         let guest = self.guest?;
-        let runs = matches!(guest.activity, Activity::Runs { .. }) && guest.standing != Standing::Fenced;
-        if let Some(stamped) = guest.arrived_with.filter(|_| runs && !self.is_stopping && !guest.may_resume) {
-            return Some(Task::Own(Some(OwnerClaim::Owner(stamped))));
+        let runs =
+            matches!(guest.activity, Activity::Runs { .. }) && guest.ownership != OwnershipState::Fenced;
+        if let Some(of_token) = guest.arrived_with.filter(|_| runs && !self.is_stopping && !guest.may_resume)
+        {
+            return Some(Task::Own(Some(OwnerClaim::Owner(of_token))));
         }
         match self.phase {
             Phase::Open => self.wanted_while_open(guest),
@@ -371,22 +375,22 @@ impl Keeper {
     }
 
     fn wanted_while_open(&self, guest: Guest) -> Option<Task> {
-        match (guest.standing, guest.activity) {
-            (Standing::Owner(_), _) if self.is_stopping => (!self.is_read_only).then_some(Task::Offer),
+        match (guest.ownership, guest.activity) {
+            (OwnershipState::Owner(_), _) if self.is_stopping => (!self.is_read_only).then_some(Task::Offer),
             _ if self.is_stopping => Some(Task::Release),
             // The file stays open, so that requests fail with the reason of its loss.
-            (Standing::Fenced, _) => None,
+            (OwnershipState::Fenced, _) => None,
             _ if guest.must_observe => Some(Task::Observe),
-            (Standing::Owner(generation), _) if guest.must_advance => {
+            (OwnershipState::Owner(generation), _) if guest.must_advance => {
                 Some(Task::Own(Some(OwnerClaim::Successor(generation))))
             }
-            (_, Activity::Runs { .. }) if self.stamped_generation(guest).is_some() => {
-                self.stamped_generation(guest).map(Task::Advance)
+            (_, Activity::Runs { .. }) if self.generation_of_tokens(guest).is_some() => {
+                self.generation_of_tokens(guest).map(Task::Advance)
             }
             (_, Activity::Migrates { has_run: true }) => Some(Task::Offer),
             // The target can't tell this guest from a new one, and asks for a free lease.
             (_, Activity::Migrates { has_run: false }) => Some(Task::Release),
-            (standing, _) => self.is_check_due.then_some(Task::Check(standing.generation())),
+            (ownership, _) => self.is_check_due.then_some(Task::Check(ownership.generation())),
         }
     }
 
@@ -399,21 +403,23 @@ impl Keeper {
         let own = |since: Option<Generation>, has_run| {
             Some(Task::Own(since.filter(|_| has_run).map(OwnerClaim::Successor)))
         };
-        match (guest.standing, guest.activity) {
-            (Standing::Fenced, _) | (Standing::Offered(_), Activity::Waits) => None,
-            (Standing::Owner(_) | Standing::Offered(_), Activity::Migrates { .. }) => None,
-            (Standing::Owner(generation), _) => Some(Task::Own(Some(OwnerClaim::Restarted(generation)))),
-            (Standing::Offered(generation), _) => Some(Task::Own(Some(OwnerClaim::Owner(generation)))),
-            (Standing::Incoming, _) => Some(Task::Observe),
-            (Standing::Target(since), Activity::Unknown) => Some(Task::StandBy(since)),
-            (Standing::Target(since), Activity::Runs { has_run }) if !is_released => {
+        match (guest.ownership, guest.activity) {
+            (OwnershipState::Fenced, _) | (OwnershipState::Offered(_), Activity::Waits) => None,
+            (OwnershipState::Owner(_) | OwnershipState::Offered(_), Activity::Migrates { .. }) => None,
+            (OwnershipState::Owner(generation), _) => {
+                Some(Task::Own(Some(OwnerClaim::Restarted(generation))))
+            }
+            (OwnershipState::Offered(generation), _) => Some(Task::Own(Some(OwnerClaim::Owner(generation)))),
+            (OwnershipState::Incoming, _) => Some(Task::Observe),
+            (OwnershipState::Target(since), Activity::Unknown) => Some(Task::StandBy(since)),
+            (OwnershipState::Target(since), Activity::Runs { has_run }) if !is_released => {
                 own(Some(since), has_run)
             }
-            (Standing::Target(since), _) => register(since, true),
-            (Standing::New, Activity::Unknown) => Some(Task::Own(None)),
-            (Standing::New, _) if guest.found.is_none() => Some(Task::Observe),
-            (Standing::New, Activity::Runs { has_run }) => own(guest.found, has_run),
-            (Standing::New, _) => register(guest.found?, false),
+            (OwnershipState::Target(since), _) => register(since, true),
+            (OwnershipState::New, Activity::Unknown) => Some(Task::Own(None)),
+            (OwnershipState::New, _) if guest.found.is_none() => Some(Task::Observe),
+            (OwnershipState::New, Activity::Runs { has_run }) => own(guest.found, has_run),
+            (OwnershipState::New, _) => register(guest.found?, false),
         }
     }
 
@@ -434,23 +440,23 @@ impl Keeper {
         guest.may_resume &= task != Task::Resume;
         match (task, report) {
             // The loss was told while the task ran.
-            (Task::Offer, _) if guest.standing == Standing::Fenced => self.abandon(),
-            _ if guest.standing == Standing::Fenced => {}
+            (Task::Offer, _) if guest.ownership == OwnershipState::Fenced => self.abandon(),
+            _ if guest.ownership == OwnershipState::Fenced => {}
             (_, Report::Found(found)) => {
                 guest.found = Some(found);
                 guest.must_observe = false;
-                if guest.standing == Standing::Incoming {
-                    guest.standing = Standing::Target(found);
+                if guest.ownership == OwnershipState::Incoming {
+                    guest.ownership = OwnershipState::Target(found);
                 }
             }
             (_, Report::Owned(generation)) => {
-                guest.standing = Standing::Owner(generation);
+                guest.ownership = OwnershipState::Owner(generation);
                 guest.must_advance &= !matches!(task, Task::Own(Some(OwnerClaim::Successor(_))));
-                guest.may_be_stamped &=
+                guest.may_have_token &=
                     !matches!(task, Task::Advance(_) | Task::Own(None | Some(OwnerClaim::Successor(_))));
                 guest.must_observe |=
                     task == Task::Own(None) && guest.activity != Activity::Unknown && !self.is_read_only;
-                guest.arrived_with.take_if(|stamped| task == Task::Own(Some(OwnerClaim::Owner(*stamped))));
+                guest.arrived_with.take_if(|of_token| task == Task::Own(Some(OwnerClaim::Owner(*of_token))));
                 self.phase = Phase::Open;
             }
             (_, Report::Opened) => {
@@ -460,12 +466,12 @@ impl Keeper {
             // A guest that has not run may yet turn out to be a new one, so it is not fenced.
             (Task::Register { .. }, _) => self.phase = Phase::Registered,
             (_, Report::Fenced) if guest.must_advance => {
-                guest = Guest { standing: Standing::New, must_advance: false, ..guest };
+                guest = Guest { ownership: OwnershipState::New, must_advance: false, ..guest };
                 self.phase = Phase::Abandoned;
             }
-            (Task::Check(_), Report::Fenced) => guest.standing = Standing::Fenced,
+            (Task::Check(_), Report::Fenced) => guest.ownership = OwnershipState::Fenced,
             (_, Report::Fenced) => {
-                guest.standing = Standing::Fenced;
+                guest.ownership = OwnershipState::Fenced;
                 self.phase = Phase::Abandoned;
             }
             (Task::Offer, Report::Failed) if self.is_stopping => self.abandon(),
@@ -473,16 +479,16 @@ impl Keeper {
                 if task == Task::Offer {
                     self.phase = Phase::Reserved;
                 }
-                if let (Standing::Owner(generation), Activity::Migrates { .. }) =
-                    (guest.standing, guest.activity)
+                if let (OwnershipState::Owner(generation), Activity::Migrates { .. }) =
+                    (guest.ownership, guest.activity)
                 {
-                    guest.standing = Standing::Offered(generation);
+                    guest.ownership = OwnershipState::Offered(generation);
                 }
             }
             (Task::Own(claim), Report::Failed) => {
                 // The attempt may have reserved the disk. A second machine must not keep its place before a target.
                 if matches!(self.phase, Phase::Released | Phase::Open)
-                    || guest.standing == Standing::New && claim.is_none()
+                    || guest.ownership == OwnershipState::New && claim.is_none()
                 {
                     self.phase = Phase::Abandoned;
                 }
@@ -501,9 +507,9 @@ mod tests {
     const AT: Generation = Generation(7);
     const OWNED: Report = Report::Owned(AT);
 
-    fn with(standing: Standing, activity: Activity) -> Keeper {
+    fn with(ownership: OwnershipState, activity: Activity) -> Keeper {
         let mut keeper = Keeper::new(false);
-        keeper.guest_came(standing, activity);
+        keeper.guest_came(ownership, activity);
         keeper
     }
 
@@ -519,7 +525,7 @@ mod tests {
     #[test]
     fn only_a_guest_that_has_run_elsewhere_is_a_successor() {
         for (has_run, claim) in [(false, None), (true, Some(Successor(AT)))] {
-            let mut keeper = with(Standing::New, Activity::Waits);
+            let mut keeper = with(OwnershipState::New, Activity::Waits);
             let register = Task::Register { since: AT, is_announced: false };
             does(&mut keeper, &[(Task::Observe, Report::Found(AT)), (register, Report::Done)]);
             keeper.guest_acts(Activity::Runs { has_run });
@@ -532,18 +538,18 @@ mod tests {
 
     #[test]
     fn a_stored_guest_gets_its_disk_before_it_asks_and_keeps_it_through_a_stop() {
-        let mut keeper = with(Standing::Owner(AT), Activity::Waits);
+        let mut keeper = with(OwnershipState::Owner(AT), Activity::Waits);
         does(&mut keeper, &[(Task::Resume, Report::Done), (Task::Own(Some(Restarted(AT))), OWNED)]);
         keeper.server_stops();
         does(&mut keeper, &[(Task::Offer, Report::Done)]);
-        assert!(keeper.holds_disk() && keeper.standing() == Some(Standing::Owner(AT)));
+        assert!(keeper.holds_disk() && keeper.ownership() == Some(OwnershipState::Owner(AT)));
     }
 
     #[test]
     fn a_lease_that_comes_after_its_guest_has_ended_does_not_go_to_the_next() {
-        let mut keeper = with(Standing::New, Activity::Unknown);
+        let mut keeper = with(OwnershipState::New, Activity::Unknown);
         keeper.begin_task();
-        keeper.guest_came(Standing::New, Activity::Unknown);
+        keeper.guest_came(OwnershipState::New, Activity::Unknown);
         keeper.end_task(OWNED);
         assert!(!keeper.may_run());
         does(&mut keeper, &[(Task::Release, Report::Done), (Task::Own(None), OWNED)]);
@@ -553,28 +559,28 @@ mod tests {
     const NEXT: Report = Report::Owned(Generation(8));
 
     #[test]
-    fn a_stamp_is_judged_exactly_also_if_the_disk_was_inherited_and_then_ends() {
+    fn a_resume_token_is_judged_exactly_also_if_the_disk_was_inherited_and_then_ends() {
         for inherits in [Report::Done, OWNED] {
-            let mut keeper = with(Standing::Target(Generation(3)), Activity::Waits);
+            let mut keeper = with(OwnershipState::Target(Generation(3)), Activity::Waits);
             keeper.guest = keeper.guest.map(|guest| Guest { stored: None, ..guest });
             does(&mut keeper, &[(Task::Register { since: Generation(3), is_announced: true }, inherits)]);
-            keeper.guest_arrives(Some(Stamp::Of(AT)));
+            keeper.guest_arrives(Some(ResumeToken::Of(AT)));
             keeper.guest_acts(RUNS);
             assert!(keeper.is_arriving() && !keeper.may_run());
             does(&mut keeper, &[(Task::Own(Some(OwnerClaim::Owner(AT))), OWNED), (Task::Advance(AT), NEXT)]);
             assert!(keeper.may_run());
-            assert_eq!(keeper.stamp(), Some(Stamp::Of(Generation(8))));
+            assert_eq!(keeper.resume_token(), Some(ResumeToken::Of(Generation(8))));
         }
     }
 
     #[test]
     fn a_guest_that_was_fenced_elsewhere_stays_so_unless_it_is_vouched_for() {
         for is_vouched_for in [false, true] {
-            let mut keeper = with(Standing::New, Activity::Waits);
+            let mut keeper = with(OwnershipState::New, Activity::Waits);
             if is_vouched_for {
                 keeper.expect_restored_guest();
             }
-            keeper.guest_arrives(Some(Stamp::Fenced));
+            keeper.guest_arrives(Some(ResumeToken::Fenced));
             keeper.guest_acts(RUNS);
             let steps = [(Task::Observe, Report::Found(AT)), (Task::Own(Some(Successor(AT))), NEXT)];
             does(&mut keeper, if is_vouched_for { &steps } else { &[] });
@@ -584,7 +590,7 @@ mod tests {
 
     #[test]
     fn a_fenced_guest_asks_for_nothing() {
-        let mut keeper = with(Standing::Target(AT), Activity::Unknown);
+        let mut keeper = with(OwnershipState::Target(AT), Activity::Unknown);
         let steps = [
             (Task::Resume, Report::Done),
             (Task::StandBy(AT), Report::Fenced),

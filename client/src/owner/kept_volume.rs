@@ -1,7 +1,7 @@
 //! Runs a [`Keeper`] for a [`Volume`] on a thread of its own: a task can last as long as an outage, and a front end must
 //! go on answering its guest.
 
-use super::{Activity, Keeper, OwnerClaim, Report, Stamp, Standing, Task, Verdict};
+use super::{Activity, Keeper, OwnerClaim, OwnershipState, Report, ResumeToken, Task, Verdict};
 use crate::call::Yields;
 use crate::error::{ClientError, Result};
 use crate::volume::Volume;
@@ -18,7 +18,7 @@ const CHECK_STANDBY_EVERY: Duration = Duration::from_millis(500);
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Hears of each change before a request runs under it. It must not call the [`KeptVolume`].
-pub type Observer = Box<dyn FnMut(Option<Standing>) + Send>;
+pub type Observer = Box<dyn FnMut(Option<OwnershipState>) + Send>;
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -61,8 +61,8 @@ struct State {
 
 impl State {
     fn tell_observers(&mut self) {
-        let standing = self.keeper.standing();
-        self.observers.iter_mut().for_each(|observer| observer(standing));
+        let ownership = self.keeper.ownership();
+        self.observers.iter_mut().for_each(|observer| observer(ownership));
     }
 }
 
@@ -96,8 +96,8 @@ impl KeptVolume {
         lock(&self.shared.state).observers.push(observer);
     }
 
-    pub fn standing(&self) -> Option<Standing> {
-        lock(&self.shared.state).keeper.standing()
+    pub fn ownership(&self) -> Option<OwnershipState> {
+        lock(&self.shared.state).keeper.ownership()
     }
 
     /// See [`Keeper::is_waiting`].
@@ -110,9 +110,9 @@ impl KeptVolume {
         lock(&self.shared.state).keeper.is_arriving()
     }
 
-    /// See [`Keeper::stamp`].
-    pub fn stamp(&self) -> Option<Stamp> {
-        lock(&self.shared.state).keeper.stamp()
+    /// See [`Keeper::resume_token`].
+    pub fn resume_token(&self) -> Option<ResumeToken> {
+        lock(&self.shared.state).keeper.resume_token()
     }
 
     /// See [`Keeper::expect_restored_guest`].
@@ -121,16 +121,16 @@ impl KeptVolume {
     }
 
     /// See [`Keeper::guest_came`]. None of the methods that tell of the guest waits.
-    pub fn guest_came(&self, standing: Standing, activity: Activity) {
-        self.shared.change(|keeper| keeper.guest_came(standing, activity));
+    pub fn guest_came(&self, ownership: OwnershipState, activity: Activity) {
+        self.shared.change(|keeper| keeper.guest_came(ownership, activity));
     }
 
-    pub fn guest_remembers(&self, standing: Standing) {
-        self.shared.change(|keeper| keeper.guest_remembers(standing));
+    pub fn guest_remembers(&self, ownership: OwnershipState) {
+        self.shared.change(|keeper| keeper.guest_remembers(ownership));
     }
 
-    pub fn guest_arrives(&self, stamp: Option<Stamp>) {
-        self.shared.change(|keeper| keeper.guest_arrives(stamp));
+    pub fn guest_arrives(&self, token: Option<ResumeToken>) {
+        self.shared.change(|keeper| keeper.guest_arrives(token));
     }
 
     pub fn guest_resumes(&self) {
@@ -159,9 +159,9 @@ impl KeptVolume {
     pub fn wait_for(&self, timeout: Duration) -> Option<Result<()>> {
         let state = lock(&self.shared.state);
         let failures = state.failures;
-        let outcome = |state: &State| match state.keeper.standing() {
+        let outcome = |state: &State| match state.keeper.ownership() {
             None => Some(Err(ClientError::Closed("the guest has ended"))),
-            Some(Standing::Fenced) => Some(Err(ClientError::LeaseLost {
+            Some(OwnershipState::Fenced) => Some(Err(ClientError::LeaseLost {
                 detail: "the disk had another writer, a rollback or a revocation".into(),
             })),
             Some(_) if state.keeper.is_stopping() => Some(Err(ClientError::Closed("the server stops"))),
@@ -223,16 +223,19 @@ impl KeptVolume {
             size if size_bytes < size => Err(GrowError::Shrinks(size)),
             _ => Ok(volume.resize(size_bytes)?),
         };
-        let grown = match (self.standing(), volume.is_owner()) {
+        let grown = match (self.ownership(), volume.is_owner()) {
             (_, Ok(true)) => resize(),
-            (Some(Standing::Incoming | Standing::Target(_)), _) => Err(GrowError::Arriving),
-            (Some(Standing::Offered(_)), _) | (_, Ok(false)) => Err(GrowError::Leaving),
+            (Some(OwnershipState::Incoming | OwnershipState::Target(_)), _) => Err(GrowError::Arriving),
+            (Some(OwnershipState::Offered(_)), _) | (_, Ok(false)) => Err(GrowError::Leaving),
             // The requests of a fenced guest must never find the volume with a lease again.
             (_, Err(why)) if is_loss(&why) => Err(why.into()),
-            (Some(Standing::Fenced), Err(why)) => Err(why.into()),
-            (standing, Err(_)) => {
-                let grown =
-                    self.shared.borrow(standing.is_some()).map_err(GrowError::from).and_then(|()| resize());
+            (Some(OwnershipState::Fenced), Err(why)) => Err(why.into()),
+            (ownership, Err(_)) => {
+                let grown = self
+                    .shared
+                    .own_briefly(ownership.is_some())
+                    .map_err(GrowError::from)
+                    .and_then(|()| resize());
                 grown.and(volume.release().map_err(GrowError::from))
             }
         };
@@ -251,7 +254,7 @@ impl Drop for KeptVolume {
 impl Shared {
     fn change<T>(&self, change: impl FnOnce(&mut Keeper) -> T) -> T {
         let mut state = lock(&self.state);
-        let shown = |keeper: &Keeper| (keeper.standing(), keeper.may_run());
+        let shown = |keeper: &Keeper| (keeper.ownership(), keeper.may_run());
         let before = shown(&state.keeper);
         let result = change(&mut state.keeper);
         if shown(&state.keeper) != before {
@@ -290,7 +293,8 @@ impl Shared {
     fn await_task(&self) -> bool {
         let mut state = lock(&self.state);
         while !state.is_dropped && !state.keeper.has_task() {
-            let stands_by = matches!(state.keeper.standing(), Some(Standing::New | Standing::Target(_)));
+            let stands_by =
+                matches!(state.keeper.ownership(), Some(OwnershipState::New | OwnershipState::Target(_)));
             let pause = if stands_by { CHECK_STANDBY_EVERY } else { CHECK_OWNER_EVERY };
             let is_idle = |state: &mut State| !state.is_dropped && !state.keeper.has_task();
             let (woken, waited) = self.changed.wait_timeout_while(state, pause, is_idle).expect(NO_PANIC);
@@ -299,7 +303,7 @@ impl Shared {
                 state.keeper.tick();
             }
         }
-        !state.is_dropped || state.keeper.standing().is_none() && state.keeper.has_task()
+        !state.is_dropped || state.keeper.ownership().is_none() && state.keeper.has_task()
     }
 
     fn perform(&self, task: Task) -> Result<Report> {
@@ -312,7 +316,7 @@ impl Shared {
             // A guest that has nothing to lose yet waits for the end of its host's fence.
             Task::Observe => return volume.generation().map(Report::Found),
             Task::Register { since, is_announced } => match volume.register_standby(since, is_announced)? {
-                // The generation stays, because the guest's stamp is not known until it runs.
+                // The generation stays, because the guest's resume token is not known until it runs.
                 true => volume.generation().and_then(|current| self.own(Some(OwnerClaim::Owner(current)))),
                 false => Ok(Report::Done),
             },
@@ -358,7 +362,7 @@ impl Shared {
     }
 
     /// Takes the lease for a moment. That must not fence a guest which has yet to start its queues.
-    fn borrow(&self, has_guest: bool) -> Result<()> {
+    fn own_briefly(&self, has_guest: bool) -> Result<()> {
         let current = has_guest.then(|| self.volume.generation()).transpose()?;
         match self.volume.own(current.map(OwnerClaim::Owner))? {
             Verdict::Owned(_) => Ok(()),

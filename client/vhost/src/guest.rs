@@ -1,13 +1,13 @@
 //! Tells the disk's keeper ([`client::owner`]) what the guest of the connected frontend does.
 //!
-//! vhost-user has no message for a migration, so that is read from how the queues stop and start. The guest's standing is
+//! vhost-user has no message for a migration, so that is read from how the queues stop and start. The guest's ownership state is
 //! stored in the frontend's inflight region before its queues run, where the next server finds it. That region stays
-//! behind when the guest migrates or is saved, so a queue that stops gets a [`Stamp`] in the guest's own memory.
+//! behind when the guest migrates or is saved, so a queue that stops gets a [`ResumeToken`] in the guest's own memory.
 
 use crate::blk::Disk;
 use crate::inflight::GuestRecord;
 use crate::virtqueue::Virtqueue;
-use client::owner::{Activity, KeptVolume, Stamp, Standing};
+use client::owner::{Activity, KeptVolume, OwnershipState, ResumeToken};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct Served {
     pub kept: Arc<KeptVolume>,
     pub disk: Arc<Disk>,
-    /// Readable after the guest's standing or the size has changed.
+    /// Readable after the guest's ownership state or the size has changed.
     pub news: Arc<EventFd>,
     /// See [`crate::Server::lacks_memory`].
     pub lacks_memory: AtomicBool,
@@ -41,11 +41,11 @@ pub struct Guest<'a> {
     kept: &'a KeptVolume,
     record: Option<GuestRecord>,
     has_started: bool,
-    /// An earlier server has left a standing in the inflight region.
+    /// An earlier server has left an ownership state in the inflight region.
     remembers: bool,
     /// The queues have stopped since they last started, so a copy of the guest's memory may exist.
     has_stopped: bool,
-    /// It has come with a stamp, and has not run here yet.
+    /// It has come with a resume token, and has not run here yet.
     is_arriving: bool,
     is_fenced: bool,
 }
@@ -65,21 +65,21 @@ impl Guest<'_> {
 
     /// The frontend has sent its inflight region: an old one after a restart of the server, a new one after a reboot.
     pub fn keep_in(&mut self, record: Option<GuestRecord>) {
-        if let Some(standing) = record.as_ref().and_then(GuestRecord::load).filter(|_| !self.has_started) {
-            self.kept.guest_remembers(standing);
+        if let Some(ownership) = record.as_ref().and_then(GuestRecord::load).filter(|_| !self.has_started) {
+            self.kept.guest_remembers(ownership);
             self.remembers = true;
         }
         self.record = record;
         self.store();
     }
 
-    /// Until the guest has started a queue, the standing may be that of another device of its process.
+    /// Until the guest has started a queue, the ownership state may be that of another device of its process.
     pub fn store(&mut self) {
-        let Some(standing) = self.kept.standing().filter(|_| self.has_started) else { return };
+        let Some(ownership) = self.kept.ownership().filter(|_| self.has_started) else { return };
         if let Some(record) = self.record.as_ref().filter(|_| !self.kept.is_arriving()) {
-            record.store(standing);
+            record.store(ownership);
         }
-        if standing == Standing::Fenced && !std::mem::replace(&mut self.is_fenced, true) {
+        if ownership == OwnershipState::Fenced && !std::mem::replace(&mut self.is_fenced, true) {
             let or_restore = self
                 .is_arriving
                 .then_some("if its saved state matches the disk, restore it after '--restored'");
@@ -95,22 +95,22 @@ impl Guest<'_> {
         self.has_started && !self.has_stopped
     }
 
-    /// The first queue starts, with this stamp. [`Guest::runs`] must follow.
-    pub fn starts(&mut self, stamp: Option<Stamp>) {
+    /// The first queue starts, with this resume token. [`Guest::runs`] must follow.
+    pub fn starts(&mut self, token: Option<ResumeToken>) {
         if !self.has_started && !self.remembers {
-            self.kept.guest_arrives(stamp);
-            self.is_arriving = stamp.is_some();
-        } else if self.has_stopped || stamp.is_some() {
+            self.kept.guest_arrives(token);
+            self.is_arriving = token.is_some();
+        } else if self.has_stopped || token.is_some() {
             self.kept.guest_resumes();
         }
         self.has_stopped = false;
     }
 
-    /// Stamps a queue that has stopped, unless the stamp with which the guest came has yet to be judged.
-    pub fn stamp(&self, ring: &Virtqueue) {
+    /// Leaves a resume token in a queue that has stopped, unless the resume token with which the guest came has yet to be judged.
+    pub fn leave_resume_token(&self, ring: &Virtqueue) {
         self.kept.check_lease();
         if (self.has_started || self.remembers) && !self.kept.is_arriving() {
-            ring.set_stamp(self.kept.stamp());
+            ring.set_resume_token(self.kept.resume_token());
         }
     }
 

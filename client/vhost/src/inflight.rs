@@ -15,7 +15,7 @@
 
 use crate::error::Error;
 use crate::virtqueue::Virtqueue;
-use client::owner::{Generation, Standing};
+use client::owner::{Generation, OwnershipState};
 use shards::faults::MemoryGuard;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
@@ -40,18 +40,18 @@ impl GuestRecord {
             .then_some(GuestRecord(mapping))
     }
 
-    pub fn load(&self) -> Option<Standing> {
+    pub fn load(&self) -> Option<OwnershipState> {
         match self.0.u64(GENERATION).load(Acquire) {
             0 => None,
-            FENCED => Some(Standing::Fenced),
-            generation => Some(Standing::Owner(Generation(generation))),
+            FENCED => Some(OwnershipState::Fenced),
+            generation => Some(OwnershipState::Owner(Generation(generation))),
         }
     }
 
-    pub fn store(&self, standing: Standing) {
-        let word = match standing.generation() {
+    pub fn store(&self, ownership: OwnershipState) {
+        let word = match ownership.generation() {
             Some(Generation(generation)) => generation,
-            None if standing == Standing::Fenced => FENCED,
+            None if ownership == OwnershipState::Fenced => FENCED,
             None => return,
         };
         self.0.u64(GENERATION).store(word, Release);

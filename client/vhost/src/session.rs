@@ -387,7 +387,7 @@ impl<'a> Session<'a> {
     /// Call this only with the lease, or to give up: until then an earlier server may still be draining the queue.
     fn build_queue(&self, index: usize, kick: Arc<File>) -> Result<(Queue, Notifiers), Error> {
         let ring = self.ring(index)?;
-        ring.set_stamp(None);
+        ring.set_resume_token(None);
         let queue = Queue::new(
             self.served.disk.clone(),
             self.memory.clone(),
@@ -420,8 +420,8 @@ impl<'a> Session<'a> {
             return Ok(());
         }
         if !self.guest.is_running() {
-            let stamp = (0..self.vrings.len()).find_map(|index| self.started_ring(index)?.stamp());
-            self.guest.starts(stamp);
+            let token = (0..self.vrings.len()).find_map(|index| self.started_ring(index)?.resume_token());
+            self.guest.starts(token);
         }
         if !self.guest.runs(self.has_run()) || lacks_log {
             return Ok(());
@@ -475,7 +475,7 @@ impl<'a> Session<'a> {
         }
         let next_available = self.paused(index)?.next_available;
         if was_started && let Ok(ring) = self.ring(at) {
-            self.guest.stamp(&ring);
+            self.guest.leave_resume_token(&ring);
         }
         if self.is_stopped() {
             // The frontend logs writes to the guest's memory only while it copies that.

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::memory::{Area, DirtyLog, GuestMemory, Segment};
-use client::owner::{Generation, Stamp};
+use client::owner::{Generation, ResumeToken};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
@@ -20,10 +20,10 @@ pub const USED_ENTRY_BYTES: usize = 8;
 /// In the flags of either ring: its writer wants no notifications.
 const F_QUIET: u16 = 1;
 
-/// The fourth byte of an entry of the used ring that holds a [`Stamp`]. No head is that large. The other seven bytes
+/// The fourth byte of an entry of the used ring that holds a [`ResumeToken`]. No head is that large. The other seven bytes
 /// have the generation, or all ones.
-const STAMP_MARK: u8 = 0xc5;
-const STAMP_FENCED: u64 = (1 << 56) - 1;
+const TOKEN_MARK: u8 = 0xc5;
+const TOKEN_FENCED: u64 = (1 << 56) - 1;
 
 /// The processor has only so many loads in flight.
 const MAX_PREFETCHED: usize = 32;
@@ -296,28 +296,30 @@ impl Virtqueue {
         ENTRIES + USED_ENTRY_BYTES * self.slot(self.published)
     }
 
-    /// The stamp with which the queue has stopped, on whatever host.
-    pub fn stamp(&self) -> Option<Stamp> {
+    /// The resume token with which the queue has stopped, on whatever host.
+    pub fn resume_token(&self) -> Option<ResumeToken> {
         let mut entry = [0; USED_ENTRY_BYTES];
         self.used.mapping.read(self.used.offset + self.next_used_offset(), &mut entry);
-        let [a, b, c, STAMP_MARK, d, e, f, g] = entry else { return None };
+        let [a, b, c, TOKEN_MARK, d, e, f, g] = entry else { return None };
         Some(match u64::from_le_bytes([a, b, c, d, e, f, g, 0]) {
-            STAMP_FENCED => Stamp::Fenced,
-            generation => Stamp::Of(Generation(generation)),
+            TOKEN_FENCED => ResumeToken::Fenced,
+            generation => ResumeToken::Of(Generation(generation)),
         })
     }
 
-    /// Puts a stamp into the next entry of the used ring, or removes it. Nothing is written while the guest may still read
+    /// Puts a resume token into the next entry of the used ring, or removes it. Nothing is written while the guest may still read
     /// that entry.
-    pub fn set_stamp(&self, stamp: Option<Stamp>) {
-        let number = stamp.and_then(|stamp| match stamp {
-            Stamp::Of(Generation(generation)) => Some(generation).filter(|number| *number < STAMP_FENCED),
-            Stamp::Fenced => Some(STAMP_FENCED),
+    pub fn set_resume_token(&self, token: Option<ResumeToken>) {
+        let number = token.and_then(|token| match token {
+            ResumeToken::Of(Generation(generation)) => {
+                Some(generation).filter(|number| *number < TOKEN_FENCED)
+            }
+            ResumeToken::Fenced => Some(TOKEN_FENCED),
         });
-        if self.stamp().is_some() || number.is_some() && self.is_next_used_free() {
+        if self.resume_token().is_some() || number.is_some() && self.is_next_used_free() {
             let entry = number
                 .map(u64::to_le_bytes)
-                .map(|[a, b, c, d, e, f, g, _]| [a, b, c, STAMP_MARK, d, e, f, g]);
+                .map(|[a, b, c, d, e, f, g, _]| [a, b, c, TOKEN_MARK, d, e, f, g]);
             self.used.mapping.write(self.used.offset + self.next_used_offset(), &entry.unwrap_or_default());
             self.log_used(self.next_used_offset(), USED_ENTRY_BYTES);
         }

@@ -12,7 +12,7 @@ use super::{lock, program_name, records, spawn, ublk};
 use crate::error::{Error, Result};
 use client::LaneSet;
 use client::nbd::Export;
-use client::owner::Standing;
+use client::owner::OwnershipState;
 use client::{Cluster, Volume};
 use nix::unistd::User;
 use shards::descriptors::is_closed;
@@ -184,15 +184,15 @@ impl Disk {
     }
 
     pub fn state(&self) -> AttachmentState {
-        match self.frontend().and_then(|frontend| frontend.standing()) {
-            None | Some(Standing::New | Standing::Offered(_)) => AttachmentState::Attached,
-            Some(Standing::Incoming | Standing::Target(_)) => AttachmentState::Incoming,
-            Some(Standing::Owner(_)) if self.volume().is_some_and(|volume| volume.is_held()) => {
+        match self.frontend().and_then(|frontend| frontend.ownership()) {
+            None | Some(OwnershipState::New | OwnershipState::Offered(_)) => AttachmentState::Attached,
+            Some(OwnershipState::Incoming | OwnershipState::Target(_)) => AttachmentState::Incoming,
+            Some(OwnershipState::Owner(_)) if self.volume().is_some_and(|volume| volume.is_held()) => {
                 AttachmentState::Owned
             }
             // Its claim has yet to be judged.
-            Some(Standing::Owner(_)) => AttachmentState::Attached,
-            Some(Standing::Fenced) => AttachmentState::Fenced,
+            Some(OwnershipState::Owner(_)) => AttachmentState::Attached,
+            Some(OwnershipState::Fenced) => AttachmentState::Fenced,
         }
     }
 
@@ -319,7 +319,7 @@ impl Disk {
                 (sharing, Protocol::Nbd { export: Arc::new(export), allows_resize: options.allow_resize })
             }
             Endpoint::Ublk => {
-                let of_new_device = || self.standing_of_new_device(volume.cluster());
+                let of_new_device = || self.ownership_of_new_device(volume.cluster());
                 return Ok(Arc::new(ublk::Server::start(
                     kept,
                     options,
@@ -339,13 +339,13 @@ impl Disk {
     }
 
     /// A block device takes its disk at once, so after a reboot the metadata decides whether it still may.
-    fn standing_of_new_device(&self, cluster: &Cluster) -> Result<Standing> {
+    fn ownership_of_new_device(&self, cluster: &Cluster) -> Result<OwnershipState> {
         let origin = lock(&self.state).origin;
         match origin {
-            Origin::AttachIncoming => Ok(Standing::Incoming),
-            Origin::Attach => Ok(Standing::New),
+            Origin::AttachIncoming => Ok(OwnershipState::Incoming),
+            Origin::Attach => Ok(OwnershipState::New),
             Origin::Stored if self.is_taken_over(cluster)? => Err(Error::TakenOver),
-            Origin::Stored => Ok(Standing::New),
+            Origin::Stored => Ok(OwnershipState::New),
         }
     }
 

@@ -3,7 +3,7 @@
 use crate::error::Result;
 use client::Volume;
 use client::call::Yields;
-use client::owner::{KeptVolume, Standing};
+use client::owner::{KeptVolume, OwnershipState};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ pub(crate) enum GuestTrouble {
 
 impl GuestTrouble {
     pub fn of(kept: &KeptVolume) -> Option<GuestTrouble> {
-        match kept.standing() {
-            Some(Standing::Fenced) => Some(GuestTrouble::Lost),
+        match kept.ownership() {
+            Some(OwnershipState::Fenced) => Some(GuestTrouble::Lost),
             _ => kept.is_waiting().then_some(GuestTrouble::Waits),
         }
     }
@@ -38,8 +38,8 @@ pub(crate) trait Frontend: Send + Sync {
     fn serve(&self, _connection: crate::listener::Connection) -> Result {
         Ok(())
     }
-    /// The guest's; [`Standing::Incoming`] while one is announced.
-    fn standing(&self) -> Option<Standing>;
+    /// The guest's; [`OwnershipState::Incoming`] while one is announced.
+    fn ownership(&self) -> Option<OwnershipState>;
     fn has_guest(&self) -> bool;
     fn guest_trouble(&self) -> Option<GuestTrouble>;
     /// The next guest comes by a migration.

@@ -4,7 +4,7 @@
 //! The file is not durable, because the processes don't outlast a crash of the host either.
 
 use crate::error::{Result, at};
-use client::owner::{Generation, Standing};
+use client::owner::{Generation, OwnershipState};
 use shards::process::Process;
 use shards::text::none_if_missing;
 use std::path::{Path, PathBuf};
@@ -13,28 +13,28 @@ use std::{fmt, fs, io};
 /// No file has this generation.
 const FENCED: u64 = u64::MAX;
 
-pub(crate) fn standing_text(standing: Standing) -> String {
-    match standing {
-        Standing::New => "new".into(),
-        Standing::Incoming => "incoming".into(),
-        Standing::Target(Generation(since)) => format!("target:{since}"),
-        Standing::Owner(Generation(generation)) => generation.to_string(),
-        Standing::Offered(Generation(generation)) => format!("offered:{generation}"),
-        Standing::Fenced => FENCED.to_string(),
+pub(crate) fn ownership_text(ownership: OwnershipState) -> String {
+    match ownership {
+        OwnershipState::New => "new".into(),
+        OwnershipState::Incoming => "incoming".into(),
+        OwnershipState::Target(Generation(since)) => format!("target:{since}"),
+        OwnershipState::Owner(Generation(generation)) => generation.to_string(),
+        OwnershipState::Offered(Generation(generation)) => format!("offered:{generation}"),
+        OwnershipState::Fenced => FENCED.to_string(),
     }
 }
 
-/// A guest whose standing can't be read must not pass for a new one, so it is fenced.
-pub(crate) fn parse_standing(text: &str) -> Standing {
+/// A guest whose ownership state can't be read must not pass for a new one, so it is fenced.
+pub(crate) fn parse_ownership(text: &str) -> OwnershipState {
     let (kind, number) = text.split_once(':').unwrap_or(("", text));
     let generation = number.parse().ok().filter(|number| *number != FENCED).map(Generation);
     match (text, kind, generation) {
-        ("new", ..) => Standing::New,
-        ("incoming", ..) => Standing::Incoming,
-        (_, "", Some(generation)) => Standing::Owner(generation),
-        (_, "offered", Some(generation)) => Standing::Offered(generation),
-        (_, "target", Some(since)) => Standing::Target(since),
-        _ => Standing::Fenced,
+        ("new", ..) => OwnershipState::New,
+        ("incoming", ..) => OwnershipState::Incoming,
+        (_, "", Some(generation)) => OwnershipState::Owner(generation),
+        (_, "offered", Some(generation)) => OwnershipState::Offered(generation),
+        (_, "target", Some(since)) => OwnershipState::Target(since),
+        _ => OwnershipState::Fenced,
     }
 }
 
@@ -43,7 +43,7 @@ pub struct GuestFile {
     /// Until this Unix time, the next guest is the target of a migration.
     pub announced_until_s: Option<u64>,
     /// Those of the present guest come last.
-    pub processes: Vec<(Process, Standing)>,
+    pub processes: Vec<(Process, OwnershipState)>,
 }
 
 impl fmt::Display for GuestFile {
@@ -53,7 +53,7 @@ impl fmt::Display for GuestFile {
         }
         self.processes
             .iter()
-            .try_for_each(|(process, standing)| writeln!(f, "{process} {}", standing_text(*standing)))
+            .try_for_each(|(process, ownership)| writeln!(f, "{process} {}", ownership_text(*ownership)))
     }
 }
 
@@ -69,7 +69,7 @@ impl GuestFile {
                 "announced" => file.announced_until_s = value.parse().ok(),
                 _ => file
                     .processes
-                    .extend(Process::parse(subject).map(|process| (process, parse_standing(value)))),
+                    .extend(Process::parse(subject).map(|process| (process, parse_ownership(value)))),
             }
         }
         file
@@ -107,12 +107,12 @@ mod tests {
         "announced 9\n1 2 18446744073709551615\n3 4 new\n3 5 incoming\n3 6 target:7\n3 9 offered:7\n5 6 7\n";
 
     #[test]
-    fn each_standing_keeps_its_text() {
+    fn each_ownership_state_keeps_its_text() {
         let file = GuestFile::parse(SAMPLE);
         assert_eq!(file.to_string(), SAMPLE);
         assert_eq!(
             [0, 5].map(|line| file.processes[line].1),
-            [Standing::Fenced, Standing::Owner(Generation(7))]
+            [OwnershipState::Fenced, OwnershipState::Owner(Generation(7))]
         );
     }
 
@@ -122,7 +122,7 @@ mod tests {
             let mut bytes = SAMPLE.as_bytes().to_vec();
             bytes[at] = byte;
             let file = GuestFile::parse(&String::from_utf8_lossy(&bytes));
-            prop_assert!(file.processes.iter().filter(|(_, standing)| *standing == Standing::New).count() <= 1);
+            prop_assert!(file.processes.iter().filter(|(_, ownership)| *ownership == OwnershipState::New).count() <= 1);
             prop_assert_eq!(GuestFile::parse(&file.to_string()), file);
         }
     }

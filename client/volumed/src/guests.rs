@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::guest_file::GuestFile;
 use crate::{lock, spawn};
 use client::ClientError;
-use client::owner::{Activity, KeptVolume, Standing};
+use client::owner::{Activity, KeptVolume, OwnershipState};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{Shutdown, getsockopt, shutdown, sockopt::PeerCredentials};
 use nix::unistd::Pid;
@@ -62,7 +62,7 @@ struct Users {
     /// Processes of the guest that have yet to reconnect.
     awaited: Vec<Process>,
     /// Processes that still run, and have had the disk before the present guest.
-    former: Vec<(Process, Standing)>,
+    former: Vec<(Process, OwnershipState)>,
     announced_until_s: Option<u64>,
     is_stopping: bool,
 }
@@ -78,8 +78,8 @@ impl Users {
         self.connections.iter().filter(|connection| connection.role != Role::Fenced)
     }
 
-    fn former_standing(&self, process: Option<Process>) -> Option<Standing> {
-        self.former.iter().find(|(former, _)| Some(*former) == process).map(|(_, standing)| *standing)
+    fn former_ownership(&self, process: Option<Process>) -> Option<OwnershipState> {
+        self.former.iter().find(|(former, _)| Some(*former) == process).map(|(_, ownership)| *ownership)
     }
 
     fn is_announced(&self) -> bool {
@@ -95,21 +95,21 @@ fn unix_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// What the file shows. The keeper's thread changes the standing, so this has a lock of its own.
+/// What the file shows. The keeper's thread changes the ownership state, so this has a lock of its own.
 #[derive(Default)]
 struct Stored {
     /// `None` for TCP, and after the stop: the file may then be another server's.
     socket: Option<PathBuf>,
     others: GuestFile,
     guest: Vec<Process>,
-    standing: Option<Standing>,
+    ownership: Option<OwnershipState>,
     saved: Option<GuestFile>,
 }
 
 impl Stored {
     fn save(&mut self) -> Result {
         let mut file = self.others.clone();
-        file.processes.extend(self.guest.iter().filter_map(|process| Some((*process, self.standing?))));
+        file.processes.extend(self.guest.iter().filter_map(|process| Some((*process, self.ownership?))));
         if let Some(socket) = self.socket.as_ref().filter(|_| self.saved.as_ref() != Some(&file)) {
             file.save(socket)?;
             self.saved = Some(file);
@@ -150,14 +150,14 @@ impl Guests {
     ) -> Result<Arc<Guests>> {
         let GuestFile { announced_until_s, processes } =
             socket.map(GuestFile::load).transpose()?.unwrap_or_default();
-        let standing = processes.last().map(|(_, standing)| *standing).filter(|_| is_restart);
+        let ownership = processes.last().map(|(_, ownership)| *ownership).filter(|_| is_restart);
         let (awaited, former): (Vec<_>, _) =
-            processes.into_iter().partition(|(_, its)| Some(*its) == standing);
+            processes.into_iter().partition(|(_, its)| Some(*its) == ownership);
         let awaited: Vec<Process> = awaited.into_iter().map(|(process, _)| process).collect();
         let announced_until_s = announced_until_s.filter(|_| is_restart);
         let users = Users { awaited: awaited.clone(), former, announced_until_s, ..Users::default() };
         let stored =
-            Arc::new(Mutex::new(Stored { socket: socket.map(Into::into), standing, ..Stored::default() }));
+            Arc::new(Mutex::new(Stored { socket: socket.map(Into::into), ownership, ..Stored::default() }));
         let guests = Arc::new(Guests {
             kept,
             sharing,
@@ -166,13 +166,13 @@ impl Guests {
             stored: stored.clone(),
         });
         warn_unless_stored(guests.store(&mut lock(&guests.users)));
-        guests.kept.observe(Box::new(move |standing| {
+        guests.kept.observe(Box::new(move |ownership| {
             let mut stored = lock(&stored);
-            stored.standing = standing;
+            stored.ownership = ownership;
             warn_unless_stored(stored.save());
         }));
-        if let Some(standing) = standing {
-            guests.guest_came(standing);
+        if let Some(ownership) = ownership {
+            guests.guest_came(ownership);
         }
         for process in awaited {
             guests.watch(process)?;
@@ -180,20 +180,20 @@ impl Guests {
         Ok(guests)
     }
 
-    fn guest_came(&self, standing: Standing) {
+    fn guest_came(&self, ownership: OwnershipState) {
         let activity = if self.sharing == Sharing::Refused { Activity::Waits } else { Activity::Unknown };
-        self.kept.guest_came(standing, activity);
+        self.kept.guest_came(ownership, activity);
     }
 
     /// With [`Sharing::Permanent`]: one attempt to take the disk, for the last server's processes unless they are fenced.
     pub fn take_disk(&self) -> client::Result<()> {
-        if self.kept.standing().is_some() {
+        if self.kept.ownership().is_some() {
             match self.kept.wait() {
                 Err(ClientError::LeaseLost { .. }) => self.update(&mut lock(&self.users)),
                 taken => return taken,
             }
         }
-        self.guest_came(Standing::New);
+        self.guest_came(OwnershipState::New);
         self.kept.wait()
     }
 
@@ -226,10 +226,10 @@ impl Guests {
         }
         users.awaited.retain(|process| process.is_running());
         // A guest of vhost-user-blk has its own record of this.
-        if self.kept.standing() == Some(Standing::Fenced) && self.sharing != Sharing::Refused {
+        if self.kept.ownership() == Some(OwnershipState::Fenced) && self.sharing != Sharing::Refused {
             let fenced: Vec<_> = users.of_guest().flatten().collect();
             users.former.retain(|(process, _)| !fenced.contains(process));
-            users.former.extend(fenced.into_iter().map(|process| (process, Standing::Fenced)));
+            users.former.extend(fenced.into_iter().map(|process| (process, OwnershipState::Fenced)));
             users.awaited.clear();
         }
         warn_unless_stored(self.store(users));
@@ -264,7 +264,7 @@ impl Guests {
         let users = lock(&self.users);
         users.served().any(|connection| !is_closed(&connection.socket))
             || users.awaited.iter().any(|process| process.is_running())
-                && self.kept.standing() != Some(Standing::Fenced)
+                && self.kept.ownership() != Some(OwnershipState::Fenced)
     }
 
     pub fn has_fenced_client(&self) -> bool {
@@ -301,20 +301,20 @@ impl Guests {
         if users.is_stopping {
             return Err(Error::Stopping);
         }
-        let standing = self.kept.standing();
+        let ownership = self.kept.ownership();
         let is_guest = users.of_guest().any(|of_guest| of_guest == process);
-        let former = users.former_standing(process).filter(|_| self.sharing != Sharing::Refused);
-        let is_superseded = former.is_some() && standing.is_some() && former != standing && !is_guest;
-        let role = match (self.sharing, standing) {
-            _ if former == Some(Standing::Fenced) || is_superseded => Role::Fenced,
+        let former = users.former_ownership(process).filter(|_| self.sharing != Sharing::Refused);
+        let is_superseded = former.is_some() && ownership.is_some() && former != ownership && !is_guest;
+        let role = match (self.sharing, ownership) {
+            _ if former == Some(OwnershipState::Fenced) || is_superseded => Role::Fenced,
             (Sharing::Permanent, _) => Role::Guest,
-            (_, None) | (Sharing::Refused, Some(Standing::Fenced)) if !is_guest => {
+            (_, None) | (Sharing::Refused, Some(OwnershipState::Fenced)) if !is_guest => {
                 users.awaited.clear();
                 self.store(users)?;
                 self.guest_came(match former {
                     Some(former) => former,
-                    None if users.take_announcement() => Standing::Incoming,
-                    None => Standing::New,
+                    None if users.take_announcement() => OwnershipState::Incoming,
+                    None => OwnershipState::New,
                 });
                 Role::Guest
             }
@@ -329,9 +329,9 @@ impl Guests {
                 return Ok(None);
             }
             // Only readers are left, for which the lease has stayed.
-            (_, Some(Standing::Owner(_))) if users.of_guest().next().is_none() => Role::Guest,
+            (_, Some(OwnershipState::Owner(_))) if users.of_guest().next().is_none() => Role::Guest,
             // The next guest's lease must not serve these connections. Their clients reconnect.
-            _ if standing == Some(Standing::Fenced) || users.of_guest().next().is_none() => {
+            _ if ownership == Some(OwnershipState::Fenced) || users.of_guest().next().is_none() => {
                 users
                     .served()
                     .for_each(|connection| _ = shutdown(connection.socket.as_raw_fd(), Shutdown::Both));
@@ -427,7 +427,7 @@ impl Drop for Admission<'_> {
         // This server ends the connection, as after a fault in the guest's memory. The guest has not left.
         let stays = self.role == Role::Guest
             && !is_closed(&self.socket)
-            && matches!(self.guests.kept.standing(), Some(Standing::Owner(_)));
+            && matches!(self.guests.kept.ownership(), Some(OwnershipState::Owner(_)));
         if let Some(process) = self.process.filter(|_| stays)
             && self.guests.watch(process).is_ok()
         {

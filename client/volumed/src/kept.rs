@@ -1,4 +1,4 @@
-//! The files that the supervisor keeps for the next serving process: the directory's lock, the ledger, each listening socket
+//! The files that the supervisor keeps for the next serving process: the directory's lock, the takeover log, each listening socket
 //! under its path, and the guests' connections.
 
 use crate::error::Result;

@@ -15,7 +15,7 @@ use crate::error::{Error, Result, at};
 use crate::program::Arguments;
 use clap::Parser;
 use client::data::DRAIN_TIMEOUT;
-use client::ledger::Ledger;
+use client::takeover_log::TakeoverLog;
 use client::wait::{FOREVER, OnNoSpace, Termination};
 use client::{ClientConfig, Cluster, adoption, setup};
 use nix::sys::signal::Signal;
@@ -35,7 +35,7 @@ use wire::auth::Credentials;
 // Names of the files that the supervisor keeps. A disk's socket is kept under its path.
 const LOCK: &str = "lock";
 const CONTROL: &str = "control";
-const LEDGER: &str = "ledger";
+const TAKEOVER_LOG: &str = "ledger";
 
 /// How long a predecessor's leases wait for guests whose processes are not known: as long as without a successor.
 const INHERIT_FOR: Duration = Duration::from_secs(10);
@@ -76,8 +76,8 @@ pub fn serve() -> ExitCode {
 
 /// Shows that this program can serve, while the old one still does. Returns when that one has exited.
 fn prepare(arguments: &Arguments, kept: Vec<(OsString, File)>, link: &Link) -> Result<Vec<(OsString, File)>> {
-    for (_, ledger) in kept.into_iter().filter(|(name, _)| name == LEDGER) {
-        Ledger::check(&ledger)?;
+    for (_, takeover_log) in kept.into_iter().filter(|(name, _)| name == TAKEOVER_LOG) {
+        TakeoverLog::check(&takeover_log)?;
     }
     Store::new(&arguments.dir(), &arguments.cluster).load()?;
     let probe =
@@ -106,7 +106,7 @@ fn run(
     let store = Store::new(&dir, &arguments.cluster);
     let attachments = store.load()?.into_iter().filter(|one| !one.is_left_over()).collect();
     let commands = kept.take_or_keep(CONTROL, || Ok(OwnedFd::from(control::listen(&dir)?).into()))?;
-    let ledger = open_ledger(kept)?;
+    let takeover_log = open_takeover_log(kept)?;
 
     let name = identity(&dir.metadata().map_err(at(&dir))?);
     let quarantine = Quarantine::open(&dir).map_err(at(&dir))?;
@@ -147,7 +147,9 @@ fn run(
     })?;
     let (connecting, disks) = (host.clone(), table.clone());
     spawn("connect", move || {
-        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, &disks, events, exporter) {
+        if let Err(why) =
+            connect(&arguments, credentials, takeover_log, &connecting, &disks, events, exporter)
+        {
             eprintln!("{PROGRAM}: {why}");
             link.say("failed", &why.to_string());
             std::process::exit(if is_first { 1 } else { supervisor::TRY_AGAIN.into() });
@@ -186,28 +188,29 @@ fn lock_directory(dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// The predecessor's ledger if its session can be adopted, and else a new one.
-fn open_ledger(kept: &Kept) -> Result<Ledger> {
-    let inherited = kept.take(LEDGER).and_then(|file| Ledger::open(file).ok());
-    if let Some(ledger) = inherited.filter(|ledger| adoption::servers(ledger).is_some()) {
-        return Ok(ledger);
+/// The predecessor's takeover log if its session can be adopted, and else a new one.
+fn open_takeover_log(kept: &Kept) -> Result<TakeoverLog> {
+    let inherited = kept.take(TAKEOVER_LOG).and_then(|file| TakeoverLog::open(file).ok());
+    if let Some(takeover_log) = inherited.filter(|takeover_log| adoption::servers(takeover_log).is_some()) {
+        return Ok(takeover_log);
     }
-    let made =
-        Ledger::new().and_then(|ledger| ledger.file().map(|file| kept.keep(LEDGER, &file)).map(|()| ledger));
-    made.map_err(at(Path::new(LEDGER)))
+    let made = TakeoverLog::new().and_then(|takeover_log| {
+        takeover_log.file().map(|file| kept.keep(TAKEOVER_LOG, &file)).map(|()| takeover_log)
+    });
+    made.map_err(at(Path::new(TAKEOVER_LOG)))
 }
 
 /// Returns when the cluster is reached, however long that takes.
 fn connect(
     arguments: &Arguments,
     credentials: Credentials,
-    ledger: Ledger,
+    takeover_log: TakeoverLog,
     host: &Host,
     table: &Table,
     events: super::report::Events,
     exporter: metrics::Exporter,
 ) -> Result {
-    let mut config = match adoption::servers(&ledger) {
+    let mut config = match adoption::servers(&takeover_log) {
         // Discovery can take seconds, and the predecessor knew the servers.
         Some(servers) => ClientConfig::new(&arguments.cluster, credentials, servers),
         None => {
@@ -221,7 +224,7 @@ fn connect(
         let core = core.with_keys(keyring).with_mds_list(&etc).with_exporter(exporter).awaiting_handovers();
         core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
-    let (cluster, leases) = adoption::connect(config, ledger, prepare)?;
+    let (cluster, leases) = adoption::connect(config, takeover_log, prepare)?;
     tracing::info!(inherited_leases = leases.len(), "cluster_reached");
     if let Some(identity) = cluster.cluster_info()?.id {
         table.belongs_to(identity)?;

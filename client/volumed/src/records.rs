@@ -65,7 +65,7 @@ fn read_with<E>(
 }
 
 /// The host that has a disk in place of this daemon: at best one whose guest owns it, and at the same socket.
-fn heir_of<E>(
+fn successor_of<E>(
     file: FileId,
     own: &AttachmentRecord,
     ask: impl FnMut(MdsRequest) -> std::result::Result<MdsReply, E>,
@@ -92,7 +92,7 @@ pub(crate) fn give_up_without_session(link: &mut MdsLink, table: &Table, host: &
             && !own.socket.is_empty()
             && guest_state(&disk, table.is_host_fenced()) == GuestState::Unused
         {
-            gone.push((disk, heir_of(file, &own, |request| link.ask(&request))));
+            gone.push((disk, successor_of(file, &own, |request| link.ask(&request))));
         }
     }
     // With a session, a command may have attached one of them again meanwhile.
@@ -250,7 +250,7 @@ impl Recorder {
                     send(cluster, AttachmentChange::Remove(record.clone()).request(file))?
                 }
                 Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
-                    gone.push((disk, heir_of(file, &record, |request| cluster.mds(request))));
+                    gone.push((disk, successor_of(file, &record, |request| cluster.mds(request))));
                     continue;
                 }
                 // Its guest is not known yet.

@@ -8,7 +8,7 @@ use crate::sockets::{Protocol, SocketServer};
 use crate::spawn;
 use client::Volume;
 use client::nbd::Export;
-use client::owner::Standing;
+use client::owner::OwnershipState;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ fn take_disk(guests: &Guests) -> client::Result<()> {
         // A new master has not seen the last server exit, so its lease has to expire.
         let may_end = why.status() == Some(Status::HolderAway)
             || why.status() == Some(Status::FileBusy) && began.elapsed() < SEEN_TO_EXIT;
-        if !may_end || guests.kept.standing() == Some(Standing::New) {
+        if !may_end || guests.kept.ownership() == Some(OwnershipState::New) {
             return Err(why);
         }
     }

@@ -6,7 +6,7 @@ use crate::guests::{Guests, Role};
 use crate::listener::Connection;
 use client::nbd::server::Stream;
 use client::nbd::{Access, Export};
-use client::owner::Standing;
+use client::owner::OwnershipState;
 use shards::descriptors::is_peer_privileged;
 use shards::kept_connection::KeptConnection;
 use std::sync::Arc;
@@ -88,8 +88,11 @@ impl Frontend for SocketServer {
         }
     }
 
-    fn standing(&self) -> Option<Standing> {
-        self.guests.kept.standing().or_else(|| self.guests.is_announced().then_some(Standing::Incoming))
+    fn ownership(&self) -> Option<OwnershipState> {
+        self.guests
+            .kept
+            .ownership()
+            .or_else(|| self.guests.is_announced().then_some(OwnershipState::Incoming))
     }
 
     fn has_guest(&self) -> bool {

@@ -353,7 +353,7 @@ impl Table {
         let mut taken = Vec::new();
         for (disk, by) in &gone {
             let disk = TakenDisk { attachment: disk.attachment.clone(), by: by.clone() };
-            tracing::warn!(path = disk.attachment.path, by = disk.heir(), "disk_taken_over");
+            tracing::warn!(path = disk.attachment.path, by = disk.successor(), "disk_taken_over");
             // Another daemon of this host needs the socket's path.
             if by.as_ref() != Some(&self.host.name) {
                 taken.push(disk);

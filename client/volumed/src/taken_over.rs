@@ -36,7 +36,7 @@ impl TakenDisk {
         self.attachment.options.endpoint.socket()
     }
 
-    pub fn heir(&self) -> &str {
+    pub fn successor(&self) -> &str {
         self.by.as_deref().unwrap_or("another host")
     }
 }
@@ -176,7 +176,7 @@ impl TakenOver {
             tracing::warn!(
                 path = disk.attachment.path,
                 socket = %socket.display(),
-                by = disk.heir(),
+                by = disk.successor(),
                 "connection_refused: the disk was taken over: start its guest on that host, or attach it here again"
             );
         }
@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(load(&path).unwrap(), []);
         let read = |text: &str| std::fs::write(&path, text).map_err(Error::from).and_then(|()| load(&path));
         let disks = read(FORMAT_1).unwrap();
-        assert_eq!((disks[0].socket(), disks[0].heir()), (Some(Path::new("/run/a")), "host2"));
+        assert_eq!((disks[0].socket(), disks[0].successor()), (Some(Path::new("/run/a")), "host2"));
         assert!(read(&FORMAT_1.replace(r#""format":1"#, r#""format":2"#)).is_err());
         assert!(read(&FORMAT_1[..40]).is_err());
     }

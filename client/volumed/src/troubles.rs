@@ -13,7 +13,7 @@ use crate::{records, spawn};
 use admin::Access;
 use admin::mds_link::MdsLink;
 use client::ClientError;
-use client::owner::Standing;
+use client::owner::OwnershipState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,8 +53,8 @@ fn state_before_start(disk: &Disk, is_host_fenced: bool) -> GuestState {
     let file = disk.attachment.options.endpoint.socket().and_then(|socket| GuestFile::load(socket).ok());
     match file.and_then(|file| Some(file.processes.last()?.1)) {
         None => GuestState::Unused,
-        Some(Standing::Fenced) => GuestState::Lost,
-        Some(Standing::Owner(_)) if is_host_fenced => GuestState::Lost,
+        Some(OwnershipState::Fenced) => GuestState::Lost,
+        Some(OwnershipState::Owner(_)) if is_host_fenced => GuestState::Lost,
         Some(_) => GuestState::Waits,
     }
 }

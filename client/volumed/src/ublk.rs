@@ -2,16 +2,16 @@
 //!
 //! The device outlasts the daemon: its requests wait until the next one has claimed the disk in the stored generation.
 //!
-//! Invariant: the device's standing is stored before it starts, and a device whose claim fails gets only errors.
+//! Invariant: the device's ownership state is stored before it starts, and a device whose claim fails gets only errors.
 
 use super::frontend::{Frontend, GuestTrouble, Stop};
-use super::guest_file::{parse_standing, standing_text};
+use super::guest_file::{ownership_text, parse_ownership};
 use super::lock;
 use super::store::Options;
 use super::ublk_queues::{Commands, Worker, await_first_block};
 use crate::error::{Error, Result, at};
 use client::LaneSet;
-use client::owner::{Activity, KeptVolume, Standing};
+use client::owner::{Activity, KeptVolume, OwnershipState};
 use client::{ClientError, Volume};
 use sha2::{Digest, Sha256};
 use shards::text::{none_if_missing, read_if_there};
@@ -56,27 +56,27 @@ pub(super) fn remove_orphan(dir: &Path, file: FileId) {
     remove_names(&link_of(dir, file));
 }
 
-fn store(path: &Path, standing: Standing) -> Result {
-    shards::ring::replace_file(path, format!("{}\n", standing_text(standing)).as_bytes()).map_err(at(path))
+fn store(path: &Path, ownership: OwnershipState) -> Result {
+    shards::ring::replace_file(path, format!("{}\n", ownership_text(ownership)).as_bytes()).map_err(at(path))
 }
 
-/// Makes one attempt to get the disk, and stores the device's standing from then on.
-fn take_disk(kept: &KeptVolume, standing: Standing, stored: PathBuf) -> Result {
-    store(&stored, standing)?;
+/// Makes one attempt to get the disk, and stores the device's ownership state from then on.
+fn take_disk(kept: &KeptVolume, ownership: OwnershipState, stored: PathBuf) -> Result {
+    store(&stored, ownership)?;
     let file = kept.volume().file();
-    let mut last = standing;
-    kept.observe(Box::new(move |standing| {
-        if standing == Some(Standing::Fenced) {
+    let mut last = ownership;
+    kept.observe(Box::new(move |ownership| {
+        if ownership == Some(OwnershipState::Fenced) {
             tracing::error!(%file, "ublk_device_fenced: the disk had another writer: attach it anew");
         }
-        if let Some(standing) =
-            standing.filter(|standing| std::mem::replace(&mut last, *standing) != *standing)
-            && let Err(error) = store(&stored, standing)
+        if let Some(ownership) =
+            ownership.filter(|ownership| std::mem::replace(&mut last, *ownership) != *ownership)
+            && let Err(error) = store(&stored, ownership)
         {
             tracing::warn!(%error, "ublk_generation_not_stored");
         }
     }));
-    kept.guest_came(standing, Activity::Unknown);
+    kept.guest_came(ownership, Activity::Unknown);
     match kept.wait() {
         Ok(()) | Err(ClientError::LeaseLost { .. }) => Ok(()),
         Err(why) => Err(why.into()),
@@ -95,7 +95,7 @@ impl Server {
         options: &Options,
         dir: &Path,
         lanes: LaneSet,
-        of_new_device: impl FnOnce() -> Result<Standing>,
+        of_new_device: impl FnOnce() -> Result<OwnershipState>,
     ) -> Result<Server> {
         let volume = kept.volume();
         let link = link_of(dir, volume.file());
@@ -111,14 +111,14 @@ impl Server {
             none_if_missing(std::fs::remove_file(&link)).map_err(at(&link))?;
         }
         shards::host::create_public_dir(&dir.join("devices"))?;
-        let standing = match is_new {
+        let ownership = match is_new {
             true => of_new_device()?,
             false => read_if_there(&stored)
                 .map_err(Error::Host)?
-                .map_or(Standing::New, |text| parse_standing(text.trim())),
+                .map_or(OwnershipState::New, |text| parse_ownership(text.trim())),
         };
         let commands = Arc::default();
-        let started = take_disk(&kept, standing, stored)
+        let started = take_disk(&kept, ownership, stored)
             .and_then(|()| Ok(run_device(found, cookie, volume, options, lanes, &commands)?));
         let (device, queues_ended) = started.inspect_err(|_| release(&kept))?;
         let server = Server { kept, device, commands, link, queues_ended: Mutex::new(queues_ended) };
@@ -173,9 +173,9 @@ fn run_device(
 }
 
 impl Frontend for Server {
-    fn standing(&self) -> Option<Standing> {
+    fn ownership(&self) -> Option<OwnershipState> {
         self.kept.check_lease();
-        self.kept.standing()
+        self.kept.ownership()
     }
 
     fn has_guest(&self) -> bool {

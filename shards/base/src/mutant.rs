@@ -320,9 +320,9 @@ pub enum Mutant {
     /// A server takes a disk for the guest of its predecessor as for a new one.
     KeeperForgetsGeneration,
     /// A guest that arrives running is not asked for the generation in which it has stopped.
-    StampIsIgnored,
+    ResumeTokenIsIgnored,
     /// A guest runs on in the generation in which it has stopped, so an older copy of its memory can continue too.
-    StampStaysValid,
+    ResumeTokenStaysValid,
     /// A mount hands a file over although a guest has its write lock.
     TakeFromPausedGuest,
     /// A client takes each chunk that a discard has touched for empty.

@@ -7,10 +7,10 @@
 //! - each block among the [`Edges`] is claimed like a locked one, so a lane forwards a write to it.
 
 use super::edges::{Edge, Edges};
-use super::lending::{Holder, Lending};
+use super::lane_delegation::{Holder, LaneDelegation};
 use super::locks::{Blocks, Cancelled, RangeLocks};
 use crate::core::requests::RequestId;
-use crate::data::warrant::{Gate, SLOTS};
+use crate::data::cached_lease::{Gate, SLOTS};
 use shards::mutant::{Mutant, on};
 use shards::{Buf, Timestamp};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Op(u64);
 
-/// The change that stands for all writes of lanes under recalled warrants. It is older than any other.
+/// The change that stands for all writes of lanes under recalled cached leases. It is older than any other.
 const LANE_WRITES: Op = Op(0);
 pub const ALL_BLOCKS: Blocks = 0..u64::MAX;
 
@@ -38,7 +38,7 @@ pub struct Changes {
     /// Requests that wait for all changes before their own operation.
     syncs: BTreeSet<(Op, RequestId)>,
     locks: RangeLocks<RequestId>,
-    lending: Lending,
+    delegation: LaneDelegation,
     edges: Edges,
     pause: Option<(Op, RequestId)>,
     /// Where the last write ended: sequential writers get their next chunks ahead.
@@ -107,17 +107,17 @@ impl Changes {
     /// True: `op` has the blocks now. Otherwise `waiter` is returned when it has.
     pub fn lock(&mut self, op: Op, blocks: Blocks, waiter: RequestId) -> bool {
         assert!(op != LANE_WRITES && op <= self.last_op, "{op:?} has not begun");
-        if !self.lending.keep_off(Holder::Lock(op.0), &blocks) {
+        if !self.delegation.keep_off(Holder::Lock(op.0), &blocks) {
             self.recall_lanes();
         }
-        self.locks.lock(op.0, blocks, waiter, &|blocks| self.lending.must_wait(blocks)).is_some()
+        self.locks.lock(op.0, blocks, waiter, &|blocks| self.delegation.must_wait(blocks)).is_some()
     }
 
     /// Ends the lock of `op`, or its wait. Returns the requests that have their blocks now.
     #[must_use]
     pub fn unlock(&mut self, op: Op) -> Vec<RequestId> {
-        self.lending.withdraw(Holder::Lock(op.0));
-        self.locks.unlock(op.0, &|blocks| self.lending.must_wait(blocks))
+        self.delegation.withdraw(Holder::Lock(op.0));
+        self.locks.unlock(op.0, &|blocks| self.delegation.must_wait(blocks))
     }
 
     pub fn take_lock_waiters(&mut self) -> Vec<RequestId> {
@@ -125,7 +125,7 @@ impl Changes {
     }
 
     pub fn cancel_lock_waiters(&mut self, is_selected: impl Fn(&RequestId) -> bool) -> Cancelled<RequestId> {
-        self.locks.cancel(is_selected, &|blocks| self.lending.must_wait(blocks))
+        self.locks.cancel(is_selected, &|blocks| self.delegation.must_wait(blocks))
     }
 
     /// Whether somebody locks all blocks up to the end, or waits for them: the file may shrink.
@@ -137,7 +137,7 @@ impl Changes {
     pub fn note_orphans(&mut self) {
         self.orphans_until = self.last_op;
         self.recall_lanes();
-        self.lending.note_orphans();
+        self.delegation.note_orphans();
     }
 
     /// Whether writes of killed programs may be in progress. Whoever recovers the file must not find the old bytes first,
@@ -145,7 +145,7 @@ impl Changes {
     /// `sync` waits for that. `stat` does not, as a write may hang for hours.
     pub fn has_orphans(&self) -> bool {
         let oldest = self.changes.iter().find(|op| **op != LANE_WRITES);
-        self.lending.has_orphans() || oldest.is_some_and(|oldest| *oldest <= self.orphans_until)
+        self.delegation.has_orphans() || oldest.is_some_and(|oldest| *oldest <= self.orphans_until)
     }
 
     /// True: `request` has all blocks now. Otherwise it is returned when it has, or when the pause ends.
@@ -176,45 +176,45 @@ impl Changes {
         own.into_iter().chain(self.unlock(op)).chain(self.end(op)).collect()
     }
 
-    pub fn lending(&self) -> &Lending {
-        &self.lending
+    pub fn delegation(&self) -> &LaneDelegation {
+        &self.delegation
     }
 
-    /// Lets lanes use the file, if it is in demand. Returns the gate and its version.
-    pub fn lend(&mut self, to_write: bool) -> Option<(Arc<Gate>, u64)> {
-        if !self.lending.is_in_demand() {
+    /// Lets lanes use the file, if they ask for it often. Returns the gate and its version.
+    pub fn delegate(&mut self, to_write: bool) -> Option<(Arc<Gate>, u64)> {
+        if !self.delegation.is_worthwhile() {
             return None;
         }
         if self.locks.count() + self.edges.count() > SLOTS {
             self.forget_edges(&ALL_BLOCKS); // Their claims must not keep the gate closed.
         }
-        self.lending.open(to_write, &self.locks, &self.edges)
+        self.delegation.open(to_write, &self.locks, &self.edges)
     }
 
-    /// Ends all warrants of lanes. Their writes in progress count as one change from now on, so that whatever waits for
+    /// Ends all cached leases of lanes. Their writes in progress count as one change from now on, so that whatever waits for
     /// changes waits for them too.
     pub fn recall_lanes(&mut self) {
-        if self.lending.close() {
+        if self.delegation.close() {
             self.active += 1;
-            assert!(self.changes.insert(LANE_WRITES), "lanes get no warrant while they drain");
+            assert!(self.changes.insert(LANE_WRITES), "lanes get no cached lease while they drain");
         }
     }
 
     /// A lane has released a claim. Returns the requests that go on.
     #[must_use]
     pub fn lane_released(&mut self) -> Vec<RequestId> {
-        let mut woken = if self.lending.has_drained() { self.end(LANE_WRITES) } else { Vec::new() };
-        woken.extend(self.locks.lane_released(&|blocks| self.lending.must_wait(blocks)));
+        let mut woken = if self.delegation.has_drained() { self.end(LANE_WRITES) } else { Vec::new() };
+        woken.extend(self.locks.lane_released(&|blocks| self.delegation.must_wait(blocks)));
         woken
     }
 
     /// A write to this chunk is reported as failed, and a shard may still get it.
     pub fn write_in_doubt(&mut self, index: u32, now: Timestamp) {
-        self.lending.doubt(index, now);
+        self.delegation.doubt(index, now);
         self.forget_contents();
     }
 
-    /// The file's blocks may change without a write of this client: ends all warrants, and keeps no block.
+    /// The file's blocks may change without a write of this client: ends all cached leases, and keeps no block.
     pub fn forget_contents(&mut self) {
         self.recall_lanes();
         if !on(Mutant::EdgeOutlastsLease) {
@@ -238,7 +238,7 @@ impl Changes {
         }
         blocks.clone().for_each(|block| self.add_edge(block, Edge::Awaited(reader)));
         // After the claims, so that a lane either sees those or is seen here.
-        let is_contested = self.lending.must_wait(&blocks);
+        let is_contested = self.delegation.must_wait(&blocks);
         if is_contested {
             self.forget_edges(&blocks);
         }
@@ -252,20 +252,20 @@ impl Changes {
     fn add_edge(&mut self, block: u64, edge: Edge) {
         let blocks = block..block + 1;
         self.forget_edges(&blocks);
-        if self.lending.keep_off(Holder::Edge(block), &blocks)
+        if self.delegation.keep_off(Holder::Edge(block), &blocks)
             && let Some(oldest) = self.edges.insert(block, edge)
         {
-            self.lending.withdraw(Holder::Edge(oldest));
+            self.delegation.withdraw(Holder::Edge(oldest));
         }
     }
 
     pub fn forget_edges(&mut self, blocks: &Blocks) {
-        self.edges.remove(blocks).for_each(|block| self.lending.withdraw(Holder::Edge(block)));
+        self.edges.remove(blocks).for_each(|block| self.delegation.withdraw(Holder::Edge(block)));
     }
 
     /// The control node has written to the chunk, with a frame that was sent at this time.
     pub fn chunk_written(&mut self, index: u32, sent: Timestamp) {
-        self.lending.written(index, sent);
+        self.delegation.written(index, sent);
     }
 
     pub fn last_write_end(&self) -> u64 {

@@ -9,7 +9,7 @@
 //! those that nobody waits for.
 //!
 //! Invariant: the control node makes the first write to each chunk that a pause has left shared. It forks the chunk for
-//! that write, or has forked it ahead and lends it for reading only.
+//! that write, or has forked it ahead and delegates it for reading only.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

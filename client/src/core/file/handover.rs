@@ -24,7 +24,7 @@ const ASKS_WITHIN: Duration = Duration::from_secs(1);
 const REVIEW_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum OwnerState {
+pub enum HandoverState {
     #[default]
     Owned,
     Standby(OwnerClaim),
@@ -49,7 +49,7 @@ struct Watch {
 
 #[derive(Default)]
 pub struct Handover {
-    state: OwnerState,
+    state: HandoverState,
     /// `None`: as the client does by default.
     yields: Option<Yields>,
     /// The requests that wait for the move in progress.
@@ -68,16 +68,16 @@ pub struct Handover {
 }
 
 impl Handover {
-    pub fn state(&self) -> OwnerState {
+    pub fn state(&self) -> HandoverState {
         self.state
     }
 
     pub fn claim(&self) -> Option<OwnerClaim> {
-        if let OwnerState::Standby(claim) = self.state { Some(claim) } else { None }
+        if let HandoverState::Standby(claim) = self.state { Some(claim) } else { None }
     }
 
-    pub fn enter(&mut self, next: OwnerState) {
-        use OwnerState::*;
+    pub fn enter(&mut self, next: HandoverState) {
+        use HandoverState::*;
         let is_legal = !matches!((self.state, next), (Owned, Taken) | (Standby(_), Standby(_) | Owned));
         assert!(is_legal, "a file can't go from {:?} to {next:?}", self.state);
         (self.state, self.watch) = (next, None);
@@ -85,14 +85,14 @@ impl Handover {
 
     /// The file is lost. Whoever opens it next begins anew.
     pub fn lose(&mut self) {
-        self.state = OwnerState::Owned;
+        self.state = HandoverState::Owned;
     }
 
     pub fn allows(&self, need: Need) -> bool {
         let is_enough = match self.state {
-            OwnerState::Owned => true,
-            OwnerState::Taken => need != Need::Change,
-            OwnerState::Standby(_) => false,
+            HandoverState::Owned => true,
+            HandoverState::Taken => need != Need::Change,
+            HandoverState::Standby(_) => false,
         };
         is_enough && !self.is_moving()
     }
@@ -162,7 +162,7 @@ impl Handover {
     pub fn writers_left(&mut self) {
         (self.yields, self.has_qemu) = (None, false);
         if self.claim().is_some() {
-            self.enter(OwnerState::Taken);
+            self.enter(HandoverState::Taken);
         }
     }
 
@@ -187,15 +187,15 @@ impl Handover {
         self.waiting_locks.retain(|other| *other != number);
     }
 
-    /// For the ledger. All are 0 for a file that has nothing to do with a handover.
+    /// For the takeover log. All are 0 for a file that has nothing to do with a handover.
     pub fn words(&self) -> [u64; 3] {
         let [state, generation] = match self.state {
-            OwnerState::Owned => [0, 0],
-            OwnerState::Standby(OwnerClaim::Successor(generation)) => [1, generation.0],
-            OwnerState::Standby(OwnerClaim::Owner(generation) | OwnerClaim::Restarted(generation)) => {
+            HandoverState::Owned => [0, 0],
+            HandoverState::Standby(OwnerClaim::Successor(generation)) => [1, generation.0],
+            HandoverState::Standby(OwnerClaim::Owner(generation) | OwnerClaim::Restarted(generation)) => {
                 [2, generation.0]
             }
-            OwnerState::Taken => [3, 0],
+            HandoverState::Taken => [3, 0],
         };
         let yields = match self.yields {
             None | Some(Yields::WhenUnused) => 0,
@@ -208,10 +208,10 @@ impl Handover {
 
     pub fn from_words([state, generation, yields]: [u64; 3]) -> Handover {
         let state = match state {
-            0 => OwnerState::Owned,
-            1 => OwnerState::Standby(OwnerClaim::Successor(Generation(generation))),
-            2 => OwnerState::Standby(OwnerClaim::Owner(Generation(generation))),
-            _ => OwnerState::Taken,
+            0 => HandoverState::Owned,
+            1 => HandoverState::Standby(OwnerClaim::Successor(Generation(generation))),
+            2 => HandoverState::Standby(OwnerClaim::Owner(Generation(generation))),
+            _ => HandoverState::Taken,
         };
         let yields = match yields {
             0 => None,
@@ -219,7 +219,7 @@ impl Handover {
             3 => Some(Yields::ToTarget),
             _ => Some(Yields::Never),
         };
-        Handover { state, yields, may_be_reserved: state != OwnerState::Owned, ..Handover::default() }
+        Handover { state, yields, may_be_reserved: state != HandoverState::Owned, ..Handover::default() }
     }
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`lease`], [`users`] | the lease; who has the file open, or waits to |
 //! | [`size`], [`growth`] | the size, and how much of it the MDS knows; order between writes that extend the file |
-//! | [`changes`], [`locks`], [`lending`] | operations in progress; order between overlapping changes; warrants of lanes |
+//! | [`changes`], [`locks`], [`lane_delegation`] | operations in progress; order between overlapping changes; cached leases of lanes |
 //! | [`edges`] | blocks that are kept for writes of parts of them |
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |
@@ -14,7 +14,7 @@
 //! | [`flocks`] | locks of programs (flock) |
 //! | [`handover`] | whether its writers stand by while another host has the lease |
 //! | [`discards`] | chunks that discards may have emptied |
-//! | [`record`], [`table`] | the file in the ledger; all open files |
+//! | [`record`], [`table`] | the file in the takeover log; all open files |
 
 mod changes;
 mod coherence;
@@ -25,8 +25,8 @@ mod forks;
 mod growth;
 mod handover;
 mod key;
+mod lane_delegation;
 mod lease;
-mod lending;
 mod locks;
 mod maps;
 mod name;
@@ -41,7 +41,7 @@ pub use changes::{ALL_BLOCKS, Op};
 pub use coherence::{LOOK_AGAIN, Pages};
 pub use flocks::Lock;
 pub use forks::AfterWrite;
-pub use handover::{Need, OwnerState};
+pub use handover::{HandoverState, Need};
 pub use key::{FileKey, is_encrypted};
 pub use lease::{Grant, Lease};
 pub use locks::Blocks;
@@ -55,7 +55,7 @@ pub use users::Opener;
 
 use super::namespace::{LIFE, PRIVILEGES};
 use super::requests::RequestId;
-use crate::data::warrant::LentMap;
+use crate::data::cached_lease::DelegatedMap;
 use shards::{BLOCK_BYTES, Timestamp};
 use std::ops::Range;
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
@@ -67,7 +67,7 @@ pub struct File {
     pub attr: FileAttr,
     /// Private, because each change of it must recall lanes.
     lease: Lease,
-    /// Private, because the ledger and the lanes must follow it.
+    /// Private, because the takeover log and the lanes must follow it.
     key: FileKey,
     pub users: users::Users,
     pub size: size::Size,
@@ -112,7 +112,7 @@ impl File {
         &mut self.lease
     }
 
-    pub fn enter_owner_state(&mut self, state: OwnerState) {
+    pub fn enter_handover_state(&mut self, state: HandoverState) {
         self.handover.enter(state);
         self.follow_owner_state();
     }
@@ -120,7 +120,7 @@ impl File {
     /// Writers that stand by count as readers without a lease, and no lane may write for them.
     pub fn follow_owner_state(&mut self) {
         self.users.set_standby(self.handover.claim().is_some());
-        if self.handover.state() != OwnerState::Owned {
+        if self.handover.state() != HandoverState::Owned {
             self.changes.recall_lanes();
         }
     }
@@ -199,7 +199,7 @@ impl File {
     }
 
     /// Whether lanes may use the file without the control node. Whatever ends one of these conditions recalls them.
-    pub fn may_be_lent(&self) -> bool {
+    pub fn may_be_delegated(&self) -> bool {
         let is_durable = self.writeback.is_empty() && self.name.is_entered();
         self.lease.excludes_writers() && is_durable && self.users.is_open() && !self.changes.may_shrink()
     }
@@ -276,11 +276,11 @@ impl File {
     }
 
     /// What a lane gets of a chunk, unless a request may be about to change its map, or a failed write may still arrive.
-    pub fn map_for_lane(&mut self, index: u32) -> Option<LentMap> {
+    pub fn map_for_lane(&mut self, index: u32) -> Option<DelegatedMap> {
         let (map, written) =
-            self.maps.for_lane(index).filter(|_| !self.changes.lending().is_doubtful(index))?;
+            self.maps.for_lane(index).filter(|_| !self.changes.delegation().is_doubtful(index))?;
         let may_write = map.belongs_to(self.attr.file) && !self.forks.expects_write(index);
-        Some(LentMap { index, map, written, may_write })
+        Some(DelegatedMap { index, map, written, may_write })
     }
 
     /// Attributes, including what only this client knows.

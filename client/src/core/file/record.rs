@@ -1,15 +1,15 @@
-//! Open files in the [`Ledger`], for a successor of this process (docs/internals/takeover.md).
+//! Open files in the [`TakeoverLog`], for a successor of this process (docs/internals/takeover.md).
 //!
 //! Invariants:
-//! - the ledger shows a lease or a lock before a program is told of it, and stops showing it before the MDS is told;
-//! - the ledger marks a file before a change of it is acknowledged that is not durable.
+//! - the takeover log shows a lease or a lock before a program is told of it, and stops showing it before the MDS is told;
+//! - the takeover log marks a file before a change of it is acknowledged that is not durable.
 
 use super::handover::Handover;
 use super::{File, FileKey, Grant, Lease, Pages};
 use crate::call::Handle;
 use crate::error::ClientError;
 use crate::keys::{Cipher, DataKey};
-use crate::ledger::{Kind, Ledger, Record, mode_in, mode_word, word_at};
+use crate::takeover_log::{Kind, Record, TakeoverLog, mode_in, mode_word, word_at};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode};
@@ -21,7 +21,7 @@ const IS_LOST: u64 = 1;
 const IS_UNSYNCED: u64 = 2;
 const IS_NAMELESS: u64 = 4;
 
-/// What the ledger has of an open file.
+/// What the takeover log has of an open file.
 #[derive(Default)]
 pub struct FileRecord {
     /// The last lease: it stays while the next one is requested.
@@ -50,49 +50,49 @@ pub fn lost_in_crash(what: &str) -> ClientError {
 }
 
 /// Brings the record up to date, and takes back the mark if all has become durable.
-pub(super) fn update(ledger: &Ledger, file: FileId, f: &mut File) {
+pub(super) fn update(takeover_log: &TakeoverLog, file: FileId, f: &mut File) {
     let is_durable = f.is_written() && !f.size.is_dirty() && f.writeback.failure().is_none();
     f.record.is_unsynced &= !is_durable;
-    put(ledger, file, f);
+    put(takeover_log, file, f);
 }
 
-pub(super) fn mark_unsynced(ledger: &Ledger, file: FileId, f: &mut File) {
+pub(super) fn mark_unsynced(takeover_log: &TakeoverLog, file: FileId, f: &mut File) {
     if !std::mem::replace(&mut f.record.is_unsynced, true) {
-        put(ledger, file, f);
+        put(takeover_log, file, f);
     }
 }
 
 /// A successor takes the data key from here, so it does not depend on the key's source.
-pub(super) fn replace_key(ledger: &Ledger, file: FileId, old: &FileKey, new: &FileKey) {
+pub(super) fn replace_key(takeover_log: &TakeoverLog, file: FileId, old: &FileKey, new: &FileKey) {
     match new {
         FileKey::Known(salt, cipher) => {
-            ledger.put(
+            takeover_log.put(
                 Kind::DataKey,
                 file.0,
                 &[],
                 &zeroize::Zeroizing::new([salt, cipher.key().bytes()].concat()),
             );
         }
-        _ if old.salt().is_some() => ledger.remove(Kind::DataKey, file.0),
+        _ if old.salt().is_some() => takeover_log.remove(Kind::DataKey, file.0),
         _ => {}
     }
 }
 
-pub(super) fn remove(ledger: &Ledger, file: FileId, f: &File) {
-    replace_key(ledger, file, &f.key, &FileKey::None);
+pub(super) fn remove(takeover_log: &TakeoverLog, file: FileId, f: &File) {
+    replace_key(takeover_log, file, &f.key, &FileKey::None);
     if !f.record.words.is_empty() {
-        ledger.remove(Kind::File, file.0);
+        takeover_log.remove(Kind::File, file.0);
     }
     if f.record.handover_words != [0; 3] {
-        ledger.remove(Kind::Handover, file.0);
+        takeover_log.remove(Kind::Handover, file.0);
     }
 }
 
-fn put(ledger: &Ledger, file: FileId, f: &mut File) {
+fn put(takeover_log: &TakeoverLog, file: FileId, f: &mut File) {
     // First, so that a successor never takes a standby for an owner. It ignores this record of a file that is lost.
     let handover_words = f.handover.words();
     if handover_words != f.record.handover_words && !f.lease.is_lost() {
-        ledger.put(Kind::Handover, file.0, &handover_words, &[]);
+        takeover_log.put(Kind::Handover, file.0, &handover_words, &[]);
         f.record.handover_words = handover_words;
     }
     let grant = f.lease.grant().or(f.record.grant);
@@ -114,18 +114,18 @@ fn put(ledger: &Ledger, file: FileId, f: &mut File) {
     }
     f.record.grant = grant;
     if words != f.record.words {
-        ledger.put(Kind::File, file.0, &words, &[]);
+        takeover_log.put(Kind::File, file.0, &words, &[]);
         f.record.words = words;
     }
 }
 
 /// The files of which the predecessor had a lease, or for which it stood by, each with the mode of its handle.
-pub(crate) fn leased_files(ledger: &Ledger) -> Vec<(Handle, LeaseMode)> {
-    let records = ledger.records(Kind::File).into_iter().filter(|record| record.word(1) & IS_LOST == 0);
+pub(crate) fn leased_files(takeover_log: &TakeoverLog) -> Vec<(Handle, LeaseMode)> {
+    let records = takeover_log.records(Kind::File).into_iter().filter(|record| record.word(1) & IS_LOST == 0);
     let stands_by =
         |record: &Record| Handover::from_words([0, 1, 2].map(|n| record.word(n))).claim().is_some();
     let standbys: Vec<u64> =
-        ledger.records(Kind::Handover).into_iter().filter(stands_by).map(|record| record.key).collect();
+        takeover_log.records(Kind::Handover).into_iter().filter(stands_by).map(|record| record.key).collect();
     let leased = |record: Record| {
         let mode = if standbys.contains(&record.key) { LeaseMode::Write } else { mode_in(record.word(3))? };
         Some((Handle { file: FileId(record.key), losses: record.word(0) as u32 }, mode))
@@ -134,22 +134,22 @@ pub(crate) fn leased_files(ledger: &Ledger) -> Vec<(Handle, LeaseMode)> {
 }
 
 /// The files that the predecessor had open.
-pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, File> {
+pub(super) fn restore(takeover_log: &TakeoverLog) -> BTreeMap<FileId, File> {
     let mut files = BTreeMap::new();
-    for handle in ledger.records(Kind::Handle) {
+    for handle in takeover_log.records(Kind::Handle) {
         let file = FileId(handle.word(0));
         let f = files.entry(file).or_insert_with(|| File::new(FileAttr::unknown(file, FileKind::File)));
         f.lease = Lease::restored(Err("it was being closed when the process of the mount ended"), 0);
         f.coherence.set_pages(Pages::PassedBy);
         f.users.add(mode_in(handle.word(1)).unwrap_or(LeaseMode::Look));
     }
-    for record in ledger.records(Kind::File) {
+    for record in takeover_log.records(Kind::File) {
         let (file, losses, flags) = (FileId(record.key), record.word(0) as u32, record.word(1));
         if flags & (IS_UNSYNCED | IS_NAMELESS) != 0 {
             tracing::error!(%file, "writes_lost_in_crash");
         }
         let Some(f) = files.get_mut(&file) else {
-            ledger.remove(Kind::File, record.key);
+            takeover_log.remove(Kind::File, record.key);
             continue;
         };
         f.record.words = record.bytes_after(0).chunks(8).map(|word| word_at(word, 0)).collect();
@@ -169,17 +169,17 @@ pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, File> {
         }
         f.record.inherited_mtime_ns = Some(record.word(4) as i64);
     }
-    for record in ledger.records(Kind::DataKey) {
+    for record in takeover_log.records(Kind::DataKey) {
         let parts = record.bytes_after(0).split_first_chunk();
         let key = parts.and_then(|(salt, key)| Some((*salt, DataKey::from_bytes(key)?)));
         match files.get_mut(&FileId(record.key)).zip(key) {
             Some((f, (salt, key))) => f.key = FileKey::Known(salt, std::sync::Arc::new(Cipher::new(key))),
-            None => ledger.remove(Kind::DataKey, record.key),
+            None => takeover_log.remove(Kind::DataKey, record.key),
         }
     }
-    for record in ledger.records(Kind::Handover) {
+    for record in takeover_log.records(Kind::Handover) {
         let Some(f) = files.get_mut(&FileId(record.key)).filter(|f| !f.lease.is_lost()) else {
-            ledger.remove(Kind::Handover, record.key);
+            takeover_log.remove(Kind::Handover, record.key);
             continue;
         };
         f.record.handover_words = [0, 1, 2].map(|n| record.word(n));

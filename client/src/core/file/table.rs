@@ -2,14 +2,14 @@
 //!
 //! Invariants:
 //! - a file leaves the table only when it is unused, so a request that holds a file can index the table;
-//! - a file is *active* if it was lent mutably since the last tick, or [awaits one](File::awaits_tick). A tick visits no
+//! - a file is *active* if it was borrowed mutably since the last tick, or [awaits one](File::awaits_tick). A tick visits no
 //!   other.
 
 use super::edges::EdgeBudget;
 use super::{ALL_BLOCKS, File, Pages, record};
 use crate::call::Handle;
 use crate::error::{ClientError, Result};
-use crate::ledger::Ledger;
+use crate::takeover_log::TakeoverLog;
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
@@ -63,7 +63,7 @@ pub struct Files {
     edge_budget: EdgeBudget,
     /// When the MDS was last told the times of all writes.
     mtimes_told_at: Timestamp,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     on_lease_lost: Option<OnLeaseLost>,
 }
 
@@ -134,7 +134,7 @@ impl Files {
     pub fn end_tick(&mut self) {
         self.touched.retain(|file| {
             let Some(f) = self.open.get_mut(file) else { return false };
-            self.ledger.iter().for_each(|ledger| record::update(ledger, *file, f));
+            self.takeover_log.iter().for_each(|takeover_log| record::update(takeover_log, *file, f));
             let map_count = f.maps.indexes().len();
             self.map_count = self.map_count - f.entry.map_count + map_count;
             f.entry = Entry { is_active: f.awaits_tick(), map_count };
@@ -162,7 +162,7 @@ impl Files {
         self.touched.insert(file);
         self.map_count -= f.entry.map_count;
         self.edge_budget.release(file);
-        self.ledger.iter().for_each(|ledger| record::remove(ledger, file, &f));
+        self.takeover_log.iter().for_each(|takeover_log| record::remove(takeover_log, file, &f));
         f
     }
 
@@ -272,40 +272,40 @@ impl Files {
         self.on_lease_lost.iter_mut().for_each(|notify| notify(file));
     }
 
-    /// `is_successor`: the files that the ledger shows are open.
-    pub fn keep_in(&mut self, ledger: Arc<Ledger>, is_successor: bool) {
+    /// `is_successor`: the files that the takeover log shows are open.
+    pub fn keep_in(&mut self, takeover_log: Arc<TakeoverLog>, is_successor: bool) {
         if is_successor {
-            self.open = record::restore(&ledger);
+            self.open = record::restore(&takeover_log);
             self.open.iter_mut().for_each(|(file, f)| _ = activate(&mut self.touched, *file, f));
         }
-        self.ledger = Some(ledger);
+        self.takeover_log = Some(takeover_log);
     }
 
     pub fn set_key(&mut self, file: FileId, key: super::FileKey) {
         let f = self.open.get_mut(&file).expect("its lease is being asked for");
-        if let Some(ledger) = &self.ledger {
-            record::replace_key(ledger, file, &f.key, &key);
+        if let Some(takeover_log) = &self.takeover_log {
+            record::replace_key(takeover_log, file, &f.key, &key);
         }
         f.changes.forget_contents();
         f.key = key;
     }
 
     pub fn update_record(&mut self, file: FileId) {
-        if let (Some(ledger), Some(f)) = (&self.ledger, self.open.get_mut(&file)) {
-            record::update(ledger, file, f);
+        if let (Some(takeover_log), Some(f)) = (&self.takeover_log, self.open.get_mut(&file)) {
+            record::update(takeover_log, file, f);
         }
     }
 
     pub fn update_all_records(&mut self) {
-        if let Some(ledger) = &self.ledger {
-            self.open.iter_mut().for_each(|(file, f)| record::update(ledger, *file, f));
+        if let Some(takeover_log) = &self.takeover_log {
+            self.open.iter_mut().for_each(|(file, f)| record::update(takeover_log, *file, f));
         }
     }
 
     /// A write is about to be acknowledged before it is durable.
     pub fn record_unsynced(&mut self, file: FileId) {
-        if let (Some(ledger), Some(f)) = (&self.ledger, self.open.get_mut(&file)) {
-            record::mark_unsynced(ledger, file, f);
+        if let (Some(takeover_log), Some(f)) = (&self.takeover_log, self.open.get_mut(&file)) {
+            record::mark_unsynced(takeover_log, file, f);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! A file's locks in the [`Ledger`], so that a successor of this process has also those that were granted under a
+//! A file's locks in the [`TakeoverLog`], so that a successor of this process has also those that were granted under a
 //! delegation, of which the MDS knows nothing.
 //!
-//! Invariant: the ledger has a record of each file of which the MDS may have a holding.
+//! Invariant: the takeover log has a record of each file of which the MDS may have a holding.
 
 use super::table::Table;
 use super::{Claim, FileLocks, Told};
-use crate::ledger::{Kind, Ledger, word_at};
+use crate::takeover_log::{Kind, TakeoverLog, word_at};
 use std::collections::BTreeMap;
 use wire::FileId;
 use wire::mds_api::{LockKind, RangeLock};
@@ -16,8 +16,8 @@ const IS_DOUBTED: u64 = 2;
 const LOCK_BYTES: usize = 48;
 
 /// Call this before a program or the MDS hears of a change.
-pub(super) fn update(ledger: Option<&Ledger>, file: FileId, locks: &mut FileLocks) {
-    let Some(ledger) = ledger else { return };
+pub(super) fn update(takeover_log: Option<&TakeoverLog>, file: FileId, locks: &mut FileLocks) {
+    let Some(takeover_log) = takeover_log else { return };
     let flags = u64::from(locks.is_kept) * IS_KEPT + u64::from(locks.claim != Claim::Valid) * IS_DOUBTED;
     let words_of = |lock: &RangeLock| {
         let is_exclusive = lock.kind == LockKind::Exclusive;
@@ -27,12 +27,12 @@ pub(super) fn update(ledger: Option<&Ledger>, file: FileId, locks: &mut FileLock
     if !words().eq(locks.words.iter().copied()) {
         locks.words.clear();
         locks.words.extend(words());
-        ledger.put(Kind::RangeLocks, file.0, &locks.words, &[]);
+        takeover_log.put(Kind::RangeLocks, file.0, &locks.words, &[]);
     }
 }
 
 /// The locks of a predecessor. The MDS is told of them, whatever it has recorded.
-pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, FileLocks> {
+pub(super) fn restore(takeover_log: &TakeoverLog) -> BTreeMap<FileId, FileLocks> {
     let mut files = BTreeMap::new();
     let lock = |bytes: &[u8]| {
         let [first, last, is_exclusive, owner, handle, pid] =
@@ -40,7 +40,7 @@ pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, FileLocks> {
         let kind = if is_exclusive == 0 { LockKind::Shared } else { LockKind::Exclusive };
         RangeLock { first, last, kind, owner, handle, pid: pid as u32 }
     };
-    for record in ledger.records(Kind::RangeLocks) {
+    for record in takeover_log.records(Kind::RangeLocks) {
         let held = Table(record.bytes_after(1).chunks(LOCK_BYTES).map(lock).collect());
         let is_void = record.word(0) & IS_DOUBTED != 0 && !held.is_empty();
         let locks = FileLocks {

@@ -14,7 +14,7 @@ use self::table::{GivenUp, Table};
 use super::requests::{ASK_AGAIN, RequestId};
 use crate::call::{Locked, Unlock};
 use crate::error::{ClientError, Result};
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ pub struct Locks {
     /// Counts the sessions that have ended: answers from an earlier one grant nothing.
     session: u32,
     last_epoch: u64,
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
 }
 
 #[derive(Default)]
@@ -64,7 +64,7 @@ struct FileLocks {
     has_unlocked: bool,
     used: Timestamp,
     no_delegation_until: Timestamp,
-    /// The ledger's record ([`kept`]).
+    /// The takeover log's record ([`kept`]).
     words: Vec<u64>,
 }
 
@@ -315,7 +315,7 @@ impl Locks {
         } else {
             None
         });
-        kept::update(self.ledger.as_deref(), file, locks);
+        kept::update(self.takeover_log.as_deref(), file, locks);
         answers
     }
 
@@ -423,7 +423,7 @@ impl Locks {
         if locks.is_stale {
             locks.give_back();
         }
-        kept::update(self.ledger.as_deref(), file, locks);
+        kept::update(self.takeover_log.as_deref(), file, locks);
         // A request that asks for more and is refused has reported nothing.
         let (sent, has_reported) = (locks.sent, result.is_ok() || asked.wish.is_none());
         let ended = locks.waiting.extract_if(.., |(before, _)| has_reported && *before < sent);
@@ -478,7 +478,7 @@ impl Locks {
                     Claim::Valid | Claim::Reclaimed => Claim::InDoubt(cluster),
                     doubted => doubted,
                 };
-                kept::update(self.ledger.as_deref(), *file, locks);
+                kept::update(self.takeover_log.as_deref(), *file, locks);
             }
         }
     }
@@ -522,19 +522,19 @@ impl Locks {
             if is_open || !locks.is_unused() {
                 return !is_open || locks.awaits_tick();
             }
-            self.ledger.iter().for_each(|ledger| ledger.remove(Kind::RangeLocks, file.0));
+            self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::RangeLocks, file.0));
             self.files.remove(file);
             false
         });
         due
     }
 
-    /// `is_successor`: the locks that the ledger shows are held.
-    pub fn keep_in(&mut self, ledger: Arc<Ledger>, is_successor: bool) {
+    /// `is_successor`: the locks that the takeover log shows are held.
+    pub fn keep_in(&mut self, takeover_log: Arc<TakeoverLog>, is_successor: bool) {
         if is_successor {
-            self.files = kept::restore(&ledger);
+            self.files = kept::restore(&takeover_log);
             self.watched.extend(self.files.keys());
         }
-        self.ledger = Some(ledger);
+        self.takeover_log = Some(takeover_log);
     }
 }

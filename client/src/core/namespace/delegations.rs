@@ -8,7 +8,7 @@
 //! Invariants:
 //! - requests that depend on changes not entered yet wait until they are ([`Delegations::prerequisite`]);
 //! - so does `fsync`, and so does a recall, after which the directory is given back;
-//! - the ledger marks a directory before a change of it is acknowledged that is not durable.
+//! - the takeover log marks a directory before a change of it is acknowledged that is not durable.
 
 use super::held::{Batch, Held};
 use super::{NameCache, NewFile, Scope};
@@ -16,7 +16,7 @@ use crate::call::Dentry;
 use crate::core::file::{Files, lost_in_crash};
 use crate::core::requests::RequestId;
 use crate::error::{ClientError, Result};
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub struct Delegations {
     not_before: Timestamp,
     /// Directories with names that could not be entered: why, and when.
     failed: BTreeMap<FileId, (ClientError, Timestamp)>,
-    ledger: Option<Arc<Ledger>>,
-    /// Directories that the ledger marks.
+    takeover_log: Option<Arc<TakeoverLog>>,
+    /// Directories that the takeover log marks.
     marked: BTreeSet<FileId>,
 }
 
@@ -429,10 +429,10 @@ impl Delegations {
         self.held.values().any(|held| held.is_below(dentry))
     }
 
-    pub fn keep_in(&mut self, ledger: Arc<Ledger>) {
+    pub fn keep_in(&mut self, takeover_log: Arc<TakeoverLog>) {
         self.marked =
-            ledger.records(Kind::UnsyncedDirectory).iter().map(|record| FileId(record.key)).collect();
-        self.ledger = Some(ledger);
+            takeover_log.records(Kind::UnsyncedDirectory).iter().map(|record| FileId(record.key)).collect();
+        self.takeover_log = Some(takeover_log);
     }
 
     /// What a predecessor had not entered is lost.
@@ -444,14 +444,14 @@ impl Delegations {
     }
 
     fn update_record(&mut self, directory: FileId) {
-        let Some(ledger) = &self.ledger else { return };
+        let Some(takeover_log) = &self.takeover_log else { return };
         if self.get(directory).is_some_and(|held| !held.is_entered()) || self.failed.contains_key(&directory)
         {
             if self.marked.insert(directory) {
-                ledger.put(Kind::UnsyncedDirectory, directory.0, &[], &[]);
+                takeover_log.put(Kind::UnsyncedDirectory, directory.0, &[], &[]);
             }
         } else if self.marked.remove(&directory) {
-            ledger.remove(Kind::UnsyncedDirectory, directory.0);
+            takeover_log.remove(Kind::UnsyncedDirectory, directory.0);
         }
     }
 

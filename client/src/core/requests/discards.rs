@@ -9,7 +9,7 @@ use super::{Answer, maps, spares};
 use super::{Ended, Kind, Step, Task, Value, done, spawn};
 use crate::core::actions::Action;
 use crate::core::context::Context;
-use crate::core::file::{Need, OwnerState};
+use crate::core::file::{HandoverState, Need};
 use crate::core::transfers::{self, BLOCK, Job, MAX_FIND_BYTES};
 use crate::error::Result;
 use shards::Buf;
@@ -32,7 +32,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 fn lease_to_drop(cx: &Context, file: FileId) -> Option<LeaseId> {
     let may = cx.session.master().is_some();
     let f = cx.files.get(file).filter(|f| may && f.name.is_entered() && !f.lease().is_changing())?;
-    f.write_lease().filter(|_| f.handover.state() == OwnerState::Owned)
+    f.write_lease().filter(|_| f.handover.state() == HandoverState::Owned)
 }
 
 /// Drops those of a run of chunks that are not in use by a request for their maps. The caller holds the file, and has
@@ -246,8 +246,8 @@ impl Kind for DropIfEmpty {
         let DropIfEmpty { file, index } = *self;
         let f = &cx.files[file];
         // A failed write may still arrive, and a buffered one was acknowledged because its chunk was there.
-        let awaits_data =
-            f.changes.lending().is_doubtful(index) || f.writeback.overlaps(&f.bytes_of(&(index..index + 1)));
+        let awaits_data = f.changes.delegation().is_doubtful(index)
+            || f.writeback.overlaps(&f.bytes_of(&(index..index + 1)));
         if wait == EmptyWait::Drop || awaits_data || !f.discards.is_wanted(index) {
             return done(());
         }

@@ -26,7 +26,7 @@ pub fn read_ahead(cx: &mut Context, file: FileId, written: Range<u64>) {
     let chunk_end = written.end.next_multiple_of(f.chunk_bytes());
     let end = (first + count).min(f.size.bytes().min(chunk_end).div_ceil(BLOCK));
     let missing = (first..end).take_while(|block| !f.changes.edges().contains(*block)).count() as u64;
-    if missing > 0 && !f.changes.lending().is_doubtful(f.chunk_at(first * BLOCK)) {
+    if missing > 0 && !f.changes.delegation().is_doubtful(f.chunk_at(first * BLOCK)) {
         spawn(cx, ReadEdges { file, blocks: first..first + missing });
     }
 }

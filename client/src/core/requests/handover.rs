@@ -1,6 +1,6 @@
 //! Moves a file's lease between two hosts that have it open for writing (docs/internals/ownership.md).
 //!
-//! A call that needs more than its file's [`OwnerState`] allows waits whole, as a [`Gate`], and is routed again afterwards. So
+//! A call that needs more than its file's [`HandoverState`] allows waits whole, as a [`Gate`], and is routed again afterwards. So
 //! no other request knows of a handover. [`Take`], [`Advance`] and [`Offer`] are the moves.
 
 use super::standby::{OpenBeside, StandsBy};
@@ -9,7 +9,7 @@ use super::{acquire, discards, flock, loss, metadata, open, release, write};
 use crate::call::{Call, Flocked, HandoverCall, LockCall, Locked, Yields};
 use crate::core::calls;
 use crate::core::context::Context;
-use crate::core::file::{NOT_OPEN, Need, OwnerState};
+use crate::core::file::{HandoverState, NOT_OPEN, Need};
 use crate::data::request::{Op, ToControl, ToLane};
 use crate::data::{LaneCall, Request as LaneRequest};
 use crate::error::{ClientError, Result};
@@ -97,10 +97,10 @@ fn is_stale(cx: &Context, call: &Call) -> bool {
 fn is_held_up(cx: &mut Context, file: FileId, need: Need) -> bool {
     let Some(f) = cx.files.get_mut(file).filter(|f| !f.handover.allows(need)) else { return false };
     // The next write lease begins a generation of its own.
-    if f.handover.state() == OwnerState::Taken
+    if f.handover.state() == HandoverState::Taken
         && !(f.handover.is_moving() || f.users.has_writers() || f.lease().is_write() || f.lease().is_asking())
     {
-        f.enter_owner_state(OwnerState::Owned);
+        f.enter_handover_state(HandoverState::Owned);
     }
     !f.handover.allows(need) && !cx.is_stopping
 }
@@ -363,7 +363,7 @@ impl Kind for Take {
             }
             TakeWait::Generation if self.claim.is_valid(&ownership(ended)?) => {
                 cx.files[file].handover.set_reserved(false);
-                done(cx.files[file].enter_owner_state(OwnerState::Taken))
+                done(cx.files[file].enter_handover_state(HandoverState::Taken))
             }
             TakeWait::Generation => done(fence(cx, file)),
         }
@@ -377,7 +377,7 @@ impl Kind for Take {
         match self.first_step {
             OwnerAction::Take(_) => end_move(cx, self.file, result.as_ref().map(drop).map_err(Clone::clone)),
             // No source is left that could take the file back, so the move goes on.
-            _ if cx.files[self.file].handover.state() == OwnerState::Taken => {
+            _ if cx.files[self.file].handover.state() == HandoverState::Taken => {
                 spawn(cx, Advance { file: self.file })
             }
             // Calls that have waited make their own attempt.
@@ -400,7 +400,7 @@ impl Kind for Advance {
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
         ownership(ended)?;
-        done(cx.files[self.file].enter_owner_state(OwnerState::Owned))
+        done(cx.files[self.file].enter_handover_state(HandoverState::Owned))
     }
 
     fn end(&mut self, cx: &mut Context, _: &mut Task, result: &mut Result<Value>) {
@@ -484,7 +484,7 @@ impl Kind for Offer {
         }
         let claim = OwnerClaim::Owner(ownership(ended)?.current);
         if cx.files[file].lease().is_write() {
-            cx.files[file].enter_owner_state(OwnerState::Standby(claim));
+            cx.files[file].enter_handover_state(HandoverState::Standby(claim));
             cx.files.update_record(file);
             spawn(cx, flock::StopLeasing { file });
         }

@@ -1,4 +1,4 @@
-//! The control node's dealings with lanes: it carries out what they forward, retries what they could not finish, and lends
+//! The control node's dealings with lanes: it carries out what they forward, retries what they could not finish, and delegates
 //! them files.
 
 use super::Payload;
@@ -11,8 +11,8 @@ use crate::core::file::Need;
 use crate::core::namespace::PRIVILEGES;
 use crate::core::transfers;
 use crate::data::attempt::{End, Loss, Report};
+use crate::data::cached_lease::{CachedLease, Terms, Writer};
 use crate::data::request::{BEYOND_END, Op, Ticket, ToControl, ToLane};
-use crate::data::warrant::{Terms, Warrant, Writer};
 use crate::data::{Outcome, Request as LaneRequest};
 use crate::error::Result;
 use shards::{Buf, Timestamp};
@@ -21,7 +21,7 @@ use strum::IntoStaticStr;
 use wire::FileId;
 use wire::mds_api::{DelayCause, LeaseMode, MdsRequest};
 
-/// A warrant brings the known maps among this many chunks around the one that a lane has missed.
+/// A cached lease brings the known maps among this many chunks around the one that a lane has missed.
 const MAPS_AT_ONCE: u32 = 16;
 
 /// Handles the next report or message of lane 0. False: there is none.
@@ -47,12 +47,15 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
         ToControl::NewLane { done } => done(cx.lanes.new_lane(cx.config)),
         ToControl::Started { post } => cx.lanes.lane_started(post),
         ToControl::Perform { op, done } => serve(cx, Perform::new(op, None), done),
-        ToControl::Forward { ticket, op, wants_warrant } => {
-            // A warrant would not have helped a write that extends the file, and won't help the next one.
+        ToControl::Forward { ticket, op, wants_cached_lease } => {
+            // A cached lease would not have helped a write that extends the file, and won't help the next one.
             let is_within = |bytes: &Range<u64>| bytes.end <= cx.files.size_of(op.handle.file);
-            let warrant_at =
-                op.request.bytes().filter(|bytes| wants_warrant && is_within(bytes)).map(|bytes| bytes.start);
-            spawn(cx, Perform { warrant_at, ..Perform::new(op, Some(ticket)) });
+            let cached_lease_at = op
+                .request
+                .bytes()
+                .filter(|bytes| wants_cached_lease && is_within(bytes))
+                .map(|bytes| bytes.start);
+            spawn(cx, Perform { cached_lease_at, ..Perform::new(op, Some(ticket)) });
         }
         ToControl::Resume { ticket, handle, offset, began, report } => {
             spawn(
@@ -105,8 +108,8 @@ pub struct Perform {
     op: Option<Op>,
     is_write: bool,
     pub(super) ticket: Option<Ticket>,
-    /// The lane could have served it with a warrant for the chunk at this offset.
-    warrant_at: Option<u64>,
+    /// The lane could have served it with a cached lease for the chunk at this offset.
+    cached_lease_at: Option<u64>,
 }
 
 #[derive(Clone, Copy, IntoStaticStr)]
@@ -124,7 +127,7 @@ impl Perform {
     fn new(op: Op, ticket: Option<Ticket>) -> Perform {
         let (Handle { file, losses }, is_write) =
             (op.handle, matches!(op.request, LaneRequest::Write { .. }));
-        Perform { file, losses, op: Some(op), is_write, ticket, warrant_at: None }
+        Perform { file, losses, op: Some(op), is_write, ticket, cached_lease_at: None }
     }
 }
 
@@ -179,11 +182,16 @@ impl Kind for Perform {
 
     fn end(&mut self, cx: &mut Context, task: &mut Task, result: &mut Result<Value>) {
         let Some(ticket) = self.ticket else { return };
-        if let Some(offset) = self.warrant_at.filter(|_| result.is_ok())
-            && let Some(warrant) =
-                lend(cx, ticket.lane, Handle { file: self.file, losses: self.losses }, offset, self.is_write)
+        if let Some(offset) = self.cached_lease_at.filter(|_| result.is_ok())
+            && let Some(cached_lease) = delegate(
+                cx,
+                ticket.lane,
+                Handle { file: self.file, losses: self.losses },
+                offset,
+                self.is_write,
+            )
         {
-            cx.lanes.send(cx.io, ticket.lane, ToLane::Warrant(Box::new(warrant)));
+            cx.lanes.send(cx.io, ticket.lane, ToLane::CachedLease(Box::new(cached_lease)));
         }
         let cause = cx.volumes.ended(task.id(), cx.io.now().since(task.began()));
         answer(cx, ticket, result, cause);
@@ -196,8 +204,14 @@ fn answer(cx: &mut Context, ticket: Ticket, result: &mut Result<Value>, cause: O
     cx.lanes.send(cx.io, ticket.lane, ToLane::Done { request: ticket.request, result, cause });
 }
 
-/// A warrant with the map of the chunk at `offset`, if the lane may have one.
-fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bool) -> Option<Warrant> {
+/// A cached lease with the map of the chunk at `offset`, if the lane may have one.
+fn delegate(
+    cx: &mut Context,
+    lane: usize,
+    handle: Handle,
+    offset: u64,
+    to_write: bool,
+) -> Option<CachedLease> {
     // The read cache and the tracer must see every request.
     let may = !cx.cache.exists() && !cx.traces.is_on();
     let f = cx
@@ -205,27 +219,33 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
         .get_mut(handle.file)
         .filter(|f| may && !cx.is_stopping && f.lease().losses() == handle.losses)?;
     let is_in_doubt = f.changes.has_orphans() || f.writeback.failure().is_some() || f.size.may_be_cut();
-    let grant = f.lease().grant().filter(|_| f.may_be_lent() && !is_in_doubt)?;
+    let grant = f.lease().grant().filter(|_| f.may_be_delegated() && !is_in_doubt)?;
     let index = f.chunk_at(offset);
     let first = index / MAPS_AT_ONCE * MAPS_AT_ONCE;
     let maps: Vec<_> =
         (first..=first + (MAPS_AT_ONCE - 1)).filter_map(|index| f.map_for_lane(index)).collect();
-    maps.iter().find(|lent| lent.index == index)?;
+    maps.iter().find(|delegated| delegated.index == index)?;
     let cipher = f.cipher().ok()?.cloned();
     let may_write =
         grant.mode == LeaseMode::Write && f.users.has_writers() && f.handover.allows(Need::Change);
-    let (gate, version) = f.changes.lend(to_write && may_write)?;
-    let claims = f.changes.lending().claims().filter(|_| may_write).cloned();
+    let (gate, version) = f.changes.delegate(to_write && may_write)?;
+    let claims = f.changes.delegation().claims().filter(|_| may_write).cloned();
     if let Some(claims) = &claims {
         claims.admit(Writer::lane(lane));
     }
-    cx.lanes.note_lent(handle.file);
+    cx.lanes.note_delegated(handle.file);
     let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);
     let meter = cx.throttles.meter(handle.file).cloned();
     let replaced_seen = gate.replaced.count();
     let terms =
         Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, cipher, meter };
-    Some(Warrant { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps, replaced_seen })
+    Some(CachedLease {
+        terms,
+        size: f.size.committed(),
+        is_recorded: !f.size.is_dirty(),
+        maps,
+        replaced_seen,
+    })
 }
 
 /// Goes on with a lane's request as if its failed attempt had been the control node's. It takes no lock: the lane's claim

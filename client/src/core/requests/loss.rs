@@ -76,7 +76,8 @@ impl Kind for ReturnRevoked {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let ReturnRevoked { file, lease } = *self;
-        if cx.files.is(file, |f| f.changes.lending().is_draining()) || cx.transfers.any_under(file, lease) {
+        if cx.files.is(file, |f| f.changes.delegation().is_draining()) || cx.transfers.any_under(file, lease)
+        {
             return task.sleep(cx, ASK_AGAIN, Wait::WritesInFlight);
         }
         if cx.session.client().is_some() {

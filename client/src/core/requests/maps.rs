@@ -67,7 +67,7 @@ fn learn(cx: &mut Context, file: FileId, claim: Claim, maps: Vec<ChunkMap>, are_
         f.maps
             .learn(claim, maps, are_all)
             .into_iter()
-            .for_each(|index| f.changes.lending().recall_map(index));
+            .for_each(|index| f.changes.delegation().recall_map(index));
     }
 }
 
@@ -284,7 +284,7 @@ impl Refresh {
             (map.epoch, &map.grant, map.belongs_to(file)) == (old.epoch, &old.grant, old.belongs_to(file))
         };
         if !map.as_ref().is_some_and(is_same) {
-            f.changes.lending().recall_map(index);
+            f.changes.delegation().recall_map(index);
         }
         let Some(mut map) = map else {
             // The chunk is gone, or may be, or the file was truncated meanwhile.
@@ -344,7 +344,7 @@ pub fn report_writing(cx: &mut Context, loads: &[(FileId, FileCounts)]) {
 pub fn leads_moved(cx: &mut Context, file: FileId, maps: Vec<ChunkMap>) {
     if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Mutant::IgnoreMovedLeads)) {
         // As after a refresh, no lane may read under an older epoch than that of a write.
-        f.maps.learn_newer(file, maps).into_iter().for_each(|index| f.changes.lending().recall_map(index));
+        f.maps.learn_newer(file, maps).into_iter().for_each(|index| f.changes.delegation().recall_map(index));
     }
 }
 

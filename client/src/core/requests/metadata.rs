@@ -176,7 +176,7 @@ pub fn answered(cx: &mut Context, number: u64, call: MdsCall, mut result: Result
         }
         (Requester::Abandoned, _) => {}
     }
-    if call.is_in_ledger() {
+    if call.is_in_takeover_log() {
         cx.requests.soon(Action::ForgetRequest(number));
     }
 }

@@ -5,7 +5,7 @@ use super::handover::{ask, fence, inherit, ownership};
 use super::{ASK_AGAIN, Answer, Ended, Kind, Step, Task, Value, done, metadata, open, spawn};
 use crate::call::{OpenFile, Yields};
 use crate::core::context::Context;
-use crate::core::file::{NOT_OPEN, OwnerState};
+use crate::core::file::{HandoverState, NOT_OPEN};
 use crate::error::Result;
 use strum::IntoStaticStr;
 use wire::mds_api::{Generation, LeaseMode, OwnerAction, OwnerClaim, VOLUME_SECTOR_BYTES};
@@ -109,7 +109,7 @@ impl OpenBeside {
         f.users.remove(LeaseMode::Look)?;
         f.users.add(LeaseMode::Write);
         if f.handover.claim().is_none() {
-            f.enter_owner_state(OwnerState::Standby(OwnerClaim::Successor(found)));
+            f.enter_handover_state(HandoverState::Standby(OwnerClaim::Successor(found)));
         }
         if std::mem::take(&mut self.must_withdraw) {
             f.handover.set_reserved(true);

@@ -1,5 +1,5 @@
 //! Hands the session over to a successor of this process, and continues that of a predecessor
-//! (docs/internals/takeover.md). Each part keeps its own state in the ledger.
+//! (docs/internals/takeover.md). Each part keeps its own state in the takeover log.
 
 use super::{Ended, Kind, Step, Task, done, spawn};
 use super::{acquire, delegate, flock, metadata, sync, write};

@@ -18,7 +18,7 @@ pub struct Write {
     len: u64,
     how: WriteHow,
     losses: u32,
-    /// The key of an append in the ledger.
+    /// The key of an append in the takeover log.
     append: Option<u64>,
 }
 

@@ -44,7 +44,7 @@ pub struct MdsCall {
     execution: Execution,
     /// Its refusal has cast doubt on the session, which was then found alive: a further refusal is final.
     has_doubted: bool,
-    is_in_ledger: bool,
+    is_in_takeover_log: bool,
 }
 
 /// What becomes of a request whose timeout has passed.
@@ -77,16 +77,16 @@ impl MdsCall {
         self.sent
     }
 
-    pub fn is_in_ledger(&self) -> bool {
-        self.is_in_ledger
+    pub fn is_in_takeover_log(&self) -> bool {
+        self.is_in_takeover_log
     }
 
-    /// Notes that it is sent now. `record` may enter it into the ledger, and says whether it has.
+    /// Notes that it is sent now. `record` may enter it into the takeover log, and says whether it has.
     pub fn send(&mut self, client: ClientId, now: Timestamp, record: impl FnOnce(&MdsRequest) -> bool) {
         set_client(&mut self.request, client);
         self.sent = Some(now);
-        if !self.is_in_ledger && self.requester != Requester::Abandoned {
-            self.is_in_ledger = record(&self.request);
+        if !self.is_in_takeover_log && self.requester != Requester::Abandoned {
+            self.is_in_takeover_log = record(&self.request);
         }
     }
 
@@ -149,7 +149,7 @@ impl MdsCalls {
     /// Queues a request of the predecessor under its own number.
     pub fn inherit(&mut self, number: u64, request: MdsRequest, now: Timestamp) {
         let call = self.insert(number, request, Requester::Predecessor, now);
-        (call.execution, call.is_in_ledger) = (Execution::Possible, true);
+        (call.execution, call.is_in_takeover_log) = (Execution::Possible, true);
     }
 
     fn insert(
@@ -159,8 +159,9 @@ impl MdsCalls {
         requester: Requester,
         began: Timestamp,
     ) -> &mut MdsCall {
-        let (execution, has_doubted, is_in_ledger) = (Execution::NotBefore, false, false);
-        let call = MdsCall { request, requester, began, sent: None, execution, has_doubted, is_in_ledger };
+        let (execution, has_doubted, is_in_takeover_log) = (Execution::NotBefore, false, false);
+        let call =
+            MdsCall { request, requester, began, sent: None, execution, has_doubted, is_in_takeover_log };
         self.pending.insert(number, call);
         self.pending.get_mut(&number).expect("just inserted")
     }

@@ -1,11 +1,11 @@
-//! The session in the [`Ledger`], so that a successor of this process can continue it (docs/internals/takeover.md).
+//! The session in the [`TakeoverLog`], so that a successor of this process can continue it (docs/internals/takeover.md).
 //!
 //! A successor repeats the requests that were in flight, under their own numbers, and keeps the answers for the calls
 //! that the kernel sends again.
 
 use super::semantics::{is_once_only, set_client};
 use crate::error::Result;
-use crate::ledger::{Kind, Ledger};
+use crate::takeover_log::{Kind, TakeoverLog};
 use shards::mutant::{Mutant, on};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use wire::{ClientId, ClusterId, ClusterInfo, FeatureLevel};
 const SESSION_WORDS: usize = 6;
 
 /// The metadata servers that the predecessor knew, the master first.
-pub(crate) fn known_servers(ledger: &Ledger) -> Vec<SocketAddr> {
-    let Some(session) = ledger.only(Kind::Session) else { return Vec::new() };
+pub(crate) fn known_servers(takeover_log: &TakeoverLog) -> Vec<SocketAddr> {
+    let Some(session) = takeover_log.only(Kind::Session) else { return Vec::new() };
     let text = String::from_utf8_lossy(session.bytes_after(SESSION_WORDS));
     text.split(' ').filter_map(|addr| addr.parse().ok()).collect()
 }
@@ -30,7 +30,7 @@ pub struct StoredSession {
 
 #[derive(Default)]
 pub struct SessionRecord {
-    ledger: Option<Arc<Ledger>>,
+    takeover_log: Option<Arc<TakeoverLog>>,
     /// The answers to the predecessor's requests, with their numbers.
     first_answers: Vec<(u64, MdsRequest, Result<MdsReply>)>,
 }
@@ -41,12 +41,12 @@ fn without_client(mut request: MdsRequest) -> MdsRequest {
 }
 
 impl SessionRecord {
-    pub fn new(ledger: Arc<Ledger>) -> SessionRecord {
-        SessionRecord { ledger: Some(ledger), first_answers: Vec::new() }
+    pub fn new(takeover_log: Arc<TakeoverLog>) -> SessionRecord {
+        SessionRecord { takeover_log: Some(takeover_log), first_answers: Vec::new() }
     }
 
     pub fn load(&self) -> Option<StoredSession> {
-        let session = self.ledger.as_ref()?.only(Kind::Session)?;
+        let session = self.takeover_log.as_ref()?.only(Kind::Session)?;
         let id = u128::from(session.word(3)) << 64 | u128::from(session.word(4));
         let id = (session.word(2) != 0).then_some(ClusterId(id.to_be_bytes()));
         let cluster_info = ClusterInfo { level: FeatureLevel(session.word(1) as u16), id };
@@ -56,30 +56,32 @@ impl SessionRecord {
 
     /// `servers` begins with the master.
     pub fn store(&self, session: StoredSession, servers: &[SocketAddr]) {
-        let Some(ledger) = &self.ledger else { return };
+        let Some(takeover_log) = &self.takeover_log else { return };
         let StoredSession { client, cluster_info: ClusterInfo { level, id }, lease_timeout } = session;
         let number = id.map_or(0, |id| u128::from_be_bytes(id.0));
         let timeout_ms = lease_timeout.as_millis() as u64;
         let words =
             [client.0, level.0.into(), id.is_some().into(), (number >> 64) as u64, number as u64, timeout_ms];
         let servers: Vec<String> = servers.iter().map(SocketAddr::to_string).collect();
-        ledger.put(Kind::Session, 0, &words, servers.join(" ").as_bytes());
+        takeover_log.put(Kind::Session, 0, &words, servers.join(" ").as_bytes());
     }
 
     /// Records a request before it is sent. True: [`SessionRecord::forget_request`] must follow.
     pub fn add_request(&self, number: u64, request: &MdsRequest) -> bool {
-        let ledger = self.ledger.as_ref().filter(|_| is_once_only(request));
-        ledger.inspect(|ledger| ledger.put(Kind::Request, number, &[], &wire::encode!(request))).is_some()
+        let takeover_log = self.takeover_log.as_ref().filter(|_| is_once_only(request));
+        takeover_log
+            .inspect(|takeover_log| takeover_log.put(Kind::Request, number, &[], &wire::encode!(request)))
+            .is_some()
     }
 
     pub fn forget_request(&self, number: u64) {
-        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Request, number));
+        self.takeover_log.iter().for_each(|takeover_log| takeover_log.remove(Kind::Request, number));
     }
 
     /// The requests that the predecessor had sent.
     pub fn inherited_requests(&self) -> Vec<(u64, MdsRequest)> {
-        let ledger = self.ledger.iter().filter(|_| !on(Mutant::ForgetFirstAnswers));
-        let records = ledger.flat_map(|ledger| ledger.records(Kind::Request));
+        let takeover_log = self.takeover_log.iter().filter(|_| !on(Mutant::ForgetFirstAnswers));
+        let records = takeover_log.flat_map(|takeover_log| takeover_log.records(Kind::Request));
         records
             .filter_map(|record| Some((record.key, MdsRequest::decode(record.bytes_after(0)).ok()?)))
             .collect()
@@ -118,11 +120,11 @@ mod tests {
 
     #[test]
     fn a_successor_reads_the_session_in_format_1() {
-        let ledger = Arc::new(Ledger::new().unwrap());
-        ledger.put(Kind::Session, 0, &[7, 9, 1, 0, 5, 3000], b"127.0.0.1:9 [::1]:8");
-        assert_eq!(known_servers(&ledger).iter().map(SocketAddr::port).collect::<Vec<_>>(), [9, 8]);
+        let takeover_log = Arc::new(TakeoverLog::new().unwrap());
+        takeover_log.put(Kind::Session, 0, &[7, 9, 1, 0, 5, 3000], b"127.0.0.1:9 [::1]:8");
+        assert_eq!(known_servers(&takeover_log).iter().map(SocketAddr::port).collect::<Vec<_>>(), [9, 8]);
         let StoredSession { client, cluster_info, lease_timeout } =
-            SessionRecord::new(ledger).load().unwrap();
+            SessionRecord::new(takeover_log).load().unwrap();
         let id = Some(ClusterId(5u128.to_be_bytes()));
         assert_eq!((client, lease_timeout), (ClientId(7), Duration::from_secs(3)));
         assert_eq!(cluster_info, ClusterInfo { level: FeatureLevel(9), id });

@@ -46,11 +46,11 @@ fn a_chunk_that_the_master_has_left_in_the_file_is_zeroed() {
 }
 
 #[test]
-fn a_drop_recalls_all_warrants() {
+fn a_drop_recalls_all_cached_leases() {
     let mut rig = rig_with_chunk();
-    assert!((0..2).any(|_| rig.file().changes.lend(true).is_some()));
+    assert!((0..2).any(|_| rig.file().changes.delegate(true).is_some()));
     discard(&mut rig, 0, SIZE);
-    assert!(!rig.file().changes.lending().is_open() && rig.file().map_for_lane(0).is_none());
+    assert!(!rig.file().changes.delegation().is_open() && rig.file().map_for_lane(0).is_none());
 }
 
 #[test]

@@ -23,7 +23,7 @@ impl Disk {
         rig.set_size(CHUNK_BYTES.into(), true);
         let stored: Vec<u8> = (0..BLOCKS * 4096).map(|at| (at % 251) as u8).collect();
         let mut disk = Disk { rig, expected: stored.clone(), stored, reads: 0 };
-        while disk.rig.file().changes.lending().claims().is_none() {
+        while disk.rig.file().changes.delegation().claims().is_none() {
             assert!(disk.is_forwarded(BLOCKS - 1));
         }
         disk

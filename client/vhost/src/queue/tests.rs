@@ -6,7 +6,7 @@ use crate::fuzz::frontend::Machine;
 use crate::fuzz::{Choices, DISK_BYTES, Rig, SLOTS, hostile_frontend, hostile_guest, mapping};
 use crate::inflight::BYTES_PER_QUEUE;
 use crate::memory::DirtyLog;
-use client::owner::{Generation, Stamp};
+use client::owner::{Generation, ResumeToken};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use shards::count;
@@ -21,8 +21,8 @@ fn statuses(used: Vec<Used>) -> Vec<u8> {
 }
 
 #[test]
-fn a_stamp_never_takes_the_place_of_a_result_that_the_guest_has_not_read() {
-    let stamp = Some(Stamp::Of(Generation(0x12_3456_789a_bcde)));
+fn a_resume_token_never_takes_the_place_of_a_result_that_the_guest_has_not_read() {
+    let token = Some(ResumeToken::Of(Generation(0x12_3456_789a_bcde)));
     for requests in [QUEUE_SIZE - 1, QUEUE_SIZE] {
         let mut rig = Rig::new();
         rig.ring = Ring::new(mapping(Ring::bytes(QUEUE_SIZE, 0)), 0, QUEUE_SIZE, 0);
@@ -30,25 +30,25 @@ fn a_stamp_never_takes_the_place_of_a_result_that_the_guest_has_not_read() {
         (0..requests).for_each(|slot| rig.ring.flush(slot));
         rig.ring.publish();
         queue.take_requests(&mut rig.storage);
-        queue.ring().set_stamp(stamp);
-        assert_eq!(queue.ring().stamp(), stamp.filter(|_| requests < QUEUE_SIZE));
+        queue.ring().set_resume_token(token);
+        assert_eq!(queue.ring().resume_token(), token.filter(|_| requests < QUEUE_SIZE));
         assert!(std::iter::from_fn(|| rig.ring.next_used()).map(|used| used.slot).eq(0..requests));
     }
 }
 
 #[test]
-fn the_format_of_stamps_is_pinned() {
+fn the_format_of_resume_tokens_is_pinned() {
     let mut rig = Rig::new();
     let queue = rig.start(false, None);
-    for (stamp, bytes) in [
-        (Some(Stamp::Of(Generation(0x07_0605_0403_0201))), [1, 2, 3, 0xc5, 4, 5, 6, 7]),
-        (Some(Stamp::Fenced), [0xff, 0xff, 0xff, 0xc5, 0xff, 0xff, 0xff, 0xff]),
+    for (token, bytes) in [
+        (Some(ResumeToken::Of(Generation(0x07_0605_0403_0201))), [1, 2, 3, 0xc5, 4, 5, 6, 7]),
+        (Some(ResumeToken::Fenced), [0xff, 0xff, 0xff, 0xc5, 0xff, 0xff, 0xff, 0xff]),
         (None, [0; 8]),
     ] {
-        queue.ring().set_stamp(stamp);
+        queue.ring().set_resume_token(token);
         let mut entry = [9; 8];
         rig.ring.guest_memory().read(rig.ring.used_address() + 4, &mut entry).unwrap();
-        assert_eq!((entry, queue.ring().stamp()), (bytes, stamp));
+        assert_eq!((entry, queue.ring().resume_token()), (bytes, token));
     }
 }
 

@@ -1,7 +1,7 @@
 //! What lanes and the control node share. It is all atomic words, and nobody ever waits on one.
 //!
-//! The control node lends a file to a lane with a [`Warrant`]: lease, size and chunk maps, valid while the file's
-//! [`Gate`] shows the warrant's version. Closing the gate recalls all warrants at once, without a message.
+//! The control node delegates a file to a lane with a [`CachedLease`]: lease, size and chunk maps, valid while the file's
+//! [`Gate`] shows the cached lease's version. Closing the gate recalls all cached leases at once, without a message.
 //!
 //! A writer publishes its blocks in its own row of the file's [`Claims`], and then reads the other rows. A sequentially
 //! consistent fence lies between, so of two overlapping writers at least one sees the other. A lane that sees another
@@ -102,9 +102,9 @@ fn raise(word: &AtomicU64, to: u64) {
 
 #[derive(Default)]
 pub(crate) struct Gate {
-    /// The version of a file's valid warrants; 0 while there are none.
+    /// The version of a file's valid cached leases; 0 while there are none.
     version: AtomicU64,
-    /// The maps in those warrants that are valid no longer.
+    /// The maps in those cached leases that are valid no longer.
     pub replaced: Replaced,
 }
 
@@ -118,7 +118,7 @@ impl Gate {
     }
 }
 
-/// What is the same in all warrants of one version.
+/// What is the same in all cached leases of one version.
 #[derive(Clone)]
 pub(crate) struct Terms {
     pub handle: Handle,
@@ -146,18 +146,18 @@ impl Terms {
     }
 }
 
-pub(crate) struct Warrant {
+pub(crate) struct CachedLease {
     pub terms: Terms,
     /// The MDS has committed at least this size.
     pub size: u64,
     /// The MDS has committed the whole size, so a write with `O_SYNC` needs no more than any other.
     pub is_recorded: bool,
-    pub maps: Vec<LentMap>,
+    pub maps: Vec<DelegatedMap>,
     /// The count of [`Gate::replaced`] when the maps were current.
     pub replaced_seen: u64,
 }
 
-pub(crate) struct LentMap {
+pub(crate) struct DelegatedMap {
     pub index: u32,
     pub map: ChunkMap,
     pub written: Option<Arc<Written>>,
@@ -258,7 +258,7 @@ impl Default for Claims {
 }
 
 impl Claims {
-    /// Called before `writer` gets its warrant.
+    /// Called before `writer` gets its cached lease.
     pub fn admit(&self, writer: Writer) {
         self.writers.fetch_max(writer.0 + 1, SeqCst);
     }

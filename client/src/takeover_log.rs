@@ -81,7 +81,7 @@ pub(crate) fn mode_in(word: u64) -> Option<LeaseMode> {
     [LeaseMode::Read, LeaseMode::Write, LeaseMode::Look].get((word as usize).checked_sub(1)?).copied()
 }
 
-pub struct Ledger(Mutex<Log>);
+pub struct TakeoverLog(Mutex<Log>);
 
 struct Log {
     file: File,
@@ -92,18 +92,18 @@ struct Log {
     limit: usize,
 }
 
-impl Ledger {
-    pub fn new() -> io::Result<Ledger> {
+impl TakeoverLog {
+    pub fn new() -> io::Result<TakeoverLog> {
         let file = anonymous_file("pstorage-ledger", FIRST_BYTES as u64)?;
         let words = HEADER_BYTES as u64 / 8;
         file.write_all_at(
             [MAGIC, VERSION.to_le_bytes(), (words << 32 | words).to_le_bytes()].as_flattened(),
             0,
         )?;
-        Ledger::open(file)
+        TakeoverLog::open(file)
     }
 
-    /// Fails if this program can't read the ledger. Its writer may still be running.
+    /// Fails if this program can't read the takeover log. Its writer may still be running.
     pub fn check(file: &File) -> io::Result<()> {
         let mut head = [0; 16];
         file.read_exact_at(&mut head, 0)?;
@@ -116,16 +116,16 @@ impl Ledger {
         }
     }
 
-    /// Continues the ledger of a process that has exited.
-    pub fn open(file: File) -> io::Result<Ledger> {
-        Ledger::check(&file)?;
+    /// Continues the takeover log of a process that has exited.
+    pub fn open(file: File) -> io::Result<TakeoverLog> {
+        TakeoverLog::check(&file)?;
         let map = Mapping::new(&file, 0, file.metadata()?.len().max(HEADER_BYTES as u64))?;
         let bounds = u64::from_le(map.u64(BOUNDS_AT).load(SeqCst));
         let (start, end) = (8 * (bounds >> 32) as usize, 8 * (bounds as u32) as usize);
         if start < HEADER_BYTES || end < start || map.bytes() < end {
             return Err(io::Error::other("the state of the mount is damaged"));
         }
-        Ok(Ledger(Mutex::new(Log { file, map, start, end, limit: SLACK_BYTES })))
+        Ok(TakeoverLog(Mutex::new(Log { file, map, start, end, limit: SLACK_BYTES })))
     }
 
     pub fn file(&self) -> io::Result<File> {
@@ -231,7 +231,7 @@ impl Log {
     fn commit(&mut self, start: usize, end: usize) {
         (self.start, self.end) = (start, end);
         let [start, end] =
-            [start, end].map(|at| u32::try_from(at / 8).expect("a ledger has less than 32 GiB"));
+            [start, end].map(|at| u32::try_from(at / 8).expect("a takeover log has less than 32 GiB"));
         self.map.u64(BOUNDS_AT).store((u64::from(start) << 32 | u64::from(end)).to_le(), SeqCst);
     }
 
@@ -246,7 +246,7 @@ impl Log {
     fn resize(&mut self, bytes: usize) {
         let resized =
             self.file.set_len(bytes as u64).and_then(|()| Mapping::new(&self.file, 0, bytes as u64));
-        self.map = resized.expect("there is memory for the ledger");
+        self.map = resized.expect("there is memory for the takeover log");
     }
 }
 
@@ -256,44 +256,45 @@ mod tests {
     use shards::sim::Rng;
     use std::collections::BTreeMap;
 
-    fn reopened(ledger: &Ledger) -> Ledger {
-        Ledger::open(ledger.file().unwrap()).unwrap()
+    fn reopened(takeover_log: &TakeoverLog) -> TakeoverLog {
+        TakeoverLog::open(takeover_log.file().unwrap()).unwrap()
     }
 
     #[test]
     fn a_successor_finds_the_newest_records_and_the_file_stays_small() {
         for seed in 0..3 {
-            let (mut rng, mut ledger, mut model) = (Rng::new(seed), Ledger::new().unwrap(), BTreeMap::new());
+            let (mut rng, mut takeover_log, mut model) =
+                (Rng::new(seed), TakeoverLog::new().unwrap(), BTreeMap::new());
             for step in 0..4000 {
                 let key = rng.below(40);
                 if rng.one_in(3) {
-                    ledger.remove(Kind::File, key);
+                    takeover_log.remove(Kind::File, key);
                     model.remove(&key);
                 } else {
                     let bytes = vec![step as u8; if step == 9 { 3 << 20 } else { rng.below(900) as usize }];
-                    ledger.put(Kind::File, key, &[step], &bytes);
-                    ledger.put(Kind::Handle, key, &[], &[]);
+                    takeover_log.put(Kind::File, key, &[step], &bytes);
+                    takeover_log.put(Kind::Handle, key, &[], &[]);
                     model.insert(key, (step, bytes));
                 }
                 if rng.one_in(100) {
-                    ledger = reopened(&ledger);
-                    let found = ledger.records(Kind::File).into_iter();
+                    takeover_log = reopened(&takeover_log);
+                    let found = takeover_log.records(Kind::File).into_iter();
                     let found = found.map(|r| (r.key, (r.word(0), r.bytes_after(1).to_vec())));
                     assert!(found.collect::<BTreeMap<_, _>>() == model, "seed {seed}, step {step}");
                 }
             }
-            assert!(ledger.file().unwrap().metadata().unwrap().len() < 1 << 20);
+            assert!(takeover_log.file().unwrap().metadata().unwrap().len() < 1 << 20);
         }
     }
 
     #[test]
     fn format_1_has_these_bytes() {
-        let ledger = Ledger::new().unwrap();
-        ledger.opened(5, FileId(7), LeaseMode::Write, 9);
-        ledger.put(Kind::InfoText, 1, &[], b"abc");
-        ledger.remove(Kind::Handle, 5);
+        let takeover_log = TakeoverLog::new().unwrap();
+        takeover_log.opened(5, FileId(7), LeaseMode::Write, 9);
+        takeover_log.put(Kind::InfoText, 1, &[], b"abc");
+        takeover_log.remove(Kind::Handle, 5);
         let mut bytes = [0; 144];
-        ledger.file().unwrap().read_exact_at(&mut bytes, 0).unwrap();
+        takeover_log.file().unwrap().read_exact_at(&mut bytes, 0).unwrap();
         let words: Vec<u64> = (0..18).map(|n| word_at(&bytes, 8 * n)).collect();
         assert_eq!((&bytes[..8], &words[1..8]), (&b"PSLEDGER"[..], &[1, 8 << 32 | 18, 0, 0, 0, 0, 0][..]));
         assert_eq!(
@@ -305,12 +306,12 @@ mod tests {
     #[test]
     fn other_formats_are_refused_and_no_damage_panics() {
         for seed in 0..300 {
-            let (mut rng, ledger) = (Rng::new(seed), Ledger::new().unwrap());
-            (0..8).for_each(|n| ledger.put(Kind::File, n, &[n], b"text"));
-            let (file, at) = (ledger.file().unwrap(), rng.below(320));
+            let (mut rng, takeover_log) = (Rng::new(seed), TakeoverLog::new().unwrap());
+            (0..8).for_each(|n| takeover_log.put(Kind::File, n, &[n], b"text"));
+            let (file, at) = (takeover_log.file().unwrap(), rng.below(320));
             file.write_all_at(&[0x80 | rng.below(128) as u8], at).unwrap();
-            match Ledger::open(file) {
-                Ok(ledger) => assert!(at >= 16 && ledger.records(Kind::File).len() <= 8),
+            match TakeoverLog::open(file) {
+                Ok(takeover_log) => assert!(at >= 16 && takeover_log.records(Kind::File).len() <= 8),
                 Err(why) => assert_eq!((8..16).contains(&at), why.to_string().contains("reads format 1")),
             }
         }

@@ -1,4 +1,4 @@
-//! The control node's side of a file's warrants ([`crate::data::warrant`]): whether lanes may use the file by themselves.
+//! The control node's side of a file's cached leases ([`crate::data::cached_lease`]): whether lanes may use the file by themselves.
 //!
 //! Invariants:
 //! - while the gate is open, every range that is locked or waited for in [`RangeLocks`], and every block among the
@@ -7,14 +7,14 @@
 
 use super::edges::Edges;
 use super::locks::{Blocks, RangeLocks};
-use crate::data::warrant::{Claim, Claims, Gate, SLOTS, Writer};
+use crate::data::cached_lease::{Claim, Claims, Gate, SLOTS, Writer};
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A file is lent from this many forwarded requests on: a warrant for a file that is read once is wasted.
-const LEND_AT_FORWARDS: u8 = 2;
+/// A file is delegated from this many forwarded requests on: a cached lease for a file that is read once is wasted.
+const DELEGATE_AT_FORWARDS: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum Phase {
@@ -37,7 +37,7 @@ pub enum Holder {
 }
 
 #[derive(Default)]
-pub struct Lending {
+pub struct LaneDelegation {
     phase: Phase,
     forwards: u8,
     gate: Option<Arc<Gate>>,
@@ -51,7 +51,7 @@ pub struct Lending {
     doubtful: BTreeMap<u32, Timestamp>,
 }
 
-impl Lending {
+impl LaneDelegation {
     pub fn is_open(&self) -> bool {
         self.phase == Phase::Open
     }
@@ -68,10 +68,10 @@ impl Lending {
         self.claims.as_ref()
     }
 
-    /// Counts a forwarded request. True: a warrant is worth its cost.
-    pub fn is_in_demand(&mut self) -> bool {
+    /// Counts a forwarded request. True: a cached lease is worth its cost.
+    pub fn is_worthwhile(&mut self) -> bool {
         self.forwards = self.forwards.saturating_add(1);
-        self.forwards >= LEND_AT_FORWARDS
+        self.forwards >= DELEGATE_AT_FORWARDS
     }
 
     /// Opens the gate, unless it is open, and returns it with its version. `None`: not now.
@@ -105,7 +105,7 @@ impl Lending {
         self.is_open().then_some((gate, self.version))
     }
 
-    /// Recalls all warrants. True: writes of lanes are in progress, and [`Lending::has_drained`] tells their end.
+    /// Recalls all cached leases. True: writes of lanes are in progress, and [`LaneDelegation::has_drained`] tells their end.
     pub fn close(&mut self) -> bool {
         let Some(gate) = self.gate.as_ref().filter(|_| self.is_open()) else { return false };
         gate.close();
@@ -128,7 +128,7 @@ impl Lending {
         }
     }
 
-    /// True once, when the last write under a recalled warrant has ended.
+    /// True once, when the last write under a recalled cached lease has ended.
     pub fn has_drained(&mut self) -> bool {
         let has_drained = self.is_draining() && !self.must_wait(&(0..u64::MAX));
         if has_drained {
@@ -189,7 +189,7 @@ impl Lending {
     }
 }
 
-impl Drop for Lending {
+impl Drop for LaneDelegation {
     fn drop(&mut self) {
         if let Some(gate) = &self.gate {
             gate.close();
