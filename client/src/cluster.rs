@@ -126,7 +126,7 @@ impl Cluster {
             };
             let shard = shards::ring::spawn_beside(&self.inner.mailbox, config, make).map_err(io_error)?;
             // Its ring may be refused, for example for lack of memory.
-            while shard.pulse().turns == 0 {
+            while shard.pulse().iterations == 0 {
                 if shard.is_finished() {
                     return Err(shard.join().err().map_or(STOPPED, io_error));
                 }

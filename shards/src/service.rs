@@ -159,8 +159,8 @@ pub struct ServiceManager {
     /// When it is told that the server is ready, whether it is or not; `None` after that.
     ready_at: Option<Instant>,
     told_at: Instant,
-    /// The turns of each shard at the last keep-alive.
-    turns: Vec<u64>,
+    /// The iterations of each shard at the last keep-alive.
+    iterations: Vec<u64>,
 }
 
 impl ServiceManager {
@@ -169,30 +169,30 @@ impl ServiceManager {
         let every = sd_notify::watchdog_enabled().map(|limit| limit / 2);
         let now = Instant::now();
         let ready_at = Some(now + READY_WITHIN);
-        ServiceManager { every, serves: false, ready_at, told_at: now, turns: Vec::new() }
+        ServiceManager { every, serves: false, ready_at, told_at: now, iterations: Vec::new() }
     }
 
     /// Call this a few times per second.
-    pub fn look(&mut self, shards: &[Pulse]) {
+    pub fn check(&mut self, shards: &[Pulse]) {
         if !self.serves && shards.iter().all(|shard| shard.serves) {
             self.serves = true;
             tell(&[NotifyState::Ready, NotifyState::Status("")]);
         } else if !self.serves && self.ready_at.take_if(|at| *at <= Instant::now()).is_some() {
             tell(&[NotifyState::Ready, NotifyState::Status(STARTING)]);
         }
-        if self.every.is_some_and(|every| self.told_at.elapsed() >= every) && self.has_turned(shards) {
+        if self.every.is_some_and(|every| self.told_at.elapsed() >= every) && self.has_iterated(shards) {
             tell(&[NotifyState::Watchdog]);
             self.told_at = Instant::now();
         }
     }
 
     /// Whether every shard has made progress since this last returned true.
-    fn has_turned(&mut self, shards: &[Pulse]) -> bool {
-        let now: Vec<u64> = shards.iter().map(|shard| shard.turns).collect();
-        let turned =
-            now.len() != self.turns.len() || now.iter().zip(&self.turns).all(|(now, then)| now != then);
+    fn has_iterated(&mut self, shards: &[Pulse]) -> bool {
+        let now: Vec<u64> = shards.iter().map(|shard| shard.iterations).collect();
+        let turned = now.len() != self.iterations.len()
+            || now.iter().zip(&self.iterations).all(|(now, then)| now != then);
         if turned {
-            self.turns = now;
+            self.iterations = now;
         }
         turned
     }
@@ -238,24 +238,24 @@ mod tests {
     #[test]
     fn a_host_does_not_wait_for_a_server_that_starts_for_long() {
         let mut manager = ServiceManager::of_this_process();
-        let starting = [Pulse { turns: 1, serves: false }];
-        manager.look(&starting);
+        let starting = [Pulse { iterations: 1, serves: false }];
+        manager.check(&starting);
         assert!(manager.ready_at.is_some());
         manager.ready_at = Some(Instant::now());
-        manager.look(&starting);
+        manager.check(&starting);
         assert!(manager.ready_at.is_none() && !manager.serves);
     }
 
     #[test]
     fn one_shard_that_stands_still_is_enough() {
         let mut manager = ServiceManager::of_this_process();
-        let pulses = |turns: &[u64]| -> Vec<Pulse> {
-            turns.iter().map(|&turns| Pulse { turns, serves: true }).collect()
+        let pulses = |iterations: &[u64]| -> Vec<Pulse> {
+            iterations.iter().map(|&iterations| Pulse { iterations, serves: true }).collect()
         };
-        assert!(manager.has_turned(&pulses(&[1, 1])));
-        assert!(!manager.has_turned(&pulses(&[1, 1])));
-        assert!(!manager.has_turned(&pulses(&[9, 1])), "the second stands");
-        assert!(manager.has_turned(&pulses(&[9, 2])));
-        assert!(manager.has_turned(&pulses(&[9])), "a shard has ended, which is reported elsewhere");
+        assert!(manager.has_iterated(&pulses(&[1, 1])));
+        assert!(!manager.has_iterated(&pulses(&[1, 1])));
+        assert!(!manager.has_iterated(&pulses(&[9, 1])), "the second stands");
+        assert!(manager.has_iterated(&pulses(&[9, 2])));
+        assert!(manager.has_iterated(&pulses(&[9])), "a shard has ended, which is reported elsewhere");
     }
 }

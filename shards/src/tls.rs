@@ -176,17 +176,17 @@ impl Tls {
             let is_whole = size <= rest.len();
             let size = size.min(rest.len());
             let record = &mut rest[..size];
-            let (discard, turn) = match &mut self.side {
+            let (discard, progress) = match &mut self.side {
                 Side::Caller(c) => advance(c.process_tls_records(record), outgoing, &mut plain),
                 Side::Listener(c) => advance(c.process_tls_records(record), outgoing, &mut plain),
             };
             used += discard;
-            match turn? {
-                Turn::Again => {}
+            match progress? {
+                Progress::Again => {}
                 _ if discard > 0 => {} // The next record may have arrived too.
                 _ if is_whole => return Err("TLS: a handshake message in pieces".into()),
-                Turn::Blocked => return Ok(used),
-                Turn::Established => {
+                Progress::Blocked => return Ok(used),
+                Progress::Established => {
                     if self.channel.is_none() {
                         let certificate = self.certificate()?;
                         self.channel = Some(Channel::Encrypted { certificate });
@@ -211,18 +211,18 @@ impl Tls {
     pub fn seal(&mut self, plain: &[u8], outgoing: &mut Vec<u8>) -> Result<(), String> {
         let mut nothing = |_: &[u8]| Err("received while sealing".to_string());
         loop {
-            let turn = match &mut self.side {
+            let progress = match &mut self.side {
                 Side::Caller(c) => sealed(c.process_tls_records(&mut []), plain, outgoing, &mut nothing),
                 Side::Listener(c) => sealed(c.process_tls_records(&mut []), plain, outgoing, &mut nothing),
             };
-            if turn? {
+            if progress? {
                 return Ok(());
             }
         }
     }
 }
 
-enum Turn {
+enum Progress {
     Again,
     Blocked,
     Established,
@@ -235,13 +235,13 @@ fn advance<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     outgoing: &mut Vec<u8>,
     plain: Plain<'_>,
-) -> (usize, Result<Turn, String>) {
+) -> (usize, Result<Progress, String>) {
     let UnbufferedStatus { mut discard, state } = status;
-    let turn = match state {
+    let progress = match state {
         Err(error) => Err(format!("TLS: {error}")),
         Ok(ConnectionState::ReadTraffic(mut traffic)) => loop {
             match traffic.next_record() {
-                None => break Ok(Turn::Again),
+                None => break Ok(Progress::Again),
                 Some(Err(error)) => break Err(format!("TLS: {error}")),
                 Some(Ok(record)) => {
                     discard += record.discard;
@@ -257,18 +257,18 @@ fn advance<Data>(
                 Err(EncodeError::InsufficientSize(e)) => Err(Short::Needs(e.required_size)),
                 Err(e) => Err(Short::Failed(e.to_string())),
             })
-            .map(|()| Turn::Again)
+            .map(|()| Progress::Again)
         }
         Ok(ConnectionState::TransmitTlsData(transmit)) => {
             transmit.done();
-            Ok(Turn::Again)
+            Ok(Progress::Again)
         }
-        Ok(ConnectionState::BlockedHandshake) => Ok(Turn::Blocked),
-        Ok(ConnectionState::WriteTraffic(_)) => Ok(Turn::Established),
+        Ok(ConnectionState::BlockedHandshake) => Ok(Progress::Blocked),
+        Ok(ConnectionState::WriteTraffic(_)) => Ok(Progress::Established),
         Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => Err("closed by the peer".into()),
         Ok(other) => Err(format!("TLS: {other:?} is not part of this protocol")),
     };
-    (discard, turn)
+    (discard, progress)
 }
 
 /// Handles one state while encrypting; returns true when done.
@@ -287,8 +287,8 @@ fn sealed<Data>(
         .map(|()| true);
     }
     match advance(status, outgoing, plain).1? {
-        Turn::Again => Ok(false),
-        Turn::Blocked | Turn::Established => Err("TLS: sealed before the handshake was over".into()),
+        Progress::Again => Ok(false),
+        Progress::Blocked | Progress::Established => Err("TLS: sealed before the handshake was over".into()),
     }
 }
 

@@ -192,7 +192,7 @@ pub struct Gateway {
     pub timeout: Duration,
     workers: Vec<Arc<Mailbox>>,
     /// One per worker. Each of its connections has a clone, so that they can be counted.
-    seats: Vec<Arc<()>>,
+    load_tokens: Vec<Arc<()>>,
     next_tsih: AtomicU16,
     /// From then on another gateway may have our files, unless the cluster answers before.
     cut_off_at: Arc<Mutex<Instant>>,
@@ -279,7 +279,7 @@ impl Gateway {
             identity: Owner { host, address: listener.local_addr()?, token },
             timeout,
             workers: workers.clone(),
-            seats: workers.iter().map(|_| Arc::new(())).collect(),
+            load_tokens: workers.iter().map(|_| Arc::new(())).collect(),
             // Random, so that numbers from before a restart are not reused soon.
             next_tsih: AtomicU16::new(u16::from_le_bytes([low, high])),
             cut_off_at: Arc::new(Mutex::new(Instant::now() + LEAST_CUT_OFF)),
@@ -672,9 +672,10 @@ impl Gateway {
 
     /// Gives a new connection to the worker that has the fewest.
     pub fn assign(&self, arrival: Arrival) {
-        let loops = self.workers.iter().zip(&self.seats);
-        if let Some((worker, seat)) = loops.min_by_key(|(_, seat)| Arc::strong_count(seat)) {
-            worker.post(Message::Accept(arrival, seat.clone()));
+        let loops = self.workers.iter().zip(&self.load_tokens);
+        if let Some((worker, load_token)) = loops.min_by_key(|(_, load_token)| Arc::strong_count(load_token))
+        {
+            worker.post(Message::Accept(arrival, load_token.clone()));
         }
     }
 

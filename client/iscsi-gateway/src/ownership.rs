@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 /// How much later than we the metadata servers may notice that a gateway is gone.
 const SEEN_TO_LEAVE: Duration = Duration::from_millis(500);
-const LOOK_AGAIN: Duration = Duration::from_millis(30);
+const CHECK_AGAIN: Duration = Duration::from_millis(30);
 /// How often an owner checks that it still has the files.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How often it asks how much space the cluster has.
@@ -191,7 +191,7 @@ pub fn keep(gateway: &Arc<Gateway>, started: &Arc<Started>) -> Result {
                 if !(is_busy && matches!(started.role(), Role::Passing(_))) {
                     started.set_role(Role::Seeking(Some(error.to_string())));
                 }
-                started.rest(if is_busy { LOOK_AGAIN } else { TRY_AGAIN });
+                started.rest(if is_busy { CHECK_AGAIN } else { TRY_AGAIN });
             }
         }
     }
@@ -252,7 +252,7 @@ fn end_away(gateway: &Gateway, started: &Started) -> Result {
         if began.elapsed() > SEEN_TO_LEAVE || !error.is_busy() {
             break;
         }
-        started.rest(LOOK_AGAIN);
+        started.rest(CHECK_AGAIN);
     }
     Ok(())
 }

@@ -162,13 +162,13 @@ fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
 
 fn speak(gateway: &Arc<Gateway>, iqn: &str, mut stream: TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(WORD_EVERY))?;
-    let mut has_news = true;
+    let mut has_changed = true;
     while gateway.is_owner(iqn) {
-        if has_news && let Err(error) = gateway.refresh(iqn) {
+        if has_changed && let Err(error) = gateway.refresh(iqn) {
             tracing::warn!(iqn, %error, "iscsi_record_not_read");
         }
         stream.write_all(&WORD)?;
-        has_news = match stream.read(&mut [0; 64]) {
+        has_changed = match stream.read(&mut [0; 64]) {
             // Perhaps the other gateway has stopped serving the target.
             Ok(0) => return gateway.refresh(iqn).map_err(io::Error::other),
             Ok(_) => true,

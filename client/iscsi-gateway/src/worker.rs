@@ -55,7 +55,7 @@ const MAIL: u64 = 0;
 pub enum Message {
     Listen(TcpListener, SocketAddr),
     Unlisten(SocketAddr),
-    /// With its seat ([`Gateway::assign`]).
+    /// With its load token ([`Gateway::assign`]).
     Accept(Arrival, Arc<()>),
     Answer {
         link: u64,
@@ -131,7 +131,7 @@ struct Work {
     awaits: u8,
 }
 
-/// Questions to an initiator that ask it to confirm its session, one at a time ([`iscsi::scsi::turns`]).
+/// Questions to an initiator that ask it to confirm its session, one at a time ([`iscsi::scsi::order`]).
 #[derive(Default)]
 struct Proof {
     asked_at: Option<Instant>,
@@ -165,7 +165,7 @@ struct Link {
     entrance: Entrance,
     peer: SocketAddr,
     /// Counted by [`Gateway::assign`].
-    _seat: Arc<()>,
+    _load_token: Arc<()>,
     /// When it was accepted, when it last sent anything, and when its socket last took anything.
     since: Instant,
     heard: Instant,
@@ -208,7 +208,7 @@ pub struct Worker {
     listeners: ByNumber<u64, (TcpListener, SocketAddr)>,
     stage: Vec<u8>,
     next_id: u64,
-    looked_at: Instant,
+    checked_at: Instant,
     quits: bool,
     /// Always empty; kept to reuse its memory.
     spare_messages: VecDeque<Message>,
@@ -247,7 +247,7 @@ impl Worker {
             listeners: ByNumber::default(),
             stage: vec![0; STAGE_BYTES],
             next_id: MAIL,
-            looked_at: Instant::now(),
+            checked_at: Instant::now(),
             quits: false,
             spare_messages: VecDeque::new(),
         })
@@ -290,9 +290,9 @@ impl Worker {
             }
         }
         self.mail();
-        let unseen = self.looked_at.elapsed();
+        let unseen = self.checked_at.elapsed();
         if unseen >= Duration::from_secs(1) {
-            self.looked_at = Instant::now();
+            self.checked_at = Instant::now();
             self.look_after_links(unseen > STANDSTILL);
             self.listeners.keys().for_each(|id| self.hear(*id, EpollFlags::EPOLLIN));
         }
@@ -354,7 +354,7 @@ impl Worker {
         match message {
             Message::Listen(listener, portal) => self.listen(listener, portal),
             Message::Unlisten(portal) => self.listeners.retain(|_, (_, at)| *at != portal),
-            Message::Accept(arrival, seat) => self.welcome(arrival, seat),
+            Message::Accept(arrival, load_token) => self.welcome(arrival, load_token),
             Message::Answer { link: id, job, outcome } => {
                 if let Some(mut link) = self.links.remove(&id) {
                     self.answered(id, &mut link, job, outcome);
@@ -437,7 +437,7 @@ impl Worker {
         }
     }
 
-    fn welcome(&mut self, arrival: Arrival, seat: Arc<()>) {
+    fn welcome(&mut self, arrival: Arrival, load_token: Arc<()>) {
         let Arrival { stream, entrance, peer, first } = arrival;
         if self.quits {
             return;
@@ -465,7 +465,7 @@ impl Worker {
             stream,
             entrance,
             peer,
-            _seat: seat,
+            _load_token: load_token,
             since: Instant::now(),
             heard: Instant::now(),
             sent_at: Instant::now(),

@@ -29,7 +29,7 @@ pub struct Throttles {
     /// By directory.
     shares: ByNumber<FileId, Arc<Limit>>,
     /// By [`Throttle::group`].
-    turns: ByNumber<FileId, Turns>,
+    round_robins: ByNumber<FileId, RoundRobin>,
     /// How many files were left when the unused ones were last dropped.
     kept: usize,
     loads: Loads,
@@ -55,7 +55,7 @@ impl Throttle {
 }
 
 #[derive(Default)]
-struct Turns {
+struct RoundRobin {
     /// The files of a group that have requests waiting, the next first.
     files: VecDeque<FileId>,
     /// When the earliest timer for them fires.
@@ -100,8 +100,8 @@ impl Throttles {
         if terms == throttle.terms {
             return false;
         }
-        if let Some(turns) = self.turns.get_mut(&throttle.group(file)) {
-            turns.files.retain(|other| *other != file);
+        if let Some(round_robin) = self.round_robins.get_mut(&throttle.group(file)) {
+            round_robin.files.retain(|other| *other != file);
         }
         throttle.terms = terms;
         let ceiling = (ceiling != Throughput::default()).then(|| Arc::new(Limit::without_burst(ceiling)));
@@ -110,7 +110,7 @@ impl Throttles {
         throttle.meter =
             is_limited.then(|| Arc::new(Meter::new(own.operations, own.bytes, others.collect())));
         if !throttle.queue.is_empty() {
-            self.turns.entry(throttle.group(file)).or_default().files.push_back(file);
+            self.round_robins.entry(throttle.group(file)).or_default().files.push_back(file);
         }
         true
     }
@@ -125,7 +125,7 @@ impl Throttles {
 
     /// The groups in which requests wait.
     pub fn groups(&self) -> Vec<FileId> {
-        let mut groups: Vec<FileId> = self.turns.keys().copied().collect();
+        let mut groups: Vec<FileId> = self.round_robins.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
@@ -134,10 +134,10 @@ impl Throttles {
     pub fn enqueue(&mut self, file: FileId, bytes: u64, request: RequestId, now: Timestamp) -> bool {
         let throttle = self.files.get_mut(&file).expect("the file has a meter");
         throttle.queue.push_back((bytes, request, now));
-        let turns = self.turns.entry(throttle.group(file)).or_default();
+        let round_robin = self.round_robins.entry(throttle.group(file)).or_default();
         let is_first = throttle.queue.len() == 1;
-        if is_first && !turns.files.contains(&file) {
-            turns.files.push_back(file);
+        if is_first && !round_robin.files.contains(&file) {
+            round_robin.files.push_back(file);
         }
         is_first
     }
@@ -149,12 +149,12 @@ impl Throttles {
         ignores_limits: bool,
         now: Timestamp,
     ) -> (Vec<Served>, Option<Timestamp>) {
-        let Some(turns) = self.turns.get_mut(&group) else { return Default::default() };
+        let Some(round_robin) = self.round_robins.get_mut(&group) else { return Default::default() };
         let mut served = Vec::new();
         let mut next = None;
         // The files before this one have to wait, and keep their places.
         let mut at = 0;
-        while let Some(&file) = turns.files.get(at) {
+        while let Some(&file) = round_robin.files.get(at) {
             let Throttle { meter, queue, terms, .. } =
                 self.files.get_mut(&file).expect("a file with a turn is kept");
             let meter = meter.as_ref().filter(|_| !ignores_limits);
@@ -167,16 +167,16 @@ impl Throttles {
                 at += 1;
             } else {
                 served.extend(queue.pop_front().map(|(_, request, since)| (request, file, since)));
-                turns.files.remove(at);
-                turns.files.extend((!queue.is_empty()).then_some(file));
+                round_robin.files.remove(at);
+                round_robin.files.extend((!queue.is_empty()).then_some(file));
             }
             meter.inspect(|meter| meter.set_queue(!queue.is_empty()));
         }
-        self.shares.get(&group).inspect(|share| share.set_queue(!turns.files.is_empty()));
-        let next = next.filter(|at| turns.wakes_at.is_none_or(|set| *at < set));
-        turns.wakes_at = next.or(turns.wakes_at);
-        if turns.files.is_empty() {
-            self.turns.remove(&group);
+        self.shares.get(&group).inspect(|share| share.set_queue(!round_robin.files.is_empty()));
+        let next = next.filter(|at| round_robin.wakes_at.is_none_or(|set| *at < set));
+        round_robin.wakes_at = next.or(round_robin.wakes_at);
+        if round_robin.files.is_empty() {
+            self.round_robins.remove(&group);
         }
         (served, next)
     }
@@ -190,8 +190,8 @@ impl Throttles {
     }
 
     pub fn timer_fired(&mut self, group: FileId, at: Timestamp) {
-        if let Some(turns) = self.turns.get_mut(&group) {
-            turns.wakes_at.take_if(|set| *set == at);
+        if let Some(round_robin) = self.round_robins.get_mut(&group) {
+            round_robin.wakes_at.take_if(|set| *set == at);
         }
     }
 
@@ -204,9 +204,11 @@ impl Throttles {
             let is_spent = throttle.meter.as_ref().is_some_and(|meter| !meter.is_full(now));
             let limits = throttle.meter.is_some() || throttle.max_size.is_some();
             let may_be_used = is_open(*file) || now.since(throttle.told_at) < KEEP_UNOPENED;
-            let has_turn =
-                self.turns.get(&throttle.group(*file)).is_some_and(|turns| turns.files.contains(file));
-            is_spent || has_turn || limits && may_be_used
+            let is_queued = self
+                .round_robins
+                .get(&throttle.group(*file))
+                .is_some_and(|round_robin| round_robin.files.contains(file));
+            is_spent || is_queued || limits && may_be_used
         });
         self.shares.retain(|_, share| Arc::strong_count(share) > 1 || !share.is_full(now));
         self.kept = self.files.len();

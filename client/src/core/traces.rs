@@ -8,7 +8,7 @@ use wire::{ChunkId, CsId, FileId, Grant, TraceId, Work};
 
 /// A request that has waited so long is logged before it ends: longer than a change of master or of primary takes.
 pub(crate) const WAITS_LONG: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The pause between two such lines of the log.
 pub(crate) const TELL_EVERY: Duration = Duration::from_secs(30);
 
@@ -53,7 +53,7 @@ pub struct Traces {
     on_traced: Option<OnTraced>,
     slow_log: SlowLog,
     /// When to look for requests that wait long.
-    look_at: Timestamp,
+    check_at: Timestamp,
 }
 
 impl Traces {
@@ -87,13 +87,13 @@ impl Traces {
 
     /// Says in the log what programs are waiting for, because with a long timeout they may hang for hours.
     pub fn log_long_waits(&mut self, now: Timestamp, oldest: impl FnOnce() -> Vec<(Timestamp, String)>) {
-        if now < self.look_at {
+        if now < self.check_at {
             return;
         }
-        self.look_at = now.after(LOOK_EVERY);
+        self.check_at = now.after(CHECK_EVERY);
         for (since, what) in oldest().into_iter().filter(|(since, _)| now.since(*since) >= WAITS_LONG) {
             tracing::warn!(waited_s = now.since(since).as_secs(), what, "still_waiting");
-            self.look_at = now.after(TELL_EVERY);
+            self.check_at = now.after(TELL_EVERY);
         }
     }
 }

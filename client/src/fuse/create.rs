@@ -114,7 +114,7 @@ impl Create {
                 close(fs, file, LeaseMode::Write);
             }
             Err(error) if error.status() == Some(Status::Exists) && self.flags & libc::O_EXCL == 0 => {
-                let Some(tries) = self.tries.checked_sub(1) else { return fs.names.look_again(reply) };
+                let Some(tries) = self.tries.checked_sub(1) else { return fs.names.look_up_again(reply) };
                 let (parent, name) = (reply.node(), self.name.clone());
                 let done = wait(fs, reply, Step::Walk(Create { tries, ..self }));
                 fs.send(Call::Walk { parent, name, path: Vec::new(), freshness: Freshness::Exact, done });
@@ -134,7 +134,7 @@ impl Create {
                 let mode = lease_mode(self.flags);
                 fs.send(Call::Open { file: attr.file, mode, done: wait(fs, reply, Step::Open(self)) });
             }
-            Ok(Walked::Found(_)) => fs.names.look_again(reply),
+            Ok(Walked::Found(_)) => fs.names.look_up_again(reply),
             Ok(Walked::Absent | Walked::Stale) => self.send(fs, reply),
             Err(error) => reply.fail(&error),
         }

@@ -175,13 +175,13 @@ impl Names {
     /// Fails a request about a node. If the node is gone, another host may have given its name to another one.
     pub fn reply_error(&self, reply: Reply, error: &ClientError) {
         match error.status() {
-            Some(Status::NotFound) => self.look_again(reply),
+            Some(Status::NotFound) => self.look_up_again(reply),
             _ => reply.error(convert::errno(error)),
         }
     }
 
     /// Makes the kernel walk the path again.
-    pub fn look_again(&self, reply: Reply) {
+    pub fn look_up_again(&self, reply: Reply) {
         self.refuse_path(reply, Purpose::MayOpen, None, &[]);
     }
 

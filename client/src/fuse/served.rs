@@ -32,8 +32,8 @@ const MAX_REQUESTS: usize = 64;
 const POLL_TIME: Duration = Duration::from_micros(30);
 const SKIPPED_POLLS: u32 = 256;
 /// How often interrupted programs are checked for being killed, and how many at once.
-const LOOK_AFTER: Duration = Duration::from_millis(100);
-const MAX_LOOKED_AT: usize = 64;
+const CHECK_AFTER: Duration = Duration::from_millis(100);
+const MAX_CHECKED: usize = 64;
 
 /// A request that was submitted to the lane.
 struct Submitted {
@@ -61,7 +61,7 @@ pub struct Served {
     found_more: bool,
     /// Requests whose programs got a signal, and when these were last checked for being killed.
     interrupted: Vec<u64>,
-    looked_at: Instant,
+    checked_at: Instant,
     /// On the control node's lane: told when the mount is gone; the receiver also notices when this is dropped.
     ended: Option<Sender<()>>,
     /// A request has come or was answered since the last poll.
@@ -92,7 +92,7 @@ impl Served {
             was_called: false,
             found_more: false,
             interrupted: Vec::new(),
-            looked_at: Instant::now(),
+            checked_at: Instant::now(),
             ended,
             has_served: false,
             polling: Polling::new(POLL_TIME, SKIPPED_POLLS),
@@ -259,11 +259,11 @@ impl Served {
     /// Checks interrupted programs at once, and then again in turns: the kernel only reports the first signal.
     fn release_killed(&mut self) {
         let mut due = self.peers.take_interrupts();
-        if !self.interrupted.is_empty() && self.looked_at.elapsed() >= LOOK_AFTER {
-            self.looked_at = Instant::now();
+        if !self.interrupted.is_empty() && self.checked_at.elapsed() >= CHECK_AFTER {
+            self.checked_at = Instant::now();
             let mut interrupted = std::mem::take(&mut self.interrupted);
             interrupted.retain(|unique| self.requester(*unique).is_some());
-            due.extend(interrupted.drain(..interrupted.len().min(MAX_LOOKED_AT)));
+            due.extend(interrupted.drain(..interrupted.len().min(MAX_CHECKED)));
             self.interrupted = interrupted;
         }
         for unique in due {

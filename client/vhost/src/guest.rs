@@ -18,20 +18,24 @@ pub struct Served {
     pub kept: Arc<KeptVolume>,
     pub disk: Arc<Disk>,
     /// Readable after the guest's ownership state or the size has changed.
-    pub news: Arc<EventFd>,
+    pub pending_changes: Arc<EventFd>,
     /// See [`crate::Server::lacks_memory`].
     pub lacks_memory: AtomicBool,
 }
 
 impl Served {
     pub fn new(kept: Arc<KeptVolume>, disk: Arc<Disk>) -> io::Result<Served> {
-        let news = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
+        let pending_changes = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
         let volume = kept.volume().clone();
-        let served =
-            Served { kept, disk: disk.clone(), news: news.clone(), lacks_memory: AtomicBool::new(false) };
+        let served = Served {
+            kept,
+            disk: disk.clone(),
+            pending_changes: pending_changes.clone(),
+            lacks_memory: AtomicBool::new(false),
+        };
         served.kept.observe(Box::new(move |_| {
             disk.size_bytes.store(volume.size(), Ordering::Release);
-            let _ = news.write(1); // This fails only if the counter is full, and so readable.
+            let _ = pending_changes.write(1); // This fails only if the counter is full, and so readable.
         }));
         Ok(served)
     }

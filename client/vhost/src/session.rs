@@ -167,12 +167,13 @@ impl<'a> Session<'a> {
 
     fn resume_until_message(&mut self) -> Result<(), Error> {
         loop {
-            let _ = self.served.news.read(); // It fails if there are none.
+            let _ = self.served.pending_changes.read(); // It fails if there are none.
             self.drain.check()?;
             self.guest.store();
             self.resume()?;
-            let mut all = [self.socket.as_fd(), self.served.news.as_fd(), self.drain.guard.as_fd()]
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let mut all =
+                [self.socket.as_fd(), self.served.pending_changes.as_fd(), self.drain.guard.as_fd()]
+                    .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             if poll(&mut all, PollTimeout::NONE).is_ok() && all[0].any() != Some(false) {
                 return Ok(());
             }

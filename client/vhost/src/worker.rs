@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 /// How often a session that waits for a queue looks at its connection.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// The eventfds of a queue.
 pub struct Notifiers {
@@ -55,7 +55,7 @@ impl Running {
     pub fn stop(self, drain: &Drain<'_>) -> Option<u16> {
         self.begin_stop();
         loop {
-            match self.stopped_at.recv_timeout(LOOK_EVERY) {
+            match self.stopped_at.recv_timeout(CHECK_EVERY) {
                 Err(RecvTimeoutError::Timeout) => drain.abandon_if_unwanted(),
                 stopped => return stopped.ok(),
             }

@@ -26,7 +26,7 @@ use wire::mds_api::ANNOUNCEMENT_LASTS;
 
 /// How long a second process waits for the first to leave, which may be only a `qemu-img info`.
 const LEAVES_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// How often the thread that awaits a process looks whether that has reconnected.
 const AWAIT_MS: u16 = 1000;
 
@@ -285,7 +285,7 @@ impl Guests {
             let mut users = lock(&self.users);
             self.update(&mut users);
             let Some(role) = self.role_of(&mut users, process, began.elapsed() >= LEAVES_WITHIN)? else {
-                drop(self.connection_ended.wait_timeout(users, LOOK_EVERY));
+                drop(self.connection_ended.wait_timeout(users, CHECK_EVERY));
                 continue;
             };
             users.connections.push(Connection { socket: socket.clone(), process, role });
@@ -387,7 +387,7 @@ impl Admission<'_> {
     pub fn await_disk(&mut self) -> bool {
         // A permanent server never takes the disk again, so after its loss the requests fail by themselves.
         while self.role != Role::Fenced && self.guests.sharing != Sharing::Permanent {
-            match self.guests.kept.wait_for(LOOK_EVERY) {
+            match self.guests.kept.wait_for(CHECK_EVERY) {
                 _ if is_closed(&self.socket) => return false,
                 Some(Ok(())) => break,
                 Some(Err(ClientError::LeaseLost { .. })) => self.fence(),

@@ -122,7 +122,7 @@ fn run(
     let exporter = metrics::Exporter::start();
     reporter.start(table.clone(), host.clone(), &arguments, exporter.clone(), door)?;
     link.say("serving", &name);
-    ServiceManager::of_this_process().look(&[]);
+    ServiceManager::of_this_process().check(&[]);
     tracing::info!(
         pid = std::process::id(),
         version = env!("CARGO_PKG_VERSION"),

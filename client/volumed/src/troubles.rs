@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use wire::mds_api::{GuestReport, MdsReply, VolumeReply, VolumeRequest};
 use wire::{FileId, Status};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A guest's start takes less, and so does a change of master.
 const REPORT_WAIT_FROM: Duration = Duration::from_secs(10);
 /// A link that finds no master is replaced after this time, because the servers' addresses may have changed.
@@ -90,7 +90,7 @@ impl Watch {
             Watch { table, host, access, link: None, waits, is_raised: false, records_read_at: None };
         spawn("troubles", move || {
             loop {
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(CHECK_EVERY);
                 if let Err(error) = watch.step() {
                     tracing::debug!(%error, "guests_not_reported");
                     watch.link.take_if(|(_, searched_at)| searched_at.elapsed() >= SEARCH_EVERY);
@@ -99,7 +99,7 @@ impl Watch {
         })
     }
 
-    fn look(&mut self) -> GuestReport {
+    fn check(&mut self) -> GuestReport {
         let mut lost = Vec::new();
         let mut waiting = Vec::new();
         for disk in self.table.disks() {
@@ -114,7 +114,7 @@ impl Watch {
     }
 
     fn step(&mut self) -> admin::Result<()> {
-        let report = self.look();
+        let report = self.check();
         let has_trouble = !report.lost.is_empty() || !report.waiting.is_empty();
         let has_session = self.host.cluster().is_some() && !self.table.is_host_fenced();
         if !std::mem::replace(&mut self.is_raised, has_trouble) && !has_trouble && has_session {

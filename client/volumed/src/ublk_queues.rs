@@ -23,7 +23,7 @@ use ublk::{Device, Operation};
 static IS_EXITING: AtomicBool = AtomicBool::new(false);
 /// Shared by the threads that start, recover or stop a device.
 static COMMANDS: RwLock<()> = RwLock::new(());
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// From now on, a device that starts or stops does not wait for the cluster.
 pub(super) fn interrupt_commands() {
@@ -44,7 +44,7 @@ fn check_running() -> io::Result<()> {
 pub(super) fn await_first_block(volume: &Volume) -> io::Result<()> {
     let (reading, read) = channel::<()>();
     volume.submit(Request::Read { offset: 0, len: BLOCK_BYTES }, Box::new(move |_| drop(reading)));
-    while read.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+    while read.recv_timeout(CHECK_EVERY) == Err(RecvTimeoutError::Timeout) {
         check_running()?;
     }
     Ok(())
@@ -78,7 +78,7 @@ impl Commands {
         // A stop does not end a queue that its lane has yet to begin.
         loop {
             self.stop(device)?;
-            if queues_ended.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Disconnected) {
+            if queues_ended.recv_timeout(CHECK_EVERY) == Err(RecvTimeoutError::Disconnected) {
                 return device.delete();
             }
         }

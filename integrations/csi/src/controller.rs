@@ -2,7 +2,7 @@
 
 use crate::catalog::Collection::{self, Snapshots, Volumes};
 use crate::catalog::{Attachment, Catalog, Item, Kind, Record, id_of, is_id};
-use crate::driver::{InProgress, Turn};
+use crate::driver::{InProgress, CallGuard};
 use crate::keys::Keys;
 use crate::messages::*;
 use crate::request::{self, Access, missing, required};
@@ -45,7 +45,7 @@ impl Controller {
     }
 
     /// Excludes other calls for this item: in this process, and in a controller that is being replaced.
-    fn lock(&self, collection: Collection, id: &str) -> Outcome<(Turn<'_>, File)> {
+    fn lock(&self, collection: Collection, id: &str) -> Outcome<(CallGuard<'_>, File)> {
         Ok((self.calls.begin(&format!("{collection:?}/{id}"))?, self.catalog.lock(id)?))
     }
 

@@ -138,21 +138,21 @@ fn capabilities(numbers: &[i32]) -> Capabilities {
 #[derive(Default)]
 pub(crate) struct InProgress(Mutex<BTreeSet<String>>);
 
-pub(crate) struct Turn<'a> {
+pub(crate) struct CallGuard<'a> {
     calls: &'a InProgress,
     id: String,
 }
 
 impl InProgress {
-    pub fn begin(&self, id: &str) -> Outcome<Turn<'_>> {
+    pub fn begin(&self, id: &str) -> Outcome<CallGuard<'_>> {
         match self.0.lock().expect("no panic under this lock").insert(id.into()) {
-            true => Ok(Turn { calls: self, id: id.into() }),
+            true => Ok(CallGuard { calls: self, id: id.into() }),
             false => Err(Status::aborted(format!("another operation on {id} is in progress"))),
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.calls.0.lock().expect("no panic under this lock").remove(&self.id);
     }

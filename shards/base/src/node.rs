@@ -185,7 +185,7 @@ pub enum Event<M> {
 pub trait Node {
     type Message: Send + 'static;
     fn handle(&mut self, event: Event<Self::Message>, io: &mut dyn Io);
-    /// The kind of message that the node has last worked on since this time, for the log of a long turn.
+    /// The kind of message that the node has last worked on since this time, for the log of a long iteration.
     fn doing_since(&self, _: Timestamp) -> Option<&'static str> {
         None
     }
@@ -291,7 +291,7 @@ pub trait Io {
     /// Fires once, not before `at`. Timers can't be cancelled: the node ignores those it no longer needs.
     fn set_timer(&mut self, at: Timestamp, id: TimerId);
 
-    /// Whether another event follows in this turn. The node will handle it before the driver waits for anything.
+    /// Whether another event follows in this iteration. The node will handle it before the driver waits for anything.
     fn more_follows(&self) -> bool {
         false
     }

@@ -12,6 +12,7 @@ pub mod input;
 mod io_path;
 #[allow(unsafe_code)]
 pub mod isal;
+pub mod iterations;
 mod legacy;
 pub mod machine;
 pub mod output;
@@ -22,4 +23,3 @@ pub mod supervisor;
 pub mod tap;
 pub mod testing;
 pub mod text;
-pub mod turns;

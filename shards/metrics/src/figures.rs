@@ -130,10 +130,10 @@ impl Figures {
         self.1.push(Later(Box::new(add)));
     }
 
-    /// Adds what holds for each program: the longest turn of its event loops.
-    pub(crate) fn with_turns(mut self) -> Figures {
-        for (thread, longest) in host::turns::longest() {
-            let help = "Longest turn of an event loop in the last minute or two";
+    /// Adds what holds for each program: the longest iteration of its event loops.
+    pub(crate) fn with_iterations(mut self) -> Figures {
+        for (thread, longest) in host::iterations::longest() {
+            let help = "Longest iteration of an event loop in the last minute or two";
             self.seconds("longest_turn_seconds", help, &[("thread", &thread)], longest);
         }
         self

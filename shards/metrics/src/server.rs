@@ -67,7 +67,7 @@ impl Shop {
         let (labels, source) = self.source.get()?;
         let mut told = self.told.lock().expect("no panic under this lock");
         if told.as_ref().is_none_or(|(since, _)| since.elapsed() >= KEPT) {
-            let text = source(TIMEOUT).map(|figures| figures.with_turns().text(labels));
+            let text = source(TIMEOUT).map(|figures| figures.with_iterations().text(labels));
             *told = Some((Instant::now(), text));
         }
         told.as_ref().and_then(|(_, text)| text.clone())

@@ -172,8 +172,8 @@ pub struct World {
 /// TCP retransmits a packet after this time, then after two, four, … times as long.
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(200);
 const RETRANSMIT_MOST: Duration = Duration::from_secs(2);
-/// What a node has to do within the same slot of this length counts as one turn ([`Io::more_follows`]).
-const TURN_NS: u64 = 20_000;
+/// What a node has to do within the same slot of this length counts as one iteration ([`Io::more_follows`]).
+const ITERATION_NS: u64 = 20_000;
 
 impl World {
     pub fn new(seed: u64) -> Self {
@@ -1019,10 +1019,10 @@ impl Io for NodeIo<'_> {
         self.world.push(wait, Due::Event(host, life, Box::new(Event::Timer { id })));
     }
     fn more_follows(&self) -> bool {
-        let turn_ends = Timestamp((self.world.now.0 / TURN_NS + 1) * TURN_NS);
+        let iteration_ends = Timestamp((self.world.now.0 / ITERATION_NS + 1) * ITERATION_NS);
         let me = (self.host, self.world.hosts[self.host.0].life);
         // Packets do not count: they may never arrive.
-        self.world.queue.any_before(turn_ends, |due| match due {
+        self.world.queue.any_before(iteration_ends, |due| match due {
             Due::Event(host, life, _) | Due::Disk(host, life, ..) => (*host, *life) == me,
             _ => false,
         })

@@ -14,7 +14,7 @@ pub trait Guest: Send {
     fn descriptor(&self) -> RawFd;
     /// Does all pending work without waiting. `is_called`: the descriptor was readable. False: the loop has ended.
     fn turn(&mut self, is_called: bool) -> bool;
-    /// The turn is about to end. If `is_idle`, nothing waits to be handled or sent, and the guest may look for work for
+    /// The loop's iteration is about to end. If `is_idle`, nothing waits to be handled or sent, and the guest may look for work for
     /// some microseconds. True: there was some.
     fn linger(&mut self, _is_idle: bool) -> bool {
         false
@@ -47,17 +47,17 @@ pub trait Tenant: Send {
 #[derive(Default)]
 pub(super) struct Resting {
     tenants: ByNumber<u64, Box<dyn Tenant>>,
-    looked_at: Timestamp,
+    checked_at: Timestamp,
 }
 
 impl Resting {
-    const LOOK_EVERY: Duration = Duration::from_millis(100);
+    const CHECK_EVERY: Duration = Duration::from_millis(100);
 
     /// Takes those of the `active` tenants that are idle, if it is time to look.
     #[inline]
     pub fn collect(&mut self, active: &mut Vec<Box<dyn Tenant>>, node: &mut impl Node, now: Timestamp) {
-        if !active.is_empty() && now.since(self.looked_at) >= Self::LOOK_EVERY {
-            self.looked_at = now;
+        if !active.is_empty() && now.since(self.checked_at) >= Self::CHECK_EVERY {
+            self.checked_at = now;
             let idle = active.extract_if(.., |tenant| tenant.rest(node.as_any()));
             self.tenants.extend(idle.map(|tenant| (tenant.descriptor() as u64, tenant)));
         }

@@ -20,7 +20,7 @@ pub(super) struct Shared<M> {
     /// Where the node's clock begins.
     pub started_ns: u64,
     /// Written by the loop only.
-    turns: AtomicU64,
+    iterations: AtomicU64,
     serves: AtomicBool,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Shared<M> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pulse {
     /// Increases at least once a second.
-    pub turns: u64,
+    pub iterations: u64,
     /// The loop listens for connections.
     pub serves: bool,
 }
@@ -38,18 +38,21 @@ impl<M> Shared<M> {
         Ok(Shared {
             posts: Posts::new()?,
             started_ns,
-            turns: AtomicU64::new(0),
+            iterations: AtomicU64::new(0),
             serves: AtomicBool::new(false),
         })
     }
 
     pub fn turned(&self, serves: bool) {
-        self.turns.store(self.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.iterations.store(self.iterations.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         self.serves.store(serves, Ordering::Relaxed);
     }
 
     pub fn pulse(&self) -> Pulse {
-        Pulse { turns: self.turns.load(Ordering::Relaxed), serves: self.serves.load(Ordering::Relaxed) }
+        Pulse {
+            iterations: self.iterations.load(Ordering::Relaxed),
+            serves: self.serves.load(Ordering::Relaxed),
+        }
     }
 }
 

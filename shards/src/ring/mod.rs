@@ -1,9 +1,9 @@
 //! The production driver for [`base::node`]: one io_uring loop per thread, each running one node.
 //!
-//! A turn of the loop: fire due timers, hand the pending events to the node, put the resulting operations into the
+//! An iteration of the loop: fire due timers, hand the pending events to the node, put the resulting operations into the
 //! submission queue, enter the kernel (submit all, wait for a completion or the next timer), and turn completions into
 //! events. So one system call serves many requests. If there are many disk operations, some are submitted earlier. If many
-//! reads have completed, some wait for the next turn (docs/decisions/002-when-the-ring-submits.md).
+//! reads have completed, some wait for the next iteration (docs/decisions/002-when-the-ring-submits.md).
 //!
 //! Invariants:
 //! - memory that the kernel may touch (buffers, iovecs, addresses) is owned by the operation's entry in
@@ -16,6 +16,7 @@ mod disk;
 mod files;
 mod guest;
 mod huge_pages;
+mod iterations;
 mod local;
 mod locks;
 mod mailbox;
@@ -27,7 +28,6 @@ mod receive;
 mod scheduling;
 mod send;
 mod traffic;
-mod turns;
 mod world;
 mod zero_copy;
 
@@ -198,8 +198,8 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
     world.started_ns = shared.started_ns;
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
     let (ring, resting) = (Queues::of(&mut ring), guest::Resting::default());
-    let turns = turns::Turns::new(&config.name);
-    Loop { turns, config, ring, node, world, guests, resting, shared, ended_at: None, spare_posts }.run()
+    let iterations = iterations::Iterations::new(&config.name);
+    Loop { iterations, config, ring, node, world, guests, resting, shared, ended_at: None, spare_posts }.run()
 }
 
 /// Registers memory with the ring. If the kernel refuses, it pins the pages of every single transfer.
@@ -254,13 +254,13 @@ struct Loop<'ring, N: Node> {
     guests: Vec<Box<dyn Tenant>>,
     resting: guest::Resting,
     shared: Arc<Shared<N::Message>>,
-    turns: turns::Turns,
+    iterations: iterations::Iterations,
     ended_at: Option<Instant>,
     /// Empty; reused to avoid allocations.
     spare_posts: VecDeque<Post<N::Message>>,
 }
 
-/// Entries of the submission queue. It is written in a circle, so only a short one stays in the processor's cache. A turn
+/// Entries of the submission queue. It is written in a circle, so only a short one stays in the processor's cache. An iteration
 /// with more operations submits several times.
 const ENTRIES: u32 = 128;
 const COMPLETIONS: u32 = 2048;
@@ -269,14 +269,14 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// How long a node that has ended waits for its last frames to be sent. A peer that does not read can't delay it
 /// longer.
 const LAST_WORDS: Duration = Duration::from_secs(2);
-/// When this many disk operations are queued in the middle of a turn, they are submitted. Otherwise an idle disk would
-/// wait for the end of the turn. Each submission costs a system call and a notification of the disk.
+/// When this many disk operations are queued in the middle of an iteration, they are submitted. Otherwise an idle disk would
+/// wait for the end of the iteration. Each submission costs a system call and a notification of the disk.
 const MOST_GATHERED: usize = 8;
 /// A pass ends after this many completed reads, or after one for every three pending events if that is more. The clients
 /// then work on the first answers while the rest is verified. Otherwise client, shard and disk would take turns with the
 /// whole queue.
 const READS_PER_PASS: usize = 20;
-/// Maximum number of passes over pending events in one turn.
+/// Maximum number of passes over pending events in one iteration.
 const MOST_PASSES: usize = 8;
 
 impl<N: Node> Loop<'_, N> {
@@ -284,13 +284,13 @@ impl<N: Node> Loop<'_, N> {
         self.world.watch_mailbox(self.shared.posts.as_fd().as_raw_fd());
         self.deliver(Event::Start);
         loop {
-            let began = self.world.look_at_clock();
+            let began = self.world.read_clock();
             let timers_ended = self.fire_timers(began);
-            self.turn();
+            self.iterate();
             self.shared.turned(!self.world.listeners.is_empty());
-            let ended = self.world.look_at_clock();
-            crate::splice::end_turn(ended);
-            if let Some((cpu_ms, half)) = self.turns.ended(began, timers_ended, ended) {
+            let ended = self.world.read_clock();
+            crate::splice::end_iteration(ended);
+            if let Some((cpu_ms, half)) = self.iterations.ended(began, timers_ended, ended) {
                 let took_ms = ended.since(began).as_millis() as u64;
                 let doing = self.node.doing_since(began).filter(|_| half == "messages").unwrap_or(half);
                 tracing::warn!(node = %self.config.name, took_ms, cpu_ms, doing, "long_turn");
@@ -315,28 +315,28 @@ impl<N: Node> Loop<'_, N> {
         }
     }
 
-    /// A timer that becomes due during the turn has to wait: frames come first, or a slow node would do nothing else.
+    /// A timer that becomes due during the iteration has to wait: frames come first, or a slow node would do nothing else.
     /// Returns when the last one has ended.
     fn fire_timers(&mut self, now: Timestamp) -> Timestamp {
         let mut ended = now;
         while let Some(id) = self.world.due_timer(now) {
             self.deliver(Event::Timer { id });
-            ended = self.world.look_at_clock();
+            ended = self.world.read_clock();
         }
         ended
     }
 
     /// Hands pending events to the node. Messages that arrive as a consequence (such as the next request of a
-    /// program whose last one has completed) are handled in the same turn, up to a limit.
-    fn turn(&mut self) {
+    /// program whose last one has completed) are handled in the same iteration, up to a limit.
+    fn iterate(&mut self) {
         // What called guests send to the node is then handled in the first pass, and mostly needs no second one.
         if !self.world.calls.is_empty() {
-            self.turn_guests();
+            self.run_guests();
         }
         for _ in 0..MOST_PASSES {
             self.pass();
             if !self.guests.is_empty() {
-                self.turn_guests();
+                self.run_guests();
             }
             if self.shared.posts.is_empty() && !self.linger() {
                 return;
@@ -386,7 +386,7 @@ impl<N: Node> Loop<'_, N> {
         self.spare_posts = posts;
     }
 
-    fn turn_guests(&mut self) {
+    fn run_guests(&mut self) {
         let (node, world) = (&mut self.node, &mut self.world);
         self.resting.wake(&world.calls, &mut self.guests);
         self.guests.retain_mut(|guest| {
@@ -428,7 +428,7 @@ impl<N: Node> Loop<'_, N> {
     fn enter(&mut self, now: Timestamp) -> Result<(), RunError> {
         self.world.files.register(&self.ring.submitter);
         self.world.look_after_connections();
-        self.world.start_batch(ReadBatches::turn_ends);
+        self.world.start_batch(ReadBatches::iteration_ends);
         let small_sends = self.world.start_sends();
         let sleeps = !self.world.has_happenings()
             && self.guests.iter().all(|guest| guest.sleep(self.node.as_any()))
@@ -470,7 +470,7 @@ impl<N: Node> Loop<'_, N> {
 
     fn reap(&mut self) {
         self.ring.reap(|done| self.world.complete(done.user_data(), done.result(), done.flags()));
-        if self.world.start_batch(ReadBatches::look) {
+        if self.world.start_batch(ReadBatches::check) {
             // The disk can work on these reads while the completions are handled.
             self.submit_early();
         }

@@ -41,7 +41,7 @@ const SMALL_SEND_BYTES: usize = 64 << 10;
 /// The same for Unix sockets: a payload of 256 KiB with its header. Their buffer takes this much even with the system's
 /// usual limit.
 const SMALL_LOCAL_SEND_BYTES: usize = (256 << 10) + (4 << 10);
-/// Sends up to this size are submitted before the turn's disk operations. A write waits longest for its secondaries, so
+/// Sends up to this size are submitted before the iteration's disk operations. A write waits longest for its secondaries, so
 /// they should have it first (docs/decisions/003-latency-at-depth-1.md).
 const EARLY_SEND_BYTES: usize = 16 << 10;
 /// Limit for frames of all peers that are not authenticated yet ([`crate::Io::trust`]). A peer may send its first
@@ -206,7 +206,7 @@ pub(super) fn shutdown(fd: RawFd) {
     let _ = socket::shutdown(fd, Shutdown::Both);
 }
 
-const ACCEPTS_PER_TURN: usize = 64;
+const ACCEPTS_PER_ITERATION: usize = 64;
 
 impl World {
     pub fn start_listening(&mut self, at: SocketAddr) -> io::Result<SocketAddr> {
@@ -240,7 +240,7 @@ impl World {
 
     #[cold]
     pub fn accept_waiting(&mut self, listener: usize) {
-        for _ in 0..ACCEPTS_PER_TURN {
+        for _ in 0..ACCEPTS_PER_ITERATION {
             match socket::accept4(self.listeners[listener].fd, SockFlag::SOCK_CLOEXEC) {
                 Ok(fd) => self.accepted(listener, fd),
                 Err(nix::errno::Errno::EAGAIN) => break,
@@ -497,7 +497,7 @@ impl World {
         send.push(frame);
     }
 
-    /// Starts one send for every connection with queued frames. Called once per turn, so that all frames of a turn are
+    /// Starts one send for every connection with queued frames. Called once per iteration, so that all frames of an iteration are
     /// sent together. Returns how many of the sends will probably complete during submission, and need nothing done then.
     #[inline]
     pub fn start_sends(&mut self) -> usize {
@@ -606,7 +606,7 @@ impl World {
         self.closing.push_back((Instant::now(), conn));
     }
 
-    /// Handles deadlines of connections and listeners. Called once per turn.
+    /// Handles deadlines of connections and listeners. Called once per iteration.
     #[inline]
     pub fn look_after_connections(&mut self) {
         if !self.closing.is_empty() || !self.deaf.is_empty() {

@@ -48,7 +48,7 @@ impl<'ring> Queues<'ring> {
     /// Takes all completions that are there.
     pub fn reap(&mut self, handle: impl FnMut(cqueue::Entry)) {
         // On recent kernels a wait may post only as many completions as it has asked for. The first of a batch would get a
-        // turn and a send of its own.
+        // iteration and a send of its own.
         if self.submissions.taskrun() {
             let _ = self.submitter.submit(); // If the ring has failed, the next wait reports it.
         }

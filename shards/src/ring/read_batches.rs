@@ -4,7 +4,7 @@
 //! every request were submitted immediately, all answers would come at once, and the disk would be idle while they are
 //! checked and sent and the next requests arrive. So once a disk is known to behave like this, new reads wait until
 //! those in flight have completed, and are then submitted as one batch: half of the requests are at the disk while the
-//! other half is on its way to the clients and back. Even an idle disk gets the reads of a turn together, because each
+//! other half is on its way to the clients and back. Even an idle disk gets the reads of an iteration together, because each
 //! batch costs an exit to the hypervisor and an interrupt. With other disks, reads never wait
 //! (docs/decisions/002-when-the-ring-submits.md).
 //!
@@ -78,7 +78,7 @@ impl<R> ReadBatches<R> {
     }
 
     /// To be called when all available completions have been taken.
-    pub fn look(&mut self) {
+    pub fn check(&mut self) {
         let was_full = std::mem::take(&mut self.ended_bytes) >= MAX_BATCH_BYTES;
         match (std::mem::take(&mut self.ended), self.under_way) {
             (0, _) => {}
@@ -91,8 +91,8 @@ impl<R> ReadBatches<R> {
         self.due = if self.under_way > 0 && self.is_proven() { 0 } else { self.held.len() };
     }
 
-    /// To be called when the node has started all reads of a turn.
-    pub fn turn_ends(&mut self) {
+    /// To be called when the node has started all reads of an iteration.
+    pub fn iteration_ends(&mut self) {
         if self.under_way < SMALLEST_BATCH {
             self.due = self.held.len();
         }
@@ -118,17 +118,17 @@ mod tests {
     /// Completes `ended` reads in flight at once, and returns how many held reads follow.
     fn end(batches: &mut ReadBatches<u32>, ended: usize) -> usize {
         (0..ended).for_each(|_| batches.ended(4096));
-        batches.look();
+        batches.check();
         std::iter::from_fn(|| batches.next()).count()
     }
 
-    /// Starts `reads` in one turn, and returns how many are submitted at its end.
-    fn turn(batches: &mut ReadBatches<u32>, reads: usize) -> usize {
+    /// Starts `reads` in one iteration, and returns how many are submitted at its end.
+    fn iteration(batches: &mut ReadBatches<u32>, reads: usize) -> usize {
         assert!(
             (0..reads as u32).all(|n| batches.admit(n, 4096).is_none()),
-            "a read goes before its turn ends"
+            "a read goes before its iteration ends"
         );
-        batches.turn_ends();
+        batches.iteration_ends();
         std::iter::from_fn(|| batches.next()).count()
     }
 
@@ -145,11 +145,11 @@ mod tests {
     #[test]
     fn reads_go_in_turns_once_the_disk_reports_batches() {
         let mut batches = proven();
-        assert_eq!(turn(&mut batches, SMALLEST_BATCH - 1), SMALLEST_BATCH - 1);
-        assert_eq!(turn(&mut batches, 10), 10, "so few are no batch to wait for");
-        assert_eq!([turn(&mut batches, 6), turn(&mut batches, 1)], [0, 0], "they wait");
+        assert_eq!(iteration(&mut batches, SMALLEST_BATCH - 1), SMALLEST_BATCH - 1);
+        assert_eq!(iteration(&mut batches, 10), 10, "so few are no batch to wait for");
+        assert_eq!([iteration(&mut batches, 6), iteration(&mut batches, 1)], [0, 0], "they wait");
         assert_eq!(end(&mut batches, SMALLEST_BATCH + 9), 7);
-        assert_eq!([end(&mut batches, 7), turn(&mut batches, 1)], [0, 1]);
+        assert_eq!([end(&mut batches, 7), iteration(&mut batches, 1)], [0, 1]);
     }
 
     #[test]
@@ -157,10 +157,10 @@ mod tests {
         for bytes in [MAX_BATCH_BYTES / 2, 4 * MAX_BATCH_BYTES] {
             let mut batches = proven();
             assert!((0..10).all(|n| batches.admit(n, bytes).is_none()));
-            assert_eq!([turn(&mut batches, 0), turn(&mut batches, 0)], [2, 0]);
+            assert_eq!([iteration(&mut batches, 0), iteration(&mut batches, 0)], [2, 0]);
             let mut end_large = |ended| {
                 (0..ended).for_each(|_| batches.ended(bytes));
-                end(&mut batches, 0) + turn(&mut batches, 0)
+                end(&mut batches, 0) + iteration(&mut batches, 0)
             };
             assert_eq!([end_large(2), end_large(1), end_large(1)], [2, 1, 5]);
         }
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn what_waits_goes_when_the_disk_turns_out_to_report_one_by_one() {
         let mut batches = proven();
-        assert_eq!([turn(&mut batches, 8), turn(&mut batches, 24)], [8, 0]);
+        assert_eq!([iteration(&mut batches, 8), iteration(&mut batches, 24)], [8, 0]);
         assert_eq!(end(&mut batches, 1), 24);
     }
 }

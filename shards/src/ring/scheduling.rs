@@ -36,7 +36,7 @@ impl Scheduling {
         }
     }
 
-    /// Call this once for each turn, when its sends and disk operations are submitted.
+    /// Call this once for each iteration, when its sends and disk operations are submitted.
     pub fn yield_if_busy(&mut self, now: Timestamp) {
         if !self.yields || now.since(self.checked_at) < YIELD_AFTER {
             return;

@@ -186,17 +186,17 @@ fn an_arrival_calls_one_of_the_tenants_that_take_turns_and_all_others() {
         shard.mailbox().lodge(Box::new(Watcher { socket, takes_turns, called: called.clone() }));
         shard
     });
-    // After a few turns a loop has submitted its poll, and has handled a call that was due.
-    let let_turn = |shard: &RunningShard<u32>| {
-        let until = shard.pulse().turns + 4;
-        while shard.pulse().turns < until {
+    // After a few iterations a loop has submitted its poll, and has handled a call that was due.
+    let let_iterate = |shard: &RunningShard<u32>| {
+        let until = shard.pulse().iterations + 4;
+        while shard.pulse().iterations < until {
             shard.mailbox().send(0);
             std::thread::sleep(Duration::from_millis(1));
         }
     };
-    shards.iter().for_each(let_turn);
+    shards.iter().for_each(let_iterate);
     sender.write_all(&[1]).unwrap();
-    shards.iter().for_each(let_turn);
+    shards.iter().for_each(let_iterate);
     let mut calls: Vec<bool> = calls.try_iter().collect();
     calls.sort_unstable();
     assert_eq!(calls, [false, true]);
@@ -768,11 +768,11 @@ fn the_clock_stands_still_during_a_short_event_and_goes_on_with_the_next() {
 }
 
 #[test]
-fn reads_that_complete_together_take_several_turns_whose_ends_the_node_sees() {
+fn reads_that_complete_together_take_several_iterations_whose_ends_the_node_sees() {
     const READS: usize = 3 * READS_PER_PASS;
     let dir = directory("passes");
     std::fs::write(dir.join("file"), [1; 4096]).unwrap();
-    let ((sender, turns), mut done) = (mpsc::channel(), 0);
+    let ((sender, iterations), mut done) = (mpsc::channel(), 0);
     let shard = start_with(RingConfig::new("passes", dir, framing), move |event, io| match event {
         Event::Start => {
             let file = io.open("file", OpenHow { create: false, direct: false, read_only: true }).unwrap();
@@ -785,7 +785,7 @@ fn reads_that_complete_together_take_several_turns_whose_ends_the_node_sees() {
                 io.set_timer(io.now(), TimerId(1));
             }
         }
-        // Timers fire when a turn begins.
+        // Timers fire when an iteration begins.
         Event::Timer { .. } => {
             sender.send(done).unwrap();
             if done == READS {
@@ -794,7 +794,7 @@ fn reads_that_complete_together_take_several_turns_whose_ends_the_node_sees() {
         }
         _ => {}
     });
-    let done: Vec<usize> = std::iter::from_fn(|| turns.recv_timeout(WAIT).ok()).collect();
+    let done: Vec<usize> = std::iter::from_fn(|| iterations.recv_timeout(WAIT).ok()).collect();
     assert!(done[0] <= READS_PER_PASS && done.ends_with(&[READS]), "{done:?}");
     shard.join().unwrap();
 }

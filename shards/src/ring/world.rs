@@ -220,7 +220,7 @@ impl World {
 
     /// Like [`Io::now`], but always reads the clock.
     #[inline(never)]
-    pub fn look_at_clock(&self) -> Timestamp {
+    pub fn read_clock(&self) -> Timestamp {
         let now = Timestamp(monotonic_ns() - self.started_ns);
         self.clock.set(self.short_events.then_some(now));
         now
@@ -373,7 +373,7 @@ impl World {
 
 impl Io for World {
     fn now(&self) -> Timestamp {
-        self.clock.get().unwrap_or_else(|| self.look_at_clock())
+        self.clock.get().unwrap_or_else(|| self.read_clock())
     }
 
     fn wall_ms(&self) -> u64 {

@@ -3,7 +3,7 @@
 //!
 //! A front end calls [`expect`] for a payload that it will pass on unchanged. The thread's loop then receives the next
 //! large payload with `MSG_PEEK`, and moves the kernel's pages of it into a pipe. The node gets its frame as always, and
-//! verifies it. In the same turn, the front end [`claim`]s the pipe with the verified buffer.
+//! verifies it. In the same iteration, the front end [`claim`]s the pipe with the verified buffer.
 //!
 //! Invariants:
 //! - a pipe holds exactly the bytes of [`Spliced::range`] of its payload, and is reused only when it is empty;
@@ -45,7 +45,7 @@ struct Pipes {
     spare: Vec<Pipe>,
     /// Has a further reference for each open pipe.
     count: Arc<()>,
-    /// The end of the last turn that took a pipe; `None` during such a turn.
+    /// The end of the last iteration that took a pipe; `None` during such an iteration.
     used_at: Option<Timestamp>,
 }
 
@@ -78,7 +78,7 @@ pub fn expect() {
     PIPES.with_borrow_mut(|pipes| pipes.expected = (pipes.expected + 1).min(MAX_EXPECTED));
 }
 
-/// The pages of `data`, if it is a whole payload that has arrived for this turn.
+/// The pages of `data`, if it is a whole payload that has arrived for this iteration.
 #[inline]
 pub fn claim(data: &Buf) -> Option<Spliced> {
     if data.len() < MIN_PAYLOAD_BYTES {
@@ -92,7 +92,7 @@ pub fn claim(data: &Buf) -> Option<Spliced> {
 }
 
 /// Drops the pages that no front end has claimed.
-pub(crate) fn end_turn(now: Timestamp) {
+pub(crate) fn end_iteration(now: Timestamp) {
     PIPES.with_borrow_mut(|pipes| {
         pipes.unclaimed.clear();
         if now > pipes.used_at.get_or_insert(now).after(SPARE_TIMEOUT) {

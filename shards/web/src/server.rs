@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// Pause after a failed accept, which mostly means that file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// A closed connection's thread needs a moment to end: look for a free place every [`ROOM_LOOK`], [`ROOM_LOOKS`] times.
-const ROOM_LOOK: Duration = Duration::from_millis(1);
-const ROOM_LOOKS: u32 = 500;
+/// A closed connection's thread needs a moment to end: look for a free place every [`ROOM_CHECK_EVERY`], [`ROOM_CHECKS`] times.
+const ROOM_CHECK_EVERY: Duration = Duration::from_millis(1);
+const ROOM_CHECKS: u32 = 500;
 /// An answer may take this much longer for each of its bytes. The metrics of 20,000 volumes have 13 MB.
 const TIME_PER_BYTE: Duration = Duration::from_micros(1);
 
@@ -129,7 +129,7 @@ struct Served {
 impl Served {
     /// Closes the oldest connection if there are too many. `None` if that frees no place in time.
     fn take(&mut self, stream: TcpStream) -> Option<Arc<Connection>> {
-        for _ in 0..ROOM_LOOKS {
+        for _ in 0..ROOM_CHECKS {
             self.all.retain(|served| served.strong_count() > 0);
             let open = self.all.iter().filter_map(Weak::upgrade);
             let closable: Vec<_> = open.filter(|open| !open.is_protected.load(Ordering::SeqCst)).collect();
@@ -142,7 +142,7 @@ impl Served {
                 self.all.push_back(Arc::downgrade(&stream));
                 return Some(stream);
             }
-            std::thread::sleep(ROOM_LOOK);
+            std::thread::sleep(ROOM_CHECK_EVERY);
         }
         None
     }

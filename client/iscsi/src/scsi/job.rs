@@ -1,9 +1,9 @@
 //! A command that needs the medium. It returns one request to the medium after the other, and finally the reply.
 
 use super::locks::JobId;
+use super::order::Moment;
 use super::reservation::Reservations;
 use super::sense::Sense;
-use super::turns::Moment;
 use super::{BlockSize, Reply};
 use base::{Buf, BufMut};
 use std::collections::VecDeque;

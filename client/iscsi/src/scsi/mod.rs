@@ -4,7 +4,7 @@
 //! other. The caller must call [`LogicalUnit::end`] when a job has its reply. Nothing here blocks or does I/O.
 //!
 //! - [`cdb`]: commands; [`sense`]: errors; [`inquiry`], [`mode`]: how the unit describes itself;
-//! - [`provisioning`]: free space; [`reservation`]: who may use the unit; [`locks`]: locks on blocks; [`turns`]:
+//! - [`provisioning`]: free space; [`reservation`]: who may use the unit; [`locks`]: locks on blocks; [`order`]:
 //!   commands that must not take effect late; [`job`]: steps on the medium.
 //!
 //! Writes are durable when they are answered, so there is no write cache, FUA changes nothing, and SYNCHRONIZE CACHE has
@@ -15,10 +15,10 @@ pub mod inquiry;
 pub mod job;
 pub mod locks;
 pub mod mode;
+pub mod order;
 pub mod provisioning;
 pub mod reservation;
 pub mod sense;
-pub mod turns;
 
 use crate::Nexus;
 use base::{Buf, BufMut};
@@ -27,11 +27,11 @@ use inquiry::{Identity, Paths};
 use job::Then;
 use locks::{Claim, Locks};
 use mode::Modes;
+use order::{ChangeOrder, Moment};
 use provisioning::Room;
 use reservation::{Access, Refused, Reservations, Told};
 use sense::{Attention, Sense};
 use std::collections::{HashMap, VecDeque};
-use turns::{Moment, Turns};
 
 pub use cdb::blocks_read;
 pub use job::{Answer, Failure, Job, Medium, Step};
@@ -209,7 +209,7 @@ pub struct LogicalUnit {
     /// Sessions, and the unit attentions that they have yet to get.
     sessions: HashMap<Nexus, VecDeque<Attention>>,
     locks: Locks,
-    turns: Turns,
+    order: ChangeOrder,
     next_job: u64,
 }
 
@@ -226,7 +226,7 @@ impl LogicalUnit {
             storing: None,
             sessions: HashMap::new(),
             locks: Locks::default(),
-            turns: Turns::default(),
+            order: ChangeOrder::default(),
             next_job: 0,
         }
     }
@@ -245,13 +245,13 @@ impl LogicalUnit {
         if self.room.is_low() {
             self.tell(nexus, Attention::RoomIsLow);
         }
-        self.turns.connect(nexus);
+        self.order.connect(nexus);
     }
 
     /// A session ended.
     pub fn disconnect(&mut self, nexus: &Nexus) {
         self.sessions.remove(nexus);
-        self.turns.disconnect(nexus);
+        self.order.disconnect(nexus);
         if self.reserved_by.as_ref() == Some(nexus) {
             self.reserved_by = None;
         }
@@ -291,7 +291,7 @@ impl LogicalUnit {
 
     /// Confirms a session: its initiator has answered a question that was asked after `at`, which is a [`Job::proof`].
     pub fn stands(&mut self, nexus: &Nexus, at: Moment) {
-        self.turns.stands(nexus, at);
+        self.order.stands(nexus, at);
     }
 
     fn tell(&mut self, nexus: &Nexus, what: Attention) {
@@ -339,7 +339,7 @@ impl LogicalUnit {
             return Begun::Wait(job);
         }
         if changes_settings(&command)
-            && let Some(proof) = self.turns.set(nexus)
+            && let Some(proof) = self.order.set(nexus)
         {
             let job = self.new_job(Work::default());
             return Begun::Run(Job { proof: Some(proof), unread: Some((*cdb, data)), ..job });
@@ -388,7 +388,7 @@ impl LogicalUnit {
             self.storing = Some((job.id, undo));
         }
         if let Some(claim) = claim.as_mut().filter(|_| changes) {
-            let care = self.turns.change(nexus, &claim.blocks);
+            let care = self.order.change(nexus, &claim.blocks);
             claim.exclusive |= care.exclusive;
             job.proof = care.proof;
         }

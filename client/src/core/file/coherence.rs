@@ -1,13 +1,13 @@
 //! How recent that is which this client and its kernel know of a file's contents.
 //!
-//! While another host writes to a file that is only looked at here, what is known of it is valid for [`LOOK_AGAIN`]. Then
+//! While another host writes to a file that is open only for shared reads here, what is known of it is valid for [`SHARED_READ_LIFE`]. Then
 //! the MDS is asked again, also for a lease. If it does not answer, reads soon wait for it.
 
 use shards::Timestamp;
 use std::time::Duration;
 use wire::LeaseId;
 
-pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
+pub const SHARED_READ_LIFE: Duration = Duration::from_secs(1);
 
 /// State of the pages that the kernel has cached of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -27,7 +27,7 @@ pub struct Coherence {
     /// The write lease under which the data was last changed.
     version: LeaseId,
     /// What is known of the file includes all that was written before this time.
-    looked: Timestamp,
+    checked_at: Timestamp,
     /// Another host may have written to the file before the lease was granted, and no `open` has been told yet.
     may_have_changed: bool,
 }
@@ -66,11 +66,11 @@ impl Coherence {
         self.version = version;
     }
 
-    pub fn looked(&self) -> Timestamp {
-        self.looked
+    pub fn checked_at(&self) -> Timestamp {
+        self.checked_at
     }
 
-    pub fn set_looked(&mut self, looked: Timestamp) {
-        self.looked = looked;
+    pub fn set_checked_at(&mut self, checked_at: Timestamp) {
+        self.checked_at = checked_at;
     }
 }

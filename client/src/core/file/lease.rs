@@ -11,7 +11,7 @@
 //! Invariants:
 //! - at most one `Open` or `Release` of the session is in flight;
 //! - after a loss, all requests on the file fail until it is opened again, and those of older handles fail for good;
-//! - a file that is only looked at has no lease while another host writes to it. It is then held in the mode `Look`.
+//! - a file that is open only for shared reads has no lease while another host writes to it. It is then held in the mode `Look`.
 
 use crate::error::{ClientError, Result};
 use wire::LeaseId;
@@ -24,7 +24,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    pub const LOOK: Grant = Grant { id: LeaseId(0), mode: LeaseMode::Look };
+    pub const SHARED_READ: Grant = Grant { id: LeaseId(0), mode: LeaseMode::Look };
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -82,7 +82,7 @@ impl Lease {
             (Held(held), Upgrading(same) | Releasing(same)) | (Releasing(held), Held(same)) => held == same,
             (Held(held) | Releasing(held), Suspended(id)) => held.id == *id,
             (Held(_) | Upgrading(_), Held(_) | Acquiring) | (Releasing(_), None) => true,
-            (Upgrading(_), Upgrading(weaker)) => *weaker == Grant::LOOK,
+            (Upgrading(_), Upgrading(weaker)) => *weaker == Grant::SHARED_READ,
             _ => false,
         };
         assert!(is_legal, "a lease can't go from {:?} to {next:?}", self.state);
@@ -116,7 +116,7 @@ impl Lease {
     }
 
     /// Whether another host may write to the file.
-    pub fn is_looking(&self) -> bool {
+    pub fn is_shared_read(&self) -> bool {
         self.mode() == Some(LeaseMode::Look)
     }
 
@@ -287,7 +287,7 @@ mod tests {
         assert!(!lease.is_changing());
         lease.ask();
         assert!(lease.check_not_lost().is_err(), "until it is granted");
-        lease.granted(Grant::LOOK);
+        lease.granted(Grant::SHARED_READ);
         assert_eq!((lease.check_not_lost(), lease.losses()), (Ok(()), 1));
     }
 

@@ -38,7 +38,7 @@ mod users;
 mod writeback;
 
 pub use changes::{ALL_BLOCKS, Op};
-pub use coherence::{LOOK_AGAIN, Pages};
+pub use coherence::{Pages, SHARED_READ_LIFE};
 pub use flocks::Lock;
 pub use forks::AfterWrite;
 pub use handover::{HandoverState, Need};
@@ -155,7 +155,9 @@ impl File {
     /// Whether the size and the holes known here are too old for a read: another host may have written since.
     pub fn is_outdated(&self, now: Timestamp) -> bool {
         match self.lease.mode() {
-            Some(mode) => mode == LeaseMode::Look && now.since(self.coherence.looked()) >= LOOK_AGAIN * 2,
+            Some(mode) => {
+                mode == LeaseMode::Look && now.since(self.coherence.checked_at()) >= SHARED_READ_LIFE * 2
+            }
             // The session is being renewed.
             None => !self.users.has_writers() && !self.lease.is_lost(),
         }
@@ -207,17 +209,17 @@ impl File {
     /// Whether time alone can make something due, so that each tick has to look at the file.
     fn awaits_tick(&self) -> bool {
         let is_untold = self.size.is_dirty() || self.size.dirty_mtime().is_some();
-        let is_without_lease = self.lease.is_looking() || self.handover.claim().is_some();
+        let is_without_lease = self.lease.is_shared_read() || self.handover.claim().is_some();
         is_untold || is_without_lease || !self.writeback.is_empty() || !self.users.openers().is_empty()
     }
 
     /// Which `open`s the lease is enough for.
     pub fn covers(&self) -> impl Fn(&Opener) -> bool + use<> {
-        let (held, looked) = (self.lease.mode(), self.coherence.looked());
+        let (held, checked_at) = (self.lease.mode(), self.coherence.checked_at());
         // An `open` must find everything that another host had written before.
         move |opener| {
             held.is_some_and(|held| {
-                held.includes(opener.mode) && (held != LeaseMode::Look || opener.since <= looked)
+                held.includes(opener.mode) && (held != LeaseMode::Look || opener.since <= checked_at)
             })
         }
     }
@@ -256,9 +258,9 @@ impl File {
         self.lease.id().filter(|_| self.lease.is_write() && self.users.is_open() && !self.users.has_writers())
     }
 
-    /// Whether the file has a lease, but is open only to look at it, and has no `flock`.
+    /// Whether the file has a lease, but is open only for shared reads, and has no `flock`.
     pub fn could_do_without_lease(&self) -> bool {
-        self.users.only_look()
+        self.users.has_only_shared_readers()
             && self.lease.excludes_writers()
             && !self.flocks.is_held()
             && !self.flocks.has_waiters()
@@ -270,8 +272,8 @@ impl File {
         let may = self.could_do_without_lease() && (!self.lease.is_write() || self.is_quiet());
         let told = self.handed_in(self.lease.id().filter(|_| may)?);
         self.size.discard_uncommitted();
-        self.change_lease().downgrade(Grant::LOOK);
-        self.coherence.set_looked(now);
+        self.change_lease().downgrade(Grant::SHARED_READ);
+        self.coherence.set_checked_at(now);
         Some(told)
     }
 
@@ -304,7 +306,7 @@ impl File {
     /// `touched`: when it last changed attributes of any file.
     pub fn fresh_attr(&self, touched: Timestamp, now: Timestamp) -> Option<FileAttr> {
         let is_written = self.size.dirty_mtime().is_some() || self.size.is_dirty();
-        let is_fresh = self.coherence.looked() > touched && now.since(self.coherence.looked()) < LIFE;
+        let is_fresh = self.coherence.checked_at() > touched && now.since(self.coherence.checked_at()) < LIFE;
         (self.lease.excludes_writers() && !is_written && is_fresh).then(|| self.current_attr())
     }
 
@@ -312,7 +314,7 @@ impl File {
     pub fn refresh_attr(&mut self, attr: FileAttr) {
         let knows_better = self.lease.is_write() || self.size.is_dirty() || self.size.is_committing();
         let size = if knows_better { self.size.bytes() } else { attr.size_bytes };
-        if self.lease.is_looking() && size != self.size.bytes() {
+        if self.lease.is_shared_read() && size != self.size.bytes() {
             self.forget_maps(0); // Another host may have written where there was a hole.
         }
         self.take_attr(attr, size);

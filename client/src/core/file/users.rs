@@ -21,10 +21,10 @@ pub struct Opener {
 
 #[derive(Default)]
 pub struct Users {
-    lookers: u32,
+    shared_readers: u32,
     readers: u32,
     writers: u32,
-    /// The writers stand by for a handover, and only look meanwhile.
+    /// The writers stand by for a handover, and are shared readers meanwhile.
     is_standby: bool,
     openers: Vec<Opener>,
     /// Each was the last to close the file, and waits until it is unused.
@@ -40,7 +40,7 @@ pub struct Users {
 impl Users {
     fn count_of(&mut self, mode: LeaseMode) -> &mut u32 {
         match mode {
-            LeaseMode::Look => &mut self.lookers,
+            LeaseMode::Look => &mut self.shared_readers,
             LeaseMode::Read => &mut self.readers,
             LeaseMode::Write => &mut self.writers,
         }
@@ -57,11 +57,11 @@ impl Users {
     }
 
     pub fn remove_all(&mut self) {
-        (self.lookers, self.readers, self.writers) = (0, 0, 0);
+        (self.shared_readers, self.readers, self.writers) = (0, 0, 0);
     }
 
     pub fn count(&self) -> u32 {
-        self.lookers + self.readers + self.writers
+        self.shared_readers + self.readers + self.writers
     }
 
     pub fn is_open(&self) -> bool {
@@ -85,7 +85,7 @@ impl Users {
         self.is_standby = is_standby;
     }
 
-    pub fn only_look(&self) -> bool {
+    pub fn has_only_shared_readers(&self) -> bool {
         self.is_open() && !self.has_readers() && !self.has_writers()
     }
 

@@ -49,7 +49,7 @@ struct Walk {
 
 /// How to look up a name.
 #[derive(PartialEq, Debug)]
-pub enum Look {
+pub enum LookupPlan {
     Known(Box<FileAttr>),
     /// Together with the names that follow this one, so many in all.
     After(String, u32),
@@ -57,7 +57,7 @@ pub enum Look {
 }
 
 impl Ahead {
-    pub fn look(&mut self, parent: FileId, name: &str, now: Timestamp) -> Look {
+    pub fn plan_lookup(&mut self, parent: FileId, name: &str, now: Timestamp) -> LookupPlan {
         let known = self.known(parent, name, now);
         if self.walks.len() >= MOST_WALKS && !self.walks.contains_key(&parent) {
             self.walks.clear();
@@ -67,14 +67,18 @@ impl Ahead {
         let before = std::mem::replace(&mut walk.last, name.into());
         if let Some(attr) = known {
             walk.used += 1;
-            return Look::Known(attr);
+            return LookupPlan::Known(attr);
         }
         let paid = walk.page.is_empty() || walk.used >= WORTH;
         let is_used_up = !walk.page.is_empty() && walk.used as usize >= walk.page.len();
         walk.limit = if is_used_up { LONGEST_PAGE.min(2 * walk.limit) } else { PAGE };
         walk.page.clear();
         walk.in_order = if follows && paid { walk.in_order + 1 } else { 0 };
-        if walk.in_order < IN_ORDER { Look::Alone } else { Look::After(before.into(), walk.limit) }
+        if walk.in_order < IN_ORDER {
+            LookupPlan::Alone
+        } else {
+            LookupPlan::After(before.into(), walk.limit)
+        }
     }
 
     fn known(&self, parent: FileId, name: &str, now: Timestamp) -> Option<Box<FileAttr>> {
@@ -187,9 +191,9 @@ mod tests {
     /// A walk that has looked up three names and got a page.
     fn walking() -> Ahead {
         let mut ahead = Ahead::default();
-        assert_eq!(ahead.look(DIRECTORY, "a", at(10)), Look::Alone);
-        assert_eq!(ahead.look(DIRECTORY, &name(0), at(10)), Look::Alone);
-        assert_eq!(ahead.look(DIRECTORY, &name(1), at(10)), Look::After(name(0), PAGE));
+        assert_eq!(ahead.plan_lookup(DIRECTORY, "a", at(10)), LookupPlan::Alone);
+        assert_eq!(ahead.plan_lookup(DIRECTORY, &name(0), at(10)), LookupPlan::Alone);
+        assert_eq!(ahead.plan_lookup(DIRECTORY, &name(1), at(10)), LookupPlan::After(name(0), PAGE));
         ahead.came(DIRECTORY, &name(1), page(1..65), at(10));
         ahead
     }
@@ -212,10 +216,10 @@ mod tests {
         let mut walk = |names: std::ops::Range<u64>, ms: u64| {
             for n in names {
                 let now = at(ms + n / 20);
-                match ahead.look(DIRECTORY, &name(n), now) {
-                    Look::Known(attr) => assert_eq!(attr.file, FileId(100 + n)),
-                    Look::Alone => alone += 1,
-                    Look::After(before, limit) => {
+                match ahead.plan_lookup(DIRECTORY, &name(n), now) {
+                    LookupPlan::Known(attr) => assert_eq!(attr.file, FileId(100 + n)),
+                    LookupPlan::Alone => alone += 1,
+                    LookupPlan::After(before, limit) => {
                         assert_eq!(before, name(n - 1));
                         ahead.came(DIRECTORY, &name(n), page(n..n + u64::from(limit)), now);
                         pages.push(limit);
@@ -234,14 +238,14 @@ mod tests {
         let mut pages = 0;
         for n in 0..1000u64 {
             let wanted = n * 7919 % 1000;
-            if let Look::After(..) = ahead.look(DIRECTORY, &name(wanted), at(n)) {
+            if let LookupPlan::After(..) = ahead.plan_lookup(DIRECTORY, &name(wanted), at(n)) {
                 pages += 1;
                 ahead.came(DIRECTORY, &name(wanted), page(0..0), at(n));
             }
         }
         assert!(pages <= 200, "{pages}");
-        assert_eq!(ahead.look(DIRECTORY, "a", at(1000)), Look::Alone);
-        assert_eq!(ahead.look(DIRECTORY, "a", at(1000)), Look::Alone, "the same again");
+        assert_eq!(ahead.plan_lookup(DIRECTORY, "a", at(1000)), LookupPlan::Alone);
+        assert_eq!(ahead.plan_lookup(DIRECTORY, "a", at(1000)), LookupPlan::Alone, "the same again");
     }
 
     #[test]
@@ -275,7 +279,7 @@ mod tests {
     fn it_does_not_grow_without_end() {
         let mut ahead = Ahead::default();
         for n in 0..20_000 {
-            ahead.look(FileId(n), "a", at(n));
+            ahead.plan_lookup(FileId(n), "a", at(n));
             let unlink = MdsRequest::Unlink {
                 client: ClientId(0),
                 parent: FileId(n),

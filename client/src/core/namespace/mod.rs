@@ -16,7 +16,7 @@ mod held;
 mod pins;
 mod recent;
 
-pub use ahead::Look;
+pub use ahead::LookupPlan;
 pub use delegations::{Delegations, Prerequisite};
 pub use held::{Batch, EnteredFile};
 pub use pins::Pins;
@@ -113,8 +113,8 @@ impl NameCache {
         self.recent.still_lacks(directory, name, asked)
     }
 
-    pub fn look(&mut self, parent: FileId, name: &str, now: Timestamp) -> Look {
-        self.ahead.look(parent, name, now)
+    pub fn plan_lookup(&mut self, parent: FileId, name: &str, now: Timestamp) -> LookupPlan {
+        self.ahead.plan_lookup(parent, name, now)
     }
 
     pub fn fetched_ahead(&mut self, parent: FileId, name: &str, entries: Vec<DirEntry>, asked: Timestamp) {

@@ -10,7 +10,7 @@ use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, spawn, waits_if};
 use super::{flock, key, lock, loss, metadata, open, quiesce, release};
 use crate::core::actions::Action;
 use crate::core::context::Context;
-use crate::core::file::{FileKey, Grant, LOOK_AGAIN, Opener, has_no_data, is_encrypted};
+use crate::core::file::{FileKey, Grant, Opener, SHARED_READ_LIFE, has_no_data, is_encrypted};
 use crate::core::session::unexpected;
 use crate::core::transfers;
 use crate::error::ClientError;
@@ -81,8 +81,8 @@ pub fn recover(cx: &mut Context, file: FileId) {
     if f.users.has_writers() || f.size.is_dirty() || f.changes.any_in_progress() {
         // Others may only read it, and give way late. Writes wait that long anyway.
         begin(cx, file, LeaseMode::Write, old, cx.config.io_timeout);
-    } else if f.users.only_look() {
-        // Reads wait for the answer, and a file that is only looked at needs no lease.
+    } else if f.users.has_only_shared_readers() {
+        // Reads wait for the answer, and a file that is open only for shared reads needs no lease.
         begin(cx, file, LeaseMode::Look, LeaseId(0), Duration::ZERO);
     } else {
         begin(cx, file, LeaseMode::Read, LeaseId(0), cx.config.busy_wait);
@@ -211,18 +211,18 @@ impl Acquire {
             _ => cx.cache.granted(file, written_by, version, grant.id),
         }
         let lease = cx.files[file].lease();
-        let (has_looked, was_lost, follows_gap) =
-            (lease.is_looking(), lease.is_lost(), !lease.excludes_writers());
+        let (was_shared_read, was_lost, follows_gap) =
+            (lease.is_shared_read(), lease.is_lost(), !lease.excludes_writers());
         let seen = follows_gap.then(|| cx.files.take_seen(file, written_by)).flatten();
         let f = &mut cx.files[file];
         if follows_gap {
-            f.coherence.lease_began(seen.is_some(), !f.users.is_open() || was_lost || has_looked);
+            f.coherence.lease_began(seen.is_some(), !f.users.is_open() || was_lost || was_shared_read);
             f.size.set_tail_clean(
                 has_no_data(&attr) || seen.is_some_and(|seen| seen.clean_from == Some(attr.size_bytes)),
             );
         }
         f.coherence.set_version(version);
-        f.coherence.set_looked(self.asked);
+        f.coherence.set_checked_at(self.asked);
         if f.changes.is_paused() {
             f.forks.plan();
         }
@@ -236,7 +236,7 @@ impl Acquire {
         let parts = f.maps.take_awaiting_lease();
         cx.files.update_record(file);
         transfers::run_all(cx, parts);
-        if has_looked {
+        if was_shared_read {
             cx.files.invalidate_pages(file);
         }
         quiesce::end_pause(cx, file);
@@ -296,9 +296,11 @@ impl Acquire {
     fn ask_for_turn(&mut self, cx: &mut Context, task: &mut Task) -> Step<Wait> {
         let (f, now) = (&mut cx.files[self.file], cx.io.now());
         let (openers, covers) = (f.users.openers(), f.covers());
-        let must_look_again =
-            f.lease().is_looking() && f.users.is_open() && now.since(f.coherence.looked()) >= LOOK_AGAIN;
-        if must_look_again || openers.iter().any(|opener| opener.mode == LeaseMode::Look && !covers(opener)) {
+        let must_check_again = f.lease().is_shared_read()
+            && f.users.is_open()
+            && now.since(f.coherence.checked_at()) >= SHARED_READ_LIFE;
+        if must_check_again || openers.iter().any(|opener| opener.mode == LeaseMode::Look && !covers(opener))
+        {
             self.mode = LeaseMode::Look;
         } else if openers.iter().any(covers) {
             f.change_lease().refused();
@@ -323,8 +325,8 @@ impl Acquire {
         // An `open` for reading may still succeed when writing was refused.
         let failed = f.users.take_openers(|opener| opener.mode.includes(self.mode));
         let is_needed = f.users.is_open() || !f.changes.is_idle() || f.size.is_dirty();
-        // Other hosts can remove a file that is only looked at here.
-        let is_gone = f.lease().is_looking() && why.status() == Some(Status::NotFound);
+        // Other hosts can remove a file that is open only for shared reads here.
+        let is_gone = f.lease().is_shared_read() && why.status() == Some(Status::NotFound);
         if is_needed && (f.lease().grant().is_none() || is_gone) {
             loss::lose(cx, file, &why.to_string());
         }
@@ -338,11 +340,12 @@ impl Acquire {
 pub fn tick(cx: &mut Context) {
     let now = cx.io.now();
     let is_old = |f: &crate::core::file::File| match f.lease().is_asking() {
-        true => f.coherence.looked() > Timestamp(0) && f.is_outdated(now),
-        false => now.since(f.coherence.looked()) >= LOOK_AGAIN,
+        true => f.coherence.checked_at() > Timestamp(0) && f.is_outdated(now),
+        false => now.since(f.coherence.checked_at()) >= SHARED_READ_LIFE,
     };
-    for file in cx.files.active_ids(|f| f.lease().is_looking() && !f.lease().is_releasing() && is_old(f)) {
-        look_again(cx, file);
+    for file in cx.files.active_ids(|f| f.lease().is_shared_read() && !f.lease().is_releasing() && is_old(f))
+    {
+        check_again(cx, file);
     }
     if cx.session.has_become_unsure(now) {
         // Others may write from now on. Without the kernel's pages, reads come here and wait for a sure session.
@@ -350,13 +353,13 @@ pub fn tick(cx: &mut Context) {
     }
 }
 
-/// What is known of a file that is only looked at is too old.
-pub fn look_again(cx: &mut Context, file: FileId) {
+/// What is known of a file that is open only for shared reads is too old.
+pub fn check_again(cx: &mut Context, file: FileId) {
     let f = &mut cx.files[file];
     if !f.lease().is_asking() {
         return ask(cx, file, LeaseMode::Look, Duration::ZERO);
     }
     // There was no answer. Reads wait for one now, so the kernel must not answer them from its pages.
-    f.coherence.set_looked(Timestamp(0));
+    f.coherence.set_checked_at(Timestamp(0));
     cx.files.invalidate_pages(file);
 }

@@ -26,7 +26,7 @@ pub struct Flock {
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Wait {
-    /// Locks need a lease, which a file that is only looked at may not have.
+    /// Locks need a lease, which a file that is open only for shared reads may not have.
     Lease,
     Lock,
 }
@@ -50,7 +50,7 @@ impl Kind for Flock {
     type Wait = Wait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        match self.lock.is_some() && cx.files.is(self.file, |f| f.lease().is_looking()) {
+        match self.lock.is_some() && cx.files.is(self.file, |f| f.lease().is_shared_read()) {
             true => self.open(cx, task),
             false => self.enqueue(cx, task),
         }
@@ -265,7 +265,7 @@ pub fn make_way(cx: &mut Context, file: FileId) {
     spawn(cx, StopLeasing { file });
 }
 
-/// Gives up the lease if the file is only looked at here, and has no `flock`.
+/// Gives up the lease if the file is open only for shared reads here, and has no `flock`.
 pub struct StopLeasing {
     pub file: FileId,
 }

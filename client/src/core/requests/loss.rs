@@ -92,7 +92,8 @@ impl Kind for ReturnRevoked {
 }
 
 pub fn session_lost(cx: &mut Context) {
-    cx.locks.session_lost(cx.session.cluster_info().id, |file| cx.files.is(file, |f| f.lease().is_looking()));
+    cx.locks
+        .session_lost(cx.session.cluster_info().id, |file| cx.files.is(file, |f| f.lease().is_shared_read()));
     cx.files.iter_mut().for_each(|(_, f)| f.change_lease().suspend());
 }
 

@@ -7,7 +7,7 @@ use crate::call::OpenFile;
 use crate::core::context::Context;
 use crate::core::file::Name;
 use crate::core::file::is_encrypted;
-use crate::core::namespace::{Listing, Look, NewFile, Scope, is_linked};
+use crate::core::namespace::{Listing, LookupPlan, NewFile, Scope, is_linked};
 use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
 use strum::IntoStaticStr;
@@ -62,20 +62,20 @@ impl Kind for Lookup {
         if self.is_exact || self.name == ".." || is_known() {
             return task.ask(cx, request, LookupWait::Name);
         }
-        match cx.names.look(directory, &self.name, now) {
+        match cx.names.plan_lookup(directory, &self.name, now) {
             // A symbolic link is followed without a further request that could find it outdated, and the removal of one
             // hard link changes the attributes of the others.
-            Look::Known(attr)
+            LookupPlan::Known(attr)
                 if cx.files.get(attr.file).is_none()
                     && attr.kind != FileKind::Symlink
                     && !is_linked(&attr) =>
             {
                 done(cx.names.recent().newest(*attr))
             }
-            Look::After(after, limit) => {
+            LookupPlan::After(after, limit) => {
                 task.ask(cx, MdsRequest::ReadDir { directory, after, limit }, LookupWait::Page)
             }
-            Look::Known(_) | Look::Alone => task.ask(cx, request, LookupWait::Name),
+            LookupPlan::Known(_) | LookupPlan::Alone => task.ask(cx, request, LookupWait::Name),
         }
     }
 
@@ -119,9 +119,12 @@ impl Kind for ReadDir {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let directory = self.directory;
-        let is_looked_at = |file| cx.files.is(file, |f| f.lease().is_looking());
-        let kept =
-            cx.names.take_unlisted((directory, &self.after, self.limit as usize), cx.io.now(), is_looked_at);
+        let is_shared_read = |file| cx.files.is(file, |f| f.lease().is_shared_read());
+        let kept = cx.names.take_unlisted(
+            (directory, &self.after, self.limit as usize),
+            cx.io.now(),
+            is_shared_read,
+        );
         let request =
             MdsRequest::ReadDir { directory, after: std::mem::take(&mut self.after), limit: ENTRIES_AT_ONCE };
         match kept.filter(|_| cx.delegations.prerequisite(cx.files, &request).is_none()) {

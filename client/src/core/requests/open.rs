@@ -17,9 +17,9 @@ use wire::{FileId, LeaseId, Status};
 
 /// How long a new writer is held back at most, because the programs that have the file open may be waiting for it.
 const HOLD_BACK: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// How long an `open` that only looks waits for a lease: the writer may just have closed the file, or only read it now.
-const LOOK_AFTER: Duration = Duration::from_millis(400);
+const CHECK_EVERY: Duration = Duration::from_millis(5);
+/// How long an `open` for shared reads waits for a lease: the writer may just have closed the file, or only read it now.
+const SHARED_READ_AFTER: Duration = Duration::from_millis(400);
 
 pub struct Open {
     pub file: FileId,
@@ -58,7 +58,7 @@ impl Kind for Open {
         let (file, mode, now) = (self.file, self.mode, cx.io.now());
         if self.yields {
             if now.since(task.began()) < HOLD_BACK && cx.files.is(file, |f| f.is_wanted(now)) {
-                return task.sleep(cx, LOOK_EVERY, OpenWait::OtherHost);
+                return task.sleep(cx, CHECK_EVERY, OpenWait::OtherHost);
             }
             cx.check_running()?;
         }
@@ -116,9 +116,9 @@ pub fn serve_openers(cx: &mut Context, file: FileId) {
     let f = &cx.files[file];
     if let Some(mode) = f.users.wanted_mode() {
         let wait = match mode {
-            LeaseMode::Look if f.lease().is_looking() => Duration::ZERO,
+            LeaseMode::Look if f.lease().is_shared_read() => Duration::ZERO,
             LeaseMode::Look if !f.users.openers().iter().any(|opener| opener.is_patient) => Duration::ZERO,
-            LeaseMode::Look => LOOK_AFTER,
+            LeaseMode::Look => SHARED_READ_AFTER,
             LeaseMode::Read | LeaseMode::Write => cx.config.busy_wait,
         };
         acquire::ask(cx, file, mode, wait);
@@ -199,7 +199,7 @@ impl Close {
         }
         let f = &mut cx.files[file];
         // The kernel dropped its old pages when this program opened the file.
-        if f.coherence.pages() == Pages::Unknown && !f.lease().is_lost() && !f.lease().is_looking() {
+        if f.coherence.pages() == Pages::Unknown && !f.lease().is_lost() && !f.lease().is_shared_read() {
             f.coherence.set_pages(Pages::Good);
         }
         if f.users.is_open() {

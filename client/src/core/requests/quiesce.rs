@@ -108,8 +108,8 @@ pub fn end_pause(cx: &mut Context, file: FileId) {
 /// This client has given up its lease on a file for a rollback, which has ended.
 pub fn may_be_rolled_back(cx: &mut Context, file: FileId) {
     walk::drop_caches(cx);
-    if cx.files.is(file, |f| f.lease().is_looking() && !f.lease().is_releasing()) {
+    if cx.files.is(file, |f| f.lease().is_shared_read() && !f.lease().is_releasing()) {
         cx.files.invalidate_pages(file);
-        acquire::look_again(cx, file);
+        acquire::check_again(cx, file);
     }
 }

@@ -62,8 +62,8 @@ impl Read {
         let f = cx.files.usable(file)?;
         // The guest of a standby may have arrived already, and must find all that it wrote on the other host.
         let must_be_current =
-            f.handover.claim().is_some() || f.coherence.looked() < cx.names.invalidated_at();
-        if f.is_outdated(now) || f.lease().is_looking() && must_be_current {
+            f.handover.claim().is_some() || f.coherence.checked_at() < cx.names.invalidated_at();
+        if f.is_outdated(now) || f.lease().is_shared_read() && must_be_current {
             return task.call(cx, attributes::GetAttr { file }, Wait::Attributes); // This also updates the size.
         }
         self.read_within_size(cx, task)
@@ -127,7 +127,7 @@ impl Kind for Read {
                 self.begin(cx, task)
             }
             Wait::Attributes => {
-                if let Some(f) = cx.files.get_mut(self.file).filter(|f| f.lease().is_looking()) {
+                if let Some(f) = cx.files.get_mut(self.file).filter(|f| f.lease().is_shared_read()) {
                     f.forget_maps(0);
                 }
                 ended.status().and_then(|()| self.check_handle(cx))?;

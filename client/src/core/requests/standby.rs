@@ -82,14 +82,14 @@ impl OpenBeside {
 
     fn record(&mut self, cx: &mut Context, task: &Task, found: Generation) -> Step<OpenWait> {
         if cx.files.is(self.file, |f| f.handover.claim().is_some()) {
-            return self.look(cx, task, found);
+            return self.open_for_shared_read(cx, task, found);
         }
         self.must_withdraw = true;
         let action = action_to_record(OwnerClaim::Successor(found), Some(self.yields));
         ask(cx, task, self.file, action, OpenWait::Record { found })
     }
 
-    fn look(&self, cx: &mut Context, task: &Task, found: Generation) -> Step<OpenWait> {
+    fn open_for_shared_read(&self, cx: &mut Context, task: &Task, found: Generation) -> Step<OpenWait> {
         task.call(cx, open::Open::at_once(self.file, LeaseMode::Look), OpenWait::Standby { found })
     }
 
@@ -155,7 +155,7 @@ impl Kind for OpenBeside {
                 Err(why) if why.status() == Some(Status::FileBusy) => self.unannounced(cx, task),
                 found => {
                     self.must_withdraw = true;
-                    self.look(cx, task, found?.current)
+                    self.open_for_shared_read(cx, task, found?.current)
                 }
             },
             OpenWait::Generation => {
@@ -173,7 +173,7 @@ impl Kind for OpenBeside {
                 self.record(cx, task, found.current)
             }
             OpenWait::Record { found } => match ended.status() {
-                Ok(()) => self.look(cx, task, found),
+                Ok(()) => self.open_for_shared_read(cx, task, found),
                 // The file has changed hands since `Join`.
                 Err(why)
                     if self.stands_by == StandsBy::IfTaken && why.status() == Some(Status::LeaseLost) =>

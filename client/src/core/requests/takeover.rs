@@ -13,7 +13,7 @@ use wire::Status;
 use wire::mds_api::{LeaseMode, MdsRequest};
 
 /// Pause before a step of a takeover looks again whether it has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const CHECK_AGAIN: Duration = Duration::from_millis(2);
 
 /// Once the predecessor's requests have been repeated, adopts its session and asks for the lease of each open file.
 pub struct Adopt;
@@ -61,7 +61,7 @@ impl Kind for Adopt {
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         if cx.session.calls().any(|call| call.requester() == Requester::Predecessor) {
-            return task.sleep(cx, LOOK_AGAIN, AdoptWait::RepeatedRequests);
+            return task.sleep(cx, CHECK_AGAIN, AdoptWait::RepeatedRequests);
         }
         let keep = cx.files.ids(|f| !f.lease().is_lost());
         metadata::send(cx, task, MdsRequest::Adopt { client: Default::default(), keep }, AdoptWait::Answer)
@@ -81,8 +81,8 @@ impl Kind for Adopt {
             (AdoptWait::Answer, result) => result.map(|()| reopen_files(cx))?,
             (AdoptWait::Leases, _) => {}
         }
-        if cx.files.iter().any(|(_, f)| f.lease().is_asking() && f.coherence.looked() == Timestamp(0)) {
-            return task.sleep(cx, LOOK_AGAIN, AdoptWait::Leases);
+        if cx.files.iter().any(|(_, f)| f.lease().is_asking() && f.coherence.checked_at() == Timestamp(0)) {
+            return task.sleep(cx, CHECK_AGAIN, AdoptWait::Leases);
         }
         resume_files(cx);
         tracing::info!(client = ?cx.session.client(), files = cx.files.iter().len(), "session_adopted");
@@ -134,7 +134,7 @@ impl Kind for SaveAll {
                 format!("changes of file {file} wait for the cluster"),
             ));
         }
-        task.sleep(cx, LOOK_AGAIN, SaveWait::Changes)
+        task.sleep(cx, CHECK_AGAIN, SaveWait::Changes)
     }
 
     fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, _: Ended) -> Step<Self::Wait> {
@@ -148,7 +148,7 @@ impl Kind for SaveCache {
     type Wait = SaveWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        if cx.cache.save(cx.io) { done(()) } else { task.sleep(cx, LOOK_AGAIN, SaveWait::CacheFile) }
+        if cx.cache.save(cx.io) { done(()) } else { task.sleep(cx, CHECK_AGAIN, SaveWait::CacheFile) }
     }
 
     fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, _: Ended) -> Step<Self::Wait> {

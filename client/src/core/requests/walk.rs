@@ -309,5 +309,5 @@ pub fn unpin(cx: &mut Context, owner: u64) {
 /// Drops what is cached of names and attributes. Returns the open files that other hosts may have written to.
 pub fn drop_caches(cx: &mut Context) -> Vec<FileId> {
     cx.names.invalidate(Scope::All(cx.io.now()));
-    cx.files.active_ids(|f| f.lease().is_looking())
+    cx.files.active_ids(|f| f.lease().is_shared_read())
 }

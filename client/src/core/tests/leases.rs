@@ -209,7 +209,7 @@ fn a_write_does_not_go_on_if_its_file_was_lost_while_it_waited_for_the_metadata_
 }
 
 #[test]
-fn who_only_looks_goes_on_without_a_lease_while_another_host_writes() {
+fn a_shared_reader_goes_on_without_a_lease_while_another_host_writes() {
     let mut rig = Rig::new();
     let open = rig.open(Look);
     rig.answer(opened(0));
@@ -224,16 +224,16 @@ fn who_only_looks_goes_on_without_a_lease_while_another_host_writes() {
     rig.with(acquire::tick);
     assert_eq!(rig.asked_names(), ["open"], "it looks again");
     rig.answer(opened(0));
-    let looks_on = |lease: u64| {
+    let stays_shared_read = |lease: u64| {
         rig.pass(SECOND);
         rig.with(acquire::tick);
         rig.answer(opened(lease));
-        rig.file().lease().is_looking()
+        rig.file().lease().is_shared_read()
     };
-    assert_eq!([0, 0, 2].map(looks_on), [true, true, false]);
+    assert_eq!([0, 0, 2].map(stays_shared_read), [true, true, false]);
     make_way(&mut rig);
-    assert_eq!((rig.given_back(), rig.file().lease().is_looking()), (vec![LeaseId(2)], true));
-    // A file that is open for more than looking keeps its lease.
+    assert_eq!((rig.given_back(), rig.file().lease().is_shared_read()), (vec![LeaseId(2)], true));
+    // A file that is open for more than shared reads keeps its lease.
     rig.open(Read);
     rig.answer(opened(3));
     make_way(&mut rig);
@@ -241,7 +241,7 @@ fn who_only_looks_goes_on_without_a_lease_while_another_host_writes() {
 }
 
 #[test]
-fn who_only_looks_sees_no_old_pages_when_the_metadata_service_does_not_answer() {
+fn a_shared_reader_sees_no_old_pages_when_the_metadata_service_does_not_answer() {
     let (mut rig, (tell, hear)) = (Rig::new(), channel());
     rig.core = rig.core.on_lease_lost(Box::new(move |file| tell.send(file).unwrap()));
     rig.open(Look);
@@ -281,7 +281,7 @@ fn attributes_that_came_with_a_lease_hold_for_a_moment_and_until_a_change() {
 }
 
 #[test]
-fn who_only_looks_does_not_rely_on_an_old_size() {
+fn a_shared_reader_does_not_rely_on_an_old_size() {
     let mut rig = Rig::new();
     rig.open(Look);
     rig.pass(SECOND);

@@ -357,7 +357,7 @@ fn succeeded(cx: &mut Context, id: u64, data: Buf) {
     let (file, index, chunk, epoch) = (part.file, part.index, part.chunk(), part.epoch());
     let (mut had_lease, mut forks) = (part.lease != LeaseId(0), None);
     if let Some(f) = cx.files.get_mut(file) {
-        had_lease &= !f.lease().is_looking(); // It may have been given up since this was sent.
+        had_lease &= !f.lease().is_shared_read(); // It may have been given up since this was sent.
         f.maps.note_success(index);
         if !part.job.is_read() {
             part.sent.into_iter().for_each(|sent| f.changes.chunk_written(index, sent));

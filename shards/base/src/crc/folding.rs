@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 const POLYNOMIAL: u64 = 0x1_04c1_1db7;
 /// Independent sums, which hide the latency of the multiplication.
 const LANES: usize = 8;
-/// Rows of [`LANES`] blocks in one turn of the loop.
+/// Rows of [`LANES`] blocks in one iteration of the loop.
 const UNROLLED_ROWS: usize = 3;
 /// Messages from this length on are folded in [`LANES`].
 const LONG_BYTES: usize = 256;

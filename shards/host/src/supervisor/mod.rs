@@ -39,7 +39,7 @@ pub const HANDED_OVER: u8 = 75;
 pub const TRY_AGAIN: u8 = 76;
 
 /// How often the supervisor looks for a dead process that the kernel does not report ([`Process::ended`]).
-const LOOK_EVERY_MS: u16 = 250;
+const CHECK_EVERY_MS: u16 = 250;
 const UPGRADE_WITHIN: Duration = Duration::from_secs(60);
 /// A successor that has not begun to serve is killed this long after the unmount: it may wait for its cluster for ever.
 const END_WITHIN: Duration = Duration::from_secs(5);
@@ -191,7 +191,7 @@ impl Supervisor {
         let links = self.serving.link.iter().chain(successor).map(Link::as_fd);
         let all = links.chain(self.door.as_ref().map(UnixListener::as_fd)).chain([signals.as_fd()]);
         let mut polled: Vec<PollFd> = all.map(|file| PollFd::new(file, PollFlags::POLLIN)).collect();
-        let _ = poll(&mut polled, LOOK_EVERY_MS);
+        let _ = poll(&mut polled, CHECK_EVERY_MS);
     }
 
     fn take_signals(&mut self, signals: &SignalFd) {

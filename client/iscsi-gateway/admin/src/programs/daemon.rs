@@ -16,7 +16,7 @@ use std::time::Duration;
 /// How long to wait for a file that another gateway has, before we check what became of that gateway.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
 /// How often targets that could not be started are tried again, and the cluster's client is checked.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const CHECK_AGAIN: Duration = Duration::from_secs(5);
 
 /// Serves iSCSI targets of a cluster.
 ///
@@ -94,7 +94,7 @@ fn run(arguments: Arguments) -> Result {
                 std::process::exit(1);
             }
             drop(gateway);
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(CHECK_AGAIN);
         }
     });
     termination.wait();

@@ -1,23 +1,23 @@
-//! Measures the turns of a loop: the longest for the metrics, and what a long one was doing for the log.
+//! Measures the iterations of a loop: the longest for the metrics, and what a long one was doing for the log.
 
 use base::node::Timestamp;
-use host::turns::{LongestTurn, PERIOD};
+use host::iterations::{LongestIteration, PERIOD};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A longer turn is logged.
+/// A longer iteration is logged.
 const LONG: Duration = Duration::from_millis(100);
-/// The thread's CPU time is read so often, because that is a system call. A long turn's is too high by this at most.
+/// The thread's CPU time is read so often, because that is a system call. A long iteration's is too high by this at most.
 const READ_CPU_EVERY: Duration = Duration::from_millis(10);
 
-pub(super) struct Turns {
-    longest: Arc<LongestTurn>,
+pub(super) struct Iterations {
+    longest: Arc<LongestIteration>,
     longest_ns: u64,
     period_ends: Timestamp,
     cpu_ms: i64,
-    /// Until then, a turn that is no record needs no further look.
+    /// Until then, an iteration that is no record needs no further look.
     calm_until: Timestamp,
 }
 
@@ -26,10 +26,10 @@ fn cpu_ms() -> i64 {
         .map_or(0, |usage| (usage.user_time() + usage.system_time()).num_milliseconds())
 }
 
-impl Turns {
-    pub fn new(name: &str) -> Turns {
-        let longest = LongestTurn::register(name);
-        Turns {
+impl Iterations {
+    pub fn new(name: &str) -> Iterations {
+        let longest = LongestIteration::register(name);
+        Iterations {
             longest,
             longest_ns: 0,
             period_ends: Timestamp(0),
@@ -38,7 +38,7 @@ impl Turns {
         }
     }
 
-    /// `timers_ended`: when the turn had fired its timers. Returns what to log about a long turn: its CPU time, and its
+    /// `timers_ended`: when the iteration had fired its timers. Returns what to log about a long iteration: its CPU time, and its
     /// longer half.
     #[inline]
     pub fn ended(

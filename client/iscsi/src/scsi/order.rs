@@ -61,12 +61,12 @@ struct Initiator {
 }
 
 #[derive(Default)]
-pub struct Turns {
+pub struct ChangeOrder {
     initiators: HashMap<Name, Initiator>,
     now: Moment,
 }
 
-impl Turns {
+impl ChangeOrder {
     fn tick(&mut self) -> Moment {
         self.now.0 += 1;
         self.now
@@ -149,41 +149,41 @@ mod tests {
     #[test]
     fn settings_wait_for_a_proof() {
         let (a, b) = (nexus("i", 1), nexus("i", 2));
-        let mut turns = Turns::default();
-        turns.connect(&a);
-        assert_eq!(turns.set(&a), None);
-        turns.connect(&b);
-        assert_eq!(turns.set(&b), None, "it came after the other one's");
-        let asked = turns.set(&a).expect("the other session was there");
-        assert_eq!(turns.set(&b), None, "what was not done is in nobody's way");
-        turns.stands(&a, asked);
-        let asked = turns.set(&a).expect("it may have been given up meanwhile");
-        turns.stands(&a, asked);
-        assert_eq!(turns.set(&a), None);
-        assert_eq!(turns.set(&a), None);
+        let mut order = ChangeOrder::default();
+        order.connect(&a);
+        assert_eq!(order.set(&a), None);
+        order.connect(&b);
+        assert_eq!(order.set(&b), None, "it came after the other one's");
+        let asked = order.set(&a).expect("the other session was there");
+        assert_eq!(order.set(&b), None, "what was not done is in nobody's way");
+        order.stands(&a, asked);
+        let asked = order.set(&a).expect("it may have been given up meanwhile");
+        order.stands(&a, asked);
+        assert_eq!(order.set(&a), None);
+        assert_eq!(order.set(&a), None);
     }
 
     #[test]
     fn a_session_proves_that_it_stands_when_another_has_changed_the_same() {
         let (a, b, other) = (nexus("i", 1), nexus("i", 2), nexus("j", 1));
-        let mut turns = Turns::default();
-        turns.connect(&a);
-        turns.connect(&other);
-        assert_eq!(turns.change(&a, &(0..8)), Care::default(), "it has one session");
-        turns.connect(&b);
-        assert_eq!(turns.change(&a, &(0..8)), Care { exclusive: true, proof: None }, "the same as before");
-        assert_eq!(turns.change(&other, &(0..8)), Care::default());
-        let asked = turns.change(&b, &(0..8)).proof.expect("the other session was there");
-        assert!(turns.change(&b, &(0..8)).proof.is_some(), "as long as it has not answered");
-        turns.stands(&b, asked);
-        assert_eq!(turns.change(&b, &(0..8)).proof, None);
-        assert_eq!(turns.change(&a, &(1 << 20..1 << 21)).proof, None, "nobody was there");
+        let mut order = ChangeOrder::default();
+        order.connect(&a);
+        order.connect(&other);
+        assert_eq!(order.change(&a, &(0..8)), Care::default(), "it has one session");
+        order.connect(&b);
+        assert_eq!(order.change(&a, &(0..8)), Care { exclusive: true, proof: None }, "the same as before");
+        assert_eq!(order.change(&other, &(0..8)), Care::default());
+        let asked = order.change(&b, &(0..8)).proof.expect("the other session was there");
+        assert!(order.change(&b, &(0..8)).proof.is_some(), "as long as it has not answered");
+        order.stands(&b, asked);
+        assert_eq!(order.change(&b, &(0..8)).proof, None);
+        assert_eq!(order.change(&a, &(1 << 20..1 << 21)).proof, None, "nobody was there");
         // The other session has ended, but its changes still count.
-        turns.disconnect(&b);
-        assert!(turns.change(&a, &(4..5)).proof.is_some());
-        assert!(turns.change(&a, &(0..u64::MAX)).proof.is_some());
-        turns.disconnect(&a);
-        turns.connect(&a);
-        assert_eq!(turns.change(&a, &(0..8)), Care::default(), "nothing of before can come any more");
+        order.disconnect(&b);
+        assert!(order.change(&a, &(4..5)).proof.is_some());
+        assert!(order.change(&a, &(0..u64::MAX)).proof.is_some());
+        order.disconnect(&a);
+        order.connect(&a);
+        assert_eq!(order.change(&a, &(0..8)), Care::default(), "nothing of before can come any more");
     }
 }
