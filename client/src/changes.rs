@@ -12,9 +12,9 @@ use std::ops::Range;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 use wire::ChunkId;
-use wire::coding::{CodingReply, CodingRequest};
+use wire::ask;
 use wire::extents::{EXTENT_BYTES, Extent, Listing, Version};
-use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, LeaseMode};
 
 /// Chunks that are asked about at once.
 const AT_ONCE: usize = 32;
@@ -96,14 +96,8 @@ impl<'a> Side<'a> {
         let end = bytes.end.min(side.map.attr.size_bytes).div_ceil(side.chunk_bytes());
         for first in (bytes.start / side.chunk_bytes()..end).step_by(MAPS_AT_ONCE as usize) {
             let count = MAPS_AT_ONCE.min(end - first) as u32;
-            match file.cluster.mds(MdsRequest::Map {
-                file: side.map.attr.file,
-                first: first as u32,
-                count,
-            })? {
-                MdsReply::Maps { chunks } => side.map.chunks.extend(chunks),
-                other => return Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
-            }
+            let request = ask::Map { file: side.map.attr.file, first: first as u32, count };
+            side.map.chunks.extend(file.cluster.mds(request)?);
         }
         Ok(side)
     }
@@ -128,14 +122,7 @@ impl<'a> Side<'a> {
     fn bases_at_rest(&self, bytes: &Range<u64>) -> Result<Option<u64>> {
         let first = (bytes.start / self.chunk_bytes()) as u32;
         let count = bytes.end.div_ceil(self.chunk_bytes()) as u32 - first;
-        let request = CodingRequest::AtRest { file: self.map.attr.file, first, count };
-        let reply = self.file.cluster.mds(MdsRequest::Coding(Box::new(request)))?;
-        if let MdsReply::Coding(reply) = &reply
-            && let CodingReply::AtRest(epochs) = **reply
-        {
-            return Ok(epochs);
-        }
-        Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") })
+        self.file.cluster.mds(ask::AtRest { file: self.map.attr.file, first, count })
     }
 
     /// The indexes of the chunks that exist in a range of bytes.

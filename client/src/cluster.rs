@@ -6,7 +6,7 @@ use crate::config::ClientConfig;
 use crate::core::{ClientCore, MAX_OPEN_RACES};
 use crate::data::request::ToControl;
 use crate::data::{LaneCall, LaneHandle, LaneMailbox, LaneMessage, LaneNode};
-use crate::error::{ClientError, Result};
+use crate::error::{ClientError, Result, reply_to};
 use shards::ring::{Mailbox, RingConfig, RunningShard};
 use shards::{Buf, Bytes};
 use std::cell::Cell;
@@ -14,7 +14,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::mds_api::{AttrChange, DirEntry, FileAttr, FileKind, FsStat, LeaseMode, MdsReply, MdsRequest};
-use wire::{FileId, ROOT, Status};
+use wire::{FileId, ROOT, Status, ask};
 
 /// A client of one cluster. Cheap to clone; dropping the last clone ends the session.
 #[derive(Clone)]
@@ -171,15 +171,29 @@ impl Cluster {
         self.inner.end()
     }
 
-    /// Any request to the metadata service; `client` fields are filled in.
-    pub fn mds(&self, request: MdsRequest) -> Result<MdsReply> {
+    /// Sends a request to the master, and returns the contents of its reply. `client` fields are filled in.
+    pub fn mds<R: ask::Request>(&self, request: R) -> Result<R::Reply> {
+        reply_to::<R>(self.mds_message(request.into_message()))
+    }
+
+    /// Like [`Cluster::mds`], without waiting; `done` runs on the client's thread and must not block.
+    pub fn submit_mds<R: ask::Request>(
+        &self,
+        request: R,
+        done: impl FnOnce(Result<R::Reply>) + Send + 'static,
+    ) {
+        let done = Box::new(move |answer| done(reply_to::<R>(answer)));
+        self.submit(Call::Mds { request: request.into_message(), done });
+    }
+
+    /// Like [`Cluster::mds`], for a caller that has the message itself.
+    pub fn mds_message(&self, request: MdsRequest) -> Result<MdsReply> {
         self.call(|done| Call::Mds { request, done })
     }
 
     /// Names the user of this process in the audit log, for the changes that this client makes from now on.
     pub fn declare_user(&self) {
-        let request = wire::mds_api::AuditRequest::Declare(wire::mds_api::AuditCaller::of_process()).into();
-        self.submit(Call::Mds { request, done: Box::new(drop) });
+        self.submit_mds(ask::DeclareCaller { caller: wire::mds_api::AuditCaller::of_process() }, drop);
     }
 
     /// The cluster's feature level and identity, as last heard.
@@ -290,10 +304,7 @@ impl Cluster {
 
     pub fn read_link(&self, path: &str) -> Result<String> {
         let file = self.resolve(path)?.file;
-        match self.mds(MdsRequest::ReadLink { file })? {
-            MdsReply::Link { target } => Ok(target),
-            other => Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
-        }
+        self.mds(ask::ReadLink { file })
     }
 
     pub fn unlink(&self, path: &str) -> Result<()> {
@@ -306,8 +317,7 @@ impl Cluster {
 
     fn remove(&self, path: &str, directory: bool) -> Result<()> {
         let (parent, name) = self.parent(path)?;
-        let request =
-            MdsRequest::Unlink { client: Default::default(), parent, name: name.to_string(), directory };
+        let request = ask::Unlink { client: Default::default(), parent, name: name.to_string(), directory };
         self.mds(request).map(|_| ())
     }
 
@@ -315,7 +325,7 @@ impl Cluster {
     pub fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (from_parent, from_name) = self.parent(from)?;
         let (to_parent, to_name) = self.parent(to)?;
-        self.mds(MdsRequest::Rename {
+        self.mds(ask::Rename {
             client: Default::default(),
             from_parent,
             from_name: from_name.to_string(),
@@ -350,18 +360,14 @@ impl Cluster {
     pub fn set_policy(&self, path: &str, name: &str, value: &str, recursive: bool) -> Result<()> {
         const MAX_DIRECTORIES: usize = 256;
         let FileAttr { file, kind, .. } = self.resolve(path)?;
-        self.mds(MdsRequest::SetPolicy { file, name: name.into(), value: value.into(), recursive: false })?;
+        self.mds(ask::SetPolicy { file, name: name.into(), value: value.into(), recursive: false })?;
         // In parts, because one request for a large tree would hold the master up.
         let mut left = Vec::from_iter((recursive && kind == FileKind::Directory).then_some(file));
         let mut after = String::new();
         while !left.is_empty() {
             let directories = left.split_off(left.len().saturating_sub(MAX_DIRECTORIES));
-            let request =
-                MdsRequest::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
-            let reply = self.mds(request)?;
-            let MdsReply::SetBelow { directories, after: last, .. } = reply else {
-                return Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") });
-            };
+            let request = ask::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
+            let ask::SetBelow { directories, after: last, .. } = self.mds(request)?;
             left.extend(directories);
             after = last;
         }
@@ -375,10 +381,7 @@ impl Cluster {
     }
 
     pub fn statfs(&self) -> Result<FsStat> {
-        match self.mds(MdsRequest::StatFs)? {
-            MdsReply::Fs(fs) => Ok(fs),
-            other => Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
-        }
+        self.mds(ask::StatFs)
     }
 }
 

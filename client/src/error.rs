@@ -1,6 +1,8 @@
 //! Why a request failed, grouped by what the caller can do about it, and the errno that a file system shows for it.
 
 use wire::Status;
+use wire::ask::Request;
+use wire::mds_api::MdsReply;
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ClientError {
@@ -26,6 +28,11 @@ pub enum ClientError {
 }
 
 pub type Result<T> = std::result::Result<T, ClientError>;
+
+/// The contents of the master's answer to a request `R`. An answer of another kind is an error.
+pub(crate) fn reply_to<R: Request>(answer: Result<MdsReply>) -> Result<R::Reply> {
+    R::reply(answer?).map_err(|unexpected| ClientError::Io { detail: unexpected.to_string() })
+}
 
 pub(crate) const WITHDRAWN: ClientError = ClientError::Closed("the request was withdrawn");
 pub(crate) const STOPPING: ClientError = ClientError::Closed("the client is stopping");
@@ -91,6 +98,15 @@ fn status_errno(status: Status) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_answer_of_another_kind_is_an_io_error_that_names_the_request() {
+        use wire::ask::ReadLink;
+        assert_eq!(reply_to::<ReadLink>(Ok(MdsReply::Link { target: "a".into() })), Ok("a".into()));
+        assert_eq!(reply_to::<ReadLink>(Err(STOPPED)), Err(STOPPED));
+        let error = reply_to::<ReadLink>(Ok(MdsReply::Done)).unwrap_err();
+        assert!(error.errno() == libc::EIO && error.to_string().ends_with("ReadLink"), "{error}");
+    }
 
     #[test]
     fn errors_have_a_text_and_an_errno() {

@@ -20,10 +20,10 @@ mod kept_volume;
 pub use keeper::{Activity, Keeper, OwnershipState, Report, ResumeToken, Task};
 pub use kept_volume::{GrowError, KeptVolume, Observer};
 
-use crate::error::{ClientError, Result};
-use wire::Status;
+use crate::error::{Result, reply_to};
 pub use wire::mds_api::{Generation, OwnerClaim};
 use wire::mds_api::{MdsReply, OwnerAction, Ownership};
+use wire::{Status, ask};
 
 /// How an [`Acquisition`] has ended, unless by an error after which it can be repeated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,7 +72,7 @@ impl Acquisition {
     }
 
     pub fn answered(&mut self, reply: Result<MdsReply>) -> Action {
-        match (&self.phase, ownership_in(reply)) {
+        match (&self.phase, reply_to::<ask::Owner>(reply)) {
             (Phase::Taking, Ok(_)) => self.enter(Phase::Opening, Action::Open),
             (Phase::Taking, Err(why)) if why.status() == Some(Status::LeaseLost) => {
                 self.finish(Ok(Verdict::Fenced))
@@ -118,15 +118,6 @@ impl Acquisition {
     }
 }
 
-/// The answer to an [`OwnerAction`].
-pub(crate) fn ownership_in(reply: Result<MdsReply>) -> Result<Ownership> {
-    match reply {
-        Ok(MdsReply::Ownership(ownership)) => Ok(ownership),
-        Ok(other) => Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
-        Err(why) => Err(why),
-    }
-}
-
 /// A reader's generation lasts while the file has no new writer at all. It is never 0.
 pub(crate) fn as_read(ownership: Ownership) -> Ownership {
     let generation = Generation(ownership.written_by.0 + 1);
@@ -136,6 +127,7 @@ pub(crate) fn as_read(ownership: Ownership) -> Ownership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ClientError;
     use wire::LeaseId;
 
     fn at(first: u64, current: u64) -> Result<MdsReply> {

@@ -5,18 +5,12 @@
 
 use crate::cluster::Cluster;
 use crate::error::{ClientError, Result};
-use wire::coding::{CodingReply, CodingRequest};
-use wire::mds_api::{
-    ChunkMap, FileAttr, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
-};
+use wire::ask;
+use wire::mds_api::{ChunkMap, FileAttr, SnapshotId, SnapshotInfo};
 use wire::{ClientId, FileId, Status};
 
 /// Files in one request for their origins.
 const ORIGINS_AT_ONCE: usize = 4096;
-
-fn unexpected<T>(reply: impl std::fmt::Debug) -> Result<T> {
-    Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") })
-}
 
 impl Cluster {
     /// Takes a snapshot of a file, or of a directory with all below it at one moment. Writers on all hosts pause briefly.
@@ -52,28 +46,12 @@ impl Cluster {
         id: SnapshotId,
         created_ms: Option<u64>,
     ) -> Result<SnapshotInfo> {
-        match self.query_snapshots(SnapshotRequest::Create {
-            file,
-            source,
-            name: name.into(),
-            id,
-            created_ms,
-        })? {
-            SnapshotReply::List(mut one) if one.len() == 1 => Ok(one.remove(0)),
-            other => unexpected(other),
-        }
+        self.mds(ask::CreateSnapshot { file, source, name: name.into(), id, created_ms })
     }
 
     /// In the order in which they were created in this cluster.
     pub fn snapshots(&self, path: &str) -> Result<Vec<SnapshotInfo>> {
-        self.snapshots_of(self.resolve(path)?.file)
-    }
-
-    fn snapshots_of(&self, file: FileId) -> Result<Vec<SnapshotInfo>> {
-        match self.query_snapshots(SnapshotRequest::List { file })? {
-            SnapshotReply::List(all) => Ok(all),
-            other => unexpected(other),
-        }
+        self.mds(ask::ListSnapshots { file: self.resolve(path)?.file })
     }
 
     pub fn snapshot(&self, path: &str, name: &str) -> Result<SnapshotInfo> {
@@ -82,7 +60,7 @@ impl Cluster {
 
     fn owner_and_snapshot(&self, path: &str, name: &str) -> Result<(FileId, SnapshotInfo)> {
         let file = self.resolve(path)?.file;
-        let found = self.snapshots_of(file)?.into_iter().find(|snapshot| snapshot.name == name);
+        let found = self.mds(ask::ListSnapshots { file })?.into_iter().find(|snapshot| snapshot.name == name);
         let missing = || ClientError::refused(Status::NotFound, format!("it has no snapshot '{name}'"));
         Ok((file, found.ok_or_else(missing)?))
     }
@@ -91,19 +69,19 @@ impl Cluster {
     /// in it is open for writing, locked, or open with [`wire::mds_api::LeaseMode::Read`].
     pub fn snapshot_rollback(&self, path: &str, name: &str) -> Result<()> {
         let (file, snapshot) = self.owner_and_snapshot(path, name)?;
-        self.change_snapshots(SnapshotRequest::Rollback { client: ClientId(0), file, to: snapshot.root })
+        self.mds(ask::Rollback { client: ClientId(0), file, to: snapshot.root })
     }
 
     /// Like a rollback, to any file or directory in any snapshot.
     pub fn restore(&self, path: &str, from: &str) -> Result<()> {
         let (file, to) = (self.resolve(path)?.file, self.resolve(from)?.file);
-        self.change_snapshots(SnapshotRequest::Rollback { client: ClientId(0), file, to })
+        self.mds(ask::Rollback { client: ClientId(0), file, to })
     }
 
     /// Its files that are open can be read until they are closed.
     pub fn snapshot_delete(&self, path: &str, name: &str) -> Result<()> {
         let (file, snapshot) = self.owner_and_snapshot(path, name)?;
-        self.change_snapshots(SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id })
+        self.mds(ask::DeleteSnapshot { client: ClientId(0), file, id: snapshot.id })
     }
 
     /// For each file in a snapshot, the file that it was taken of; `None` for a file that is in none. Refused for a file of a
@@ -111,10 +89,7 @@ impl Cluster {
     pub fn snapshot_origins(&self, files: &[FileId]) -> Result<Vec<Option<FileId>>> {
         let mut all = Vec::with_capacity(files.len());
         for files in files.chunks(ORIGINS_AT_ONCE) {
-            match self.query_snapshots(SnapshotRequest::Origins { files: files.to_vec() })? {
-                SnapshotReply::Origins(origins) => all.extend(origins),
-                other => return unexpected(other),
-            }
+            all.extend(self.mds(ask::SnapshotOrigins { files: files.to_vec() })?);
         }
         Ok(all)
     }
@@ -135,13 +110,9 @@ impl Cluster {
         let (root, mut all) = (snapshot.root, Vec::new());
         let mut position = Some((root, 0));
         while let Some(from) = position {
-            match self.query_snapshots(SnapshotRequest::Unshared { root, from })? {
-                SnapshotReply::Unshared { chunks, next } => {
-                    all.extend(chunks);
-                    position = next;
-                }
-                other => return unexpected(other),
-            }
+            let (chunks, next) = self.mds(ask::UnsharedChunks { root, from })?;
+            all.extend(chunks);
+            position = next;
         }
         Ok(all)
     }
@@ -153,13 +124,8 @@ impl Cluster {
         // Only the master knows which chunks share a base.
         let mut position = chunks.iter().any(|map| map.epoch.may_have_base()).then_some((root, 0));
         while let Some(from) = position {
-            match self.mds(MdsRequest::Coding(Box::new(CodingRequest::Unshared { root, from })))? {
-                MdsReply::Coding(reply) => match *reply {
-                    CodingReply::Unshared { bytes, next } => (sum, position) = (sum + bytes, next),
-                    other => return unexpected(other),
-                },
-                other => return unexpected(other),
-            }
+            let (bytes, next) = self.mds(ask::UnsharedBases { root, from })?;
+            (sum, position) = (sum + bytes, next);
         }
         Ok(sum)
     }
@@ -170,22 +136,9 @@ impl Cluster {
         if !name.contains('@') {
             return Err(missing);
         }
-        match self.mds(MdsRequest::ResolveFrom { directory: parent, path: name.into() }) {
-            Ok(MdsReply::Attr(attr)) => Ok(attr),
-            Ok(other) => unexpected(other),
+        match self.mds(ask::ResolveFrom { directory: parent, path: name.into() }) {
             Err(error) if error.status() == Some(Status::NotFound) => Err(missing),
-            Err(error) => Err(error),
+            found => found,
         }
-    }
-
-    fn query_snapshots(&self, request: SnapshotRequest) -> Result<SnapshotReply> {
-        match self.mds(MdsRequest::Snapshot(Box::new(request)))? {
-            MdsReply::Snapshot(reply) => Ok(*reply),
-            other => unexpected(other),
-        }
-    }
-
-    fn change_snapshots(&self, request: SnapshotRequest) -> Result<()> {
-        self.mds(MdsRequest::Snapshot(Box::new(request))).map(drop)
     }
 }

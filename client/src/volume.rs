@@ -7,12 +7,12 @@ use crate::call::{Call, Done, Handle, HandoverCall, OpenFile, WriteHow, Yields};
 use crate::cluster::{Cluster, File};
 use crate::data::request::{BEYOND_END, Op, ToControl};
 use crate::data::{Budget, LaneCall, Outcome, Request};
-use crate::error::{ClientError, Result};
-use crate::owner::{Acquisition, Action, Generation, OwnerClaim, Verdict, as_read, ownership_in};
+use crate::error::{ClientError, Result, reply_to};
+use crate::owner::{Acquisition, Action, Generation, OwnerClaim, Verdict, as_read};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
-use wire::mds_api::{LeaseMode, MdsReply, OwnerAction};
+use wire::mds_api::{LeaseMode, MdsReply, OwnerAction, Ownership};
 use wire::{FileId, Status};
 
 /// Cheap to clone. Dropping the last clone releases the lease without waiting.
@@ -115,7 +115,7 @@ impl Volume {
     fn return_inherited(&self) -> Result<()> {
         let Some(file) = self.inherited().take().filter(|_| !self.inner.is_read_only) else { return Ok(()) };
         // The lease of an offered file does not linger. If these fail, it was lost already.
-        let is_offered = self.inner.cluster.mds(OwnerAction::Offer.request(self.inner.file)).is_ok();
+        let is_offered = self.inner.cluster.mds_message(OwnerAction::Offer.request(self.inner.file)).is_ok();
         let _ = file.close();
         if is_offered { self.ask(OwnerAction::Withdraw).map(drop) } else { Ok(()) }
     }
@@ -249,8 +249,8 @@ impl Volume {
     /// lease.
     pub fn generation(&self) -> Result<Generation> {
         let ownership = match self.inner.is_read_only {
-            true => as_read(ownership_in(self.ask(OwnerAction::Get))?),
-            false => ownership_in(self.ask(OwnerAction::Join))?,
+            true => as_read(self.ownership(OwnerAction::Get)?),
+            false => self.ownership(OwnerAction::Join)?,
         };
         Ok(ownership.current)
     }
@@ -260,16 +260,16 @@ impl Volume {
         if self.inner.is_read_only {
             return self.generation();
         }
-        let mut ownership = ownership_in(self.ask(OwnerAction::Get))?;
+        let mut ownership = self.ownership(OwnerAction::Get)?;
         if Some(ownership.current) != known {
-            ownership = ownership_in(self.ask(OwnerAction::Confirm { advance: false }))?;
+            ownership = self.ownership(OwnerAction::Confirm { advance: false })?;
         }
         Ok(ownership.current)
     }
 
     /// For the holder of the lease: begins the next generation, which fences all who claim the present one.
     pub(crate) fn advance_generation(&self) -> Result<Generation> {
-        Ok(ownership_in(self.ask(OwnerAction::Confirm { advance: true }))?.current)
+        Ok(self.ownership(OwnerAction::Confirm { advance: true })?.current)
     }
 
     /// Releases the lease, but keeps the disk for its guest: until [`Volume::release`] or the end of this client's session,
@@ -279,11 +279,15 @@ impl Volume {
         if self.inner.is_read_only {
             return Err(ClientError::refused(Status::ReadOnly, ""));
         }
-        ownership_in(self.ask(OwnerAction::Offer))?;
+        self.ownership(OwnerAction::Offer)?;
         if let Err(error) = self.close_file(&mut open) {
             tracing::warn!(file = %self.inner.file, %error, "close_failed");
         }
         Ok(())
+    }
+
+    fn ownership(&self, action: OwnerAction) -> Result<Ownership> {
+        reply_to::<wire::ask::Owner>(self.ask(action))
     }
 
     /// Requests of the lease's holder fail if the lease was lost.
@@ -293,7 +297,7 @@ impl Volume {
         let request = action.request(*file);
         let reply = match is_of_holder.then(|| self.handle()).transpose()? {
             Some(handle) => cluster.call(|done| handle.asks(Call::Mds { request, done })),
-            None => cluster.mds(request),
+            None => cluster.mds_message(request),
         };
         // A request that was not refused may have been carried out.
         let is_refused = reply.as_ref().is_err_and(|why| why.status().is_some());

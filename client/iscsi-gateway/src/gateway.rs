@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering::Re
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::FsStat;
 
 /// How long stopping a target waits for requests that are under way.
 const STOP_TIME: Duration = Duration::from_secs(70);
@@ -83,14 +83,14 @@ impl Running {
     /// Asks how much space the cluster has, and tells the units; on another thread.
     pub fn ask_for_room(self: &Arc<Self>, cluster: &Cluster) {
         let running = Arc::downgrade(self);
-        let tell = move |reply: client::Result<MdsReply>| {
-            let (Some(running), Ok(MdsReply::Fs(fs))) = (running.upgrade(), reply) else { return };
+        let tell = move |reply: client::Result<FsStat>| {
+            let (Some(running), Ok(fs)) = (running.upgrade(), reply) else { return };
             let percent = u64::from(running.low_room_percent.load(Relaxed));
             let mark_bytes = (fs.available_bytes + fs.used_bytes) / 100 * percent;
             let room = Room { available_bytes: fs.available_bytes, used_bytes: fs.used_bytes, mark_bytes };
             running.units.values().for_each(|unit| unit.set_room(room));
         };
-        cluster.submit(Call::Mds { request: MdsRequest::StatFs, done: Box::new(tell) });
+        cluster.submit_mds(wire::ask::StatFs, tell);
     }
 }
 

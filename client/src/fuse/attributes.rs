@@ -9,8 +9,9 @@ use super::requests::{Completion, wait};
 use crate::call::{Call, Handle};
 use std::time::{SystemTime, UNIX_EPOCH};
 use wire::FileId;
-use wire::mds_api::{AttrChange, FileAttr, FsStat, MdsReply, MdsRequest};
-use wire::usage::{UsageReply, UsageRequest};
+use wire::ask::{self, Space};
+use wire::mds_api::{AttrChange, FileAttr, FsStat, MdsRequest};
+use wire::usage::UsageRequest;
 
 // Constants of `linux/fuse.h`.
 const SET_MODE: u32 = 1;
@@ -123,13 +124,12 @@ impl Step {
                 }
                 Err(error) => fs.names.reply_error(reply, &error),
             },
-            Step::LinkTarget => match completion.result() {
-                Ok(MdsReply::Link { target }) => _ = reply.data(&wire::name::to_bytes(&target)),
-                Ok(_) => reply.error(libc::EIO),
+            Step::LinkTarget => match completion.reply::<ask::ReadLink>() {
+                Ok(target) => _ = reply.data(&wire::name::to_bytes(&target)),
                 Err(error) => reply.error(convert::inode_errno(&error)),
             },
-            Step::Space => match completion.result().as_ref().map(logical_space) {
-                Ok(Some((bytes, files))) => {
+            Step::Space => match completion.reply::<ask::GetSpace>().map(logical_space) {
+                Ok((bytes, files)) => {
                     let [total, free, available] = bytes.map(|bytes| bytes / 4096);
                     let most_files = u64::MAX >> 1;
                     let blocks = [total, free, available, most_files, most_files - files];
@@ -137,25 +137,20 @@ impl Step {
                     let lengths = [4096, 255, 4096, 0, 0, 0, 0, 0, 0, 0];
                     reply.data(Row::default().u64s(&blocks).u32s(&lengths));
                 }
-                Ok(None) => reply.error(libc::EIO),
-                Err(error) => reply.fail(error),
+                Err(error) => reply.fail(&error),
             },
         }
     }
 }
 
 /// Space as a program sees it, without replicas: total, free and available bytes; and the number of files.
-fn logical_space(reply: &MdsReply) -> Option<([u64; 3], u64)> {
-    match reply {
-        MdsReply::Fs(FsStat { used_bytes, available_bytes, files, .. }) => {
-            Some(([used_bytes + available_bytes, *available_bytes, *available_bytes], *files))
+fn logical_space(space: Space) -> ([u64; 3], u64) {
+    match space {
+        Space::Cluster(FsStat { used_bytes, available_bytes, files, .. }) => {
+            ([used_bytes + available_bytes, available_bytes, available_bytes], files)
         }
-        MdsReply::Usage(usage) => match **usage {
-            UsageReply::Quota { quota_bytes, used_bytes, available_bytes } => {
-                Some(([quota_bytes, quota_bytes.saturating_sub(used_bytes), available_bytes], 0))
-            }
-            UsageReply::BusiestFiles(_) | UsageReply::Records(_) | UsageReply::Spaces(_) => None,
-        },
-        _ => None,
+        Space::Quota { quota_bytes, used_bytes, available_bytes } => {
+            ([quota_bytes, quota_bytes.saturating_sub(used_bytes), available_bytes], 0)
+        }
     }
 }

@@ -114,6 +114,12 @@ impl Completion {
         Ok(T::from_outcome(self.0?).expect("a step gets the result of its own call"))
     }
 
+    /// The step has waited for the master's answer to a request `R`.
+    #[track_caller]
+    pub fn reply<R: wire::ask::Request>(self) -> Result<R::Reply> {
+        crate::error::reply_to::<R>(self.result())
+    }
+
     pub fn status(self) -> Result<()> {
         self.0.map(drop)
     }

@@ -10,9 +10,9 @@ use super::{privileges, threads};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
 use wire::attribute::PER_DOMAIN;
-use wire::mds_api::{FileAttr, MdsReply, MdsRequest, is_acl};
-use wire::property::{NONE, PropertyRequest};
-use wire::{ClientId, Status};
+use wire::mds_api::{FileAttr, MdsRequest, is_acl};
+use wire::property::{NONE, Property, PropertyRequest};
+use wire::{ClientId, Status, ask};
 
 const OWN: &str = "user.pstorage.";
 const MAX_VALUE_BYTES: usize = 64 << 10;
@@ -66,10 +66,6 @@ fn give(reply: Reply, size: u32, value: Result<Vec<u8>>) {
             let _ = if size == 0 { reply.size(value.len() as u32) } else { reply.data(&value) };
         }
     }
-}
-
-fn unexpected(reply: &MdsReply) -> ClientError {
-    ClientError::Io { detail: format!("unexpected answer {reply:?}") }
 }
 
 pub fn get(fs: &Fs, reply: Reply, name: &std::ffi::OsStr, size: u32) {
@@ -161,17 +157,17 @@ impl Step {
                 Ok(None) => reply.error(libc::ENODATA),
                 Err(error) => give(reply, size, Err(error)),
             },
-            Step::GetPerDomain { size } => give(reply, size, completion.result().and_then(per_domain)),
-            Step::Get { is_acl, size } => match completion.result() {
-                Ok(MdsReply::Xattr { value }) => give(reply, size, Ok(value)),
-                Ok(other) => give(reply, size, Err(unexpected(&other))),
+            Step::GetPerDomain { size } => {
+                give(reply, size, completion.reply::<ask::GetProperties>().map(per_domain))
+            }
+            Step::Get { is_acl, size } => match completion.reply::<ask::GetXattr>() {
                 // A permission check must not fail for it: the request that follows makes the kernel walk the path again.
                 Err(error) if is_acl && error.status() == Some(Status::NotFound) => {
                     reply.error(libc::ENODATA)
                 }
-                Err(error) => give(reply, size, Err(error)),
+                value => give(reply, size, value),
             },
-            Step::List { size } => give(reply, size, completion.result().and_then(listed)),
+            Step::List { size } => give(reply, size, completion.reply::<ask::ListXattr>().map(listed)),
             Step::Set => {
                 fs.names.doubt_acls(reply.node());
                 reply.status(completion.status(), convert::inode_errno);
@@ -185,15 +181,13 @@ impl Step {
     }
 }
 
-fn per_domain(reply: MdsReply) -> Result<Vec<u8>> {
-    let MdsReply::Properties(all) = reply else { return Err(unexpected(&reply)) };
+fn per_domain(all: Vec<Property>) -> Vec<u8> {
     let found = all.into_iter().find(|property| property.name == PER_DOMAIN);
-    Ok(found.map_or_else(|| NONE.into(), |property| property.value.into_bytes()))
+    found.map_or_else(|| NONE.into(), |property| property.value.into_bytes())
 }
 
-fn listed(reply: MdsReply) -> Result<Vec<u8>> {
-    let MdsReply::XattrNames { names } = reply else { return Err(unexpected(&reply)) };
+fn listed(names: Vec<String>) -> Vec<u8> {
     // Attributes that are not for programs (the cluster's identity) have another prefix.
     let shown = names.iter().filter(|name| matches!(classify(name.as_ref()), Name::Stored(_)));
-    Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
+    shown.flat_map(|name| name.bytes().chain([0])).collect()
 }

@@ -2,15 +2,14 @@
 //! one request that hits a defect would otherwise keep all disks of the host from being served.
 
 use super::lock;
-use client::{Call, Cluster};
+use client::Cluster;
 use shards::faults::{Crash, record_crashes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Mutex;
-use wire::FileId;
-use wire::mds_api::VolumeRequest;
+use wire::{FileId, ask};
 
 /// Two crashes that are further apart are no loop, and cost other guests little.
 const REPEATS_WITHIN_S: u64 = 3600;
@@ -79,8 +78,7 @@ impl Quarantine {
     pub fn report(&self, cluster: &Cluster, attached: impl Iterator<Item = FileId>) {
         let files: Vec<FileId> = attached.filter(|file| self.contains(*file)).collect();
         if !files.is_empty() {
-            let request = VolumeRequest::Quarantined { client: Default::default(), files }.into();
-            cluster.submit(Call::Mds { request, done: Box::new(drop) });
+            cluster.submit_mds(ask::ReportQuarantined { client: Default::default(), files }, drop);
         }
     }
 }

@@ -47,7 +47,7 @@ fn key_of(file: FileId, record: &AttachmentRecord) -> Key {
 
 /// The records of this daemon at or below `top`.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
-    read_with(host, top, |request| cluster.mds(request))
+    read_with(host, top, |request| cluster.mds_message(request))
 }
 
 fn read_with<E>(
@@ -250,7 +250,7 @@ impl Recorder {
                     send(cluster, AttachmentChange::Remove(record.clone()).request(file))?
                 }
                 Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
-                    gone.push((disk, successor_of(file, &record, |request| cluster.mds(request))));
+                    gone.push((disk, successor_of(file, &record, |request| cluster.mds_message(request))));
                     continue;
                 }
                 // Its guest is not known yet.
@@ -287,7 +287,7 @@ fn is_unused(disk: &Disk, record: &AttachmentRecord) -> bool {
 
 /// A refusal, as for a file that was deleted, must not hold up the other disks. The next reading or report repeats the change.
 fn send(cluster: &Cluster, request: MdsRequest) -> Result {
-    match cluster.mds(request) {
+    match cluster.mds_message(request) {
         Err(why) if why.status().is_none() => Err(why.into()),
         _ => Ok(()),
     }

@@ -7,17 +7,15 @@ use super::{lock, spawn};
 use crate::error::Result;
 use crate::program::Arguments;
 use client::core::OnVolumeCounts;
-use client::{Call, ClientError, VolumeCounts};
+use client::{ClientError, VolumeCounts};
 use metrics::{Door, Exporter, Figures, Histogram};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use wire::mds_api::{
-    MAX_SLOW_REQUESTS, MdsReply, SlowRequest, VolumeLoad, VolumeReply, VolumeReport, VolumeRequest,
-};
+use wire::mds_api::{MAX_SLOW_REQUESTS, SlowRequest, VolumeLoad, VolumeReport, VolumeResize};
 use wire::usage::FileCounts;
-use wire::{FileId, Status};
+use wire::{FileId, Status, ask};
 
 /// How long a request stays among the slowest.
 const SLOWEST_OF_MS: u64 = 10 * 60_000;
@@ -30,7 +28,7 @@ enum Event {
     Counts(Duration, Vec<(FileId, VolumeCounts)>),
     /// The sender is dropped when the master has answered.
     Changed(SyncSender<()>),
-    Answered(client::Result<MdsReply>),
+    Answered(client::Result<Vec<VolumeResize>>),
 }
 
 #[derive(Clone)]
@@ -156,9 +154,7 @@ impl Reporter {
             Ok(Event::Answered(reply)) => {
                 self.unanswered -= 1;
                 table.note_fence(reply.as_ref().is_err_and(|why| why.status() == Some(Status::HostFenced)));
-                let Ok(MdsReply::Volumes(reply)) = reply else { return };
-                let VolumeReply::Resizes(resizes) = *reply else { return };
-                for resize in resizes {
+                for resize in reply.unwrap_or_default() {
                     let is_meant = |disk: &Arc<Disk>| disk.attachment.file() == resize.file;
                     table.disks().into_iter().filter(is_meant).take(1).for_each(|disk| disk.resize(resize));
                 }
@@ -212,14 +208,13 @@ impl Reporter {
         let volumes = disks.iter().filter_map(describe).collect();
         host.quarantine.report(cluster, disks.iter().map(|disk| disk.attachment.file()));
         let writable = writable_files(&disks);
-        let request = VolumeRequest::Report { client: Default::default(), volumes, writable }.into();
+        let request = ask::ReportVolumes { client: Default::default(), volumes, writable };
         let events = self.events.clone();
         self.unanswered += 1;
-        let done = Box::new(move |reply| {
+        cluster.submit_mds(request, move |reply| {
             events.send(Event::Answered(reply));
             drop(waiter);
         });
-        cluster.submit(Call::Mds { request, done });
     }
 }
 

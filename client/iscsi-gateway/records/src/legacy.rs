@@ -2,8 +2,8 @@
 
 use crate::store::{Snapshot, Store, while_busy};
 use crate::{Error, Result};
-use wire::ClientId;
-use wire::mds_api::{DirEntry, MdsRequest};
+use wire::mds_api::DirEntry;
+use wire::{ClientId, ask};
 
 pub(crate) fn clone_as_snapshot(entry: &DirEntry) -> Option<Snapshot> {
     let (lun, name) = entry.name.strip_prefix("lun")?.split_once('@')?;
@@ -26,7 +26,7 @@ pub(crate) fn restore_clone(store: &Store, iqn: &str, lun: u16, clone: &str) -> 
     while_busy(clone, || {
         let (file, parent) = (cluster.stat(clone)?.file, cluster.stat(&store.directory(iqn))?.file);
         cluster
-            .mds(MdsRequest::Clone { client: ClientId::default(), file, parent, name: name.clone() })
+            .mds(ask::CloneFile { client: ClientId::default(), file, parent, name: name.clone() })
             .map(drop)
     })?;
     if store.snapshots_of(&lun_path)?.is_empty() {

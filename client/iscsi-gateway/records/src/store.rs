@@ -19,13 +19,13 @@
 
 use crate::record::{AccountRecord, Lun, Owner, Target, check_iqn};
 use crate::{Error, Result, legacy};
-use client::{ClientError, Cluster, File, Volume};
+use client::{Cluster, File, Volume};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
-use wire::mds_api::{Export, FileKind, HostReply, HostRequest, MdsReply, MdsRequest, SnapshotInfo};
-use wire::{ClientId, FileId, Status};
+use wire::mds_api::{Export, FileKind, SnapshotInfo};
+use wire::{ClientId, FileId, Status, ask};
 
 /// How the names of attributes with records begin.
 pub const RECORD: &str = "trusted.iscsi.";
@@ -115,10 +115,6 @@ pub(crate) fn while_busy(path: &str, request: impl Fn() -> client::Result<()>) -
     }
 }
 
-fn unexpected(path: String, reply: &MdsReply) -> Error {
-    Error::Cluster { path, source: ClientError::Io { detail: format!("unexpected answer {reply:?}") } }
-}
-
 impl Store {
     pub fn new(cluster: &Cluster, root: &str) -> Store {
         Store { cluster: cluster.clone(), root: root.trim_matches('/').to_string() }
@@ -159,38 +155,34 @@ impl Store {
     }
 
     /// Sends a request about a record in one of our directories.
-    fn ask(
+    fn ask<R: ask::Request>(
         &self,
         directory: &str,
         record: &str,
-        request: impl FnOnce(FileId, String) -> MdsRequest,
-    ) -> Result<MdsReply> {
+        request: impl FnOnce(FileId, String) -> R,
+    ) -> Result<R::Reply> {
         let found = self.cluster.stat(&self.directory(directory));
         let reply = found.and_then(|at| self.cluster.mds(request(at.file, format!("{RECORD}{record}"))));
         reply.map_err(Error::cluster(&self.path(directory, record)))
     }
 
     fn read<T: DeserializeOwned>(&self, directory: &str, record: &str) -> Result<T> {
-        let path = self.path(directory, record);
-        match self.ask(directory, record, |file, name| MdsRequest::GetXattr { file, name })? {
-            MdsReply::Xattr { value } => {
-                serde_json::from_slice(&value).map_err(|source| Error::Record { path, source })
-            }
-            other => Err(unexpected(path, &other)),
-        }
+        let value = self.ask(directory, record, |file, name| ask::GetXattr { file, name })?;
+        serde_json::from_slice(&value)
+            .map_err(|source| Error::Record { path: self.path(directory, record), source })
     }
 
     fn write(&self, directory: &str, record: &str, value: &impl Serialize) -> Result {
         let value = serde_json::to_vec(value)
             .map_err(|source| Error::Record { path: self.path(directory, record), source })?;
         let (client, create_only, replace_only) = (ClientId::default(), false, false);
-        let set = |file, name| MdsRequest::SetXattr { client, file, name, value, create_only, replace_only };
-        self.ask(directory, record, set).map(drop)
+        let set = |file, name| ask::SetXattr { client, file, name, value, create_only, replace_only };
+        self.ask(directory, record, set)
     }
 
     fn remove(&self, directory: &str, record: &str) -> Result {
         let client = ClientId::default();
-        self.ask(directory, record, |file, name| MdsRequest::RemoveXattr { client, file, name }).map(drop)
+        self.ask(directory, record, |file, name| ask::RemoveXattr { client, file, name })
     }
 
     /// Removes a file with its snapshots, if it is there.
@@ -388,11 +380,10 @@ impl Store {
         for path in target.luns.iter().flat_map(files) {
             let revoke = || {
                 let file = self.cluster.stat(&path)?.file;
-                self.cluster.mds(MdsRequest::Revoke { file })
+                self.cluster.mds(ask::Revoke { file })
             };
             match revoke().map_err(Error::cluster(&path)) {
-                Ok(MdsReply::Done | MdsReply::Revoking { .. }) => {}
-                Ok(other) => return Error::refused(format!("{path}: unexpected answer {other:?}")),
+                Ok(_) => {}
                 Err(error) if error.is_missing() => {} // No reservations yet: it was never served.
                 Err(error) => return Err(error),
             }
@@ -401,14 +392,14 @@ impl Store {
     }
 
     /// Asks about the file of the first LUN, which stands for the target. `None` if it has none.
-    fn ask_about_exports(
+    fn ask_about_exports<R: ask::Request>(
         &self,
         target: &Target,
-        request: impl FnOnce(FileId) -> HostRequest,
-    ) -> Result<Option<MdsReply>> {
+        request: impl FnOnce(FileId) -> R,
+    ) -> Result<Option<R::Reply>> {
         let Some(lun) = target.luns.first() else { return Ok(None) };
         let path = self.lun_path(&target.iqn, lun.lun);
-        match self.cluster.stat(&path).and_then(|attr| self.cluster.mds(request(attr.file).into())) {
+        match self.cluster.stat(&path).and_then(|attr| self.cluster.mds(request(attr.file))) {
             Err(error) if error.status() == Some(Status::NotFound) => Ok(None),
             reply => reply.map(Some).map_err(Error::cluster(&path)),
         }
@@ -418,8 +409,7 @@ impl Store {
     pub fn set_export(&self, target: &Target, host: &str, state: ExportState) -> Result {
         let set = |program: &str, is_started| {
             let export = Export { host: host.into(), program: program.into(), has_failover: true };
-            self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started })
-                .map(drop)
+            self.ask_about_exports(target, |file| ask::SetExport { file, export, is_started }).map(drop)
         };
         // The new export is set first, so that a started target has one at all times.
         let [new, old] =
@@ -430,14 +420,8 @@ impl Store {
 
     /// The hosts on which a target is started, but not served.
     pub fn unserved_hosts(&self, target: &Target) -> Result<Vec<String>> {
-        match self.ask_about_exports(target, |file| HostRequest::Unserved { file })? {
-            None => Ok(Vec::new()),
-            Some(MdsReply::Hosts(reply)) => match *reply {
-                HostReply::Unserved(exports) => Ok(exports.into_iter().map(|export| export.host).collect()),
-                _ => Err(unexpected(self.path(&target.iqn, ""), &MdsReply::Hosts(reply))),
-            },
-            Some(other) => Err(unexpected(self.path(&target.iqn, ""), &other)),
-        }
+        let exports = self.ask_about_exports(target, |file| ask::UnservedExports { file })?;
+        Ok(exports.into_iter().flatten().map(|export| export.host).collect())
     }
 
     /// The gateway that took the files of a target last, if any.
@@ -459,19 +443,18 @@ impl Store {
         let path = self.lun_path(&target.iqn, lun.lun);
         let end = || {
             let file = self.cluster.stat(&path)?.file;
-            self.cluster.mds(MdsRequest::EndAway { file })
+            self.cluster.mds(ask::EndAway { file })
         };
-        end().map(drop).map_err(Error::cluster(&path))
+        end().map_err(Error::cluster(&path))
     }
 
     // Accounts.
 
     pub fn accounts(&self) -> Result<Vec<String>> {
-        match self.ask(ACCOUNTS, "", |file, _| MdsRequest::ListXattr { file }) {
-            Ok(MdsReply::XattrNames { names }) => {
+        match self.ask(ACCOUNTS, "", |file, _| ask::ListXattr { file }) {
+            Ok(names) => {
                 Ok(names.iter().filter_map(|name| name.strip_prefix(RECORD)).map(String::from).collect())
             }
-            Ok(other) => Err(unexpected(self.path(ACCOUNTS, ""), &other)),
             Err(error) if error.is_missing() => Ok(Vec::new()),
             Err(error) => Err(error),
         }

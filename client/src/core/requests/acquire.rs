@@ -11,14 +11,14 @@ use super::{flock, key, lock, loss, metadata, open, quiesce, release};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::file::{FileKey, Grant, Opener, SHARED_READ_LIFE, has_no_data, is_encrypted};
-use crate::core::session::unexpected;
 use crate::core::transfers;
 use crate::error::ClientError;
 use shards::Timestamp;
 use std::time::Duration;
 use strum::IntoStaticStr;
+use wire::ask;
 use wire::mds_api::ChunkMap;
-use wire::mds_api::{FileAttr, LeaseMode, MdsReply, MdsRequest, ReleasedLease};
+use wire::mds_api::{FileAttr, LeaseMode, MdsRequest, ReleasedLease};
 use wire::{FileId, LeaseId, Status};
 
 /// How many lease timeouts it takes until the session of an absent client has certainly ended: one, two if the master
@@ -112,14 +112,13 @@ impl Kind for Acquire {
         ended: Ended,
     ) -> Step<Self::Wait> {
         match wait {
-            Wait::Answer => match ended.result() {
-                Ok(MdsReply::Opened { attr, lease, written_by, first }) => {
+            Wait::Answer => match ended.reply::<ask::Open>() {
+                Ok(ask::Opened { attr, lease, written_by, first }) => {
                     let got_lease = self.mode == LeaseMode::Look && lease != LeaseId(0);
                     let grant =
                         Grant { id: lease, mode: if got_lease { LeaseMode::Read } else { self.mode } };
                     self.opened(cx, task, Opened { attr, grant, written_by, first })
                 }
-                Ok(other) => self.give_up(cx, unexpected(&other)),
                 Err(why) => self.refused(cx, task, why),
             },
             Wait::Keep => match ended.status() {

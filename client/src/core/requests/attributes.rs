@@ -4,11 +4,11 @@ use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, done_as, resumes};
 use super::{Answer, truncate};
 use crate::core::context::Context;
 use crate::core::namespace::PRIVILEGES;
-use crate::core::session::unexpected;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 use strum::IntoStaticStr;
+use wire::ask::{self, Request as _};
 use wire::mds_api::mode_bits;
-use wire::mds_api::{AttrChange, FileAttr, MdsReply, MdsRequest, PosixChange};
+use wire::mds_api::{AttrChange, FileAttr, MdsRequest, PosixChange};
 use wire::{FileId, Status};
 
 /// Attributes of the MDS, updated with what this client knows of an open file, or of a directory that it changes.
@@ -22,20 +22,25 @@ pub fn overlay(cx: &mut Context, attr: FileAttr) -> FileAttr {
     }
 }
 
-/// Ends a request with the attributes in the answer of the MDS.
-pub fn done_with_attr<W>(cx: &mut Context, ended: Ended) -> Step<W> {
-    match ended.result()? {
-        MdsReply::Attr(attr) | MdsReply::Created { attr, .. } => done(overlay(cx, attr)),
-        other => Err(unexpected(&other)),
-    }
+/// Ends a request with the attributes in the master's answer to `R`.
+pub fn done_with_attr<R: ask::Request<Reply = FileAttr>, W>(cx: &mut Context, ended: Ended) -> Step<W> {
+    done(overlay(cx, ended.reply::<R>()?))
 }
 
 /// Any request whose answer has attributes.
-pub struct AttrCall(Option<Box<MdsRequest>>);
+pub struct AttrCall {
+    request: Option<Box<MdsRequest>>,
+    attr_in: fn(Ended) -> Result<FileAttr>,
+}
 
 impl AttrCall {
-    pub fn new(request: MdsRequest) -> AttrCall {
-        AttrCall(Some(Box::new(request)))
+    pub fn new<R: ask::Request<Reply = FileAttr>>(request: R) -> AttrCall {
+        AttrCall { request: Some(Box::new(request.into_message())), attr_in: Ended::reply::<R> }
+    }
+
+    pub fn create(request: ask::Create) -> AttrCall {
+        let attr_in = |ended: Ended| Ok(ended.reply::<ask::Create>()?.attr);
+        AttrCall { request: Some(Box::new(request.into_message())), attr_in }
     }
 }
 
@@ -43,11 +48,11 @@ impl Kind for AttrCall {
     type Wait = Answer;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
-        task.ask(cx, *self.0.take().expect("it starts once"), Answer)
+        task.ask(cx, *self.request.take().expect("it starts once"), Answer)
     }
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        done_with_attr(cx, ended)
+        done(overlay(cx, (self.attr_in)(ended)?))
     }
 }
 
@@ -69,7 +74,7 @@ impl Kind for GetAttr {
     }
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        done_with_attr(cx, ended)
+        done_with_attr::<ask::GetAttr, _>(cx, ended)
     }
 }
 
@@ -105,7 +110,7 @@ impl Kind for SetAttr {
                 return done(f.local_attr());
             }
         }
-        task.call(cx, AttrCall::new(MdsRequest::SetAttr { client: Default::default(), file, change }), Answer)
+        task.call(cx, AttrCall::new(ask::SetAttr { client: Default::default(), file, change }), Answer)
     }
 
     fn resume(&mut self, _: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
@@ -161,7 +166,7 @@ impl Kind for SetImmutable {
         }
         task.call(
             cx,
-            AttrCall::new(PosixChange::SetImmutable { file, is_immutable }.request()),
+            AttrCall::new(ask::SetImmutable { client: Default::default(), file, is_immutable }),
             ImmutableWait::Answer,
         )
     }

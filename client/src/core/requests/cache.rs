@@ -10,7 +10,8 @@ use crate::error::{ClientError, Result};
 use std::ops::Range;
 use strum::IntoStaticStr;
 use wire::ROOT;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::MdsRequest;
 use wire::{FileId, Status};
 
 /// The attribute of the cluster's root with its identity; no mount lists, shows or changes it. It tells apart clusters of
@@ -157,12 +158,11 @@ impl Kind for StartCache {
                 return ended.status().and_then(|()| ask_for_identity(cx, task, StartWait::Identity));
             }
             StartWait::NewIdentity => return ask_for_identity(cx, task, StartWait::StoredIdentity),
-            StartWait::Identity | StartWait::StoredIdentity => ended.result(),
+            StartWait::Identity | StartWait::StoredIdentity => ended.reply::<ask::GetXattr>(),
         };
         let identity = match reply {
-            Ok(MdsReply::Xattr { value }) => ClusterIdentity::try_from(value)
+            Ok(value) => ClusterIdentity::try_from(value)
                 .map_err(|_| ClientError::Closed("the cluster's identity is malformed"))?,
-            Ok(other) => return Err(crate::core::session::unexpected(&other)),
             Err(why) if why.status() != Some(Status::NoAttribute) => return Err(why),
             Err(_) if wait == StartWait::Identity => {
                 let value = [cx.io.random().to_le_bytes(), cx.io.random().to_le_bytes()].concat();

@@ -19,8 +19,9 @@ use shards::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
 use strum::IntoStaticStr;
+use wire::ask;
 use wire::mds_api::MAX_SHARED_CHUNKS;
-use wire::mds_api::{LeaseMode, MdsReply, PosixChange};
+use wire::mds_api::{FileAttr, LeaseMode, PosixChange};
 use wire::{FileId, LeaseId, Status};
 
 /// A smaller source is copied sooner than it is shared.
@@ -171,10 +172,15 @@ impl ShareChunks {
         )
     }
 
-    fn answered(&mut self, cx: &mut Context, task: &Task, reply: Result<MdsReply>) -> Step<ShareWait> {
+    fn answered(
+        &mut self,
+        cx: &mut Context,
+        task: &Task,
+        reply: Result<Option<FileAttr>>,
+    ) -> Step<ShareWait> {
         let why = match reply {
-            Ok(MdsReply::Done) => return self.zero_gap(cx, task, ShareWait::GapStart),
-            Ok(_) => {
+            Ok(None) => return self.zero_gap(cx, task, ShareWait::GapStart),
+            Ok(Some(_)) => {
                 self.renew_lease(cx);
                 self.pauses = 0;
                 return self.await_lease(cx, task);
@@ -242,7 +248,7 @@ impl Kind for ShareChunks {
         ended: Ended,
     ) -> Step<Self::Wait> {
         if wait == ShareWait::Answer {
-            return self.answered(cx, task, ended.result());
+            return self.answered(cx, task, ended.reply::<ask::ShareChunks>());
         }
         ended.status()?;
         match wait {

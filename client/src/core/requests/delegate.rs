@@ -6,11 +6,11 @@ use super::{Ended, Kind, RequestId, Step, Task, done, done_as, spawn, waits_if};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::namespace::{Batch, EnteredFile};
-use crate::core::session::unexpected;
 use crate::error::ClientError;
 use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
-use wire::mds_api::{MdsReply, MdsRequest, ReleasedLease};
+use wire::ask;
+use wire::mds_api::{MdsRequest, ReleasedLease};
 use wire::{FileId, LeaseId, Status};
 
 /// Asks for a directory that this client does not hold, and for spare files if there are few. A refusal is no error.
@@ -28,8 +28,8 @@ impl Kind for Delegate {
     }
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        match ended.result() {
-            Ok(MdsReply::Delegated(delegated)) => {
+        match ended.reply::<ask::Delegate>() {
+            Ok(delegated) => {
                 let useless = cx.delegations.granted(cx.names, *delegated, cx.io.now());
                 done(release::give_back(cx, useless))
             }
@@ -125,10 +125,7 @@ impl Kind for Enter {
         if !cx.delegations.end_batch(cx.names, directory, &self.batch) {
             return done(());
         }
-        let refused = ended.result().and_then(|reply| match reply {
-            MdsReply::Entered { refused, .. } => Ok(refused),
-            other => Err(unexpected(&other)),
-        });
+        let refused = ended.reply::<ask::Enter>().map(|entered| entered.refused);
         for entered in std::mem::take(&mut self.batch.files) {
             let why_not = match &refused {
                 Ok(refused) => {

@@ -13,7 +13,6 @@ use crate::core::file::{HandoverState, NOT_OPEN, Need};
 use crate::data::request::{Op, ToControl, ToLane};
 use crate::data::{LaneCall, Request as LaneRequest};
 use crate::error::{ClientError, Result};
-use crate::owner::ownership_in;
 use crate::posix::PosixCall;
 use shards::mutant::{Mutant, on};
 use std::time::Duration;
@@ -277,7 +276,7 @@ pub(super) fn ask<W>(cx: &mut Context, task: &Task, file: FileId, action: OwnerA
 }
 
 pub(super) fn ownership(ended: Ended) -> Result<Ownership> {
-    ownership_in(ended.result())
+    ended.reply::<wire::ask::Owner>()
 }
 
 fn end_move(cx: &mut Context, file: FileId, result: Result<()>) {

@@ -3,15 +3,15 @@
 use super::{Ended, Kind, Step, Task, done};
 use crate::core::context::Context;
 use crate::core::file::FileKey;
-use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
 use crate::keys::{Cipher, DataKey};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 use strum::IntoStaticStr;
+use wire::ask;
 use wire::encryption::{KEY_XATTR, KeyRecord, Salt};
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::MdsRequest;
 use wire::{FileId, Status};
 
 /// A file is read within the first pause. A command can take seconds.
@@ -67,10 +67,7 @@ impl Kind for LoadKey {
         if wait == Wait::KeySource {
             return self.take_key(cx, task);
         }
-        let record = match ended.result()? {
-            MdsReply::Xattr { value } => KeyRecord::decode(&value),
-            other => return Err(unexpected(&other)),
-        };
+        let record = KeyRecord::decode(&ended.reply::<ask::GetXattr>()?);
         let Some((salt, record)) = record.and_then(|record| Some((record.salt?, record))) else {
             return Err(ClientError::refused(Status::NoKey, "the file's key record can't be read"));
         };

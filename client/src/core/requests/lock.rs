@@ -7,12 +7,12 @@ use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::locks::{Asked, Report};
 use crate::core::namespace::Scope;
-use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
 use shards::mutant::{Mutant, on};
 use strum::IntoStaticStr;
+use wire::ask;
+use wire::mds_api::MdsRequest;
 use wire::mds_api::{Holding, LockRequest, RangeLock};
-use wire::mds_api::{MdsReply, MdsRequest};
 use wire::{FileId, Status};
 
 fn check(cx: &mut Context, file: FileId, lock: &RangeLock) -> Result<()> {
@@ -125,12 +125,11 @@ impl Kind for TestLock {
         if wait == Wait::Holder {
             return self.start(cx, task);
         }
-        match ended.result() {
-            Ok(MdsReply::Locks(found)) => done(match found.first() {
+        match ended.reply::<ask::TestLock>() {
+            Ok(found) => done(match found.first() {
                 Some((_, Holding::Locks(theirs))) => theirs.first().copied(),
                 _ => None,
             }),
-            Ok(other) => Err(unexpected(&other)),
             Err(why)
                 if why.status() == Some(Status::HolderAway)
                     && cx.io.now().since(task.began()) < cx.config.io_timeout =>

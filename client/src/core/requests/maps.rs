@@ -6,7 +6,6 @@ use crate::call::FileMap;
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::file::Claim;
-use crate::core::session::unexpected;
 use crate::core::transfers::{self, back_off};
 use crate::error::{ClientError, Result};
 use crate::wait;
@@ -16,8 +15,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use strum::IntoStaticStr;
+use wire::ask;
 use wire::mds_api::ChunkMap;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::MdsRequest;
 use wire::usage::FileCounts;
 use wire::{ChunkId, CsId, Epoch};
 use wire::{FileId, LeaseId, Status};
@@ -32,11 +32,9 @@ const ALLOCATE_AHEAD_BYTES: u64 = 8 << 20;
 const RUN_PER_CHUNK: u32 = 8;
 const MAX_CHUNKS_OF_RUN: u32 = 4;
 
+/// `Allocate`, `Refresh` and `ReportBadReplica` have the same answer as `Map`.
 pub fn maps_in(ended: Ended) -> Result<Vec<ChunkMap>> {
-    match ended.result()? {
-        MdsReply::Maps { chunks } => Ok(chunks),
-        other => Err(unexpected(&other)),
-    }
+    ended.reply::<ask::Map>()
 }
 
 /// Ends the request for a chunk. Returns the parts that need no new chunk, and those that may.
@@ -364,7 +362,7 @@ impl Kind for MakeRoom {
     }
 
     fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        transfers::lacks_space(cx, self.part, ended.result::<MdsReply>().is_ok());
+        transfers::lacks_space(cx, self.part, ended.is_ok());
         done(())
     }
 }

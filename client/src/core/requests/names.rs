@@ -8,10 +8,10 @@ use crate::core::context::Context;
 use crate::core::file::Name;
 use crate::core::file::is_encrypted;
 use crate::core::namespace::{Listing, LookupPlan, NewFile, Scope, is_linked};
-use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
 use strum::IntoStaticStr;
-use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest, PosixChange};
+use wire::ask::{self, Request as _};
+use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsRequest, PosixChange};
 use wire::{FileId, Status};
 
 /// Entries of a directory that are requested at once. With a quarter of it, 1,000 files are listed an eighth slower on two
@@ -87,10 +87,9 @@ impl Kind for Lookup {
         ended: Ended,
     ) -> Step<Self::Wait> {
         if wait == LookupWait::Name {
-            return done_with_attr(cx, ended);
+            return done_with_attr::<ask::Lookup, _>(cx, ended);
         }
-        let entries =
-            if let Ok(MdsReply::Entries { entries, .. }) = ended.result() { entries } else { Vec::new() };
+        let (entries, _) = ended.reply::<ask::ReadDir>().unwrap_or_default();
         let found = entries.iter().find(|entry| entry.name == self.name).map(|entry| entry.attr.clone());
         cx.names.fetched_ahead(self.parent, &self.name, entries, task.began());
         match found {
@@ -134,12 +133,8 @@ impl Kind for ReadDir {
     }
 
     fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        match ended.result()? {
-            MdsReply::Entries { entries, more } => {
-                self.list(cx, Listing { directory: self.directory, asked: task.began(), entries, more })
-            }
-            other => Err(unexpected(&other)),
-        }
+        let (entries, more) = ended.reply::<ask::ReadDir>()?;
+        self.list(cx, Listing { directory: self.directory, asked: task.began(), entries, more })
     }
 }
 
@@ -149,10 +144,10 @@ fn create_request(
     kind: FileKind,
     symlink_target: String,
     open: bool,
-) -> MdsRequest {
+) -> ask::Create {
     let NewFile { mode, uid, gid, exclusive, .. } = *new;
     let (client, name) = (Default::default(), new.name.clone());
-    MdsRequest::Create { client, parent, name, kind, mode, uid, gid, symlink_target, exclusive, open }
+    ask::Create { client, parent, name, kind, mode, uid, gid, symlink_target, exclusive, open }
 }
 
 /// The request that makes a directory, a symbolic link, or a file that is not opened.
@@ -160,7 +155,7 @@ pub fn make(parent: FileId, new: &NewFile, kind: FileKind, target: String) -> Re
     if new.name.is_empty() {
         return Err(ClientError::Invalid("empty name"));
     }
-    Ok(AttrCall::new(create_request(parent, new, kind, target, false)))
+    Ok(AttrCall::create(create_request(parent, new, kind, target, false)))
 }
 
 /// Creates a file, or finds that it exists, and opens it for writing.
@@ -191,7 +186,7 @@ impl Create {
         }
         task.ask(
             cx,
-            create_request(self.parent, &self.new, FileKind::File, String::new(), true),
+            create_request(self.parent, &self.new, FileKind::File, String::new(), true).into_message(),
             CreateWait::Answer,
         )
     }
@@ -208,9 +203,9 @@ impl Create {
         Some(opened)
     }
 
-    fn answered(&self, cx: &mut Context, task: &Task, reply: Result<MdsReply>) -> Step<CreateWait> {
+    fn answered(&self, cx: &mut Context, task: &Task, reply: Result<ask::Created>) -> Step<CreateWait> {
         match reply {
-            Ok(MdsReply::Created { attr, lease, first, directory }) => {
+            Ok(ask::Created { attr, lease, first, directory }) => {
                 if is_encrypted(&attr) {
                     let wait = if directory.is_some() { CreateWait::OpenNew } else { CreateWait::Open };
                     return task.call(cx, open::Open::new(attr.file, LeaseMode::Write), wait);
@@ -225,7 +220,6 @@ impl Create {
                 }
                 done(open::created(cx, attr, lease, first, directory.is_some()))
             }
-            Ok(other) => Err(unexpected(&other)),
             Err(why) if matches!(why.status(), Some(Status::FileBusy | Status::HolderAway)) => {
                 task.call(cx, Lookup::new(self.parent, self.new.name.clone()), CreateWait::Lookup)
             }
@@ -260,7 +254,7 @@ impl Kind for Create {
             CreateWait::Delegation => {
                 ended.status().and(cx.check_running()).and_then(|()| self.create(cx, task))
             }
-            CreateWait::Answer => self.answered(cx, task, ended.result()),
+            CreateWait::Answer => self.answered(cx, task, ended.reply::<ask::Create>()),
             CreateWait::Lookup => match ended.result::<FileAttr>() {
                 Err(why) if why.status() == Some(Status::NotFound) => self.start(cx, task),
                 found => task.call(cx, open::Open::new(found?.file, LeaseMode::Write), CreateWait::Open),
@@ -307,16 +301,15 @@ impl Kind for CreateUnnamed {
         if wait == CreateWait::Open {
             return done_as(ended);
         }
-        match ended.result()? {
-            MdsReply::Created { attr, .. } if is_encrypted(&attr) => {
+        let ask::Created { attr, lease, first, .. } = ended.reply::<ask::CreateUnnamed>()?;
+        match lease.filter(|_| cx.files.get(attr.file).is_none()) {
+            _ if is_encrypted(&attr) => {
                 task.call(cx, open::Open::new(attr.file, LeaseMode::Write), CreateWait::Open)
             }
-            MdsReply::Created { attr, lease: Some(lease), first, .. }
-                if cx.files.get(attr.file).is_none() =>
-            {
-                done(open::created(cx, attr, lease, first, true))
+            Some(lease) => done(open::created(cx, attr, lease, first, true)),
+            None => {
+                Err(ClientError::Io { detail: "a new unnamed file has no lease, or is open already".into() })
             }
-            other => Err(unexpected(&other)),
         }
     }
 }
@@ -351,7 +344,7 @@ impl Kind for Link {
         ended: Ended,
     ) -> Step<Self::Wait> {
         if wait == ChangeWait::Answer {
-            return done_with_attr(cx, ended);
+            return done(overlay(cx, ended.reply::<ask::Link>()?.attr));
         }
         ended.status()?;
         let (file, parent, name) = (self.file, self.parent, std::mem::take(&mut self.name));

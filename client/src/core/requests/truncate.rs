@@ -5,13 +5,13 @@ use super::{blocks, change, open, sync, write};
 use crate::call::Handle;
 use crate::core::context::Context;
 use crate::core::file::{ALL_BLOCKS, Pages};
-use crate::core::session::unexpected;
 use crate::core::transfers::BLOCK;
 use crate::error::Result;
 use shards::Timestamp;
 use std::ops::Range;
 use strum::IntoStaticStr;
-use wire::mds_api::{AttrChange, FileAttr, LeaseMode, MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::{AttrChange, FileAttr, LeaseMode, MdsRequest};
 use wire::{FileId, LeaseId};
 
 /// Sets the size, and other attributes with it. It opens the file for this.
@@ -220,17 +220,16 @@ impl SetSize {
         )
     }
 
-    fn answered(&self, cx: &mut Context, task: &Task, reply: Result<MdsReply>) -> Step<SizeWait> {
+    fn answered(&self, cx: &mut Context, task: &Task, reply: Result<FileAttr>) -> Step<SizeWait> {
         let f = &mut cx.files[self.file];
         let why = match reply {
-            Ok(MdsReply::Attr(attr)) => {
+            Ok(attr) => {
                 f.forget_maps_behind(self.size());
                 f.size.set(self.size(), attr.mtime_ns);
                 f.size.set_tail_clean(true);
                 f.refresh_attr(attr);
                 return done(f.current_attr());
             }
-            Ok(other) => unexpected(&other),
             Err(why) if !sync::is_stale(&why) => why,
             Err(why) => match f.lease().check_not_lost() {
                 Err(lost) => lost,
@@ -272,7 +271,7 @@ impl Kind for SetSize {
     ) -> Step<Self::Wait> {
         match wait {
             SizeWait::OtherCommit => self.start(cx, task),
-            SizeWait::Answer => self.answered(cx, task, ended.result()),
+            SizeWait::Answer => self.answered(cx, task, ended.reply::<ask::SetAttr>()),
             SizeWait::Lease => self.ask(cx, task),
         }
     }

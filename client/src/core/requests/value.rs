@@ -2,7 +2,7 @@
 
 use crate::call::{Done, FileMap, Flocked, Locked, OpenFile, PendingRequest, Stats, Walked};
 use crate::data::Outcome;
-use crate::error::Result;
+use crate::error::{Result, reply_to};
 use shards::Buf;
 use std::time::Duration;
 use wire::extents::Listing;
@@ -106,6 +106,12 @@ impl Ended {
     #[track_caller]
     pub fn result<T: Payload>(self) -> Result<T> {
         Ok(T::from_value(self.0?).expect("a request gets the result of its own wait"))
+    }
+
+    /// The wait was for the master's answer to a request `R`.
+    #[track_caller]
+    pub fn reply<R: wire::ask::Request>(self) -> Result<R::Reply> {
+        reply_to::<R>(self.result())
     }
 
     pub fn status(self) -> Result<()> {

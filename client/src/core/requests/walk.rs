@@ -15,13 +15,13 @@ use crate::core::actions::Action;
 use crate::core::context::Context;
 use crate::core::file::Pages;
 use crate::core::namespace::Scope;
-use crate::core::session::unexpected;
 use shards::Timestamp;
 use shards::mutant::{Mutant, on};
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::ROOT;
-use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
+use wire::ask;
+use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsRequest};
 use wire::{FileId, LeaseId, Status};
 
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,9 +75,9 @@ impl Kind for CheckName {
     }
 
     fn resume(&mut self, _: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
-        let end = match ended.result() {
-            Ok(MdsReply::Attr(attr)) => Some(attr).filter(|attr| attr.file == self.file),
-            Ok(other) => return Err(unexpected(&other)),
+        // `Resolve` has the same answer.
+        let end = match ended.reply::<ask::Lookup>() {
+            Ok(attr) => Some(attr).filter(|attr| attr.file == self.file),
             Err(why) if matches!(why.status(), Some(Status::NotFound | Status::NotDirectory)) => None,
             Err(why) => return Err(why),
         };

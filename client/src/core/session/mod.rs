@@ -27,7 +27,7 @@ mod state;
 pub use calls::{MdsCall, Requester};
 pub use record::SessionRecord;
 pub(crate) use record::known_servers;
-pub use semantics::{may_undo, unexpected};
+pub use semantics::may_undo;
 
 use self::calls::{MdsCalls, Overdue, outcome_unknown};
 use self::record::StoredSession;

@@ -1,7 +1,6 @@
 //! What a kind of request to the MDS means for repeating it, and for giving it up.
 
-use crate::error::ClientError;
-use wire::mds_api::{LockRequest, MdsReply, MdsRequest, NameChange, VolumeRequest};
+use wire::mds_api::{LockRequest, MdsRequest, NameChange, VolumeRequest};
 use wire::usage::UsageRequest;
 use wire::{ClientId, FileId};
 
@@ -100,10 +99,6 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         },
         _ => None,
     }
-}
-
-pub fn unexpected(reply: &MdsReply) -> ClientError {
-    ClientError::Io { detail: format!("the metadata server sent an unexpected answer: {reply:?}") }
 }
 
 /// Whether a request that is carried out twice fails or does something else the second time.
