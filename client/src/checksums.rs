@@ -9,7 +9,7 @@ use wire::{BLOCK_BYTES, BlockCrc, MAX_IO_BYTES};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The most blocks of one call of [`File::checksums`].
-pub const MAX_CHECKSUM_BLOCKS: u64 = 1 << 16;
+pub(crate) const MAX_CHECKSUM_BLOCKS: u64 = 1 << 16;
 
 impl File {
     /// The checksums of these blocks of 4 KiB, as far as the file reaches. Equal contents have equal checksums, however

@@ -15,7 +15,7 @@ mod cgroup;
 mod serving;
 mod start;
 
-use crate::fuse::{self, MountExtras, MountOption, MountOptions, MountPoint};
+use crate::fuse::{self, MountOption, MountOptions, MountPoint};
 use crate::mount_helper::{self, Words};
 use crate::takeover_log::TakeoverLog;
 use crate::{CacheConfig, ClientConfig, ClientError, Cluster};
@@ -148,10 +148,10 @@ pub fn main() -> ExitCode {
         );
     }
     match parse_options(&args) {
-        Ok((options, _)) if options.remount => {
+        Ok(options) if options.remount => {
             return remount(&args.dir, &options).map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
         }
-        Ok((options, _)) if args.cache_mb.is_some() && options.cache.is_none() && !args.daemon => {
+        Ok(options) if args.cache_mb.is_some() && options.cache.is_none() && !args.daemon => {
             eprintln!("pstorage-mount: warning: -R without -C FILE: this mount has no read cache");
         }
         Ok(_) => {}
@@ -206,7 +206,7 @@ fn open_default_log(cluster: &str, at: &Path) -> Option<File> {
 
 /// Starts the daemon with the same arguments and waits for its result.
 fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
-    let (options, _) = parse_options(args)?;
+    let options = parse_options(args)?;
     if let Some(dir) = options.log.as_deref().and_then(Path::parent) {
         let _ = std::fs::create_dir_all(dir); // If this fails, so does opening the log, which says why.
     }
@@ -248,7 +248,7 @@ fn supervise(args: &Args, words: &[OsString]) -> Result<ExitCode, String> {
     }
     // When memory runs out, the serving process should end first. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
-    let (options, _) = parse_options(args)?;
+    let options = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     if args.daemon {
         cgroup::outlive_caller();
@@ -258,12 +258,12 @@ fn supervise(args: &Args, words: &[OsString]) -> Result<ExitCode, String> {
 
 /// The first serving process.
 fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
-    let (mut options, extras) = parse_options(args)?;
+    let mut options = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
-    let mounted = serving::watch_signals(&dir, None, &extras);
+    let mounted = serving::watch_signals(&dir, None, &options);
     let door = options.metrics.listen().map_err(|e| e.to_string())?;
-    let timeout = start::timeout(&options, &extras, args.patient);
+    let timeout = start::timeout(&options, args.patient);
     let waiting = start::outlive_mount_unit(&dir, timeout.unwrap_or_default());
     let mut config = match timeout {
         Some(timeout) => crate::setup::load_within(&args.etc, &args.cluster, timeout)?,
@@ -272,9 +272,9 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
     serving::configure(&mut config, args, &options, &dir);
     // Held until the end: two mounts with one cache file would ruin it.
     let cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
-    let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
+    let root = find_root(&config, options.subdirectory.as_deref().unwrap_or(""))?;
     let takeover_log = TakeoverLog::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
-    let client = serving::connect(&config, &extras, root, Arc::new(takeover_log), &args.etc)?;
+    let client = serving::connect(&config, &options, root, Arc::new(takeover_log), &args.etc)?;
     drop(waiting);
     if config.credentials.rights().read_only {
         options.mount_options.push(MountOption::RO);
@@ -285,17 +285,16 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
         let _in_turn = start::lock_mount_point(&dir);
         check_mount_point(&dir, &options)?;
         let explained = |error: std::io::Error| fuse::explain_mount_error(&error, &dir);
-        let connection =
-            fuse::connect(&client.cluster, &args.cluster, &dir, &options, &extras).map_err(explained)?;
+        let connection = fuse::connect(&client.cluster, &args.cluster, &dir, &options).map_err(explained)?;
         connection.keep_in(&client.takeover_log, root);
         serving::leave_with_supervisor(link, &client.takeover_log, &connection, cache_file.as_deref())
-            .and_then(|()| serving::start(&client, connection, &options, &extras, &mut mounted))
+            .and_then(|()| serving::start(&client, connection, &options, &mut mounted))
             .inspect_err(|_| shards::fuse::detach(&dir))
             .map_err(explained)?
     };
     serving::export_metrics(&client, &args.cluster, &dir);
     client.exporter.open(door);
-    tracing::info!(dir = %dir.display(), cluster = args.cluster, writeback = extras.writes_back, "mounted");
+    tracing::info!(dir = %dir.display(), cluster = args.cluster, writeback = options.writes_back, "mounted");
     if args.daemon {
         supervisor::detach(false);
     }
@@ -324,12 +323,12 @@ fn find_root(config: &ClientConfig, path: &str) -> Result<FileId, String> {
     }
 }
 
-fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
-    let (mut options, mut extras) = (MountOptions::default(), MountExtras::default());
+fn parse_options(args: &Args) -> Result<MountOptions, String> {
+    let mut options = MountOptions::default();
     for words in &args.options {
-        options.add_with(words, &mut extras)?;
+        options.add(words)?;
     }
-    extras.subdirectory = args.subdir.clone().or(extras.subdirectory);
+    options.subdirectory = args.subdir.clone().or(options.subdirectory.take());
     options.log = args.log.clone().or(options.log);
     options.cache_file = args.cache.clone().or(options.cache_file);
     // OpenStack gives -C and -R each without the other.
@@ -361,7 +360,7 @@ fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
         let bits = u32::from_str_radix(mode, 8).ok().filter(|m| *m <= 0o7777);
         overrides.mode = Some(bits.ok_or(format!("-m {mode}: octal permission bits expected, such as 644"))?);
     }
-    Ok((options, extras))
+    Ok(options)
 }
 
 /// The size of a cache that was given none. One that exists keeps its size, and with it its content.
@@ -405,7 +404,7 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
     if wire::cache_file::owner(&head) == Some(wire::cache_file::CacheOwner::ChunkServer) {
         return Err(format!("{shown} is the read cache of a chunk server: specify another file"));
     }
-    if length > 0 && !head.starts_with(&crate::CACHE_MAGIC) {
+    if length > 0 && !head.starts_with(&crate::core::CACHE_MAGIC) {
         return Err(format!(
             "{shown} exists and is not a read cache: specify another file, or remove it yourself"
         ));
@@ -432,7 +431,7 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
     // An existing file may have another mode.
     file.set_permissions(std::fs::Permissions::from_mode(0o600)).map_err(fail)?;
     // From now on the file is recognised as a cache, whatever happens.
-    file.write_all_at(&crate::CACHE_MAGIC, 0).map_err(fail)?;
+    file.write_all_at(&crate::core::CACHE_MAGIC, 0).map_err(fail)?;
     let room = if length > cache.bytes {
         file.set_len(cache.bytes)
     } else {
@@ -478,10 +477,10 @@ fn check_mount_point(dir: &Path, options: &MountOptions) -> Result<PathBuf, Stri
 
 /// Whether the mount point has a working mount of the directory that the arguments name.
 fn is_mounted(args: &Args) -> bool {
-    let Ok((_, extras)) = parse_options(args) else { return false };
+    let Ok(options) = parse_options(args) else { return false };
     let found = args.dir.canonicalize().ok().and_then(|at| mounted_at(&at));
     // The kernel still lists a mount whose process has exited, and never answers `statfs` from a cache.
-    found == Some(fuse::source_of(&args.cluster, &extras)) && shards::host::space(&args.dir).is_ok()
+    found == Some(fuse::source_of(&args.cluster, &options)) && shards::host::space(&args.dir).is_ok()
 }
 
 /// The cluster that is mounted at `dir`.

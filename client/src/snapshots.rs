@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// The chunks that would be deleted with this snapshot. Forks of them may still share extents.
-    pub fn snapshot_chunks(&self, snapshot: &SnapshotInfo) -> Result<Vec<ChunkMap>> {
+    pub(crate) fn snapshot_chunks(&self, snapshot: &SnapshotInfo) -> Result<Vec<ChunkMap>> {
         let (root, mut all) = (snapshot.root, Vec::new());
         let mut position = Some((root, 0));
         while let Some(from) = position {

@@ -59,7 +59,7 @@ impl Record {
     }
 
     /// What follows so many words.
-    pub fn bytes_after(&self, words: usize) -> &[u8] {
+    pub(crate) fn bytes_after(&self, words: usize) -> &[u8] {
         self.bytes.get(8 * words..).unwrap_or_default()
     }
 }

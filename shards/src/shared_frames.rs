@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Holds 32 blocks with their headers nearly twice. Larger batches are faster through the socket, whose receiver begins
 /// before all is sent.
-pub const AREA_BYTES: usize = 256 << 10;
+pub(crate) const AREA_BYTES: usize = 256 << 10;
 /// The first page has each direction's released position, in a cache line of its own.
 const AREAS_AT: usize = 4096;
 const COUNTER_BYTES: usize = 128;

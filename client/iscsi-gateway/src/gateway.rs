@@ -69,7 +69,7 @@ pub struct Running {
 
 impl Running {
     /// Calls `lost`, on another thread, if another gateway has taken the files.
-    pub fn ask_whether_lost(&self, lost: impl FnOnce() + Send + 'static) {
+    pub(crate) fn ask_whether_lost(&self, lost: impl FnOnce() + Send + 'static) {
         if let Some(unit) = self.units.values().next() {
             // It changes nothing, and is not counted as a sync of a program.
             unit.submit(Medium::Zero { offset_bytes: 0, length_bytes: 0 }, false, |outcome| {
@@ -81,7 +81,7 @@ impl Running {
     }
 
     /// Asks how much space the cluster has, and tells the units; on another thread.
-    pub fn ask_for_room(self: &Arc<Self>, cluster: &Cluster) {
+    pub(crate) fn ask_for_room(self: &Arc<Self>, cluster: &Cluster) {
         let running = Arc::downgrade(self);
         let tell = move |reply: client::Result<FsStat>| {
             let (Some(running), Ok(fs)) = (running.upgrade(), reply) else { return };
@@ -315,7 +315,7 @@ impl Gateway {
     }
 
     /// Asks the cluster for an answer, which moves `cut_off_at`. It may come later, on another thread.
-    pub fn ask_whether_connected(&self) {
+    pub(crate) fn ask_whether_connected(&self) {
         // A question that is still open holds the other reference. In a long outage more of them would pile up.
         if Arc::strong_count(&self.cut_off_at) > 1 {
             return;
@@ -686,7 +686,7 @@ impl Gateway {
         (!state.targets.contains_key(iqn)).then(|| (entry.started.clone(), entry.info.group))
     }
 
-    pub fn next_tsih(&self) -> u16 {
+    pub(crate) fn next_tsih(&self) -> u16 {
         // 0 means none.
         self.next_tsih.fetch_add(1, Relaxed).max(1)
     }
@@ -700,7 +700,7 @@ impl Gateway {
 
     /// Registers a session. Returns the target, and earlier sessions of the same initiator, which must end first.
     /// `None`: the target is not served here, or may no longer be.
-    pub fn session_began(
+    pub(crate) fn session_began(
         &self,
         iqn: &str,
         login: &LoggedIn,
@@ -716,19 +716,19 @@ impl Gateway {
     }
 
     /// The sessions of a target, with those that have ended and still have work under way.
-    pub fn other_sessions(&self, running: &Running, own: &Place) -> Vec<Place> {
+    pub(crate) fn other_sessions(&self, running: &Running, own: &Place) -> Vec<Place> {
         let state = self.state();
         let others = state.sessions.iter().filter(|entry| entry.iqn == running.iqn && !entry.is_at(own));
         others.map(|entry| entry.place.clone()).collect()
     }
 
     /// Called when the connection of a session has ended.
-    pub fn session_left(&self, place: &Place) {
+    pub(crate) fn session_left(&self, place: &Place) {
         self.state().leave_session(place);
     }
 
     /// Called when nothing of a session runs any more. Its units forget it, unless a newer session has replaced it.
-    pub fn session_ended(&self, running: &Running, nexus: &Nexus, place: &Place) {
+    pub(crate) fn session_ended(&self, running: &Running, nexus: &Nexus, place: &Place) {
         let mut state = self.state();
         state.sessions.retain(|entry| !entry.is_at(place));
         if !state.sessions_of(&running.iqn).any(|entry| entry.nexus == *nexus) {
@@ -737,7 +737,7 @@ impl Gateway {
         }
     }
 
-    pub fn end_sessions(&self, running: &Running, except: Option<&Place>) {
+    pub(crate) fn end_sessions(&self, running: &Running, except: Option<&Place>) {
         let state = self.state();
         let is_other = |entry: &&SessionEntry| !except.is_some_and(|place| entry.is_at(place));
         state.sessions_of(&running.iqn).filter(is_other).for_each(|entry| entry.place.clone().end(None));

@@ -18,10 +18,10 @@
 //! one gateway of a target works at a time, and no write of an earlier one lands after the first of the next one.
 
 pub mod gateway;
-pub mod ownership;
-pub mod peers;
-pub mod reservation_file;
-pub mod unit;
-pub mod worker;
+mod ownership;
+mod peers;
+mod reservation_file;
+mod unit;
+mod worker;
 
 pub use iscsi_records::{Error, Result, error, record, store};

@@ -100,7 +100,7 @@ impl Started {
     }
 
     /// Tells the owner that the target's record was changed.
-    pub fn tell_owner(&self) {
+    pub(crate) fn tell_owner(&self) {
         if let Some(line) = &self.state().line {
             peers::tell(line);
         }

@@ -5,9 +5,9 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 /// Length of the challenges that we send.
-pub const CHALLENGE_BYTES: usize = 16;
+pub(crate) const CHALLENGE_BYTES: usize = 16;
 /// Longest challenge that is answered (RFC 7143).
-pub const MAX_CHALLENGE_BYTES: usize = 1024;
+pub(crate) const MAX_CHALLENGE_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Algorithm {
@@ -17,7 +17,7 @@ pub enum Algorithm {
 
 impl Algorithm {
     /// By its number at IANA.
-    pub fn from_number(number: u32) -> Option<Algorithm> {
+    pub(crate) fn from_number(number: u32) -> Option<Algorithm> {
         match number {
             5 => Some(Algorithm::Md5),
             7 => Some(Algorithm::Sha256),
@@ -47,7 +47,7 @@ impl Algorithm {
     }
 
     /// Compares in constant time, so that nobody can find out a proof byte by byte.
-    pub fn is_proof(self, proof: &[u8], id: u8, secret: &[u8], challenge: &[u8]) -> bool {
+    pub(crate) fn is_proof(self, proof: &[u8], id: u8, secret: &[u8], challenge: &[u8]) -> bool {
         self.proof(id, secret, challenge).ct_eq(proof).into()
     }
 }

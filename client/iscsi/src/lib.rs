@@ -15,7 +15,7 @@
 //! Follows RFC 7143 (iSCSI), RFC 7144, SPC-4 and SBC-3, with error recovery level 0 and one connection per session: an
 //! initiator whose connection breaks logs in again, and the new session replaces the old one.
 
-pub mod assembler;
+mod assembler;
 pub mod chap;
 pub mod connection;
 pub mod login;

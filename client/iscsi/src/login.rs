@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Most data in a PDU that we receive.
-pub const MAX_RECEIVE_BYTES: u32 = 256 << 10;
+pub(crate) const MAX_RECEIVE_BYTES: u32 = 256 << 10;
 /// The longest burst that we request or send.
 const MAX_BURST_BYTES: u32 = 1 << 20;
 /// Most data that comes with a command, without being requested.

@@ -4,19 +4,19 @@
 use thiserror::Error;
 
 pub const HEAD_BYTES: usize = 48;
-pub const DIGEST_BYTES: usize = 4;
+pub(crate) const DIGEST_BYTES: usize = 4;
 /// Data is padded to a multiple of this.
-pub const PAD_BYTES: usize = 4;
+pub(crate) const PAD_BYTES: usize = 4;
 /// The tag that means no task, or no transfer.
-pub const NO_TAG: u32 = 0xffff_ffff;
+pub(crate) const NO_TAG: u32 = 0xffff_ffff;
 
 /// How many bytes of padding follow data of this length.
-pub fn padding_bytes(data_bytes: usize) -> usize {
+pub(crate) fn padding_bytes(data_bytes: usize) -> usize {
     data_bytes.next_multiple_of(PAD_BYTES) - data_bytes
 }
 
 /// Whether `a` comes before `b` in a sequence of numbers that wraps (RFC 1982).
-pub fn is_before(a: u32, b: u32) -> bool {
+pub(crate) fn is_before(a: u32, b: u32) -> bool {
     (a.wrapping_sub(b) as i32) < 0
 }
 
@@ -50,7 +50,7 @@ impl Head {
     }
 
     /// Length of the additional header segments.
-    pub fn more_bytes(&self) -> usize {
+    pub(crate) fn more_bytes(&self) -> usize {
         usize::from(self.byte(4)) * 4
     }
 
@@ -384,7 +384,7 @@ pub enum Response {
 
 impl Response {
     /// Whether it carries a status, and so uses up a StatSN.
-    pub fn has_status(&self) -> bool {
+    pub(crate) fn has_status(&self) -> bool {
         !matches!(self, Response::DataIn { ends: None, .. } | Response::Ready { .. } | Response::Ping { .. })
     }
 

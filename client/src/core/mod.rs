@@ -145,7 +145,7 @@ impl ClientCore {
     }
 
     /// `notify` is called on the core's thread with each file whose lease was lost.
-    pub fn on_lease_lost(mut self, notify: OnLeaseLost) -> Self {
+    pub(crate) fn on_lease_lost(mut self, notify: OnLeaseLost) -> Self {
         self.files.set_on_lease_lost(notify);
         self
     }

@@ -155,7 +155,7 @@ impl Lane {
     }
 
     /// The port's requests go on, and their completions are dropped.
-    pub fn close_port(&mut self, port: Port) {
+    pub(crate) fn close_port(&mut self, port: Port) {
         self.ports.close(port);
     }
 

@@ -61,7 +61,7 @@ impl Ports {
     }
 
     #[inline]
-    pub fn has_completions(&self, port: Port) -> bool {
+    pub(crate) fn has_completions(&self, port: Port) -> bool {
         self.0.get(port.0).is_some_and(|completions| !completions.ready.is_empty())
     }
 
@@ -75,7 +75,7 @@ impl Ports {
     }
 
     /// The age at which the caller's request is withdrawn, if it is.
-    pub fn withdraws_at(&self, caller: Caller) -> Option<Duration> {
+    pub(crate) fn withdraws_at(&self, caller: Caller) -> Option<Duration> {
         self.0.get(caller.port.0)?.withdraws_at
     }
 

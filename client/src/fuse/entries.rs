@@ -3,12 +3,11 @@
 use super::check::{Action, check};
 use super::convert;
 use super::dentries::Key;
-use super::device::{Head, Reply, op};
+use super::device::{Head, Reply};
 use super::directory::text;
 use super::filesystem::Fs;
 use super::requests::{Completion, wait};
 use crate::call::Call;
-use crate::error::ClientError;
 use crate::posix::PosixCall;
 use std::ffi::OsStr;
 use wire::mds_api::{FileKind, MdsRequest, PosixChange, Special};

@@ -8,7 +8,7 @@ use super::info::Info;
 use super::kernel::{FopenFlags, InitFlags, KernelConfig, Version};
 use super::locks::{self, Locks};
 use super::names::Names;
-use super::options::{MountExtras, MountOptions};
+use super::options::MountOptions;
 use super::pages::KernelPages;
 use super::requests::{PendingRequests, Success, wait};
 use super::{attributes, create, flags, lookup, open, ranges, xattr};
@@ -131,7 +131,7 @@ impl PstorageFs {
     pub fn new(
         mailbox: Mailbox<Call>,
         options: &MountOptions,
-        extras: &MountExtras,
+
         info: Info,
         pages: KernelPages,
         names: Names,
@@ -141,9 +141,9 @@ impl PstorageFs {
             mailbox,
             names,
             syncs_names,
-            hands_over: extras.hands_over,
-            hands_over_loops: extras.hands_over_loops,
-            needs_announcement: extras.needs_announcement,
+            hands_over: options.hands_over,
+            hands_over_loops: options.hands_over_loops,
+            needs_announcement: options.needs_announcement,
             directories: OpenDirectories::default(),
             info,
             pages,

@@ -2,7 +2,7 @@
 
 use super::MountPoint;
 use super::device::{Body, Device, Row};
-use super::options::{MountOption, MountOptions};
+use super::options::MountOptions;
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 use std::io::{self, IoSlice};
@@ -165,11 +165,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub fn mount(source: &str, dir: &Path, options: &MountOptions, lanes: usize) -> io::Result<Connection> {
         let flags = options.remount_flags() - MsFlags::MS_REMOUNT;
-        let custom = options.mount_options.iter().filter_map(|option| match option {
-            MountOption::CUSTOM(word) => Some(word.as_str()),
-            _ => None,
-        });
-        let words: Vec<&str> = custom.chain((!options.only_owner).then_some("allow_other")).collect();
+        let words = Vec::from_iter((!options.only_owner).then_some("allow_other"));
         let first = Device::new(shards::fuse::mount(source, dir, flags, &words)?, None);
         let place = MountPoint::at(dir);
         let connect = || {

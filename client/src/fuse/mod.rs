@@ -76,7 +76,7 @@ mod xattr;
 
 pub(crate) use kernel::Connection;
 pub(crate) use options::options_help;
-pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};
+pub use options::{MountOption, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 pub(crate) use stand_in::StandIn;
 
@@ -155,39 +155,21 @@ impl Drop for Mounted {
     }
 }
 
-/// Mounts the cluster at `dir`, an absolute path without links. The mount ends with this process.
-pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
-    mount_with(cluster, name, dir, options, &MountExtras::default())
-}
-
-/// [`mount`] with further options.
-pub fn mount_with(
-    cluster: &Cluster,
-    name: &str,
-    dir: &Path,
-    options: &MountOptions,
-    extras: &MountExtras,
-) -> io::Result<Mounted> {
-    let connection = connect(cluster, name, dir, options, extras)?;
-    serve(cluster, connection, options, extras, None).inspect_err(|_| shards::fuse::detach(dir))
-}
-
-/// Mounts; requests wait for [`serve`].
+/// Mounts the cluster at `dir`, an absolute path without links; requests wait for [`serve`].
 pub(crate) fn connect(
     cluster: &Cluster,
     name: &str,
     dir: &Path,
     options: &MountOptions,
-    extras: &MountExtras,
 ) -> io::Result<Connection> {
-    let lanes = cluster.lanes(extras.lane_count(options)).map_err(io::Error::other)?;
-    let source = source_of(name, extras);
+    let lanes = cluster.lanes(options.lane_count()).map_err(io::Error::other)?;
+    let source = source_of(name, options);
     Connection::mount(&source, dir, options, lanes.len())
 }
 
 /// What the kernel lists as the source of a mount of this cluster.
-pub(crate) fn source_of(name: &str, extras: &MountExtras) -> String {
-    format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""))
+pub(crate) fn source_of(name: &str, options: &MountOptions) -> String {
+    format!("pstorage://{name}{}", options.subdirectory.as_deref().unwrap_or(""))
 }
 
 /// Serves each device on a lane. `takeover_log`: the one that the cluster's client keeps.
@@ -195,7 +177,7 @@ pub(crate) fn serve(
     cluster: &Cluster,
     connection: Connection,
     options: &MountOptions,
-    extras: &MountExtras,
+
     takeover_log: Option<Arc<TakeoverLog>>,
 ) -> io::Result<Mounted> {
     let lanes = cluster.lanes(connection.devices.len()).map_err(io::Error::other)?;
@@ -205,13 +187,12 @@ pub(crate) fn serve(
     }
     // `sync` and `syncfs` can rely only on names that are durable already.
     let mut options = options.clone();
-    options.mount_options.extend((!extras.writes_back).then_some(MountOption::DirSync));
+    options.mount_options.extend((!options.writes_back).then_some(MountOption::DirSync));
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), takeover_log.clone());
     // `FUSE_EXPIRE_ONLY` (Linux 6.2).
     let can_expire = connection.config.kernel_abi() >= kernel::Version(7, 38);
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
-    let fs =
-        filesystem::PstorageFs::new(cluster.mailbox(), &options, extras, info, pages.clone(), names.clone());
+    let fs = filesystem::PstorageFs::new(cluster.mailbox(), &options, info, pages.clone(), names.clone());
     let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), takeover_log.clone())));
     let mut parked = takeover::restore(&succession, &fs, &names, &pages);
     let device = |file| Arc::new(device::Device::new(file, takeover_log.clone()));
@@ -222,7 +203,7 @@ pub(crate) fn serve(
         let parked = parked.extract_if(.., |(lane, _)| *lane == number).map(|(_, request)| request).collect();
         let (device, fs, succession) = (devices[number].clone(), fs.clone(), succession.clone());
         let served =
-            served::Served::new(device, fs, succession, parked, extras.writes_back, peers, tell.take());
+            served::Served::new(device, fs, succession, parked, options.writes_back, peers, tell.take());
         lanes[number].host(Box::new(served));
     }
     let handover = Handover { succession, devices, names, pages };
@@ -230,7 +211,7 @@ pub(crate) fn serve(
 }
 
 /// Checks whether the kernel's FUSE device can be used; the error says what to do.
-pub fn device_is_there() -> Result<(), String> {
+pub fn check_fuse_device() -> Result<(), String> {
     use std::os::unix::fs::MetadataExt;
     // The number of the device, the same on every Linux: another file may be in its place.
     let fuse = libc::makedev(10, 229);
@@ -245,7 +226,7 @@ pub fn device_is_there() -> Result<(), String> {
 
 /// Explains a failed mount to an administrator.
 pub fn explain_mount_error(error: &io::Error, dir: &Path) -> String {
-    if let Err(why) = device_is_there() {
+    if let Err(why) = check_fuse_device() {
         return why;
     }
     let text = error.to_string();

@@ -90,10 +90,6 @@ impl HashedSeparator {
 }
 
 impl Cursor {
-    pub fn after(name: &str) -> Cursor {
-        Cursor { after: name.into(), separator: String::new() }
-    }
-
     pub fn between(name: &str, next: &str) -> Cursor {
         Cursor { after: name.into(), separator: separator(name, next).into() }
     }

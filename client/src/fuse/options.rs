@@ -24,11 +24,8 @@ pub enum MountOption {
     Sync,
     Async,
     DirSync,
-    /// Passed on as it is.
-    CUSTOM(String),
 }
 
-/// Programs build this with struct literals, so its fields are fixed: further options belong in [`MountExtras`].
 #[derive(Clone, Debug, Default)]
 pub struct MountOptions {
     pub mount_options: Vec<MountOption>,
@@ -53,21 +50,15 @@ pub struct MountOptions {
     pub cache: Option<CacheConfig>,
     /// `metrics=IP:PORT,metrics_open`
     pub metrics: ::metrics::Options,
-}
-
-/// The options that only [`super::mount_with`] takes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MountExtras {
     /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted. It only names the mount's source;
     /// [`crate::ClientCore::with_root`] confines the client to it.
     pub subdirectory: Option<String>,
     /// `writeback`: buffered writes, new files and removals are acknowledged before they are durable, and `sync` and
     /// `syncfs` do not wait for them.
     pub writes_back: bool,
-    /// `lanes=N`: threads that serve the kernel; see [`MountExtras::lane_count`].
+    /// `lanes=N`: threads that serve the kernel; see [`MountOptions::lane_count`].
     pub lanes: Option<usize>,
-    /// `open_wait=SECONDS`: see [`MountExtras::open_wait`].
+    /// `open_wait=SECONDS`: see [`MountOptions::open_wait`].
     pub open_wait_s: Option<u64>,
     /// `connect_timeout=SECONDS`: how long `pstorage-mount` waits for the cluster before it mounts.
     pub connect_timeout_s: Option<u64>,
@@ -80,7 +71,7 @@ pub struct MountExtras {
     pub needs_announcement: bool,
 }
 
-impl MountExtras {
+impl MountOptions {
     /// How long an `open` for writing waits for its turn while other hosts write to the file; for
     /// [`crate::ClientCore::with_open_wait`].
     pub fn open_wait(&self) -> std::time::Duration {
@@ -89,9 +80,9 @@ impl MountExtras {
 
     /// By default a lane for every eight cores, and at most four: the cores
     /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
-    pub fn lane_count(&self, options: &MountOptions) -> usize {
+    pub fn lane_count(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        self.lanes.unwrap_or(if options.cache.is_some() { 1 } else { (cores / 8).clamp(1, 4) })
+        self.lanes.unwrap_or(if self.cache.is_some() { 1 } else { (cores / 8).clamp(1, 4) })
     }
 }
 
@@ -102,7 +93,7 @@ struct OptionSpec {
     value: &'static str,
     help: &'static str,
     /// A switch without a value gets `yes`.
-    set: fn(&mut MountOptions, &mut MountExtras, &str) -> Result<(), String>,
+    set: fn(&mut MountOptions, &str) -> Result<(), String>,
 }
 
 /// The parser, `--help` and the error for an unknown option all read this table.
@@ -111,40 +102,40 @@ static OPTIONS: &[OptionSpec] = &[
         name: "subdir",
         value: "=PATH",
         help: "Mount only this directory of the cluster",
-        set: |_, extras, text| subdirectory(text).map(|path| extras.subdirectory = Some(path)),
+        set: |options, text| subdirectory(text).map(|path| options.subdirectory = Some(path)),
     },
     OptionSpec {
         name: "writeback",
         value: "",
         help: "Acknowledge buffered writes and new files before they are durable",
-        set: |_, extras, text| input::boolean(text).map(|on| extras.writes_back = on),
+        set: |options, text| input::boolean(text).map(|on| options.writes_back = on),
     },
     OptionSpec {
         name: "timeout",
         value: "=SECONDS",
         help: "How long requests, and the start, wait through failures; or 'forever' [default: 60]",
-        set: |options, _, text| parse_timeout(text).map(|s| options.timeout_s = Some(s)),
+        set: |options, text| parse_timeout(text).map(|s| options.timeout_s = Some(s)),
     },
     OptionSpec {
         name: "connect_timeout",
         value: "=SECONDS",
         help: "How long the start waits for the cluster [default: the timeout, if one is given; else 15]",
-        set: |_, extras, text| parse_timeout(text).map(|s| extras.connect_timeout_s = Some(s)),
+        set: |options, text| parse_timeout(text).map(|s| options.connect_timeout_s = Some(s)),
     },
     OptionSpec {
         name: "open_wait",
         value: "=SECONDS",
         help: "How long an open for writing waits for another host's writer [default: 10]",
-        set: |_, extras, text| input::seconds(0..=86_400)(text).map(|s| extras.open_wait_s = Some(s)),
+        set: |options, text| input::seconds(0..=86_400)(text).map(|s| options.open_wait_s = Some(s)),
     },
     OptionSpec {
         name: "handover",
         value: "",
         help: "For live migration: two hosts may open a file for writing, and the lease moves to the one that writes. \
                With handover=announced, only after 'pstorage volume announce'",
-        set: |_, extras, text| {
-            extras.needs_announcement = text == "announced";
-            extras.hands_over = extras.needs_announcement || input::boolean(text)?;
+        set: |options, text| {
+            options.needs_announcement = text == "announced";
+            options.hands_over = options.needs_announcement || input::boolean(text)?;
             Ok(())
         },
     },
@@ -152,9 +143,9 @@ static OPTIONS: &[OptionSpec] = &[
         name: "handover_loops",
         value: "",
         help: "As handover, also for loop devices: for disks of guests, never for file systems of this host",
-        set: |_, extras, text| {
-            extras.hands_over_loops = input::boolean(text)?;
-            extras.hands_over |= extras.hands_over_loops;
+        set: |options, text| {
+            options.hands_over_loops = input::boolean(text)?;
+            options.hands_over |= options.hands_over_loops;
             Ok(())
         },
     },
@@ -162,13 +153,13 @@ static OPTIONS: &[OptionSpec] = &[
         name: "lanes",
         value: "=N",
         help: "Threads that serve the kernel, 1 to 16 [default: one per 8 cores, at most 4]",
-        set: |_, extras, text| lanes(text).map(|count| extras.lanes = Some(count)),
+        set: |options, text| lanes(text).map(|count| options.lanes = Some(count)),
     },
     OptionSpec {
         name: "cache",
         value: "=FILE",
         help: "Read cache on a local SSD, as -C",
-        set: |options, _, text| {
+        set: |options, text| {
             options.cache_file = Some(text.into());
             Ok(())
         },
@@ -177,13 +168,13 @@ static OPTIONS: &[OptionSpec] = &[
         name: "cachesize",
         value: "=MB",
         help: "Size of the read cache, as -R",
-        set: |options, _, text| cache_mb(text).map(|mb| options.cache_mb = Some(mb)),
+        set: |options, text| cache_mb(text).map(|mb| options.cache_mb = Some(mb)),
     },
     OptionSpec {
         name: "log",
         value: "=FILE",
         help: "Log file, as -l",
-        set: |options, _, text| {
+        set: |options, text| {
             options.log = Some(text.into());
             Ok(())
         },
@@ -192,13 +183,13 @@ static OPTIONS: &[OptionSpec] = &[
         name: "loglevel",
         value: "=LEVEL",
         help: "error, warn, info or debug [default: info]",
-        set: |options, _, text| log_level(text).map(|level| options.log_level = Some(level)),
+        set: |options, text| log_level(text).map(|level| options.log_level = Some(level)),
     },
     OptionSpec {
         name: "slow",
         value: "=MS",
         help: "Log requests that take longer [default: 1000]",
-        set: |options, _, text| {
+        set: |options, text| {
             input::milliseconds(0..=u64::MAX)(text).map(|ms| options.slow_request_ms = Some(ms))
         },
     },
@@ -206,37 +197,37 @@ static OPTIONS: &[OptionSpec] = &[
         name: "metrics",
         value: "=IP:PORT",
         help: "Serve Prometheus metrics at this address",
-        set: |options, _, text| input::address_with_port(text).map(|at| options.metrics.metrics = Some(at)),
+        set: |options, text| input::address_with_port(text).map(|at| options.metrics.metrics = Some(at)),
     },
     OptionSpec {
         name: "metrics_open",
         value: "",
         help: "Allow a metrics address other than loopback",
-        set: |options, _, text| input::boolean(text).map(|on| options.metrics.metrics_open = on),
+        set: |options, text| input::boolean(text).map(|on| options.metrics.metrics_open = on),
     },
     OptionSpec {
         name: "allow_other",
         value: "",
         help: "All users may enter the mount [default]",
-        set: |options, _, text| input::boolean(text).map(|on| options.only_owner = !on),
+        set: |options, text| input::boolean(text).map(|on| options.only_owner = !on),
     },
     OptionSpec {
         name: "only_owner",
         value: "",
         help: "Only the user who mounted may enter",
-        set: |options, _, text| input::boolean(text).map(|on| options.only_owner = on),
+        set: |options, text| input::boolean(text).map(|on| options.only_owner = on),
     },
     OptionSpec {
         name: "nonempty",
         value: "",
         help: "Mount over a directory that is not empty",
-        set: |options, _, text| input::boolean(text).map(|on| options.nonempty = on),
+        set: |options, text| input::boolean(text).map(|on| options.nonempty = on),
     },
     OptionSpec {
         name: "remount",
         value: "",
         help: "Change the kernel's options of an existing mount",
-        set: |options, _, text| input::boolean(text).map(|on| options.remount = on),
+        set: |options, text| input::boolean(text).map(|on| options.remount = on),
     },
 ];
 
@@ -305,20 +296,8 @@ static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
 ];
 
 impl MountOptions {
-    /// Adds the options of one `-o`, and refuses those of [`MountExtras`].
+    /// Adds the options of one `-o`.
     pub fn add(&mut self, words: &str) -> Result<(), String> {
-        let mut extras = MountExtras::default();
-        self.add_with(words, &mut extras)?;
-        if extras != MountExtras::default() {
-            return Err(format!(
-                "-o {words}: subdir, lanes, open_wait, handover and writeback need MountOptions::add_with"
-            ));
-        }
-        Ok(())
-    }
-
-    /// Adds the options of one `-o`, each here or to `extras`.
-    pub fn add_with(&mut self, words: &str, extras: &mut MountExtras) -> Result<(), String> {
         for word in words.split(',').map(input::trim).filter(|w| !w.is_empty()) {
             let (name, value) =
                 word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
@@ -328,7 +307,7 @@ impl MountOptions {
             if let Some(option) = OPTIONS.iter().find(|option| option.name == name.replace('-', "_")) {
                 let set = match value {
                     None if option.value.starts_with('=') => Err(format!("{} expected", option.usage())),
-                    _ => (option.set)(self, extras, value.unwrap_or("yes")),
+                    _ => (option.set)(self, value.unwrap_or("yes")),
                 };
                 set.map_err(|why| format!("-o {word}: {why}"))?;
             } else if let Some((_, option, ..)) = FLAGS.iter().find(|(flag, ..)| *flag == key) {
@@ -430,15 +409,11 @@ mod tests {
         for bad in ["lanes=0", "lanes=17", "lanes=x"] {
             assert!(options.add(bad).unwrap_err().contains("1 to 16"), "{bad}");
         }
-        let mut extras = MountExtras::default();
-        options.add_with("lanes=16,subdir=VMs//a/./", &mut extras).unwrap();
-        assert_eq!(extras.lane_count(&options), 16);
-        assert_eq!(extras.subdirectory.as_deref(), Some("/VMs/a"));
+        options.add("lanes=16,subdir=VMs//a/./").unwrap();
+        assert_eq!(options.lane_count(), 16);
+        assert_eq!(options.subdirectory.as_deref(), Some("/VMs/a"));
         for bad in ["subdir=/a/..", "subdir="] {
-            assert!(options.add_with(bad, &mut extras).is_err(), "{bad}");
-        }
-        for extra in ["lanes=2", "subdir=/a", "writeback"] {
-            assert!(options.add(extra).unwrap_err().contains("add_with"), "{extra}");
+            assert!(options.add(bad).is_err(), "{bad}");
         }
         options.add("loglevel=debug").unwrap();
         assert_eq!(options.log_level, Some("debug"));
@@ -463,9 +438,9 @@ mod tests {
 
     #[test]
     fn a_switch_takes_a_boolean_and_other_options_need_their_values() {
-        let (mut options, mut extras) = (MountOptions::default(), MountExtras::default());
-        options.add_with("writeback,writeback=off,nonempty=yes,open-wait=3", &mut extras).unwrap();
-        assert!(!extras.writes_back && options.nonempty && extras.open_wait_s == Some(3));
+        let mut options = MountOptions::default();
+        options.add("writeback,writeback=off,nonempty=yes,open-wait=3").unwrap();
+        assert!(!options.writes_back && options.nonempty && options.open_wait_s == Some(3));
         assert_eq!(options.add("log").unwrap_err(), "-o log: log=FILE expected");
         for bad in ["ro=no", "user=alice", "nonempty=perhaps"] {
             assert!(options.add(bad).is_err(), "{bad}");
@@ -473,23 +448,10 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_literal_of_release_0_2_compiles() {
-        let options = MountOptions {
-            mount_options: Vec::new(),
-            overrides: Overrides::default(),
-            nonempty: false,
-            remount: false,
-            only_owner: false,
-            timeout_s: None,
-            slow_request_ms: None,
-            log: None,
-            log_level: None,
-            cache_file: None,
-            cache_mb: None,
-            cache: Some(CacheConfig::new("/ssd/c", 64 << 20)),
-            metrics: ::metrics::Options { metrics: None, metrics_open: false },
-        };
-        assert_eq!(MountExtras::default().lane_count(&options), 1);
+    fn a_mount_with_a_read_cache_has_one_lane() {
+        let options =
+            MountOptions { cache: Some(CacheConfig::new("/ssd/c", 64 << 20)), ..MountOptions::default() };
+        assert_eq!(options.lane_count(), 1);
     }
 
     #[test]

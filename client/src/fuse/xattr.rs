@@ -8,7 +8,7 @@ use super::filesystem::Fs;
 use super::requests::{Completion, wait};
 use super::{privileges, threads};
 use crate::call::Call;
-use crate::error::{ClientError, Result};
+use crate::error::Result;
 use wire::attribute::PER_DOMAIN;
 use wire::mds_api::{FileAttr, MdsRequest, is_acl};
 use wire::property::{NONE, Property, PropertyRequest};

@@ -3,7 +3,7 @@
 use super::busy_files::{self, BusyFiles};
 use super::{Args, Mounted, explain, parse_options};
 use crate::call::Takeover;
-use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint, StandIn};
+use crate::fuse::{self, Connection, MountOptions, MountPoint, StandIn};
 use crate::takeover_log::TakeoverLog;
 use crate::{Call, ClientConfig, Cluster, wait};
 use clap::Parser;
@@ -102,7 +102,7 @@ fn take_over(
 ) -> Result<(), Failure> {
     args.etc = directory.join(&args.etc);
     args.cache = args.cache.map(|cache| directory.join(cache));
-    let (mut options, extras) = parse_options(&args)?;
+    let mut options = parse_options(&args)?;
     let log = options.log.as_ref().map(|log| directory.join(log));
     let level = options.log_level.unwrap_or("info");
     // No mount ends for want of its log.
@@ -128,7 +128,7 @@ fn take_over(
     let known = crate::adoption::servers(&takeover_log)
         .ok_or_else(|| Failure::Final("the mount has left no session to continue".into()))?;
     let (connection, root) = Connection::inherit(&takeover_log, devices).map_err(Failure::Final)?;
-    let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &extras);
+    let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &options);
     let stand_in = StandIn::start(&connection, &takeover_log)?;
     config.mds = wire::mds_api::mds_to_try(&known, &config.mds);
     // A successor that gave up would fail all open files.
@@ -141,13 +141,13 @@ fn take_over(
         (used.path, used.bytes) = (format!("/proc/self/fd/{}", file.as_raw_fd()), file.metadata()?.len());
         shown.path = std::fs::read_link(&used.path)?.display().to_string();
     }
-    let client = connect(&config, &extras, root, takeover_log, &args.etc)?;
+    let client = connect(&config, &options, root, takeover_log, &args.etc)?;
     let adopted = client.cluster.call(|done| Call::Takeover(Takeover::Adopt { done }));
     let (cluster, dir, metrics) = (client.cluster.clone(), connection.place.dir.clone(), options.metrics);
     let session = adopted.map_err(|why| why.to_string()).and_then(|()| {
         stand_in.end(&connection)?;
         let mut mounted = mounted.lock().expect("no panic under this lock");
-        start(&client, connection, &options, &extras, &mut mounted).map_err(|why| why.to_string())
+        start(&client, connection, &options, &mut mounted).map_err(|why| why.to_string())
     });
     let session = session.inspect_err(|_| {
         std::mem::forget(cluster.clone()); // Closing it would end the session, which the next process needs.
@@ -189,7 +189,7 @@ pub(super) fn configure(config: &mut ClientConfig, args: &Args, options: &MountO
 
 pub(super) fn connect(
     config: &ClientConfig,
-    extras: &MountExtras,
+    options: &MountOptions,
     root: FileId,
     takeover_log: Arc<TakeoverLog>,
     etc: &std::path::Path,
@@ -198,7 +198,7 @@ pub(super) fn connect(
     let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), takeover_log.clone());
     let keyring = crate::keys::Keyring::on_host(etc, &config.cluster);
     let etc = etc.to_path_buf();
-    let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
+    let (open_wait, hands_over) = (options.open_wait(), options.hands_over);
     let exporter = metrics::Exporter::start();
     let of_core = exporter.clone();
     let busy_files = Arc::new(Mutex::new(BusyFiles::default()));
@@ -242,11 +242,10 @@ pub(super) fn start(
     client: &Client,
     connection: Connection,
     options: &MountOptions,
-    extras: &MountExtras,
+
     mounted: &mut Option<(Cluster, MountPoint)>,
 ) -> std::io::Result<fuse::Mounted> {
-    let session =
-        fuse::serve(&client.cluster, connection, options, extras, Some(client.takeover_log.clone()))?;
+    let session = fuse::serve(&client.cluster, connection, options, Some(client.takeover_log.clone()))?;
     *mounted = Some((client.cluster.clone(), session.place.clone()));
     Ok(session)
 }
@@ -302,8 +301,8 @@ pub(super) fn serve(
 }
 
 /// From now on SIGTERM and SIGINT unmount. `inherited`: the mount that this process is about to take over.
-pub(super) fn watch_signals(dir: &Path, inherited: Option<MountPoint>, extras: &MountExtras) -> Mounted {
-    let within = if extras.writes_back { END_WRITEBACK_WITHIN } else { END_WITHIN };
+pub(super) fn watch_signals(dir: &Path, inherited: Option<MountPoint>, options: &MountOptions) -> Mounted {
+    let within = if options.writes_back { END_WRITEBACK_WITHIN } else { END_WITHIN };
     let mounted = Arc::new(Mutex::new(None));
     let (dir, shared) = (dir.to_path_buf(), mounted.clone());
     std::thread::spawn(move || unmount_on_signal(&dir, inherited, &shared, within));

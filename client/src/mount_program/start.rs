@@ -1,7 +1,7 @@
 //! How long a new mount waits for its cluster.
 
 use super::cgroup::move_to_init_scope;
-use crate::fuse::{MountExtras, MountOptions};
+use crate::fuse::MountOptions;
 use nix::fcntl::Flock;
 use std::fs::File;
 use std::path::Path;
@@ -12,9 +12,9 @@ use std::time::Duration;
 const AT_BOOT: Duration = Duration::from_secs(75);
 
 /// `is_helper`: mount(8) has started the program. `None`: somebody waits at a terminal, and has asked for no timeout.
-pub fn timeout(options: &MountOptions, extras: &MountExtras, is_helper: bool) -> Option<Duration> {
+pub fn timeout(options: &MountOptions, is_helper: bool) -> Option<Duration> {
     let usual = options.timeout_s.map(Duration::from_secs).max(is_helper.then_some(AT_BOOT));
-    extras.connect_timeout_s.map(Duration::from_secs).or(usual)
+    options.connect_timeout_s.map(Duration::from_secs).or(usual)
 }
 
 /// Keeps other mounts of a cluster away from the directory, unless some program holds on to its lock.
@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn the_timeout_of_requests_holds_at_the_start_unless_another_is_given() {
         let seconds = |words: &str| {
-            let (mut options, mut extras) = Default::default();
-            MountOptions::add_with(&mut options, words, &mut extras).unwrap();
-            [false, true].map(|is_helper| timeout(&options, &extras, is_helper).unwrap_or_default().as_secs())
+            let mut options = MountOptions::default();
+            options.add(words).unwrap();
+            [false, true].map(|is_helper| timeout(&options, is_helper).unwrap_or_default().as_secs())
         };
         assert_eq!(seconds("rw"), [0, 75]);
         assert_eq!(seconds("timeout=30"), [30, 75]);

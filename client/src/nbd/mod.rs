@@ -20,6 +20,5 @@ mod replies;
 mod resize;
 pub mod server;
 
-pub use bitmap::MAX_BITMAPS;
 pub use resize::resize;
 pub use server::{Access, Export, serve, serve_fenced, serve_kept, serve_with};

@@ -7,11 +7,11 @@ use smallvec::SmallVec;
 
 /// The server's greeting: two magic numbers, and its flags (fixed newstyle, no zeroes).
 pub const GREETING: [u8; 18] = *b"NBDMAGICIHAVEOPT\0\x03";
-pub const CLIENT_FLAGS_BYTES: usize = 4;
-pub const OPTION_HEAD_BYTES: usize = 16;
+pub(crate) const CLIENT_FLAGS_BYTES: usize = 4;
+pub(crate) const OPTION_HEAD_BYTES: usize = 16;
 pub const REQUEST_BYTES: usize = 28;
 /// Longest data of an option: a name and a list of requests.
-pub const MAX_OPTION_BYTES: u32 = 64 << 10;
+pub(crate) const MAX_OPTION_BYTES: u32 = 64 << 10;
 /// Longer data of an option is skipped, up to this much. Beyond that the connection ends.
 const MAX_SKIPPED_BYTES: u32 = 32 << 20;
 /// Longest read or write.
@@ -112,7 +112,7 @@ pub enum Next {
 }
 
 /// Checks the client's flags; returns whether it expects the zeroes of the old protocol.
-pub fn client_flags(bytes: [u8; CLIENT_FLAGS_BYTES]) -> Result<bool, String> {
+pub(crate) fn client_flags(bytes: [u8; CLIENT_FLAGS_BYTES]) -> Result<bool, String> {
     let flags = u32::from_be_bytes(bytes);
     // A client without FIXED_NEWSTYLE sends only EXPORT_NAME, which is the same in both styles.
     if flags & !(FIXED_NEWSTYLE | NO_ZEROES) != 0 {
@@ -122,23 +122,15 @@ pub fn client_flags(bytes: [u8; CLIENT_FLAGS_BYTES]) -> Result<bool, String> {
 }
 
 /// Number of an option, and the length of its data.
-pub fn option_head(bytes: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), String> {
-    head_within(bytes, MAX_OPTION_BYTES)
-}
-
-/// Like [`option_head`], but the data may be too long: it is then skipped, and the answer is [`too_long`].
-pub(super) fn any_option_head(bytes: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), String> {
-    head_within(bytes, MAX_SKIPPED_BYTES)
-}
-
-fn head_within(bytes: &[u8; OPTION_HEAD_BYTES], max_bytes: u32) -> Result<(u32, u32), String> {
+/// The data may be too long: it is then skipped, and the answer is [`too_long`].
+pub(super) fn option_head(bytes: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), String> {
     let magic = u64::from_be_bytes(bytes[..8].try_into().expect("8 bytes"));
     if magic != OPTION_MAGIC {
         return Err(format!("an option begins with {magic:#x}"));
     }
     let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
     let (option, length) = (word(8), word(12));
-    if length > max_bytes {
+    if length > MAX_SKIPPED_BYTES {
         return Err(format!("option {option} with {length} bytes of data"));
     }
     Ok((option, length))

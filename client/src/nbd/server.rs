@@ -359,7 +359,7 @@ fn negotiate(
         if !read_or_end(stream, &mut head)? {
             return Ok(None);
         }
-        let (option, length) = protocol::any_option_head(&head).map_err(invalid)?;
+        let (option, length) = protocol::option_head(&head).map_err(invalid)?;
         let mut data = vec![0; length.min(MAX_OPTION_BYTES) as usize];
         for at in (0..length).step_by(MAX_OPTION_BYTES as usize) {
             stream.read_exact(&mut data[..(length - at).min(MAX_OPTION_BYTES) as usize])?;

@@ -196,12 +196,12 @@ impl Keeper {
     }
 
     /// Whether the session holds anything of the disk.
-    pub fn holds_disk(&self) -> bool {
+    pub(crate) fn holds_disk(&self) -> bool {
         self.phase != Phase::Released
     }
 
     /// Whether a task waits for the lease, which another host may keep for long.
-    pub fn is_taking(&self) -> bool {
+    pub(crate) fn is_taking(&self) -> bool {
         matches!(self.running, Some(Task::Own(_) | Task::Advance(_)))
     }
 
@@ -312,7 +312,7 @@ impl Keeper {
     }
 
     /// The client has lost the open file.
-    pub fn lease_lost(&mut self) {
+    pub(crate) fn lease_lost(&mut self) {
         if let Some(guest) = self.guest.as_mut().filter(|_| self.phase == Phase::Open) {
             guest.ownership = OwnershipState::Fenced;
         }
@@ -338,7 +338,7 @@ impl Keeper {
         self.running.is_none() && !self.has_task()
     }
 
-    pub fn has_task(&self) -> bool {
+    pub(crate) fn has_task(&self) -> bool {
         self.wanted().is_some()
     }
 

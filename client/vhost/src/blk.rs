@@ -6,16 +6,16 @@ use shards::{BLOCK_BYTES, Buf, BufMut};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub const SECTOR_BYTES: u64 = 512;
-pub const SERIAL_BYTES: usize = 20;
+pub(crate) const SERIAL_BYTES: usize = 20;
 /// Type, a reserved word, and the first sector.
 pub const HEADER_BYTES: usize = 16;
 /// The data of a discard or write-zeroes request: first sector, number of sectors, flags.
-pub const RANGE_BYTES: usize = 16;
+pub(crate) const RANGE_BYTES: usize = 16;
 
-pub const T_IN: u32 = 0;
+pub(crate) const T_IN: u32 = 0;
 pub const T_OUT: u32 = 1;
-pub const T_FLUSH: u32 = 4;
-pub const T_GET_ID: u32 = 8;
+pub(crate) const T_FLUSH: u32 = 4;
+pub(crate) const T_GET_ID: u32 = 8;
 pub const T_DISCARD: u32 = 11;
 pub const T_WRITE_ZEROES: u32 = 13;
 

@@ -87,7 +87,7 @@ impl Rig {
         Rig::with_sizes(DISK_BYTES, BUFFER_BYTES)
     }
 
-    pub fn with_sizes(disk_bytes: usize, buffer_bytes: usize) -> Rig {
+    pub(crate) fn with_sizes(disk_bytes: usize, buffer_bytes: usize) -> Rig {
         let memory = mapping(Ring::bytes(SLOTS, buffer_bytes));
         let storage = MemoryDisk { bytes: vec![0; disk_bytes], submitted: Vec::new(), completed: Vec::new() };
         let ring = Ring::new(memory, 0, SLOTS, buffer_bytes);

@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use wire::ask::{self, ListAttachmentRecords};
 use wire::mds_api::{
-    AttachmentChange, AttachmentRecord, AttachmentState, AuditCaller, AuditRequest, Export, HostRequest,
-    MdsReply, MdsRequest, recorded_volumes,
+    AttachmentChange, AttachmentRecord, AttachmentState, AuditCaller, Export, RecordedVolume,
 };
 use wire::{FileId, ROOT};
 
@@ -47,16 +47,34 @@ fn key_of(file: FileId, record: &AttachmentRecord) -> Key {
 
 /// The records of this daemon at or below `top`.
 pub(crate) fn read(cluster: &Cluster, host: &Host, top: FileId) -> client::Result<Records> {
-    read_with(host, top, |request| cluster.mds_message(request))
+    read_with(host, top, |request| cluster.mds(request))
+}
+
+type Page = <ListAttachmentRecords as ask::Request>::Reply;
+
+/// An empty `host` means all hosts.
+fn recorded_volumes<E>(
+    top: FileId,
+    host: &str,
+    mut ask: impl FnMut(ListAttachmentRecords) -> std::result::Result<Page, E>,
+) -> std::result::Result<Vec<RecordedVolume>, E> {
+    let mut all = Vec::new();
+    let mut from = Some(FileId(0));
+    while let Some(after) = from {
+        let (volumes, next) = ask(ListAttachmentRecords { top, after, host: host.into() })?;
+        all.extend(volumes);
+        from = next;
+    }
+    Ok(all)
 }
 
 fn read_with<E>(
     host: &Host,
     top: FileId,
-    ask: impl FnMut(MdsRequest) -> std::result::Result<MdsReply, E>,
+    ask: impl FnMut(ListAttachmentRecords) -> std::result::Result<Page, E>,
 ) -> std::result::Result<Records, E> {
     let mut records = Records::new();
-    for volume in recorded_volumes(top, &host.name, ask)?.unwrap_or_default() {
+    for volume in recorded_volumes(top, &host.name, ask)? {
         for record in volume.records.into_iter().filter(|record| record.daemon == host.daemon) {
             records.insert(key_of(volume.file, &record), record);
         }
@@ -68,9 +86,9 @@ fn read_with<E>(
 fn successor_of<E>(
     file: FileId,
     own: &AttachmentRecord,
-    ask: impl FnMut(MdsRequest) -> std::result::Result<MdsReply, E>,
+    ask: impl FnMut(ListAttachmentRecords) -> std::result::Result<Page, E>,
 ) -> Option<String> {
-    let records = recorded_volumes(file, "", ask).ok()??.into_iter().flat_map(|volume| volume.records);
+    let records = recorded_volumes(file, "", ask).ok()?.into_iter().flat_map(|volume| volume.records);
     let likeness = |record: &AttachmentRecord| {
         let is_owner = record.state == AttachmentState::Owned && !record.is_read_only;
         (is_owner, record.socket == own.socket, record.host == own.host)
@@ -82,7 +100,7 @@ fn successor_of<E>(
 /// A fenced host gives up the sockets that were taken over too, so that no guest which starts there waits for the end of the
 /// fence. The recorder removes their records when there is a session.
 pub(crate) fn give_up_without_session(link: &mut MdsLink, table: &Table, host: &Host) -> admin::Result<()> {
-    let records = read_with(host, ROOT, |request| link.ask(&request))?;
+    let records = read_with(host, ROOT, |request| link.ask(request))?;
     let mut gone = Vec::new();
     for disk in table.disks() {
         let file = disk.attachment.file();
@@ -92,7 +110,7 @@ pub(crate) fn give_up_without_session(link: &mut MdsLink, table: &Table, host: &
             && !own.socket.is_empty()
             && guest_state(&disk, table.is_host_fenced()) == GuestState::Unused
         {
-            gone.push((disk, successor_of(file, &own, |request| link.ask(&request))));
+            gone.push((disk, successor_of(file, &own, |request| link.ask(request))));
         }
     }
     // With a session, a command may have attached one of them again meanwhile.
@@ -182,14 +200,17 @@ impl Recorder {
     /// Sends a change of a record, in the name of the user whose command has caused it.
     fn record(&self, cluster: &Cluster, file: FileId, step: Step, record: AttachmentRecord) -> Result {
         let key = key_of(file, &record);
-        let request = match step {
-            Step::Attach => AttachmentChange::Put(record).request(file),
-            Step::Detach => AttachmentChange::Remove(record).request(file),
-        };
+        let request = change_of(
+            file,
+            match step {
+                Step::Attach => AttachmentChange::Put(record),
+                Step::Detach => AttachmentChange::Remove(record),
+            },
+        );
         let command = lock(&self.users).get(&key).filter(|(asked, ..)| *asked == step).cloned();
         let Some((_, user, at)) = command else { return send(cluster, request) };
         let declare =
-            |user| send(cluster, AuditRequest::Declare(AuditCaller { user, ..Default::default() }).into());
+            |user| send(cluster, ask::DeclareCaller { caller: AuditCaller { user, ..Default::default() } });
         declare(user)?;
         send(cluster, request).and(declare(String::new()))?;
         lock(&self.users).retain(|other, (.., other_at)| *other != key || *other_at != at);
@@ -247,10 +268,10 @@ impl Recorder {
             let known = stale.get(&key);
             match known.map(|known| known.state) {
                 Some(AttachmentState::TakenOver) if is_requested => {
-                    send(cluster, AttachmentChange::Remove(record.clone()).request(file))?
+                    send(cluster, change_of(file, AttachmentChange::Remove(record.clone())))?
                 }
                 Some(AttachmentState::TakenOver) if is_unused(&disk, &record) => {
-                    gone.push((disk, successor_of(file, &record, |request| cluster.mds_message(request))));
+                    gone.push((disk, successor_of(file, &record, |request| cluster.mds(request))));
                     continue;
                 }
                 // Its guest is not known yet.
@@ -274,7 +295,7 @@ fn set_exports(waiters: &[Waiter], cluster: &Cluster, table: &Table, host: &Host
     for &file in waiters.iter().flat_map(|waiter| &waiter.writable) {
         let export = Export { host: host.name.clone(), program: host.daemon.clone(), has_failover: false };
         let is_started = !writable_files(&table.disks_of(&[file].into())).is_empty();
-        send(cluster, HostRequest::SetExport { file, export, is_started }.into())?;
+        send(cluster, ask::SetExport { file, export, is_started })?;
     }
     Ok(())
 }
@@ -285,9 +306,13 @@ fn is_unused(disk: &Disk, record: &AttachmentRecord) -> bool {
     !has_claim && !disk.is_requested() && !disk.may_have_guest()
 }
 
+fn change_of(file: FileId, change: AttachmentChange) -> ask::ChangeAttachment {
+    ask::ChangeAttachment { client: Default::default(), file, change: Box::new(change) }
+}
+
 /// A refusal, as for a file that was deleted, must not hold up the other disks. The next reading or report repeats the change.
-fn send(cluster: &Cluster, request: MdsRequest) -> Result {
-    match cluster.mds_message(request) {
+fn send(cluster: &Cluster, request: impl ask::Request) -> Result {
+    match cluster.mds(request) {
         Err(why) if why.status().is_none() => Err(why.into()),
         _ => Ok(()),
     }

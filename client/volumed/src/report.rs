@@ -7,7 +7,7 @@ use super::{lock, spawn};
 use crate::error::Result;
 use crate::program::Arguments;
 use client::core::OnVolumeCounts;
-use client::{ClientError, VolumeCounts};
+use client::{Call, ClientError, VolumeCounts};
 use metrics::{Door, Exporter, Figures, Histogram};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};

@@ -17,8 +17,8 @@ use client::owner::OwnershipState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use wire::mds_api::{GuestReport, MdsReply, VolumeReply, VolumeRequest};
-use wire::{FileId, Status};
+use wire::mds_api::GuestReport;
+use wire::{FileId, Status, ask};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A guest's start takes less, and so does a change of master.
@@ -126,10 +126,8 @@ impl Watch {
             Some(link) => link,
             None => self.link.insert((self.access.link()?.hasty(), Instant::now())),
         };
-        let reply = link.ask(&VolumeRequest::Guests(Box::new(report)).into());
-        if let Ok(MdsReply::Volumes(reply)) = &reply
-            && let VolumeReply::GuestsNoted { is_fenced } = **reply
-        {
+        let reply = link.ask(ask::ReportGuests { report: Box::new(report) });
+        if let Ok(is_fenced) = reply {
             self.table.note_fence(is_fenced);
         }
         let is_due = self.records_read_at.is_none_or(|at| at.elapsed() >= records::READ_EVERY);

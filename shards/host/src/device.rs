@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Device {
@@ -76,23 +75,6 @@ impl Device {
         let stat = std::fs::read_to_string(format!("/sys/class/block/{}/stat", self.name.as_ref()?)).ok()?;
         // Sectors of 512 bytes, whatever the device's are.
         stat.split_whitespace().nth(6)?.parse::<u64>().ok().map(|sectors| sectors * 512)
-    }
-
-    /// Syncs, and waits, for at most `limit`, until hardly anything more (1 MB/s) is written. Returns the bytes written
-    /// by then. Looks for longer than servers wait before they write back their journals.
-    pub fn settled_bytes(&self, limit: Duration) -> Option<u64> {
-        const LOOK: Duration = Duration::from_secs(3);
-        let deadline = Instant::now() + limit;
-        nix::unistd::sync();
-        let mut before = self.written_bytes()?;
-        loop {
-            std::thread::sleep(LOOK);
-            let now = self.written_bytes()?;
-            if now - before < LOOK.as_secs() * 1_000_000 || Instant::now() > deadline {
-                return Some(now);
-            }
-            before = now;
-        }
     }
 
     /// Facts for the head of a report.

@@ -169,7 +169,7 @@ pub fn free_ports() -> Option<u16> {
     std::iter::repeat_with(drawn).take(200).find(|&port| free(port) && free(port + 1))
 }
 
-pub const DIRECT_IO_PROBE: &str = ".direct-io-probe";
+pub(crate) const DIRECT_IO_PROBE: &str = ".direct-io-probe";
 
 /// Whether files below `dir` can be opened for direct I/O (O_DIRECT). Removes its test file.
 pub fn supports_direct_io(dir: &Path) -> io::Result<bool> {

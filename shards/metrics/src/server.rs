@@ -50,7 +50,7 @@ impl Shop {
         assert!(self.discovery.set(ask).is_ok(), "a program has one list of targets");
     }
 
-    pub fn set_program(&self, program: Program) {
+    pub(crate) fn set_program(&self, program: Program) {
         *self.program.lock().expect("no panic under this lock") = Some(program);
     }
 

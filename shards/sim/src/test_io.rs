@@ -110,7 +110,7 @@ impl TestIo {
     }
 
     /// Completes the n-th oldest operation, so that a test can change the order.
-    pub fn complete_nth(&mut self, n: usize) -> Option<(OpId, io::Result<Buf>)> {
+    pub(crate) fn complete_nth(&mut self, n: usize) -> Option<(OpId, io::Result<Buf>)> {
         let Pending { op, outcome } = self.pending.remove(n)?;
         let result = match outcome {
             Asked::Ticket { ticket, .. } => self.disk.complete(ticket),

@@ -8,9 +8,9 @@
 //! | [`cluster`] | options that say which cluster a program works on |
 //! | [`settings`] | the file ETC/iscsi/config |
 
-pub mod cluster;
-pub mod command;
-pub mod control;
+mod cluster;
+mod command;
+mod control;
 mod legacy;
 pub mod programs;
 pub mod settings;

@@ -106,7 +106,7 @@ const ACTIVE_NON_OPTIMIZED: u8 = 1;
 
 impl Paths {
     /// The answer to REPORT TARGET PORT GROUPS: one port per group. The path through the owner is the optimized one.
-    pub fn port_groups(&self, extended: bool) -> Vec<u8> {
+    pub(crate) fn port_groups(&self, extended: bool) -> Vec<u8> {
         let mut out = if extended { vec![0x10, 0, 0, 0] } else { Vec::new() };
         for group in &self.groups {
             let [high, low] = group.0.to_be_bytes();

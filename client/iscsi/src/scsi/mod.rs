@@ -847,7 +847,7 @@ pub fn report_luns(cdb: &[u8; 16], luns: impl Iterator<Item = u16>) -> Option<Re
 }
 
 /// The number of a LUN as PDUs have it: peripheral addressing below 256, flat above.
-pub fn lun_field(lun: u16) -> u64 {
+pub(crate) fn lun_field(lun: u16) -> u64 {
     let address = if lun < 256 { lun } else { 0x4000 | lun & 0x3fff };
     u64::from(address) << 48
 }

@@ -20,12 +20,12 @@ fn pieces(bytes: u64) -> [u8; 4] {
 }
 
 /// The size of a piece in blocks, as a power of two.
-pub fn threshold_exponent(block: BlockSize) -> u8 {
+pub(crate) fn threshold_exponent(block: BlockSize) -> u8 {
     (PIECE_BYTES / block.bytes_u64()).trailing_zeros() as u8
 }
 
 impl Room {
-    pub fn is_low(&self) -> bool {
+    pub(crate) fn is_low(&self) -> bool {
         self.available_bytes < self.mark_bytes
     }
 
@@ -45,7 +45,7 @@ impl Room {
 
     /// The mode page of thresholds without its header of four bytes: one soft threshold, which warns when the available
     /// space falls below it.
-    pub fn thresholds(&self) -> Vec<u8> {
+    pub(crate) fn thresholds(&self) -> Vec<u8> {
         let mut page = vec![0; 12];
         let enabled = if self.mark_bytes > 0 { 0x80 } else { 0 };
         page.extend([enabled | 0x01, 0x01, 0, 0]);

@@ -324,7 +324,7 @@ impl Reservations {
         vec![0, 8, 0x01, 0x80 | u8::from(self.through_power_loss), 0xea, 0x01, 0, 0]
     }
 
-    pub fn full_status(&self) -> Vec<u8> {
+    pub(crate) fn full_status(&self) -> Vec<u8> {
         let mut all = Vec::new();
         for registrant in &self.registrants {
             let held = self.held.as_ref().filter(|_| self.is_holder(&registrant.nexus));

@@ -43,28 +43,28 @@ impl Sense {
     }
 
     pub const NONE: Sense = Sense::new(NO_SENSE, 0);
-    pub const INVALID_OPCODE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2000);
-    pub const OUT_OF_RANGE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2100);
-    pub const INVALID_FIELD: Sense = Sense::new(ILLEGAL_REQUEST, 0x2400);
-    pub const NO_SUCH_UNIT: Sense = Sense::new(ILLEGAL_REQUEST, 0x2500);
-    pub const INVALID_PARAMETER: Sense = Sense::new(ILLEGAL_REQUEST, 0x2600);
-    pub const INVALID_RELEASE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2604);
-    pub const NO_REGISTRATION_ROOM: Sense = Sense::new(ILLEGAL_REQUEST, 0x5504);
-    pub const LIST_LENGTH: Sense = Sense::new(ILLEGAL_REQUEST, 0x1a00);
-    pub const SAVING_UNSUPPORTED: Sense = Sense::new(ILLEGAL_REQUEST, 0x3900);
-    pub const WRITE_PROTECTED: Sense = Sense::new(DATA_PROTECT, 0x2700);
+    pub(crate) const INVALID_OPCODE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2000);
+    pub(crate) const OUT_OF_RANGE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2100);
+    pub(crate) const INVALID_FIELD: Sense = Sense::new(ILLEGAL_REQUEST, 0x2400);
+    pub(crate) const NO_SUCH_UNIT: Sense = Sense::new(ILLEGAL_REQUEST, 0x2500);
+    pub(crate) const INVALID_PARAMETER: Sense = Sense::new(ILLEGAL_REQUEST, 0x2600);
+    pub(crate) const INVALID_RELEASE: Sense = Sense::new(ILLEGAL_REQUEST, 0x2604);
+    pub(crate) const NO_REGISTRATION_ROOM: Sense = Sense::new(ILLEGAL_REQUEST, 0x5504);
+    pub(crate) const LIST_LENGTH: Sense = Sense::new(ILLEGAL_REQUEST, 0x1a00);
+    pub(crate) const SAVING_UNSUPPORTED: Sense = Sense::new(ILLEGAL_REQUEST, 0x3900);
+    pub(crate) const WRITE_PROTECTED: Sense = Sense::new(DATA_PROTECT, 0x2700);
     pub const NO_SPACE: Sense = Sense::new(DATA_PROTECT, 0x2707);
-    pub const READ_FAILED: Sense = Sense::new(MEDIUM_ERROR, 0x1100);
-    pub const WRITE_FAILED: Sense = Sense::new(MEDIUM_ERROR, 0x0c00);
+    pub(crate) const READ_FAILED: Sense = Sense::new(MEDIUM_ERROR, 0x1100);
+    pub(crate) const WRITE_FAILED: Sense = Sense::new(MEDIUM_ERROR, 0x0c00);
     /// Data of a write did not arrive as requested.
-    pub const DATA_PHASE: Sense = Sense::new(ABORTED_COMMAND, 0x4b00);
-    pub const INTERNAL: Sense = Sense::new(HARDWARE_ERROR, 0x4400);
+    pub(crate) const DATA_PHASE: Sense = Sense::new(ABORTED_COMMAND, 0x4b00);
+    pub(crate) const INTERNAL: Sense = Sense::new(HARDWARE_ERROR, 0x4400);
 
     pub fn attention(what: Attention) -> Sense {
         Sense::new(UNIT_ATTENTION, what as u16)
     }
 
-    pub fn miscompare(at_byte: u64) -> Sense {
+    pub(crate) fn miscompare(at_byte: u64) -> Sense {
         Sense { information: Some(at_byte), ..Sense::new(MISCOMPARE, 0x1d00) }
     }
 

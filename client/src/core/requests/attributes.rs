@@ -8,7 +8,7 @@ use crate::error::{ClientError, Result};
 use strum::IntoStaticStr;
 use wire::ask::{self, Request as _};
 use wire::mds_api::mode_bits;
-use wire::mds_api::{AttrChange, FileAttr, MdsRequest, PosixChange};
+use wire::mds_api::{AttrChange, FileAttr, MdsRequest};
 use wire::{FileId, Status};
 
 /// Attributes of the MDS, updated with what this client knows of an open file, or of a directory that it changes.

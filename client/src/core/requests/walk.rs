@@ -113,7 +113,7 @@ impl Kind for CheckPath {
         waits(Answer)
     }
 
-    fn resume(&mut self, cx: &mut Context, task: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+    fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
         let PathCheck { is_valid, end } = ended.result()?;
         self.end = end.filter(|end| end.file == self.path[0].file).map(Box::new).or(self.end.take());
         (self.is_stale, self.unanswered) = (self.is_stale || !is_valid, self.unanswered - 1);

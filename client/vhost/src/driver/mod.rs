@@ -1,11 +1,9 @@
 //! Uses a vhost-user-blk server as QEMU and a guest's driver together would, for `pcs-bench` and the tests: shared
 //! memory, event index, kicks and interrupts. It can reconnect to a new server, and migrate to another.
 
-mod device;
 mod ring;
 
 pub use crate::virtqueue::{Descriptor, F_INDIRECT, F_NEXT, F_WRITE};
-pub use device::{Device, Storage};
 pub use ring::{GUEST_BASE, NO_STATUS, QUEUE_SIZE, Ring, USER_BASE, Used};
 
 use crate::blk::{F_EVENT_IDX, F_RO, SECTOR_BYTES};

@@ -2,7 +2,6 @@
 //! and its own table, header, status byte and data buffer.
 
 use crate::blk::{HEADER_BYTES, RANGE_BYTES, SECTOR_BYTES, SERIAL_BYTES, T_FLUSH, T_GET_ID, T_IN, T_OUT};
-use crate::memory::{GuestMemory, Region};
 use crate::virtqueue::*;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
@@ -66,7 +65,9 @@ impl Ring {
     }
 
     /// The ring's mapping as a device sees it.
-    pub(crate) fn guest_memory(&self) -> GuestMemory {
+    #[cfg(any(test, feature = "fuzz"))]
+    pub(crate) fn guest_memory(&self) -> crate::memory::GuestMemory {
+        use crate::memory::{GuestMemory, Region};
         let mut memory = GuestMemory::default();
         let region =
             Region { guest_address: GUEST_BASE, user_address: USER_BASE, mapping: self.memory.clone() };

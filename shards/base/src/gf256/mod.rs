@@ -8,7 +8,7 @@ mod vector;
 pub const ORDER: usize = 255;
 
 /// The most sources that [`Kernel::multiply`] takes.
-pub const MAX_SOURCES: usize = 16;
+pub(crate) const MAX_SOURCES: usize = 16;
 
 /// The coefficients of one output, one for each source. The entries beyond the sources are ignored.
 pub type Row = [u8; MAX_SOURCES];

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// A larger file is a mistake, such as a wrong redirection.
-pub const MAX_FILE_BYTES: u64 = 1 << 20;
+pub(crate) const MAX_FILE_BYTES: u64 = 1 << 20;
 /// How long a named pipe on the command line may be without a writer.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 const BOM: &[u8] = "\u{feff}".as_bytes();
@@ -192,7 +192,7 @@ impl TextFile {
         &self.name
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 

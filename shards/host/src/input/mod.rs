@@ -17,7 +17,7 @@ mod tests;
 mod value;
 
 pub use address::{Address, Host, address, address_with_port, addresses, own_address, own_ip};
-pub use file::{FileError, Line, MAX_FILE_BYTES, TextFile};
+pub use file::{FileError, Line, TextFile};
 pub use json::{Json, JsonKey};
 pub use password::Password;
 pub use signed::Field;

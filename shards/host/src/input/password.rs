@@ -3,7 +3,8 @@
 //! Spaces, quotation marks and `#` can belong to a password. So a password that is being set is its line as it stands,
 //! and whatever looks like an accident is reported. A password that is being checked is also tried without these.
 
-use super::{Line, MAX_FILE_BYTES, TextFile, bare, is_blank, trim};
+use super::file::MAX_FILE_BYTES;
+use super::{Line, TextFile, bare, is_blank, trim};
 use std::io::BufRead;
 
 /// The possible readings of a password. It has no `Debug`.
