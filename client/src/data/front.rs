@@ -95,7 +95,8 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Whether the lane's cached lease shows a committed size of at least `end`. If not, a write up to there may extend the file.
+    /// Whether the lane's cached lease shows a committed size of at least `end`. If not, a write up to there may extend
+    /// the file.
     pub(crate) fn is_known_to_reach(&mut self, handle: Handle, end: u64) -> bool {
         self.host.lane().is_known_to_reach(handle, end)
     }

@@ -128,7 +128,8 @@ struct Guest {
     arrived_with: Option<Generation>,
     /// A resume token of the present generation may exist, so that generation ends before the guest runs.
     may_have_token: bool,
-    /// If it changed nothing, its end would bring the former generation back, and so void its resume tokens. Observing prevents that.
+    /// If it changed nothing, its end would bring the former generation back, and so void its resume tokens. Observing
+    /// prevents that.
     must_observe: bool,
 }
 

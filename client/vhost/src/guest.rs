@@ -1,8 +1,9 @@
 //! Tells the disk's keeper ([`client::owner`]) what the guest of the connected frontend does.
 //!
-//! vhost-user has no message for a migration, so that is read from how the queues stop and start. The guest's ownership state is
-//! stored in the frontend's inflight region before its queues run, where the next server finds it. That region stays
-//! behind when the guest migrates or is saved, so a queue that stops gets a [`ResumeToken`] in the guest's own memory.
+//! vhost-user has no message for a migration, so that is read from how the queues stop and start. The guest's ownership
+//! state is stored in the frontend's inflight region before its queues run, where the next server finds it. That region
+//! stays behind when the guest migrates or is saved, so a queue that stops gets a [`ResumeToken`] in the guest's own
+//! memory.
 
 use crate::blk::Disk;
 use crate::inflight::GuestRecord;
@@ -110,7 +111,8 @@ impl Guest<'_> {
         self.has_stopped = false;
     }
 
-    /// Leaves a resume token in a queue that has stopped, unless the resume token with which the guest came has yet to be judged.
+    /// Leaves a resume token in a queue that has stopped, unless the resume token with which the guest came has yet to be
+    /// judged.
     pub fn leave_resume_token(&self, ring: &Virtqueue) {
         self.kept.check_lease();
         if (self.has_started || self.remembers) && !self.kept.is_arriving() {

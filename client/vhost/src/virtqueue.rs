@@ -307,8 +307,8 @@ impl Virtqueue {
         })
     }
 
-    /// Puts a resume token into the next entry of the used ring, or removes it. Nothing is written while the guest may still read
-    /// that entry.
+    /// Puts a resume token into the next entry of the used ring, or removes it. Nothing is written while the guest may
+    /// still read that entry.
     pub fn set_resume_token(&self, token: Option<ResumeToken>) {
         let number = token.and_then(|token| match token {
             ResumeToken::Of(Generation(generation)) => {

@@ -1,5 +1,5 @@
-//! The files that the supervisor keeps for the next serving process: the directory's lock, the takeover log, each listening socket
-//! under its path, and the guests' connections.
+//! The files that the supervisor keeps for the next serving process: the directory's lock, the takeover log, each
+//! listening socket under its path, and the guests' connections.
 
 use crate::error::Result;
 use crate::lock;

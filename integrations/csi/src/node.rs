@@ -111,7 +111,7 @@ impl Node {
         let id = required("volume_id", &request.volume_id)?;
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let access = Access::of(request.volume_capability.as_ref())?;
-        let _turn = self.calls.begin(id)?;
+        let _guard = self.calls.begin(id)?;
         let volume = self.catalog.get(Volumes, id)?;
         let is_wanted = |name: &str| volume.is_static() || volume.record.key.as_deref() == Some(name);
         let lent = Keys::of(&self.catalog.place()?.0).lend(&key_user(id), &request.secrets, is_wanted);
@@ -260,7 +260,7 @@ impl Node {
     pub fn unstage(&self, request: VolumeAtPath) -> Outcome<Empty> {
         let (id, path) =
             (required("volume_id", &request.volume_id)?, absolute("staging_target_path", &request.path)?);
-        let _turn = self.calls.begin(id)?;
+        let _guard = self.calls.begin(id)?;
         if let Some(staged) = self.state.load(id)?.filter(|staged| staged.path == path) {
             self.tear_down(&staged)?;
         }
@@ -294,7 +294,7 @@ impl Node {
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition("staging_target_path is missing"));
         }
-        let _turn = self.calls.begin(id)?;
+        let _guard = self.calls.begin(id)?;
         let volume = self.catalog.get(Volumes, id)?;
         let staged =
             self.state.load(id)?.filter(|staged| staged.path == Path::new(&request.staging_target_path));
@@ -372,7 +372,7 @@ impl Node {
     pub fn unpublish(&self, request: VolumeAtPath) -> Outcome<Empty> {
         let (id, target) =
             (required("volume_id", &request.volume_id)?, absolute("target_path", &request.path)?);
-        let _turn = self.calls.begin(id)?;
+        let _guard = self.calls.begin(id)?;
         self.unbind(id, target).map(|()| Empty {})
     }
 
@@ -420,7 +420,7 @@ impl Node {
     }
 
     pub fn expand(&self, request: NodeExpandRequest) -> Outcome<Capacity> {
-        let _turn = self.calls.begin(&request.volume_id)?;
+        let _guard = self.calls.begin(&request.volume_id)?;
         let staged = self.staged_at(&request.volume_id, &request.volume_path)?;
         let volume = self.catalog.get(Volumes, &staged.id)?;
         let bytes = volume.record.capacity_bytes;

@@ -64,7 +64,7 @@ pub(super) struct Superblock {
     /// Where replay starts.
     pub start: Place,
     pub checkpoint: Checkpoint,
-    /// Replay must reach this batch: the owner's checkpoint may depend on it. 0 if release 0.1 or 0.2 wrote the block.
+    /// Replay must reach this batch: the owner's checkpoint may depend on it. 0 in old blocks, which ask for nothing.
     pub durable: u64,
 }
 

@@ -14,8 +14,8 @@ pub trait Guest: Send {
     fn descriptor(&self) -> RawFd;
     /// Does all pending work without waiting. `is_called`: the descriptor was readable. False: the loop has ended.
     fn turn(&mut self, is_called: bool) -> bool;
-    /// The loop's iteration is about to end. If `is_idle`, nothing waits to be handled or sent, and the guest may look for work for
-    /// some microseconds. True: there was some.
+    /// The loop's iteration is about to end. If `is_idle`, nothing waits to be handled or sent, and the guest may look
+    /// for work for some microseconds. True: there was some.
     fn linger(&mut self, _is_idle: bool) -> bool {
         false
     }

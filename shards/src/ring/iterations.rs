@@ -38,8 +38,8 @@ impl Iterations {
         }
     }
 
-    /// `timers_ended`: when the iteration had fired its timers. Returns what to log about a long iteration: its CPU time, and its
-    /// longer half.
+    /// `timers_ended`: when the iteration had fired its timers. Returns what to log about a long iteration: its CPU time,
+    /// and its longer half.
     #[inline]
     pub fn ended(
         &mut self,

@@ -260,8 +260,8 @@ struct Loop<'ring, N: Node> {
     spare_posts: VecDeque<Post<N::Message>>,
 }
 
-/// Entries of the submission queue. It is written in a circle, so only a short one stays in the processor's cache. An iteration
-/// with more operations submits several times.
+/// Entries of the submission queue. It is written in a circle, so only a short one stays in the processor's cache. An
+/// iteration with more operations submits several times.
 const ENTRIES: u32 = 128;
 const COMPLETIONS: u32 = 2048;
 /// Longest sleep without a timer. Limits the damage of a lost wake-up, should one ever occur.

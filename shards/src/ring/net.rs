@@ -497,8 +497,9 @@ impl World {
         send.push(frame);
     }
 
-    /// Starts one send for every connection with queued frames. Called once per iteration, so that all frames of an iteration are
-    /// sent together. Returns how many of the sends will probably complete during submission, and need nothing done then.
+    /// Starts one send for every connection with queued frames. Called once per iteration, so that all frames of an
+    /// iteration are sent together. Returns how many of the sends will probably complete during submission, and need
+    /// nothing done then.
     #[inline]
     pub fn start_sends(&mut self) -> usize {
         let mut small = 0;

@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// Pause after a failed accept, which mostly means that file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// A closed connection's thread needs a moment to end: look for a free place every [`ROOM_CHECK_EVERY`], [`ROOM_CHECKS`] times.
+/// A closed connection's thread needs a moment to end: look for a free place every [`ROOM_CHECK_EVERY`], [`ROOM_CHECKS`]
+/// times.
 const ROOM_CHECK_EVERY: Duration = Duration::from_millis(1);
 const ROOM_CHECKS: u32 = 500;
 /// An answer may take this much longer for each of its bytes. The metrics of 20,000 volumes have 13 MB.

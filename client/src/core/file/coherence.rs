@@ -1,7 +1,7 @@
 //! How recent that is which this client and its kernel know of a file's contents.
 //!
-//! While another host writes to a file that is open only for shared reads here, what is known of it is valid for [`SHARED_READ_LIFE`]. Then
-//! the MDS is asked again, also for a lease. If it does not answer, reads soon wait for it.
+//! While another host writes to a file that is open only for shared reads here, what is known of it is valid for
+//! [`SHARED_READ_LIFE`]. Then the MDS is asked again, also for a lease. If it does not answer, reads soon wait for it.
 
 use shards::Timestamp;
 use std::time::Duration;

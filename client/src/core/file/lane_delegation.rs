@@ -1,4 +1,5 @@
-//! The control node's side of a file's cached leases ([`crate::data::cached_lease`]): whether lanes may use the file by themselves.
+//! The control node's side of a file's cached leases ([`crate::data::cached_lease`]): whether lanes may use the file by
+//! themselves.
 //!
 //! Invariants:
 //! - while the gate is open, every range that is locked or waited for in [`RangeLocks`], and every block among the

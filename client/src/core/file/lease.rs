@@ -11,7 +11,8 @@
 //! Invariants:
 //! - at most one `Open` or `Release` of the session is in flight;
 //! - after a loss, all requests on the file fail until it is opened again, and those of older handles fail for good;
-//! - a file that is open only for shared reads has no lease while another host writes to it. It is then held in the mode `Look`.
+//! - a file that is open only for shared reads has no lease while another host writes to it. It is then held in the mode
+//!   `Look`.
 
 use crate::error::{ClientError, Result};
 use wire::LeaseId;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`lease`], [`users`] | the lease; who has the file open, or waits to |
 //! | [`size`], [`growth`] | the size, and how much of it the MDS knows; order between writes that extend the file |
-//! | [`changes`], [`locks`], [`lane_delegation`] | operations in progress; order between overlapping changes; cached leases of lanes |
+//! | [`changes`], [`locks`], [`lane_delegation`] | operations in progress; their order; cached leases of lanes |
 //! | [`edges`] | blocks that are kept for writes of parts of them |
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |

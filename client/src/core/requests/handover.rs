@@ -1,7 +1,7 @@
 //! Moves a file's lease between two hosts that have it open for writing (docs/internals/ownership.md).
 //!
-//! A call that needs more than its file's [`HandoverState`] allows waits whole, as a [`Gate`], and is routed again afterwards. So
-//! no other request knows of a handover. [`Take`], [`Advance`] and [`Offer`] are the moves.
+//! A call that needs more than its file's [`HandoverState`] allows waits whole, as a [`Gate`], and is routed again
+//! afterwards. So no other request knows of a handover. [`Take`], [`Advance`] and [`Offer`] are the moves.
 
 use super::standby::{OpenBeside, StandsBy};
 use super::{ASK_AGAIN, Answer, Ended, Kind, Step, Task, Value, done, serve, spawn, waits};

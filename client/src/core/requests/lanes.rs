@@ -1,5 +1,5 @@
-//! The control node's dealings with lanes: it carries out what they forward, retries what they could not finish, and delegates
-//! them files.
+//! The control node's dealings with lanes: it carries out what they forward, retries what they could not finish, and
+//! delegates them files.
 
 use super::Payload;
 use super::change::{Change, Emptied};
